@@ -7,7 +7,7 @@ STAMP := $(VENV)/.installed
 # Tests and benchmarks start many processes, which should share the compiled modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test lint bench simulate mutants kill9 bank duplicates nemesis powercuts clean
+.PHONY: demo test test-slow lint bench simulate mutants kill9 bank duplicates nemesis powercuts clean
 
 # DB=postgres or DB=mariadb: the demo also starts database servers, from installed binaries.
 DB ?=
@@ -16,7 +16,11 @@ demo: $(STAMP)
 
 # Uses all processors. `.venv/bin/pytest` runs the same tests one after another.
 test: $(STAMP)
-	$(PY) -m pytest --numprocesses auto --dist worksteal
+	$(PY) -m pytest --numprocesses auto --dist worksteal -m "not slow"
+
+# The tests that take many seconds each: real servers, browsers and upgrades.
+test-slow: $(STAMP)
+	$(PY) -m pytest --numprocesses auto --dist worksteal -m slow
 
 lint: $(STAMP)
 	$(PY) -m ruff check .

@@ -133,6 +133,7 @@ def serving(command: str, directory: Path) -> Iterator[Server]:
             sys.stdout.write(server.process.communicate()[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [
@@ -159,6 +160,7 @@ def test_a_web_server_loses_nothing_with_its_workers(command: str, tmp_path: Pat
         server.stop()
 
 
+@pytest.mark.slow
 def test_celery_may_replace_its_workers(tmp_path: Path) -> None:
     """After six tasks each: three workers are not enough for twenty."""
     command = "celery --app tasks worker --concurrency 3 --max-tasks-per-child 6 --without-mingle"
