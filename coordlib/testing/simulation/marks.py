@@ -11,14 +11,12 @@ from collections.abc import Iterable
 
 from coordlib.machine.commands import COMMANDS
 from coordlib.machine.locks import Locks
-from coordlib.machine.maps import Maps
 from coordlib.machine.members import Members
-from coordlib.machine.streams import Streams
 
 __all__ = ["SOMETIMES", "Marks", "during_snapshot"]
 
-UNUSED = (Locks.break_, Locks.begin_epoch, Maps.add, Streams.delete)
-"""Commands that no application of the workload and no member sends yet."""
+UNUSED = (Locks.break_, Locks.begin_epoch)
+"""Commands that no application and no member sends yet."""
 
 EARLY = (Members.record_disk,)
 """Commands that are applied before a member takes its first snapshot, with rare exceptions."""

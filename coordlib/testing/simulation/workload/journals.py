@@ -66,6 +66,7 @@ class Journals(Service):
         self._positions: dict[int, int] = {}  # of values
         self._acknowledged: dict[int, Task] = {}  # values
         self._versions = dict.fromkeys(STREAMS, 0)  # at least
+        self._drafts: list[str] = []  # streams with one event, to be deleted
         self._is_dropping = False  # perhaps: then a stream may begin anew
         self._followers: dict[str, _Follower] = {}  # by the application
         self._following: set[str] = set()
@@ -76,6 +77,8 @@ class Journals(Service):
         chance = stream.random()
         if chance < 0.5:
             self._append(worker, stream)
+        elif chance < 0.55:
+            self._forget(worker, stream)
         elif chance < 0.7:
             self._read(worker, stream)
         elif chance < 0.95 or self.site.world.now < DROP_MS:
@@ -95,6 +98,25 @@ class Journals(Service):
         ]
         expected = stream.choice((ANY, EXISTS, self._versions[name], self._versions[name]))
         self._try_to_append(worker, name, values, expected, attempts=ATTEMPTS_MAX)
+
+    def _forget(self, worker: Worker, stream: Stream) -> None:
+        """Append an event to a stream of its own, or delete such a stream. Its event stays among those of all streams."""
+        site = self.site
+        if self._drafts and stream.random() < 0.5:
+            name = self._drafts.pop()
+            operation = _StreamBase(worker.process, name)._delete_gen(ANY)
+
+            def ended(task: Task) -> None:
+                if task.outcome is Outcome.DONE and task.result not in (0, 1):
+                    site.broken("events", f"{task} found version {task.result}, and one event was appended")
+
+            site.begin(worker, self.name, f"delete {name}", operation, ended)
+            return
+        name = f"draft-{len(self._versions)}"
+        self._versions[name] = 0
+        self._drafts.append(name)
+        value = site.new_value(name, f"an append by {worker.name}")
+        self._try_to_append(worker, name, [value], ANY, attempts=ATTEMPTS_MAX)
 
     def _try_to_append(
         self, worker: Worker, name: str, values: list[int], expected: int, attempts: int

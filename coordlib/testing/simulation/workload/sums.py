@@ -1,4 +1,4 @@
-"""Replicated counters: one that processes add to, and one that they set."""
+"""Replicated counters: one that processes add to, and one that they set. Processes also add to a key of a map."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ __all__ = ["Sums"]
 
 SUM: Final = "sum"
 LAST: Final = "last"
+MAP: Final = "added"  # a map of its own
 
 
 class Sums(Service):
@@ -28,11 +29,16 @@ class Sums(Service):
         self._results: dict[int, Task] = {}  # result of an add -> its task
         self._floor = 0  # the sum was at least this high
         self._final = (0, 0)
+        self._key_sums: set[int] = set()  # results of the adds to a key
+        self._key_unknown = 0  # adds to it with an unknown outcome
+        self._key_final = 0
 
     def begin(self, worker: Worker) -> None:
         chance = worker.stream(self.site, self.name).random()
-        if chance < 0.6:
+        if chance < 0.5:
             self._add(worker)
+        elif chance < 0.6:
+            self._add_to_key(worker)
         elif chance < 0.8:
             self._read(worker)
         else:
@@ -57,6 +63,21 @@ class Sums(Service):
                 self._floor = max(self._floor, task.result)
 
         self.site.begin(worker, self.name, "add", _CounterBase(worker.process, SUM)._add_gen(1, None), ended)
+
+    def _add_to_key(self, worker: Worker) -> None:
+        def ended(task: Task) -> None:
+            if task.outcome is Outcome.UNKNOWN:
+                self._key_unknown += 1
+            elif task.outcome is Outcome.DONE:
+                if task.result in self._key_sums:
+                    self.site.broken(
+                        "sums", f"{task} makes the sum of the key {task.result}, as another add did"
+                    )
+                self._key_sums.add(task.result)
+
+        self.site.begin(
+            worker, self.name, "add to a key", self.site.map(MAP, worker)._add_gen(SUM, 1, None), ended
+        )
 
     def _read(self, worker: Worker) -> None:
         floor = self._floor
@@ -86,9 +107,17 @@ class Sums(Service):
         total = yield from _CounterBase(worker.process, SUM)._value_gen()
         last = yield from _CounterBase(worker.process, LAST)._value_gen()
         self._final = total, last
+        self._key_final = yield from self.site.map(MAP, worker)._get_gen(SUM, 0)
 
     def judge(self) -> None:
         total, last = self._final
+        known = len(self._key_sums)
+        if not known <= self._key_final <= known + self._key_unknown:
+            self.site.broken(
+                "sums",
+                f"the sum of the key is {self._key_final} at the end, but {known} adds were acknowledged and "
+                f"{self._key_unknown} have an unknown outcome",
+            )
         if last:
             self.site.saw(last, LAST, "the final read")
         if not self._acknowledged <= total <= self._acknowledged + self._unknown:
