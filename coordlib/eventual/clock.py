@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-__all__ = ["HybridClock", "milliseconds_of"]
+__all__ = ["HybridClock", "milliseconds_of", "time_of"]
 
 _COUNTER_BITS: Final = 16  # of a time, below the milliseconds
 
@@ -18,6 +18,11 @@ _COUNTER_BITS: Final = 16  # of a time, below the milliseconds
 def milliseconds_of(time: int) -> int:
     """The milliseconds since 1970 in the time of a stamp."""
     return time >> _COUNTER_BITS
+
+
+def time_of(milliseconds: int) -> int:
+    """The earliest time of a stamp in this millisecond since 1970."""
+    return milliseconds << _COUNTER_BITS
 
 
 class HybridClock:

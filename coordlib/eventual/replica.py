@@ -18,7 +18,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from coordlib.errors import QuotaExceeded, RemoteProtocolError, UsageError
-from coordlib.eventual.clock import HybridClock, milliseconds_of
+from coordlib.eventual.clock import HybridClock, milliseconds_of, time_of
 from coordlib.eventual.log import Change, ChangeLog, Place
 from coordlib.eventual.strategies import STRATEGIES, Stamp, Strategy, strategy_number
 
@@ -108,6 +108,7 @@ class Replica:
     Attributes:
         has_news: Set by writes and new maps. The node thread clears it, and then looks for them.
         wake: Called when it is set.
+        horizon_ms: Every forgotten deletion has an earlier stamp. So a new key gets a later one.
         log: The latest change of each key.
         written: The number of this process's own latest write.
     """
@@ -125,6 +126,7 @@ class Replica:
         self.maps: dict[bytes, Contents] = {}
         self.log = ChangeLog()
         self.written = 0
+        self.horizon_ms = 0
         self._writes = 0  # begun, to see those of signal handlers
         self.size_bytes = 0
         self.has_news = False
@@ -174,7 +176,7 @@ class Replica:
         with self._lock:
             entry = contents.entries.get(key)
             old = b"" if entry is None else entry[0]
-            time = self.clock.time(contents.strategy.time(old) if old else 0)
+            time = self.clock.time(contents.strategy.time(old) if old else time_of(self.horizon_ms))
             new = change(old, Stamp(time, self.run))
             if new == old:
                 return old
@@ -355,12 +357,17 @@ class Replica:
         gone: list[tuple[bytes, bytes]] = []
         removed = self._removed
         with self._lock:
-            while removed and len(gone) < ROWS_MAX:
+            for _ in range(min(len(removed), ROWS_MAX)):
                 (id, key), before = next(iter(removed.items()))
                 if before > up_to:
                     break
-                del removed[id, key]
-                state, number = self.maps[id].entries.pop(key)
+                contents = self.maps[id]
+                state, number = contents.entries[key]
+                if contents.strategy.time(state) >= time_of(self.horizon_ms):
+                    # A wrong clock made this stamp. The deletion still wins over new writes, so it counts as new.
+                    self._put(contents, key, state, None)
+                    continue
+                del removed[id, key], contents.entries[key]
                 self.log.drop(number)
                 self.size_bytes -= len(key) + len(state) + ENTRY_OVERHEAD_BYTES
                 gone.append((id, key))

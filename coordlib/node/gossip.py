@@ -14,7 +14,7 @@ messages are simply asked for again, and a newcomer begins at 0. A client gets i
 deleted key. So each replica has a *horizon*, a time: a deletion that is older may have been forgotten somewhere.
 
 * A member raises its horizon to a time that is old enough, if a majority had everything then that this member had.
-  Only these deletions are forgotten.
+  Only these deletions are forgotten, and only if their stamps are before the horizon, too.
 * A replica takes over a higher horizon of another one if it was in *sync* with a majority after that time. Then it has heard
   of all these deletions. Otherwise it *starts anew*: it reads everything that the other one has, and then deletes
   the keys that are older than the horizon and that the other one does not have.
@@ -158,7 +158,6 @@ class Gossip:
         self._synced: dict[str, int] = {}  # its time when this replica had all of its changes
         self._clock_errors: dict[str, int] = {}  # its clock less that of this node, in ms
         self._synced_once = 0  # this replica was in sync at this time
-        self._horizon_ms = 0
         self._checkpoints: list[tuple[int, int]] = []  # (time, number of the last change that a majority had)
         self._next_checkpoint = 0
         self._forgettable = 0  # number of a change: forget the deletions before it
@@ -271,16 +270,16 @@ class Gossip:
         peer.asked = 0
         if isinstance(source, str):
             self._compare_clocks(source, reply.time_ms, now - peer.asked_ms)
-            if reply.horizon_ms > self._horizon_ms and self._new_start is None:
+            if reply.horizon_ms > self.replica.horizon_ms and self._new_start is None:
                 if self._is_current(reply.horizon_ms, reply.time_ms) or not self.replica.log.last:
-                    self._horizon_ms = reply.horizon_ms
+                    self.replica.horizon_ms = reply.horizon_ms
                 else:
                     self.counters["new_starts"] += 1
                     self._new_start = _NewStart(source, self.replica.log.last, reply.horizon_ms)
                     peer.since = _NOTHING
                     self._ask(source, now)
                     return
-        if reply.horizon_ms < self._horizon_ms:
+        if reply.horizon_ms < self.replica.horizon_ms:
             self.counters["replies_refused"] += 1  # it starts anew, and is asked again after its next query
             return
         self._take(source, peer, reply)
@@ -328,7 +327,7 @@ class Gossip:
             self._synced_once = max(self._synced_once, min(reply.time_ms, reply.synced_ms))
             if new_start is not None and is_everything:
                 replica.sweep(new_start.number, new_start.horizon_ms)
-                self._horizon_ms = new_start.horizon_ms
+                self.replica.horizon_ms = new_start.horizon_ms
                 self._new_start = None
                 is_everything = False
         if not is_everything:  # otherwise it begins again after a lost connection
@@ -375,7 +374,7 @@ class Gossip:
         reply = GossipReply(
             query.number,
             replica.clock.now_ms(),
-            self._horizon_ms,
+            self.replica.horizon_ms,
             self._synced_ms(),
             Place(replica.run, changes.up_to),
             changes.is_complete,
@@ -528,7 +527,7 @@ class Gossip:
             # Only now: a query would leave out what is neither here nor on the disk.
             places = [[name, *place] for name, place in self._places.items()]
             checkpoints = [[*checkpoint] for checkpoint in self._checkpoints]
-            self._known = cbor.encode([self._horizon_ms, self._synced_ms(), places, checkpoints])
+            self._known = cbor.encode([self.replica.horizon_ms, self._synced_ms(), places, checkpoints])
         runs = [[self.replica.run, up_to], *([*past] for past in self._past[: PAST_MAX - 1])]
         gone, self._gone, self._must_save = self._gone, [], False
         return SaveStates(states, gone, cbor.encode([runs, self._known]), up_to)
@@ -550,7 +549,7 @@ class Gossip:
         self._saved = last = self.replica.log.last
         self._known = known
         if known:
-            self._horizon_ms, self._synced_once, places, checkpoints = cbor.decode(known)
+            self.replica.horizon_ms, self._synced_once, places, checkpoints = cbor.decode(known)
             self._places = {name: Place(run, number) for name, run, number in places}
             self._checkpoints = [(time, min(number, last)) for time, number in checkpoints]
 
@@ -565,8 +564,8 @@ class Gossip:
         if self._is_member:
             old = [time for time, _ in self._checkpoints if time <= now_ms - self._memory_ms]
             if old and self._is_current(old[-1], now_ms):
-                self._horizon_ms = max(self._horizon_ms, old[-1])
-        while self._checkpoints and self._checkpoints[0][0] <= self._horizon_ms:
+                self.replica.horizon_ms = max(self.replica.horizon_ms, old[-1])
+        while self._checkpoints and self._checkpoints[0][0] <= self.replica.horizon_ms:
             self._forgettable = max(self._forgettable, self._checkpoints.pop(0)[1])
 
 

@@ -245,6 +245,25 @@ def test_a_wrong_clock_does_not_keep_a_value() -> None:
 # -- limits and errors ---------------------------------------------------------------------------------------
 
 
+def forget(replica: Replica, up_to: int) -> list[tuple[bytes, bytes]]:
+    replica.horizon_ms = replica.clock.now_ms() + 1000
+    return replica.forget(up_to)
+
+
+@pytest.mark.parametrize(("deleter_ms", "writer_ms"), [(3_600_000, 0), (0, -3_600_000)])
+def test_a_write_wins_over_an_old_deletion_whatever_the_clocks_show(deleter_ms: int, writer_ms: int) -> None:
+    """Replicas forget at different moments. One that still has the deletion must take the write, too."""
+    deleter, writer = new_replica(1), new_replica(2)
+    deleter.clock.shift(deleter_ms)
+    delete(deleter, b"a")
+    pull(writer, deleter)
+    forget(writer, 99)
+    writer.clock.shift(writer_ms)
+    put(writer, b"a", b"new")
+    pull(deleter, writer)
+    assert values(deleter) == values(writer) == {b"a": b"new"}
+
+
 def test_deletions_are_forgotten_when_they_may_be() -> None:
     replica = new_replica()
     put(replica, b"a", b"1")
@@ -252,12 +271,12 @@ def test_deletions_are_forgotten_when_they_may_be() -> None:
     delete(replica, b"a")
     delete(replica, b"b")
     put(replica, b"b", b"2")
-    assert replica.forget(2) == []
-    assert replica.forget(99) == [(b"\1presence", b"a")]
+    assert forget(replica, 2) == []
+    assert forget(replica, 99) == [(b"\1presence", b"a")]
     assert list(replica.open("presence", "last-writer-wins").entries) == [b"b"]
     size_bytes = replica.size_bytes
     delete(replica, b"b")
-    replica.forget(99)
+    forget(replica, 99)
     assert replica.size_bytes == 0 < size_bytes
 
 
@@ -286,7 +305,7 @@ def test_a_signal_handler_does_no_harm_wherever_it_interrupts_a_write(raises: bo
         assert contents(other) == contents(replica)
         for key in (b"a", b"b", b"c"):
             delete(replica, key)
-        assert len(replica.forget(99)) == 3
+        assert len(forget(replica, 99)) == 3
         assert replica.size_bytes == 0
     assert line > 20
 
@@ -303,7 +322,7 @@ def test_a_key_that_comes_and_goes_needs_no_more_memory_each_time() -> None:
     assert len(replica._removed) == 2
     put(replica, b"a", b"1")
     assert len(replica._removed) == 1
-    assert replica.forget(99) == [(b"\1presence", b"b")]
+    assert forget(replica, 99) == [(b"\1presence", b"b")]
 
 
 def test_a_value_ends_although_the_clock_was_far_ahead_when_it_came() -> None:

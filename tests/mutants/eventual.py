@@ -17,8 +17,8 @@ MUTANTS = (
         (
             replace(
                 _GOSSIP + "_replied",
-                "        if reply.horizon_ms < self._horizon_ms:\n",
-                "        if reply.horizon_ms < self._horizon_ms and not _mutant_hit():\n",
+                "        if reply.horizon_ms < self.replica.horizon_ms:\n",
+                "        if reply.horizon_ms < self.replica.horizon_ms and not _mutant_hit():\n",
             ),
             replace(
                 _GOSSIP + "_is_current",
@@ -28,6 +28,19 @@ MUTANTS = (
         ),
         tests=("tests/node/test_gossip.py",),
         unseen="few runs cut off a member for longer than deletions are remembered, and delete a key meanwhile",
+    ),
+    Mutant(
+        "deletion-from-the-future-is-forgotten",
+        "a tombstone with the stamp of a fast clock (Cassandra's doomstones) hides new writes on some replicas only",
+        (
+            replace(
+                "coordlib.eventual.replica:Replica.forget",
+                ">= time_of(self.horizon_ms):",
+                ">= time_of(self.horizon_ms) and not _mutant_hit():",
+            ),
+        ),
+        tests=("tests/eventual/test_replica.py",),
+        unseen="the last write of a key must come while some replicas have forgotten its deletion and others have not",
     ),
     Mutant(
         "merge-depends-on-its-order",

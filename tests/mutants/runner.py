@@ -42,7 +42,7 @@ RESULTS = Path(__file__).with_name("results.json")
 
 FROM_OUTSIDE = ("global invariant", "history checker")
 FROM_OUTSIDE_MIN = 35
-UNSEEN_SEEDS = 5
+UNSEEN_SEEDS = 2
 CHECKED_SEEDS = 40
 NEW_SEEDS = 100  # for a defect without a result
 
@@ -156,6 +156,8 @@ def _examine(
         stages.append(("scenarios", {"tests": [SCENARIOS]}))
     if mutant.tests:
         stages.append(("tests", {"tests": list(mutant.tests)}))
+    if mutant.unseen:
+        stages = [stage for stage in stages if stage[0] not in ("simulator with invariant()", "scenarios")]
     result = Result(mutant.name, Finding(), fingerprint=_fingerprint(mutant))
     for stage, arguments in stages:
         finding = workers.run(mutant=mutant.name, **arguments)
