@@ -64,6 +64,8 @@ if TYPE_CHECKING:
     from coordlib.api.counters import AsyncCounter, Counter
     from coordlib.api.events import event
     from coordlib.api.eventual import AsyncEventualMap, EventualMap
+    from coordlib.api.folders import AsyncObserver, Observer
+    from coordlib.api.groups import AsyncGroup, Group, Roster
     from coordlib.api.ids import AsyncIds, Ids
     from coordlib.api.locks import AsyncLock, Grant, GrantState, Lock, LockInfo
     from coordlib.api.maps import (
@@ -99,9 +101,11 @@ __all__ = [
     "AsyncCluster",
     "AsyncCounter",
     "AsyncEventualMap",
+    "AsyncGroup",
     "AsyncIds",
     "AsyncLock",
     "AsyncMap",
+    "AsyncObserver",
     "AsyncPastMap",
     "AsyncProjection",
     "AsyncSequentialMap",
@@ -134,6 +138,7 @@ __all__ = [
     "ForkedError",
     "Grant",
     "GrantState",
+    "Group",
     "HeuristicOutcome",
     "IdLeaseExpired",
     "IdOverflow",
@@ -154,6 +159,7 @@ __all__ = [
     "NotHolder",
     "NotLeader",
     "NotStarted",
+    "Observer",
     "Overloaded",
     "PastMap",
     "Projection",
@@ -164,6 +170,7 @@ __all__ = [
     "ResourceNotTwoPhase",
     "Revision",
     "RevisionCompacted",
+    "Roster",
     "SequentialMap",
     "Service",
     "ServiceError",
@@ -205,6 +212,8 @@ _MODULES = {
     "cluster": "Cluster connect local",
     "codec": "Codec",
     "counters": "AsyncCounter Counter",
+    "folders": "AsyncObserver Observer",
+    "groups": "AsyncGroup Group Roster",
     "eventual": "AsyncEventualMap EventualMap",
     "ids": "AsyncIds Ids",
     "locks": "AsyncLock Grant GrantState Lock LockInfo",

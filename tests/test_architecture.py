@@ -49,6 +49,7 @@ ARROWS: dict[str, set[str]] = {
         "ids",
         "<top>",
     },
+    "contrib": BASE | {"config", "api", "<top>"},
     "<top>": {"api", "errors", "ids"},
 }
 

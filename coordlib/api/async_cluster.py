@@ -15,6 +15,7 @@ from coordlib.api.cluster import ClusterBase
 from coordlib.api.codec import Codec
 from coordlib.api.counters import AsyncCounter
 from coordlib.api.eventual import AsyncEventualMap
+from coordlib.api.groups import AsyncGroup
 from coordlib.api.ids import AsyncIds, Generators
 from coordlib.api.locks import AsyncLock, GrantCallback, LockName, hold_in
 from coordlib.api.maps import AsyncMap, is_sequential
@@ -164,6 +165,10 @@ class AsyncCluster(ClusterBase):
             return AsyncEventualMap(self._node, name, resolve, codec, value_type)
         kind = AsyncSequentialMap if is_sequential(consistency, resolve) else AsyncMap
         return kind(self._node, name, codec, value_type)
+
+    def group(self, name: str) -> AsyncGroup:
+        """The group `name`. See `Cluster.group`."""
+        return AsyncGroup(self._node, name)
 
     def counter(self, name: str) -> AsyncCounter:
         """The replicated counter `name`. It begins at 0."""

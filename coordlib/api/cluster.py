@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from coordlib.api.coordinator import Coordinator
     from coordlib.api.counters import Counter
     from coordlib.api.eventual import EventualMap
+    from coordlib.api.groups import Group
     from coordlib.api.ids import Ids
     from coordlib.api.maps import Map
     from coordlib.api.projections import Projection
@@ -517,6 +518,13 @@ class Cluster(ClusterBase):
 
                 return SequentialMap(self._node, name, codec, value_type)
         return Map(self._node, name, codec, value_type)
+
+    def group(self, name: str) -> Group:
+        """The group `name`: join it, see who is there, share out keys. This alone sends nothing."""
+        with fork.importing:
+            from coordlib.api.groups import Group
+
+        return Group(self._node, name)
 
     def counter(self, name: str) -> Counter:
         """The replicated counter `name`. It begins at 0."""

@@ -31,6 +31,7 @@ def operations(cls: type[Any]) -> dict[str, Any]:
         (coordlib.Batch, coordlib.AsyncBatch, set()),
         (coordlib.Transaction, coordlib.AsyncTransaction, set()),
         (coordlib.Ids, coordlib.AsyncIds, set()),
+        (coordlib.Group, coordlib.AsyncGroup, set()),
         (coordlib.Counter, coordlib.AsyncCounter, set()),
         (coordlib.Stream, coordlib.AsyncStream, set()),
         (coordlib.Subscription, coordlib.AsyncSubscription, set()),
