@@ -57,6 +57,7 @@ from coordlib.machine.snapshots import (
 from coordlib.machine.streams import Streams
 from coordlib.machine.table import BytesTable, Reclaimer, Table
 from coordlib.machine.transactions import Transactions
+from coordlib.machine.versions import saved_fields, saved_limits
 
 __all__ = ["KINDS", "Machine"]
 
@@ -355,10 +356,13 @@ class Machine:
 
         This is quick, however many keys there are. Several snapshots may be open. Close each of them.
         """
-        header = pack_block(Block.HEADER, self.applied_index, self.log_time_ms, list(self.limits))
+        header = pack_block(Block.HEADER, self.applied_index, self.log_time_ms, saved_limits(self.limits))
         kinds: list[KindView] = []
+        unused = _new_state(self.limits, self._reclaimer).kinds
         for kind in self._context.kinds.values():
-            fields = {name: getattr(kind, name) for name in kind.FIELDS}
+            fields = saved_fields(kind, unused[type(kind)])
+            if fields is None:
+                continue
             tables = [(name, table.view()) for name, table in kind.tables().items()]
             kinds.append((pack_block(Block.KIND, type(kind).__name__, fields), tables))
         self._snapshots += 1
@@ -419,6 +423,12 @@ class Machine:
         invariant(size == self._context.size_bytes, "size of the state")
 
 
+def _unknown(name: str) -> UnknownSnapshot:
+    return UnknownSnapshot(
+        f"the snapshot has {name!r}, which this version does not know: upgrade coordlib on this node"
+    )
+
+
 class _Restore:
     """A new state that is being read from a snapshot."""
 
@@ -445,10 +455,10 @@ class _Restore:
             name, values = fields
             self._kind = {kind.__name__: found for kind, found in context.kinds.items()}.get(name)
             if self._kind is None:
-                raise UnknownSnapshot(
-                    f"the snapshot has {name!r}, which this version does not know: upgrade coordlib on this node"
-                )
-            for field in self._kind.FIELDS:
+                raise _unknown(name)
+            for field in values:
+                if field not in self._kind.FIELDS:
+                    raise _unknown(f"{name}.{field}")
                 setattr(self._kind, field, values[field])
         else:
             table, records = fields
