@@ -267,6 +267,27 @@ class MemberSettings:
     def endpoint(self) -> str:
         return self.members[self.node]
 
+    @property
+    def local_endpoint(self) -> str:
+        """Where the processes of this host reach the member."""
+        is_shared = self.data_dir is not None and self.transport == "zmq"
+        return f"ipc://{self.data_dir}/socket" if is_shared else self.endpoint
+
+    def for_client(self, name: str = "") -> ClientSettings:
+        """The settings of a client on the host of this member."""
+        others = [endpoint for member, endpoint in self.members.items() if member != self.node]
+        return ClientSettings(
+            cluster=self.cluster,
+            # While the secret is being changed, the socket takes only the newest one. The other members, or else the port of
+            # this one, take both.
+            endpoints=(self.local_endpoint, *(others or [self.endpoint])),
+            secrets=self.secrets,
+            transport=self.transport,
+            name=name,
+            timing=self.timing,
+            group=self.group,
+        )
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientSettings:
@@ -353,11 +374,14 @@ def load_environment(environment: Mapping[str, str] | None = None) -> dict[str, 
         if variable.startswith("COORDLIB_") and value != "" and not _is_service_link(variable, value)
     }
     found.pop("endpoints", None)  # for programs that connect() in the same environment
+    found.pop("http_token", None)  # for `Cluster.asgi`
     if "cluster" in found:
         found["name"] = found.pop("cluster")
     # First: a misspelt variable is also a missing one, and this error says more.
     if unknown := sorted(set(found) - _KNOWN):
-        hint = _did_you_mean(unknown[0], {"cluster", "endpoints", *_KNOWN} - {"name"}, _variable)
+        hint = _did_you_mean(
+            unknown[0], {"cluster", "endpoints", "http_token", *_KNOWN} - {"name"}, _variable
+        )
         raise ConfigError(f"unknown environment variable {_variable(unknown[0])}: {hint}")
     required = (("name", "COORDLIB_CLUSTER"), ("node", "COORDLIB_NODE"), ("members", "COORDLIB_MEMBERS"))
     if missing := [variable for setting, variable in required if setting not in found]:

@@ -31,8 +31,12 @@ ARROWS: dict[str, set[str]] = {
     "transport": {"errors"},
     "node": BASE | {"config", "raft", "machine", "eventual", "wire", "storage", "transport"},
     "txn": BASE | {"config", "machine", "wire", "node"},
-    "api": BASE | {"config", "machine", "eventual", "wire", "storage", "transport", "node", "ids", "txn"},
+    "monitoring": BASE | {"config", "machine", "wire", "node", "txn"},
+    "api": BASE
+    | {"monitoring"}
+    | {"config", "machine", "eventual", "wire", "storage", "transport", "node", "ids", "txn"},
     "cli": BASE
+    | {"monitoring"}
     | {"config", "machine", "wire", "storage", "transport", "node", "txn", "api", "ids", "testing", "<top>"},
     "testing": BASE
     | {

@@ -178,6 +178,9 @@ class Runner(LockNode, ReadableNode, Protocol):
     async def arun(self, operation: OpGen[T]) -> T:
         """Run an operation in this task. Raises as `driver` does."""
 
+    def measured(self, operation: OpGen[T]) -> OpGen[T]:
+        """The operation, with its metrics and its span if the handle has any. `run` and `arun` call this themselves."""
+
     def begin(self, operation: OpGen[None]) -> None:
         """Run an operation in the background, see `request.start`. Raises as `driver` does."""
 

@@ -48,6 +48,10 @@ from coordlib.transport.registry import find_transport
 from coordlib.wire.keys import ClusterKeys, generate_secret
 
 if TYPE_CHECKING:
+    from opentelemetry.trace import TracerProvider
+    from prometheus_client.registry import Collector
+    from starlette.types import ASGIApp
+
     from coordlib.api.aggregates import A, Aggregates
     from coordlib.api.batches import Batch, Equals, Unchanged
     from coordlib.api.codec import Codec
@@ -167,6 +171,7 @@ class ClusterBase:
             name=f"{name!r}, member {node!r}",
             journal_directory=settings.data_dir or "",
             is_local=not is_shared,
+            observer_settings=settings.for_client(),
         )
 
     def __repr__(self) -> str:
@@ -251,6 +256,7 @@ class ClusterBase:
             lambda: ClientDriver(settings),
             settings.timing.request_timeout_ms,
             name=f"{settings.cluster!r}, client",
+            observer_settings=settings,
         )
         return cls._of(node)
 
@@ -276,6 +282,7 @@ class ClusterBase:
             name="'local'",
             journal_directory=None,
             is_local=True,
+            observer_settings=settings.for_client(),
         )
         return cls._of(node)
 
@@ -312,6 +319,53 @@ class ClusterBase:
         raises. Starts the handle if necessary.
         """
         return self._node.is_ready()
+
+    def asgi(self, *, token: str | None = None, read_only: bool = True) -> ASGIApp:
+        """
+        An ASGI application with /livez, /readyz, /metrics and a status page. Mount it in your own application.
+
+        From now on, this handle measures its operations. Nothing is started. See docs/monitoring.md.
+
+        Args:
+            token: The page and /metrics ask for it. By default COORDLIB_HTTP_TOKEN. Without one, only the probes work.
+            read_only: False lets the users of the page break locks.
+
+        Raises:
+            ConfigError: The token is too short, or `coordlib[http]` is not installed.
+        """
+        with fork.importing_extra("http"):
+            from coordlib.monitoring.web import make_application
+
+        return make_application(self._node, self._stats, self.metrics(), token=token, read_only=read_only)
+
+    def metrics(self) -> Collector:
+        """
+        The collector behind /metrics, for an application with its own Prometheus registry.
+
+        From now on, this handle measures its operations. Nothing is started.
+
+        Raises:
+            ConfigError: `coordlib[http]` is not installed.
+        """
+        with fork.importing_extra("http"):
+            from coordlib.monitoring.metrics import Metrics
+
+        return cast(Metrics, self._node.instruments.setdefault(Metrics, Metrics(self._stats)))
+
+    def trace(self, *, tracer_provider: TracerProvider | None = None) -> None:
+        """
+        From now on, make an OpenTelemetry span for each operation that runs within a span of the application.
+
+        Args:
+            tracer_provider: By default the global one.
+
+        Raises:
+            ConfigError: `coordlib[opentelemetry]` is not installed.
+        """
+        with fork.importing_extra("opentelemetry"):
+            from coordlib.monitoring.tracing import Spans
+
+        self._node.instruments[Spans] = Spans(tracer_provider)
 
     def _participant(
         self, name: str, directory: str | os.PathLike[str] | None, *, is_async: bool

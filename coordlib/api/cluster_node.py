@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
 
 from coordlib.api.base import AnyPart, NodeDriver, Part, Runner
 from coordlib.api.locks import Grant, GrantCallbacks
-from coordlib.config import milliseconds
+from coordlib.config import ClientSettings, milliseconds
 from coordlib.errors import ClusterClosed, CoordError, ForkedError, NoQuorum, StorageFailed, UsageError
-from coordlib.node.driver import monotonic_ms
-from coordlib.node.request import OpGen, SessionState, run, start
+from coordlib.node.driver import Driver, monotonic_ms
+from coordlib.node.request import Instrument, OpGen, SessionState, run, start
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -69,14 +69,18 @@ class ClusterNode:
         name: str = "",
         journal_directory: str | None = "",
         is_local: bool = False,
+        observer_settings: ClientSettings | None = None,
     ) -> None:
         """
         Args:
             name: For people: the cluster, and what this node is in it.
             journal_directory: For the journal of hosted services. None: in memory. "": there is no directory.
             is_local: The cluster exists only in this process: after the start, a forked child cannot use it.
+            observer_settings: How the status page reaches the members.
         """
         self.name = name
+        self.observer_settings = observer_settings
+        self.instruments: dict[type, Instrument] = {}  # one of each class; forked children keep them
         self.request_timeout_ms = request_timeout_ms
         self.journal_directory = journal_directory
         self.clock: Callable[[], int] = monotonic_ms
@@ -142,13 +146,28 @@ class ClusterNode:
                     self._enter_process()
 
     def run(self, operation: OpGen[T]) -> T:
-        return run(self.driver, operation)
+        return run(self.driver, self.measured(operation))
+
+    def measured(self, operation: OpGen[T]) -> OpGen[T]:
+        return self._measure_gen(operation) if self.instruments else operation
+
+    def _measure_gen(self, operation: OpGen[T]) -> OpGen[T]:
+        ends = [instrument(operation) for instrument in list(self.instruments.values())]
+        try:
+            result = yield from operation
+        except BaseException as error:
+            for end in ends:
+                end(error)
+            raise
+        for end in ends:
+            end(None)
+        return result
 
     async def arun(self, operation: OpGen[T]) -> T:
         from coordlib.node.tasks import arun  # a program without tasks does not load it
 
         self.enter_loop()
-        return await arun(self.driver, operation)
+        return await arun(self.driver, self.measured(operation))
 
     def enter_loop(self) -> None:
         """Note the running event loop, if there is one, for the services."""
@@ -297,6 +316,11 @@ class ClusterNode:
         with self._lock:
             if self._driver is driver:
                 self._driver = None
+
+    def is_alive(self) -> bool:
+        """False if only a restart of the process brings the node back. Does not start it."""
+        driver = self._driver
+        return not self._is_closed and not (isinstance(driver, Driver) and driver.fatal)
 
     def is_ready(self) -> bool:
         try:

@@ -602,7 +602,7 @@ class _TransactionBase:
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if not self._has_nothing_to_end(error):
             assert self._driver is not None
-            await arun(self._driver, self._end_gen(error))
+            await arun(self._driver, self._node.measured(self._end_gen(error)))
 
     # -- databases
 
@@ -705,7 +705,7 @@ class Transaction(_TransactionBase):
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if not self._has_nothing_to_end(error):
             assert self._driver is not None
-            run(self._driver, self._end_gen(error))
+            run(self._driver, self._node.measured(self._end_gen(error)))
 
     def map(self, name: str, *, value_type: type[V] | None = None, codec: Codec | None = None) -> Map[K, V]:
         """The replicated map `name`, as this transaction sees it, in every thread and task. Only one may use it at a time."""

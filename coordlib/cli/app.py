@@ -80,7 +80,15 @@ def _parser() -> argparse.ArgumentParser:
         "--secret-file", metavar="FILE", help="a file with the secret, or several, newest first"
     )
     serve.add_argument("--bootstrap", action="store_true", help="form a new cluster with a quorum of members")
-    serve.add_argument("--start-timeout", metavar="SECONDS", type=float, help="default: 30")
+    serve.add_argument("--start-timeout", metavar="SECONDS", type=float, help="default: one day")
+    serve.add_argument(
+        "--http",
+        metavar="[HOST]:PORT",
+        help="serve /livez and /readyz here; with COORDLIB_HTTP_TOKEN also /metrics and the status page",
+    )
+    serve.add_argument(
+        "--http-writable", action="store_true", help="let users of the status page break locks"
+    )
     serve.add_argument("--verbose", action="store_true", help="log information, not only warnings")
 
     status = command(
@@ -90,7 +98,9 @@ def _parser() -> argparse.ArgumentParser:
         + _ENVIRONMENT,
     )
     _attach_arguments(status)
-    status.add_argument(
+    form = status.add_mutually_exclusive_group()
+    form.add_argument("--watch", action="store_true", help="show members, locks and more, live, until Ctrl-C")
+    form.add_argument(
         "--json", action="store_true", help="print the members' complete status as a JSON object"
     )
 
@@ -103,13 +113,18 @@ def _parser() -> argparse.ArgumentParser:
     ids = command("ids", "read or mint ids, or skip ids after a restore from a backup")
     _ids_arguments(ids)
 
+    _map_arguments(command("map", "list, read and change replicated maps"))
+    _stream_arguments(command("stream", "list, read and follow event streams, or append an event"))
+
     tx = command("tx", "list transactions, show unfinished ones, and record decisions of people")
     _tx_arguments(tx)
 
     keys = command("keys", "create a secret for a cluster")
     keys.add_argument("action", choices=["new"], help="print a new secret, for all members of a cluster")
 
-    doctor = command("doctor", "check this machine and the settings of a member", epilog=_ENVIRONMENT)
+    doctor = command(
+        "doctor", "check this machine, the settings of a member, and its running cluster", epilog=_ENVIRONMENT
+    )
     doctor.add_argument("--config", metavar="FILE", help=config_help)
 
     demo = command("demo", "run three applications, kill the leader, and prove that nothing was lost")
@@ -200,6 +215,58 @@ def _ids_arguments(parser: argparse.ArgumentParser) -> None:
         "latest time of an id of the original, if it may be later than the clocks here: in ms since 1970, or in the form of "
         "`coordlib ids inspect`",
     )
+
+
+def _map_arguments(parser: argparse.ArgumentParser) -> None:
+    action = _actions(parser)
+    listing = action("ls", "list the maps, or the items of one map")
+    listing.add_argument("map", metavar="MAP", nargs="?")
+    listing.add_argument("--prefix", help="only names or keys that begin with this text")
+    _list_arguments(listing)
+    get = action("get", "print a value as JSON; exit code 1 if the key is missing")
+    put = action("put", "store a value")
+    remove = action("rm", "delete a key; exit code 1 if it is missing")
+    for sub in (get, put, remove):
+        sub.add_argument("map", metavar="MAP")
+        sub.add_argument("key", metavar="KEY")
+        sub.add_argument("--key-type", choices=("str", "int", "hex"), default="str", help="default: str")
+    put.add_argument("value", metavar="VALUE", help="JSON, or - to read it from standard input")
+    put.add_argument("--text", action="store_true", help="the value is a plain text, not JSON")
+    put.add_argument("--ttl", metavar="SECONDS", type=float, help="delete the key after this time")
+
+
+def _stream_arguments(parser: argparse.ArgumentParser) -> None:
+    action = _actions(parser)
+    listing = action("ls", "list the streams")
+    listing.add_argument("--prefix", help="only names that begin with this text")
+    read = action("read", "print the events of a stream")
+    append = action("append", "append one event, and print the new version of the stream")
+    for sub in (read, append):
+        sub.add_argument("stream", metavar="STREAM")
+    read.add_argument("--after", metavar="VERSION", type=int, default=0, help="only later events")
+    read.add_argument("--backward", action="store_true", help="the newest event first")
+    for sub in (listing, read):
+        _list_arguments(sub)
+    append.add_argument("type", metavar="TYPE")
+    append.add_argument("data", metavar="DATA", help="a JSON object, or - to read it from standard input")
+    append.add_argument("--expected", metavar="VERSION", type=int, help="append only at this version")
+    follow = action("follow", "print the new events of all streams as JSON lines, until Ctrl-C")
+    follow.add_argument(
+        "--after", metavar="POSITION", type=int, help="begin in the past; 0: with the oldest event"
+    )
+    follow.add_argument("--category", help="'order' stands for streams like order-17")
+
+
+def _list_arguments(parser: argparse.ArgumentParser) -> None:
+    def count(text: str) -> int:
+        if not 1 <= int(text) < 1 << 62:
+            raise argparse.ArgumentTypeError("give a number from 1")
+        return int(text)
+
+    parser.add_argument(
+        "-n", dest="count", metavar="N", type=count, default=100, help="most rows; default: 100"
+    )
+    parser.add_argument("--json", action="store_true", help="print a JSON list")
 
 
 def _tx_arguments(parser: argparse.ArgumentParser) -> None:

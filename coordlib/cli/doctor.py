@@ -1,19 +1,29 @@
-"""`coordlib doctor`: check whether this machine and these settings are fit for a member. Changes nothing permanently."""
+"""`coordlib doctor`: check whether this machine and these settings are fit for a member, and ask its cluster."""
 
 from __future__ import annotations
 
 import argparse
+import errno
 import os
+import resource
+import shutil
 import socket
 import tempfile
 import time
-from collections.abc import Callable
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
 from typing import Any, Final
 
 from coordlib.api.cluster import Cluster
 from coordlib.cli.settings import member_arguments
+from coordlib.config import Timing
 from coordlib.errors import CoordError
-from coordlib.storage.files import check_mode
+from coordlib.monitoring.health import Survey, disk_problem
+from coordlib.monitoring.observer import Observer
+from coordlib.storage.base import check_identity
+from coordlib.storage.files import PosixFileSystem, check_mode
+from coordlib.storage.identity import IDENTITY_NAME, read_identity
 
 __all__ = ["run"]
 
@@ -21,6 +31,15 @@ SYNCS: Final = 50
 SYNC_SIZE_BYTES: Final = 256
 SLOW_SYNC_MS: Final = 50.0
 CONNECT_SECONDS: Final = 1.0
+LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1", "0.0.0.0", "::", "*")
+OPEN_FILES_MIN: Final = 4096
+UNFIT_FILE_SYSTEMS: Final = {
+    **dict.fromkeys(("tmpfs", "ramfs"), "a restart of the machine erases it. Use a disk"),
+    "overlay": "it ends with its container. Mount a volume",
+    **dict.fromkeys(
+        ("nfs", "nfs4", "cifs", "smb3"), "its locks and its fsync depend on the network. Use a local disk"
+    ),
+}
 OK, WARN, FAIL = "ok", "warn", "FAIL"
 
 Finding = tuple[str, str]
@@ -29,23 +48,20 @@ Finding = tuple[str, str]
 
 def run(arguments: argparse.Namespace) -> int:
     """Return 1 if a check failed, else 0."""
-    findings: list[Finding] = [_curve()]
+    findings: list[Finding] = [_curve(), *_open_files()]
     try:
         values = member_arguments(arguments)
-        Cluster(**values)  # the constructor checks all settings and starts nothing
+        cluster = Cluster(**values)  # checks all settings and starts nothing
     except CoordError as error:
         findings.append((FAIL, f"settings: {error}"))
     else:
         count = len(values["members"])
         findings.append((OK, f"settings: member {values['node']!r} of {count} in cluster {values['name']!r}"))
-        checks: list[Callable[[dict[str, Any]], list[Finding]]] = [
-            _members,
-            _listening,
-            _peers,
-            _disk,
-        ]
-        for check in checks:
-            findings.extend(check(values))
+        survey = _survey(cluster, values)
+        findings += _members(values)
+        if values["node"] not in survey.statuses:  # a running member has taken its port
+            findings += _listening(values)
+        findings += [*_peers(values, survey), *_disk(values), *_cluster(survey, values)]
     for level, text in findings:
         print(f"{level:<5}{text}")
     return 1 if any(level == FAIL for level, _ in findings) else 0
@@ -59,11 +75,49 @@ def _curve() -> Finding:
     return FAIL, "encryption: this libzmq was built without CURVE: install pyzmq from its wheel"
 
 
+def _open_files() -> list[Finding]:
+    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if 0 <= limit < OPEN_FILES_MIN:
+        return [
+            (WARN, f"open files: at most {limit}, and each client needs one. Raise the limit (ulimit -Hn)")
+        ]
+    return []
+
+
+def _survey(cluster: Cluster, values: dict[str, Any]) -> Survey:
+    settings = cluster._node.observer_settings
+    assert settings is not None
+    timing = Timing(request_timeout_ms=round(CONNECT_SECONDS * 1000))
+    settings = replace(settings, endpoints=tuple(values["members"].values()), timing=timing)
+    with closing(Observer(settings)) as observer:
+        return observer.survey()
+
+
+def _cluster(survey: Survey, values: dict[str, Any]) -> list[Finding]:
+    if not survey.statuses:
+        # `_peers` has named the endpoints at which nobody listens.
+        refusals = [text for text in survey.problems() if not text.startswith("nobody answers")]
+        return [(WARN, "cluster: no member answers"), *((FAIL, f"cluster: {text}") for text in refusals)]
+    texts = [*survey.problems(), *survey.incidents()]
+    if survey.leader and set(survey.endpoints) != set(values["members"]):
+        texts.append(f"its members are {', '.join(survey.endpoints)}, but the settings name others")
+    level = OK if survey.leader else FAIL if survey.newest["is_formed"] else WARN
+    return [(level, f"cluster: {survey.headline}"), *((WARN, f"cluster: {text}") for text in texts)]
+
+
 def _members(values: dict[str, Any]) -> list[Finding]:
     count = len(values["members"])
+    findings = []
     if count % 2 == 0:
-        return [(WARN, f"members: {count} members tolerate no more failures than {count - 1}")]
-    return []
+        findings.append((WARN, f"members: {count} members tolerate no more failures than {count - 1}"))
+    hosts = {name: address[0] for name, where in values["members"].items() if (address := _address(where))}
+    local = [name for name, host in hosts.items() if host in LOCAL_HOSTS]
+    if local and len(local) < len(hosts):
+        text = (
+            f"other machines cannot reach {local[0]!r} at {hosts[local[0]]}. Give the address of its machine"
+        )
+        findings.append((WARN, f"members: {text}; `bind` says where it listens"))
+    return findings
 
 
 def _address(endpoint: str) -> tuple[str, int] | None:
@@ -88,15 +142,22 @@ def _listening(values: dict[str, Any]) -> list[Finding]:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             listener.bind(target)
     except OSError as exc:
-        return [(FAIL, f"listening at {endpoint}: {exc.strerror or exc} (is this member already running?)")]
+        is_taken = exc.errno == errno.EADDRINUSE
+        advice = (
+            "Does another process use the port?"
+            if is_taken
+            else "In a container, set bind to tcp://0.0.0.0:PORT"
+        )
+        return [(FAIL, f"listening at {endpoint}: {exc.strerror or exc}. {advice}")]
     return [(OK, f"listening at {endpoint}: the address is free")]
 
 
-def _peers(values: dict[str, Any]) -> list[Finding]:
+def _peers(values: dict[str, Any], survey: Survey) -> list[Finding]:
     findings: list[Finding] = []
     for name, endpoint in sorted(values["members"].items()):
         address = _address(endpoint)
-        if name == values["node"] or address is None:
+        # A member would count this connection as bad input. So only silent ones get it.
+        if name == values["node"] or name in survey.statuses or address is None:
             continue
         try:
             socket.create_connection(address, CONNECT_SECONDS).close()
@@ -124,6 +185,10 @@ def _disk(values: dict[str, Any]) -> list[Finding]:
     try:
         if existing == os.path.abspath(directory):
             check_mode(existing)
+            if IDENTITY_NAME in os.listdir(existing):
+                check_identity(
+                    read_identity(PosixFileSystem(), existing), existing, values["node"], values["name"]
+                )
         with tempfile.NamedTemporaryFile(dir=existing, prefix=".coordlib-doctor-") as file:
             for _ in range(SYNCS):
                 start = time.perf_counter()
@@ -132,11 +197,26 @@ def _disk(values: dict[str, Any]) -> list[Finding]:
                 times_ms.append((time.perf_counter() - start) * 1000)
     except OSError as exc:
         return [(FAIL, f"data_dir {directory}: {existing} cannot be used: {exc.strerror or exc}")]
+    except CoordError as error:
+        return [(FAIL, f"data_dir: {error.message}")]
     times_ms.sort()
     median, worst = times_ms[len(times_ms) // 2], times_ms[-1]
     text = (
         f"data_dir {directory}: fdatasync takes {median:.2f} ms (median), {worst:.2f} ms (worst of {SYNCS})"
     )
+    speed = (OK, text)
     if worst > SLOW_SYNC_MS:
-        return [(WARN, f"{text}: a leader loses its office if a write takes longer than an election timeout")]
-    return [(OK, text)]
+        speed = (WARN, f"{text}: a leader loses its office if a write takes longer than an election timeout")
+    problems = (disk_problem(shutil.disk_usage(existing).free), _file_system_problem(existing))
+    return [speed, *((WARN, f"data_dir {directory}: {problem}") for problem in problems if problem)]
+
+
+def _file_system_problem(directory: str) -> str:
+    try:
+        mounts = [line.split() for line in Path("/proc/mounts").read_text(errors="replace").splitlines()]
+    except OSError:
+        return ""  # not Linux
+    kinds = {Path(point): kind for _, point, kind, *_ in mounts}
+    path = Path(directory).resolve()
+    kind = next((kinds[folder] for folder in (path, *path.parents) if folder in kinds), "")
+    return f"it is on {kind}, so {UNFIT_FILE_SYSTEMS[kind]}" if kind in UNFIT_FILE_SYSTEMS else ""

@@ -7,15 +7,20 @@ import logging
 import signal
 import sys
 import time
+from contextlib import ExitStack
 from types import FrameType
 
 from coordlib.api.cluster import Cluster
 from coordlib.cli.settings import member_arguments
+from coordlib.errors import ConfigError
+from coordlib.node import fork
 from coordlib.node.driver import Driver
 
 __all__ = ["run"]
 
 POLL_SECONDS = 0.5
+START_SECONDS = 86_400.0
+"""Members that give up are restarted at ever longer intervals, and may never run at the same time. So this one waits."""
 
 
 class _StopRequested(BaseException):
@@ -33,11 +38,22 @@ def run(arguments: argparse.Namespace) -> int:
         format="%(asctime)s %(levelname)s %(message)s",
     )
     values = member_arguments(arguments)
+    values.setdefault("start_timeout", START_SECONDS)
+    if arguments.http_writable and arguments.http is None:
+        raise ConfigError("--http-writable needs --http, for example --http :7480")
     cluster = Cluster(**values)
+    servers = ExitStack()
     signals = (signal.SIGTERM, signal.SIGINT)
     previous = {number: signal.signal(number, _request_stop) for number in signals}
     try:
         try:
+            if arguments.http is not None:  # first: the probes must answer while the member waits for others
+                with fork.importing_extra("http"):
+                    from coordlib.cli.http import serving
+
+                application = cluster.asgi(read_only=not arguments.http_writable)
+                url = servers.enter_context(serving(application, arguments.http))
+                print(f"coordlib: probes, metrics and the status page are at {url}", flush=True)
             cluster.start()
             driver = cluster._node.driver
             assert isinstance(driver, Driver)
@@ -60,6 +76,7 @@ def run(arguments: argparse.Namespace) -> int:
             return 0
         finally:
             cluster.close()
+            servers.close()
     finally:
         for number, handler in previous.items():
             signal.signal(number, handler)

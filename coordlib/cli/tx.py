@@ -21,6 +21,7 @@ from coordlib.cli.client import PAGE, Client, format_table
 from coordlib.cli.ids import time_ms
 from coordlib.errors import ConditionFailed, KeyMissing, UsageError
 from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.monitoring.health import IN_DOUBT_MS_MAX, format_duration
 from coordlib.node.driver import wall_ms
 from coordlib.txn.branches import Finish
 from coordlib.txn.gtid import (
@@ -43,8 +44,6 @@ READ_MAX: Final = 2 * PAGE
 """Most rows that `tx list` reads in vain before it tries a shorter time span, unless more were requested."""
 
 WINDOW_MS: Final = 1000
-AGE_MS_MAX: Final = 60_000
-"""Recovery finishes branches faster than this if all processes run. `tx in-doubt` reports older ones with exit code 1."""
 
 
 class _Branch(NamedTuple):
@@ -229,7 +228,7 @@ def _show(arguments: argparse.Namespace, client: _TxClient) -> int:
         print(json.dumps(_state_json(state)))
         return 0
     age_ms = max(0, state.log_time_ms - mint_ms_of(gtid))
-    print(f"transaction {text_of(gtid)}, begun {_time(mint_ms_of(gtid))}, {_duration(age_ms)} ago")
+    print(f"transaction {text_of(gtid)}, begun {_time(mint_ms_of(gtid))}, {format_duration(age_ms)} ago")
     print(f"outcome: {_outcome(state)}")
     for branch in state.pending:
         print(f"unfinished: {_describe(branch)}", *client.statements(branch, is_commit=True), sep="\n")
@@ -260,7 +259,7 @@ def _in_doubt(arguments: argparse.Namespace, client: _TxClient) -> int:
     else:
         for age_ms, branch in pending:
             print(
-                f"{text_of(branch.gtid)}  committed, unfinished for {_duration(age_ms)}: {_describe(branch)}"
+                f"{text_of(branch.gtid)}  committed, unfinished for {format_duration(age_ms)}: {_describe(branch)}"
             )
         for note in notes:
             print(f"{text_of(note.gtid)}  ended by hand: {_describe_heuristic(note)}")
@@ -270,7 +269,7 @@ def _in_doubt(arguments: argparse.Namespace, client: _TxClient) -> int:
             "Prepared branches of undecided transactions are known only to their databases: see pg_prepared_xacts or "
             "XA RECOVER, then `coordlib tx show NAME`"
         )
-    return 1 if notes or oldest_ms > AGE_MS_MAX else 0
+    return 1 if notes or oldest_ms > IN_DOUBT_MS_MAX else 0
 
 
 # --- decisions of people ------------------------------------------------------------------------------------
@@ -475,14 +474,6 @@ def _parse_hex(text: str, thing: str, size: int = 0) -> bytes:
         source = "an error or `coordlib tx list`" if size else "`coordlib tx show` or `tx in-doubt`"
         raise UsageError(f"{text!r} is not the name of {thing}: give the {digits} from {source}")
     return data
-
-
-def _duration(milliseconds: int) -> str:
-    if milliseconds < 120_000:
-        return f"{milliseconds / 1000:.1f} s"
-    if milliseconds < 7_200_000:
-        return f"{milliseconds // 60_000} min"
-    return f"{milliseconds // 3_600_000} h"
 
 
 def _time(time_ms: int) -> str:

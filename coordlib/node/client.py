@@ -42,6 +42,9 @@ __all__ = ["ClientKernel"]
 LEADERLESS_CLOSE_MS: Final = 1000
 """A client that closes waits so long for a leader. Without one its session ends by its TTL."""
 
+STATUS_CALLS_MAX: Final = 1000
+"""A question for a status is forgotten after so many newer ones."""
+
 _NEVER: Final = 1 << 62
 
 
@@ -175,6 +178,7 @@ class ClientKernel:
         """Ask a connected member for its status. `answer` is called in the node thread."""
         self._status_id += 1
         self._status_calls[self._status_id] = answer
+        self._status_calls.pop(self._status_id - STATUS_CALLS_MAX, None)
         self.out.send(name, StatusQuery(self._status_id))
 
     @property

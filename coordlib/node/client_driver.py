@@ -66,15 +66,15 @@ class ClientDriver(Driver):
             if out.completed or out.changes or out.events or out.calls:
                 self._deliver(out)
 
-    def ask_status(self, timeout_seconds: float) -> dict[str, dict[str, Any]]:
-        """The status of each connected member that answers in time, by name."""
+    def ask_status(self, timeout_seconds: float, *, only: str = "") -> dict[str, dict[str, Any]]:
+        """The status of each connected member that answers in time, by name. `only`: ask just this one."""
         answers: dict[str, dict[str, Any]] = {}
         done = Flag()
 
         def question() -> None:
             kernel = self._kernel
             assert isinstance(kernel, ClientKernel)
-            names = kernel.connected
+            names = [name for name in kernel.connected if only in ("", name)]
 
             def answer(name: str, status: dict[str, Any]) -> None:
                 answers[name] = status

@@ -34,6 +34,14 @@ class DiskAgent:
         self._group = group
         self._writers: dict[str, SnapshotWriter] = {}
         self._readers: dict[str, SnapshotReader] = {}
+        self.write_counts = [
+            0
+        ] * 13  # writes of the log that took less than 1, 2, 4, ... 2048 ms, and longer ones
+        self.writes_ms = 0  # all of them together
+
+    def count_write(self, duration_ms: int) -> None:
+        self.write_counts[min(duration_ms.bit_length(), len(self.write_counts) - 1)] += 1
+        self.writes_ms += duration_ms
 
     def read_snapshot(self) -> Iterator[bytes]:
         """Yield the payload of the newest snapshot in pieces; nothing if there is no snapshot."""

@@ -67,6 +67,7 @@ SAVE_SECONDS_MAX: Final = (
     2.0  # a closing member gives its disk so long for the latest writes of eventual maps
 )
 SIGNAL_LATENCY_SECONDS: Final = 0.25
+RECENT_LOG_MAX: Final = 20  # lines of the log that the status has
 NO_SESSION: Final = SessionView(0)  # of a node that is still opening its files
 
 # CLOCK_BOOTTIME goes on while the machine is suspended: a lease must run out then as well.
@@ -167,6 +168,7 @@ class Driver:
         self._start_error: CoordError | None = None
         self._stop_deadline_ms: int | None = None  # set: the node is to stop
         self._stopped = Flag()
+        self._recent_log: deque[tuple[int, str]] = deque(maxlen=RECENT_LOG_MAX)
         self._late_warned_ms = 0
         self._quorum_warning_ms = 0  # when to warn, if there is no leader until then
         # Opened by the node thread.
@@ -364,6 +366,8 @@ class Driver:
             "wire": {**links.counters, **transport.counters()},
             "wire_problems": dict(links.problems),
             "late_ms_max": self.late_ms_max,
+            "wall_ms": self.wall_clock(),
+            "recent_log": [[self.clock() - time_ms, text] for time_ms, text in self._recent_log.copy()],
         }
 
     def _wake(self) -> None:
@@ -579,6 +583,8 @@ class Driver:
 
     def _log(self, events: list[LogEvent]) -> None:
         for event in events:
+            text = event.message.encode(errors="replace").decode()  # a path may have bytes that CBOR refuses
+            self._recent_log.append((self.clock(), text))
             fields = {f"coordlib_{name}": value for name, value in event.fields.items()}
             extra = {"event": event.name, "node": self._name, **fields}
             log.log(event.level, "%s: %s", self._name, event.message, extra=extra)
@@ -671,7 +677,9 @@ class MemberDriver(Driver):
                 kernel.identity_stored(identity, now)
             if out.persist is not None:
                 batch, out.persist = out.persist, None
+                begin_ms = self.clock()
                 storage.write(batch)
+                disk.count_write(self.clock() - begin_ms)
                 kernel.raft_log.persisted()
             if out.client_sends:
                 replies, out.client_sends = out.client_sends, {}
@@ -683,6 +691,17 @@ class MemberDriver(Driver):
             if out.save is not None:
                 save, out.save = out.save, None
                 self._save(save)
+
+    def _wire_status(self) -> dict[str, Any]:
+        assert self._disk is not None
+        disk = {"writes": self._disk.write_counts.copy(), "writes_ms": self._disk.writes_ms}
+        if self._settings.data_dir is not None:
+            with contextlib.suppress(OSError):  # somebody has removed the directory
+                found = os.statvfs(self._settings.data_dir)
+                disk.update(
+                    free_bytes=found.f_bavail * found.f_frsize, size_bytes=found.f_blocks * found.f_frsize
+                )
+        return {**super()._wire_status(), "disk": disk}
 
     def _load_maps(self) -> SavedMaps | None:
         directory = self._settings.data_dir

@@ -13,9 +13,13 @@ import logging  # noqa: F401
 import os
 import threading
 import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Protocol
 
-__all__ = ["register", "starting", "unregister"]
+from coordlib.errors import ConfigError
+
+__all__ = ["importing", "importing_extra", "register", "starting", "unregister"]
 
 
 class _Forkable(Protocol):
@@ -38,6 +42,21 @@ importing = threading.RLock()
 Held while an application's thread imports a module at its first use. A fork waits for that: the child would wait for ever when
 it needs the module, with the locks that it holds.
 """
+
+
+@contextmanager
+def importing_extra(extra: str) -> Iterator[None]:
+    """
+    `importing`, for modules that need an extra of coordlib.
+
+    Raises:
+        ConfigError: The extra is not installed.
+    """
+    try:
+        with importing:
+            yield
+    except ModuleNotFoundError as error:
+        raise ConfigError(f"{error.name} is not installed: pip install 'coordlib[{extra}]'") from error
 
 
 def register(node: _Forkable) -> None:

@@ -624,9 +624,12 @@ class MemberKernel:
                 entry["lag"] = max(0, status["commit_index"] - peer.status.applied_index)
                 entry["late_ms"] = peer.status.late_ms
                 entry["heard_ms_ago"] = now - peer.status_ms
+        fresh_ms = self.session.fresh_ms
         status.update(
             applied_index=machine.applied_index,
             sessions=len(machine.sessions),
+            is_current=fresh_ms is not None and now - fresh_ms < self._timing.session_ttl_ms,
+            state={**machine.counters, "state_bytes_max": machine.limits.state_size_bytes_max},
             members=members,
             transactions=self._transactions_status(),
             counters={**self.counters, **group.counters, **group.service.counters, **self.raft_log.counters},

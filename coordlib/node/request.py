@@ -31,6 +31,7 @@ __all__ = [
     "Do",
     "Expiry",
     "Failure",
+    "Instrument",
     "Interruption",
     "Join",
     "OpGen",
@@ -296,6 +297,9 @@ An operation. It knows neither threads nor tasks.
 It does all clean-up itself. If its caller gives up (Ctrl-C, a cancelled task), the exception is thrown into it. From
 then on it yields only detached requests, or a `Do` or `Together` that always ends.
 """
+
+Instrument: TypeAlias = Callable[[OpGen[Any]], Callable[[BaseException | None], None]]
+"""Called when an operation begins. Its result is called when the operation ends, with the error. Neither may raise."""
 
 
 def wake_all(requests: Iterable[Request]) -> None:

@@ -29,7 +29,7 @@ from dataclasses import asdict
 from functools import partial
 from typing import IO, Any, Final
 
-from coordlib.config import ClientSettings, MemberSettings
+from coordlib.config import MemberSettings
 from coordlib.errors import CoordError, StartError
 from coordlib.machine import commands
 from coordlib.node import fork
@@ -101,7 +101,7 @@ class HostDriver(MemberDriver):
     """Runs the member in this process, for all processes of this host."""
 
     def __init__(self, settings: MemberSettings, lock: PosixLock | None) -> None:
-        super().__init__(settings, partial(storage_of, settings, lock), also_bind=_endpoint(settings))
+        super().__init__(settings, partial(storage_of, settings, lock), also_bind=settings.local_endpoint)
         self._lock = lock
 
     def _close(self) -> None:
@@ -124,19 +124,7 @@ class AttachedDriver(ClientDriver):
     """
 
     def __init__(self, member: MemberSettings, lock: PosixLock | None = None) -> None:
-        others = [endpoint for name, endpoint in member.members.items() if name != member.node]
-        settings = ClientSettings(
-            cluster=member.cluster,
-            # While the secret is being changed, the socket takes only the newest one. The other members, or else the port of
-            # this one, take both.
-            endpoints=(_endpoint(member), *(others or [member.endpoint])),
-            secrets=member.secrets,
-            transport=member.transport,
-            name=f"{member.node}.{os.getpid()}",
-            timing=member.timing,
-            group=member.group,
-        )
-        super().__init__(settings)
+        super().__init__(member.for_client(f"{member.node}.{os.getpid()}"))
         self._member = member
         self._lock = lock
         self._look_ms = 0
@@ -251,13 +239,9 @@ class AttachedDriver(ClientDriver):
 
     def stats(self, timeout_seconds: float = 5.0) -> dict[str, Any]:
         """The status of the member, and under "client" that of this process."""
-        status = dict(self.ask_status(timeout_seconds).get(self._member.node, {}))
+        status = dict(self.ask_status(timeout_seconds, only=self._member.node).get(self._member.node, {}))
         status["client"] = super().stats(timeout_seconds)
         return status
-
-
-def _endpoint(settings: MemberSettings) -> str:
-    return f"ipc://{settings.data_dir}/socket"
 
 
 def open_presence(directory: str) -> IO[bytes]:

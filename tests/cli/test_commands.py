@@ -8,6 +8,7 @@ import pytest
 
 import coordlib
 from coordlib.cli import main
+from coordlib.cli.doctor import _file_system_problem
 from coordlib.wire.keys import ClusterKeys
 from tests.cli.conftest import Members, free_endpoint
 
@@ -33,7 +34,19 @@ def test_version_and_wrong_arguments_exit_like_argparse(capsys: pytest.CaptureFi
 
 
 def test_every_command_has_a_help_text(capsys: pytest.CaptureFixture[str]) -> None:
-    for command in ("serve", "status", "locks", "ids", "keys", "doctor", "demo", "check", "bench"):
+    for command in (
+        "serve",
+        "status",
+        "locks",
+        "map",
+        "stream",
+        "ids",
+        "keys",
+        "doctor",
+        "demo",
+        "check",
+        "bench",
+    ):
         with pytest.raises(SystemExit) as caught:
             main([command, "--help"])
         assert caught.value.code == 0
@@ -87,6 +100,27 @@ def test_doctor_reports_problems(
     monkeypatch.setenv("COORDLIB_NODE", "nobody")
     assert main(["doctor"]) == 1
     assert "FAIL settings" in capsys.readouterr().out
+
+
+def test_doctor_examines_a_running_member(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], solo: Members
+) -> None:
+    """Its port is not "taken". A wrong secret and the directory of another cluster are failures."""
+    settings = {"COORDLIB_NODE": "solo", "COORDLIB_DATA_DIR": str(solo.directory / "solo")}
+    for name, value in {**solo.environment, **settings}.items():
+        monkeypatch.setenv(name, value)
+    assert main(["doctor"]) == 0
+    assert "ok   cluster: solo leads term 1" in capsys.readouterr().out
+    monkeypatch.setenv("COORDLIB_CLUSTER", "other")
+    assert main(["doctor"]) == 1
+    out = capsys.readouterr().out
+    for words in ("FAIL data_dir", "FAIL cluster: cannot talk", "COORDLIB_SECRET"):
+        assert words in out
+
+
+@pytest.mark.skipif(not Path("/dev/shm").is_dir(), reason="needs a file system in memory")
+def test_doctor_warns_of_a_directory_in_memory() -> None:
+    assert "tmpfs" in _file_system_problem("/dev/shm")
 
 
 def _refuse(**_: object) -> object:

@@ -15,8 +15,10 @@ import pytest
 from coordlib import StartError
 from coordlib.cli import main
 from coordlib.cli.status import render
+from coordlib.monitoring.health import Survey
 from coordlib.wire.keys import generate_secret
 from tests.cli.conftest import Members, free_endpoint
+from tests.monitoring.conftest import TOKEN, Site
 from tests.programs import until
 
 OTHER_SECRET = generate_secret(lambda size: b"x" * size)
@@ -33,6 +35,9 @@ def test_status_shows_every_member_of_a_healthy_cluster(
     environment: Members, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A leader, two followers, indexes and sessions. The exit code is 0, and there are no problems."""
+    until(
+        lambda: all(m["is_up"] for c in environment.clusters.values() for m in c.stats()["members"].values())
+    )
     # A follower applies an entry a moment after the leader.
     until(lambda: all(cluster.stats()["sessions"] == 3 for cluster in environment.clusters.values()))
     assert main(["status"]) == 0
@@ -55,6 +60,7 @@ def test_status_learns_the_other_members_from_one_endpoint(
     (tmp_path / "secret").write_text(f"# of the tests\n{three.secret}\n")
     monkeypatch.setenv("COORDLIB_SECRET", OTHER_SECRET)  # the argument overrides it
     arguments = ["--endpoint", three.endpoints["b"], "--cluster", "shop"]
+    until(lambda: all(m["is_up"] for c in three.clusters.values() for m in c.stats()["members"].values()))
     assert main(["status", "--json", *arguments, "--secret-file", str(tmp_path / "secret")]) == 0
     answer = json.loads(capsys.readouterr().out)
     assert sorted(answer["members"]) == ["a", "b", "c"]
@@ -147,10 +153,10 @@ def test_a_follower_names_the_leader() -> None:
     numbers = {"is_formed": True, "commit_index": 9, "applied_index": 9, "sessions": 3, "clients": 0}
     members = {name: {"endpoint": f"tcp://{name}:7400"} for name in "abc"}
     follower = {**numbers, "role": "follower", "members": members}
-    text = render("shop", {"b": {**follower, "term": 4, "leader": "a"}}, [])
+    text = render(Survey("shop", {"b": {**follower, "term": 4, "leader": "a"}}))
     assert text.startswith("cluster 'shop': a leads term 4\n")
     statuses = {"b": {**follower, "term": 4, "leader": "a"}, "c": {**follower, "term": 5, "leader": ""}}
-    assert "NO LEADER" in render("shop", statuses, [])
+    assert "NO LEADER" in render(Survey("shop", statuses))
 
 
 def test_each_problem_is_shown_once() -> None:
@@ -162,7 +168,7 @@ def test_each_problem_is_shown_once() -> None:
         "wire_problems": {"b": "cannot talk to b", "b2": "cannot talk to b"},
         "wire": {"auth-failed": 1200, "refused-wrong-key": 3, "frames_sent": 9, "quarantined": 0},
     }
-    text = render("shop", {"a": status}, ["cannot talk to c"])
+    text = render(Survey("shop", {"a": status}, ["cannot talk to c"]))
     assert "not formed yet" in text
     for words in ("1,200 messages that failed authentication", "3 connections refused", "another's", "to c"):
         assert words in text
@@ -280,6 +286,32 @@ def test_a_signal_stops_serve_during_its_start(tmp_path: Path, served: list[Serv
     code, rest = served[0].end(signal.SIGTERM)
     assert code == 0
     assert "Traceback" not in rest
+
+
+def test_serve_answers_probes_while_it_waits_for_the_others(tmp_path: Path, served: list[Served]) -> None:
+    environment = {"COORDLIB_SECRET": OTHER_SECRET, "COORDLIB_CLUSTER": "shop", "COORDLIB_HTTP_TOKEN": TOKEN}
+    members = f"a={free_endpoint()},b={free_endpoint()}"
+    arguments = ("--http", "127.0.0.1:0", "--node", "a", "--members", members, "--data-dir", "data")
+    served.append(Served(tmp_path, *arguments, environment=environment))
+    site = Site(served[0].first_line().split()[-1])
+    assert [site.ask(path)[0] for path in ("livez", "readyz", "metrics")] == [200, 503, 200]
+    assert site.overview()["headline"] == "not formed yet"
+    code, err = served[0].end(signal.SIGTERM)
+    assert code == 0
+    assert "Traceback" not in err
+
+
+def test_serve_explains_a_bad_http_address(
+    solo: Members, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    taken = solo.endpoints["solo"].removeprefix("tcp://")
+    for address, words in (
+        ("7480", "must look like"),
+        (":70000", "must look like"),
+        (taken, "another address"),
+    ):
+        assert main(["serve", "--config", str(config_of(tmp_path)), "--http", address]) == 2
+        assert words in capsys.readouterr().err
 
 
 def test_serve_explains_why_it_cannot_start(

@@ -1,0 +1,51 @@
+"""The web server of `coordlib serve --http`."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import uvicorn
+from starlette.types import ASGIApp
+
+from coordlib.errors import ConfigError, StartError
+
+__all__ = ["serving"]
+
+STOP_SECONDS: Final = 1  # for requests that are under way
+
+
+@contextmanager
+def serving(application: ASGIApp, address: str) -> Iterator[str]:
+    """
+    Serve an application on a thread, and give its URL to the block. Without a host, `address` means all of this machine.
+
+    Raises:
+        ConfigError, StartError: The address is malformed, or cannot be used.
+    """
+    host, colon, port = address.rpartition(":")
+    if not colon or not port.isdecimal() or int(port) > 65535:
+        raise ConfigError(f"--http must look like :7480 or 127.0.0.1:7480; got {address!r}")
+    is_dual = not host and socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if is_dual or ":" in host else socket.AF_INET
+    try:
+        listener = socket.create_server((host.strip("[]"), int(port)), family=family, dualstack_ipv6=is_dual)
+    except OSError as error:
+        raise StartError(
+            f"cannot listen at {address}: {error.strerror}. Give --http another address"
+        ) from error
+    config = uvicorn.Config(
+        application, ws="none", log_config=None, log_level="warning", timeout_graceful_shutdown=STOP_SECONDS
+    )
+    server = uvicorn.Server(config)
+    thread = threading.Thread(target=server.run, args=([listener],), name="coordlib-http", daemon=True)
+    with listener:
+        thread.start()
+        try:
+            yield f"http://{host or 'localhost'}:{listener.getsockname()[1]}/"
+        finally:
+            server.should_exit = True
+            thread.join(2 * STOP_SECONDS)

@@ -1,0 +1,50 @@
+"""`coordlib map`: list, read and change replicated maps."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from typing import Any
+
+from coordlib.api.base import ABSENT
+from coordlib.api.maps import Map
+from coordlib.cli.client import Client
+from coordlib.cli.values import named_rows, parse_json, print_rows, read_argument, to_json
+from coordlib.errors import UsageError
+from coordlib.machine.maps import Maps
+
+__all__ = ["run"]
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Return 1 if the key of `get` or `rm` is missing."""
+    with Client(arguments) as client:
+        if arguments.map is None:
+            rows = named_rows(client, Maps.listing, ("map", "keys", "bytes", "revision"), arguments.prefix)
+            print_rows(arguments, rows, "no maps")
+            return 0
+        items: Map[Any, Any] = client.cluster.map(arguments.map)
+        if arguments.action == "ls":
+            found = items.items(prefix=arguments.prefix, limit=arguments.count + 1)
+            print_rows(arguments, ({"key": key, "value": value} for key, value in found), "no keys")
+            return 0
+        key = _key(arguments.key, arguments.key_type)
+        if arguments.action == "put":
+            text = read_argument(arguments.value)
+            value = text if arguments.text else parse_json(text, "For a plain text, add --text")
+            items.put(key, value, ttl=arguments.ttl)
+            return 0
+        if arguments.action == "rm" and items.delete(key):
+            return 0
+        if arguments.action == "get" and (value := items.get(key, ABSENT)) is not ABSENT:
+            print(to_json(value))
+            return 0
+    print(f"coordlib map: {arguments.map!r} has no key {key!r}", file=sys.stderr)
+    return 1
+
+
+def _key(text: str, kind: str) -> str | int | bytes:
+    try:
+        return int(text) if kind == "int" else bytes.fromhex(text) if kind == "hex" else text
+    except ValueError:
+        raise UsageError(f"the key {text!r} does not fit --key-type {kind}") from None

@@ -1,0 +1,57 @@
+"""`coordlib stream`: list, read and follow event streams, or append an event."""
+
+from __future__ import annotations
+
+import argparse
+from typing import Any
+
+from coordlib import ANY
+from coordlib.api.streams import Event
+from coordlib.cli.client import Client
+from coordlib.cli.values import named_rows, parse_json, print_rows, read_argument, to_json
+from coordlib.errors import UsageError
+from coordlib.machine.streams import Streams
+
+__all__ = ["run"]
+
+
+def run(arguments: argparse.Namespace) -> int:
+    actions = {"ls": _list, "read": _read, "append": _append, "follow": _follow}
+    with Client(arguments) as client:
+        actions[arguments.action](arguments, client)
+    return 0
+
+
+def _list(arguments: argparse.Namespace, client: Client) -> None:
+    rows = named_rows(client, Streams.listing, ("stream", "version", "position"), arguments.prefix)
+    print_rows(arguments, rows, "no streams")
+
+
+def _read(arguments: argparse.Namespace, client: Client) -> None:
+    events = client.cluster.stream(arguments.stream).read(after=arguments.after, backward=arguments.backward)
+    print_rows(arguments, map(_fields, events), "no events")
+
+
+def _append(arguments: argparse.Namespace, client: Client) -> None:
+    advice = """Write the data like '{"amount": 7}'"""
+    data = parse_json(read_argument(arguments.data), advice)
+    if not isinstance(data, dict):
+        raise UsageError(f"the data of an event is a JSON object. {advice}")
+    expected = ANY if arguments.expected is None else arguments.expected
+    print(client.cluster.stream(arguments.stream).append((arguments.type, data), expected=expected).version)
+
+
+def _follow(arguments: argparse.Namespace, client: Client) -> None:
+    for event in client.cluster.subscribe(after=arguments.after, category=arguments.category):
+        print(to_json({"stream": event.stream, **_fields(event)}), flush=True)
+
+
+def _fields(event: Event) -> dict[str, Any]:
+    return {
+        "version": event.version,
+        "position": event.position,
+        "time": event.time.isoformat(timespec="milliseconds"),
+        "type": event.type,
+        "data": event.data,
+        "metadata": event.metadata,
+    }

@@ -1,0 +1,75 @@
+"""Values of maps and events on the command line: JSON in, JSON out."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
+from typing import Any
+
+from coordlib.cli.client import PAGE, Client, format_table
+from coordlib.errors import UsageError
+
+__all__ = ["named_rows", "parse_json", "print_rows", "printable", "read_argument", "to_json"]
+
+
+def printable(text: str) -> str:
+    """Escape control characters. Names come from applications, and must not steer the terminal."""
+    return "".join(one if one.isprintable() else repr(one)[1:-1] for one in text)
+
+
+def read_argument(text: str) -> str:
+    return sys.stdin.read() if text == "-" else text
+
+
+def parse_json(text: str, advice: str) -> Any:
+    try:
+        return json.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise UsageError(f"{text!r:.60} is no JSON ({error}). Nothing was written. {advice}") from error
+
+
+def to_json(value: Any) -> str:
+    """Bytes become hexadecimal digits. Dates and other values without a form in JSON become texts."""
+    return json.dumps(_plain(value), ensure_ascii=False)
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, Mapping):
+        return {str(_plain(key)): _plain(item) for key, item in value.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return [_plain(item) for item in value]
+    if isinstance(value, bytes):
+        return value.hex()
+    return value if isinstance(value, str | int | float | None) else str(value)
+
+
+def named_rows(
+    client: Client, listing: Any, columns: Iterable[str], prefix: str | None
+) -> Iterator[dict[str, Any]]:
+    """Yield the rows of a listing whose names have the prefix."""
+    for name, *rest in client.rows(lambda after: listing.encode(after, PAGE)):
+        text = name.decode("utf-8", "backslashreplace")
+        if text.startswith(prefix or ""):
+            yield dict(zip(columns, (text, *rest), strict=False))
+
+
+def print_rows(arguments: argparse.Namespace, rows: Iterable[dict[str, Any]], empty: str) -> None:
+    """Print the first -n rows, as a table or (with --json) as a list."""
+    found = list(islice(rows, arguments.count + 1))
+    shown = found[: arguments.count]
+    if arguments.json:
+        print(to_json(shown))
+    elif shown:
+        cells = [[_cell(column, value) for column, value in row.items()] for row in shown]
+        print("\n".join(format_table([list(shown[0]), *cells])))
+    else:
+        print(empty)
+    if len(found) > len(shown):
+        print("... and more (-n)", file=sys.stderr)
+
+
+def _cell(column: str, value: Any) -> str:
+    return printable(value if isinstance(value, str) and column != "value" else to_json(value))

@@ -1,0 +1,85 @@
+"""`coordlib status --watch`: the status page in a terminal."""
+
+from __future__ import annotations
+
+import time
+from contextlib import closing, nullcontext, suppress
+from typing import Final
+
+from rich.console import Console, Group, RenderableType
+from rich.live import Live
+from rich.panel import Panel
+from rich.table import Table as Grid
+from rich.text import Text
+
+from coordlib.cli.values import printable
+from coordlib.config import ClientSettings
+from coordlib.monitoring.observer import Observer
+from coordlib.monitoring.overview import Overview, Table, take_overview
+
+__all__ = ["draw", "watch"]
+
+REFRESH_SECONDS: Final = 1.0
+FRAME_LINES: Final = 3  # of a table: two borders and the titles
+_COLOURS: Final = {"healthy": "green", "degraded": "yellow", "unavailable": "red"}
+_ROLE_STYLES: Final = {"leader": "bold cyan", "follower": "", "no answer": "red"}
+
+
+def watch(settings: ClientSettings) -> int:
+    """Draw the cluster every second until Ctrl-C, also while no member answers. A pipe gets one picture after the other."""
+    console = Console()
+    screen = (
+        Live(console=console, screen=True, auto_refresh=False) if console.is_interactive else nullcontext()
+    )
+    with suppress(KeyboardInterrupt), closing(Observer(settings)) as observer, screen as live:
+        while True:
+            picture = draw(take_overview(observer), console)
+            if live is None:
+                console.print(picture)
+            else:
+                live.update(picture, refresh=True)
+            time.sleep(REFRESH_SECONDS)
+    return 0
+
+
+def draw(overview: Overview, console: Console) -> Group:
+    """The members and the problems, and as much of the tables as fits on the screen."""
+    colour = _COLOURS[overview.health]
+    parts: list[RenderableType] = [
+        Text.assemble(
+            (f" {overview.health} ", f"reverse {colour}"),
+            (f" {overview.cluster}: ", "bold"),
+            overview.headline,
+        ),
+        Text(
+            "   ".join(
+                [time.strftime("%X"), *(f"{name} {value}" for name, value in overview.totals.items())]
+            ),
+            "dim",
+        ),
+        *(Text(f"! {printable(text)}", colour) for text in overview.problems),
+    ]
+    if members := overview.members:
+        columns = ["Name", "Role", *(f">{fact}" for fact in members[0].facts), "Endpoint"]
+        rows = [[member.name, member.role, *member.facts.values(), member.endpoint] for member in members]
+        styles = [_ROLE_STYLES.get(member.role, "yellow") for member in members]
+        parts.append(_panel(Table("Members", columns, rows), len(rows), styles))
+    lines_left = console.height - len(console.render_lines(Group(*parts)))
+    tables = [table for table in overview.tables if table.rows][: max(0, lines_left) // (FRAME_LINES + 2)]
+    for place, table in enumerate(tables):
+        row_count = min(len(table.rows), lines_left // (len(tables) - place) - FRAME_LINES)
+        parts.append(_panel(table, row_count))
+        lines_left -= row_count + FRAME_LINES
+    return Group(*parts)
+
+
+def _panel(table: Table, row_count: int, styles: list[str] | None = None) -> Panel:
+    grid = Grid(box=None, expand=True, pad_edge=False, header_style="dim", row_styles=styles)
+    for title in table.columns:
+        is_number = title.startswith(">")
+        grid.add_column(title.lstrip(">"), justify="right" if is_number else "left", no_wrap=is_number)
+    for row in table.rows[:row_count]:
+        grid.add_row(*(Text(printable(cell), no_wrap=True, overflow="ellipsis") for cell in row))
+    is_cut = table.has_more or row_count < len(table.rows)
+    title = f"{table.title} (first {row_count})" if is_cut else table.title
+    return Panel(grid, title=Text(title, "bold default"), title_align="left", border_style="bright_black")

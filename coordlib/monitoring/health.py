@@ -1,0 +1,177 @@
+"""
+What the statuses of the members mean. `coordlib status`, `coordlib doctor` and the status page all say it in these words.
+
+A member that is not formed yet, or runs an older version, reports fewer keys. So most keys are optional here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, TypeAlias
+
+__all__ = ["IN_DOUBT_MS_MAX", "Status", "Survey", "disk_problem", "format_duration", "format_size"]
+
+Status: TypeAlias = Mapping[str, Any]
+
+LAG_MAX: Final = 20_000  # entries; a busy cluster writes so many in about a second
+CLOCK_SPREAD_MS_MAX: Final = 2000  # NTP keeps clocks far closer
+FREE_BYTES_MIN: Final = 256 << 20  # for new segments of the log, beside the room for snapshots
+LATE_MS_MAX: Final = 300  # the shortest election timeout, by default
+IN_DOUBT_MS_MAX: Final = 60_000
+"""Recovery finishes the branches of a transaction faster than this, if all processes run."""
+
+_BAD_INPUT: Final = {
+    "auth-failed": "messages that failed authentication",
+    "quarantined": "messages of peers in quarantine after failed authentications",
+    "untrusted_messages": "messages of members that are not trusted yet",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """
+    The answers of the members at one moment.
+
+    Attributes:
+        statuses: Member -> its status, if it has answered.
+        connection_problems: Why the observer cannot talk to other members.
+        duration_ms: All statuses were made within this time.
+    """
+
+    cluster: str
+    statuses: Mapping[str, Status]
+    connection_problems: Sequence[str] = ()
+    duration_ms: int = 0
+
+    @property
+    def newest(self) -> Status:
+        """The status of the member that has applied the most entries; empty if no member answers."""
+        return max(self.statuses.values(), key=lambda status: status.get("applied_index", 0), default={})
+
+    @property
+    def endpoints(self) -> dict[str, str]:
+        """Member -> endpoint, sorted by name. Before the cluster is formed, the endpoints are empty."""
+        listed = {name: entry["endpoint"] for name, entry in self.newest.get("members", {}).items()}
+        return dict(sorted((listed or dict.fromkeys(self.statuses, "")).items()))
+
+    @property
+    def silent(self) -> list[str]:
+        return [name for name in self.endpoints if name not in self.statuses]
+
+    @property
+    def term(self) -> int:
+        return max((status.get("term", 0) for status in self.statuses.values()), default=0)
+
+    @property
+    def leader(self) -> str:
+        """The leader of the newest term, or "". Its followers name it, too: it may be out of reach."""
+        return max((s["leader"] for s in self.statuses.values() if s.get("term") == self.term), default="")
+
+    @property
+    def commit_index(self) -> int:
+        return max((status.get("commit_index", 0) for status in self.statuses.values()), default=0)
+
+    @property
+    def headline(self) -> str:
+        if not self.statuses:
+            return "no member answers"
+        if not any(status.get("is_formed") for status in self.statuses.values()):
+            return "not formed yet"
+        if not self.leader:
+            return "NO LEADER: only stale reads work, and no writes"
+        return f"{self.leader} leads term {self.term}"
+
+    def role(self, name: str) -> str:
+        if name not in self.statuses:
+            return "no answer"
+        return str(self.statuses[name].get("members", {}).get(name, {}).get("role", "not formed"))
+
+    def lag(self, name: str) -> int:
+        """The committed entries that an answering member has not applied."""
+        return max(0, self.commit_index - int(self.statuses[name].get("applied_index", 0)))
+
+    def problems(self) -> list[str]:
+        """Everything that is wrong now. Each text goes away with its cause."""
+        texts = list(self.connection_problems)
+        for name, endpoint in self.endpoints.items():
+            if name in self.statuses:
+                texts += [f"{name}: {text}" for text in self._member_problems(name)]
+            else:
+                texts.append(f"{name} at {endpoint} does not answer: is it running and reachable?")
+        return list(dict.fromkeys([*texts, *self._clock_problems(), *self._state_problems()]))
+
+    def incidents(self) -> Iterator[str]:
+        """The bad input and the pauses of each member since its start. Their causes may be gone."""
+        for name, status in sorted(self.statuses.items()):
+            for code, count in sorted({**status.get("counters", {}), **status.get("wire", {})}.items()):
+                if count and code in _BAD_INPUT:
+                    yield f"{name}: {count:,} {_BAD_INPUT[code]}"
+                elif count and code.startswith("refused-"):
+                    yield (
+                        f"{name}: {count:,} connections refused ({code.removeprefix('refused-')}): a wrong secret, "
+                        "another cluster, or a port probe"
+                    )
+            if status.get("late_ms_max", 0) > LATE_MS_MAX:
+                yield (
+                    f"{name}: once did not run for {status['late_ms_max']:,} ms. Look for a slow disk, a CPU limit, or "
+                    'busy threads in its process (isolation="process" helps against these)'
+                )
+
+    def _member_problems(self, name: str) -> Iterator[str]:
+        status = self.statuses[name]
+        about_silent = tuple(f"member {other!r} at " for other in self.silent)  # `problems` names these once
+        yield from (text for text in status.get("problems", ()) if not text.startswith(about_silent))
+        yield from status.get("wire_problems", {}).values()
+        for other, entry in status.get("members", {}).items():
+            if other in self.statuses and not entry.get("is_up", True):
+                yield f"cannot reach {other} at {entry['endpoint']}, although {other} runs: check the address and firewalls"
+        if self.lag(name) > LAG_MAX:
+            yield f"{self.lag(name):,} entries behind. If this number does not fall, its disk or network is too slow"
+        free_bytes = status.get("disk", {}).get("free_bytes")
+        if free_bytes is not None and (
+            text := disk_problem(free_bytes, status.get("state", {}).get("state_bytes", 0))
+        ):
+            yield text
+
+    def _clock_problems(self) -> Iterator[str]:
+        clocks = sorted((s["wall_ms"], name) for name, s in self.statuses.items() if "wall_ms" in s)
+        if clocks and (spread_ms := clocks[-1][0] - clocks[0][0]) > CLOCK_SPREAD_MS_MAX + self.duration_ms:
+            yield (
+                f"the clock of {clocks[-1][1]} is {format_duration(spread_ms)} ahead of the clock of {clocks[0][1]}. "
+                "Locks stay safe, but dates may be wrong: run NTP on all hosts"
+            )
+
+    def _state_problems(self) -> Iterator[str]:
+        state, transactions = self.newest.get("state", {}), self.newest.get("transactions", {})
+        if state and state["state_bytes"] > 0.9 * state["state_bytes_max"]:
+            yield (
+                f"the state takes {format_size(state['state_bytes'])} of {format_size(state['state_bytes_max'])}. At the "
+                "limit, writes are refused: delete keys (`coordlib map ls` shows the sizes)"
+            )
+        if (age_ms := transactions.get("pending_oldest_ms", 0)) > IN_DOUBT_MS_MAX:
+            yield f"a transaction has been unfinished for {format_duration(age_ms)}: see `coordlib tx in-doubt`"
+        if transactions.get("heuristics"):
+            yield "a branch of a transaction was ended by hand: see `coordlib tx in-doubt`"
+
+
+def disk_problem(free_bytes: int, state_bytes: int = 0) -> str:
+    """A warning if the disk has no room for the next snapshot and the log until then; else ""."""
+    if free_bytes >= FREE_BYTES_MIN + 2 * state_bytes:
+        return ""
+    return f"only {format_size(free_bytes)} of the disk are free. A member stops when its disk is full: make room"
+
+
+def format_size(size_bytes: int) -> str:
+    for shift, unit in ((40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")):
+        if size_bytes >> shift:
+            return f"{size_bytes / (1 << shift):.1f} {unit}"
+    return f"{size_bytes} B"
+
+
+def format_duration(duration_ms: int) -> str:
+    seconds = max(0, duration_ms) // 1000
+    for length, unit in ((86_400, "days"), (3600, "h"), (60, "min")):
+        if seconds >= 2 * length:
+            return f"{seconds // length} {unit}"
+    return f"{seconds} s"

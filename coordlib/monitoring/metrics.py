@@ -1,0 +1,161 @@
+"""Metrics for Prometheus. A scrape reads the status of the node; only the operations are measured as they happen."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Iterator
+from functools import cache
+from itertools import accumulate
+from time import perf_counter
+from typing import Any, Final
+
+from prometheus_client import Counter, Histogram
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.multiprocess import MultiProcessCollector
+from prometheus_client.registry import Collector
+
+from coordlib.errors import ConfigError, CoordError
+from coordlib.monitoring.base import error_code, operation_name
+from coordlib.monitoring.health import Status
+from coordlib.node.request import OpGen
+
+__all__ = ["Metrics"]
+
+# From a read by lease to a long wait for a lock.
+BUCKETS_SECONDS: Final = (
+    0.00025,
+    0.0005,
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1,
+    2.5,
+    10,
+    60,
+)
+
+# Name, place in the status, help. A name with "_total" is a counter. A name with "_seconds" is in ms in the status.
+_NUMBERS: Final = (
+    ("term", "term", "The newest term that this node knows."),
+    ("leader_changes_total", "counters.leader_changes", "New leaders that this node has seen."),
+    ("commit_index", "commit_index", "The last log entry that is committed."),
+    ("applied_index", "applied_index", "The last log entry that this member has applied."),
+    ("snapshot_index", "snapshot_index", "The last log entry in the snapshot of this member."),
+    ("requests_pending", "calls_pending", "Requests of this node that have no answer yet."),
+    ("sessions_expired_total", "counters.expired", "Sessions that this member has ended as leader."),
+    ("late_max_seconds", "late_ms_max", "The longest time for which the node thread did not run."),
+    ("disk_free_bytes", "disk.free_bytes", "Free room in the file system of data_dir."),
+    ("disk_size_bytes", "disk.size_bytes", "Size of the file system of data_dir."),
+    ("state_bytes", "state.state_bytes", "Size of the replicated state."),
+    ("state_limit_bytes", "state.state_bytes_max", "At this size of the state, writes are refused."),
+    ("transactions_pending", "transactions.pending", "Decided transactions with unfinished branches."),
+    ("transactions_pending_oldest_seconds", "transactions.pending_oldest_ms", "Age of the oldest pending transaction."),
+    ("transactions_heuristic", "transactions.heuristics", "Branches that people have ended by hand."),
+    ("transactions_in_doubt", "transactions_here.in_doubt", "Transactions with prepared branches in this process."),
+)  # fmt: skip
+
+# Numbers of the machine that do not count its objects.
+_NO_OBJECTS: Final = re.compile("^tx_|_bytes|_ms$|_index$|^(duplicates|errors|grants)$")
+
+
+class Metrics(Collector):
+    """
+    The collector of one handle, and the `request.Instrument` that measures its operations.
+
+    Raises:
+        ConfigError: PROMETHEUS_MULTIPROC_DIR is set, but cannot be used.
+    """
+
+    def __init__(self, stats: Callable[[], Status]) -> None:
+        self._stats = stats
+        self._directory = os.environ.get("PROMETHEUS_MULTIPROC_DIR")
+        if self._directory is not None and not os.access(f"{self._directory}/.", os.W_OK):
+            raise ConfigError(
+                f"PROMETHEUS_MULTIPROC_DIR={self._directory} is no writable directory: create it"
+            )
+        self._durations = Histogram(
+            "coordlib_operation_duration_seconds",
+            "Duration of operations, as their callers see it.",
+            ["operation"],
+            buckets=BUCKETS_SECONDS,
+            registry=None,
+        )
+        self._errors = Counter(
+            "coordlib_operation_errors", "Failed operations.", ["operation", "code"], registry=None
+        )
+        self._durations_of = cache(self._durations.labels)
+
+    def __call__(self, operation: OpGen[Any]) -> Callable[[BaseException | None], None]:
+        name, begin = operation_name(operation), perf_counter()
+
+        def end(error: BaseException | None) -> None:
+            self._durations_of(name).observe(perf_counter() - begin)
+            if code := error_code(error):
+                self._errors.labels(name, code).inc()
+
+        return end
+
+    def describe(self) -> list[Metric]:
+        """Without this method, a registry would call `collect` at once, and so start the node."""
+        return []
+
+    def collect(self) -> Iterator[Metric]:
+        try:
+            status = self._stats()
+        except CoordError:
+            status = {}
+        yield GaugeMetricFamily("coordlib_up", "1 if the node answers.", "node" in status)
+        if "node" in status:
+            yield from _numbers(status)
+            yield from _families(status)
+        if self._directory is None:
+            yield from self._durations.collect()
+            yield from self._errors.collect()
+        else:
+            workers: Collector = MultiProcessCollector(None, self._directory)  # type: ignore[no-untyped-call]
+            yield from (
+                metric for metric in workers.collect() if metric.name.startswith("coordlib_operation_")
+            )
+
+
+def _numbers(status: Status) -> Iterator[Metric]:
+    has_leader = not status["problems"] if status.get("is_client") else bool(status.get("leader"))
+    yield GaugeMetricFamily("coordlib_has_leader", "1 if this node has a leader.", has_leader)
+    yield GaugeMetricFamily("coordlib_is_leader", "1 if this member leads.", status.get("role") == "leader")
+    for name, place, text in _NUMBERS:
+        section, _, key = place.rpartition(".")
+        value = (status.get(section, {}) if section else status).get(key)
+        if value is not None:
+            kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+            yield kind(f"coordlib_{name}", text, value / 1000 if name.endswith("_seconds") else value)
+
+
+def _families(status: Status) -> Iterator[Metric]:
+    up = GaugeMetricFamily("coordlib_member_up", "1 if this member reaches that one.", labels=["member"])
+    for name, entry in status.get("members", {}).items():
+        up.add_metric([name], entry["is_up"])
+    objects = GaugeMetricFamily("coordlib_objects", "Objects in the replicated state.", labels=["kind"])
+    for name, count in status.get("state", {}).items():
+        if not _NO_OBJECTS.search(name):
+            objects.add_metric([name], count)
+    wire = CounterMetricFamily(
+        "coordlib_wire_events", "Frames, lost connections and bad input.", labels=["event"]
+    )
+    for name, count in status.get("wire", {}).items():
+        wire.add_metric([name], count)
+    yield from (up, objects, wire)
+    if disk := status.get("disk"):
+        bounds = [str(2**power / 1000) for power in range(len(disk["writes"]) - 1)]
+        yield HistogramMetricFamily(
+            "coordlib_disk_write_duration_seconds",
+            "Duration of a write to the log, with its fdatasync.",
+            buckets=list(zip([*bounds, "+Inf"], accumulate(disk["writes"]), strict=True)),
+            sum_value=disk["writes_ms"] / 1000,
+        )

@@ -1,0 +1,81 @@
+"""A client that only looks. It opens no session, so it writes nothing to the log and needs no quorum."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Any, Final, Self
+
+from coordlib.config import ClientSettings
+from coordlib.machine import commands
+from coordlib.monitoring.health import Survey
+from coordlib.node.client_driver import ClientDriver
+from coordlib.node.request import Failure, OpGen, Request, Together, run
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["Observer"]
+
+SETTLE_MS: Final = 1000
+"""A new observer waits so long for its connections. After that, a member without one counts as silent."""
+
+
+class Observer:
+    """
+    Connects to all members until it is closed. Thread-safe.
+
+    A `with` block begins when one member answers, and raises StartError if none does.
+    """
+
+    def __init__(self, settings: ClientSettings) -> None:
+        self._cluster = settings.cluster
+        self._timeout_ms = settings.timing.request_timeout_ms
+        self.driver = ClientDriver(settings, wants_session=False)
+        self.driver.begin()
+        self._settled_ms = 0
+
+    def __enter__(self) -> Self:
+        try:
+            self.driver.start()
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self, *_: object) -> None:
+        self.driver.stop(0)
+
+    def survey(self) -> Survey:
+        """Ask every member for its status."""
+        driver = self.driver
+        self._settled_ms = self._settled_ms or driver.clock() + min(SETTLE_MS, self._timeout_ms)
+        while True:
+            begin_ms = driver.clock()
+            statuses = driver.ask_status(self._timeout_ms / 1000)
+            own = driver.stats()
+            problems = [*own["problems"][1:], *own["wire_problems"].values()]
+            survey = Survey(self._cluster, statuses, problems, driver.clock() - begin_ms)
+            if (statuses and not survey.silent) or begin_ms >= self._settled_ms:
+                return survey
+            time.sleep(0.05)
+
+    def query(self, bodies: Sequence[bytes], *, may_be_stale: bool) -> list[Any]:
+        """
+        Send queries together, and return their decoded replies. With `may_be_stale`, any member may answer.
+
+        Raises:
+            CoordError: One of them failed.
+        """
+        kind = RequestKind.LOCAL_QUERY if may_be_stale else RequestKind.QUERY
+
+        def operation() -> OpGen[list[Any]]:
+            deadline_ms = self.driver.clock() + self._timeout_ms
+            outcomes = yield Together([Request(kind, body, deadline_ms) for body in bodies])
+            for outcome in outcomes:
+                if isinstance(outcome, Failure):
+                    raise outcome.error
+            return [commands.decode_reply(outcome.value) for outcome in outcomes]
+
+        return run(self.driver, operation())

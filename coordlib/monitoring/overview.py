@@ -1,0 +1,230 @@
+"""
+Everything that the status page and `coordlib status --watch` show, ready to print.
+
+Both draw any table that they get. So a new kind of state needs one method of `_Tables`, and its place in `_Tables.all`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from coordlib.errors import CoordError
+from coordlib.machine.locks import Locks
+from coordlib.machine.maps import Maps
+from coordlib.machine.services import Services
+from coordlib.machine.streams import StoredEvent, Streams
+from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.monitoring.health import Survey, format_duration, format_size
+from coordlib.monitoring.observer import Observer
+from coordlib.txn.gtid import mint_ms_of, text_of
+
+__all__ = ["Member", "Overview", "Table", "take_overview"]
+
+ROWS_MAX: Final = 50
+RECENT_MAX: Final = 20
+WAITERS_NAMED: Final = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Table:
+    """
+    Attributes:
+        columns: Their titles. A title that begins with ">" is aligned to the right.
+        rows: Texts, also for numbers: JavaScript would round a fencing token.
+        empty: Shown if there is no row. Without this text, an empty table is left out.
+        has_more: Only the first rows are here.
+    """
+
+    title: str
+    columns: Sequence[str]
+    rows: Sequence[Sequence[str]]
+    empty: str = ""
+    has_more: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    name: str
+    role: str
+    endpoint: str
+    facts: dict[str, str] = field(default_factory=dict)
+    disk_used: float | None = None  # 0 to 1
+
+
+@dataclass(frozen=True, slots=True)
+class Overview:
+    cluster: str
+    health: str  # "healthy", "degraded" or "unavailable"
+    headline: str
+    problems: list[str]
+    commit_index: int
+    totals: dict[str, str]
+    members: list[Member]
+    tables: list[Table]
+
+
+def take_overview(observer: Observer, prefix: str = "") -> Overview:
+    """
+    Ask the members. Without a leader, the tables show the state of one member.
+
+    Args:
+        prefix: List only locks, maps and the like whose names begin with it.
+    """
+    survey = observer.survey()
+    problems = survey.problems()
+    tables = []
+    if survey.newest.get("is_formed"):
+        try:
+            tables = _Tables(
+                observer, prefix.encode(), may_be_stale=survey.leader not in survey.statuses
+            ).all()
+        except CoordError as error:
+            problems.append(f"the replicated state cannot be read now: {error.message}")
+    return Overview(
+        cluster=survey.cluster,
+        health="unavailable" if not survey.leader else "degraded" if problems else "healthy",
+        headline=survey.headline,
+        problems=problems,
+        commit_index=survey.commit_index,
+        totals=_totals(survey),
+        members=[_member(survey, name, endpoint) for name, endpoint in survey.endpoints.items()],
+        tables=[table for table in (*tables, _log(survey)) if table.rows or table.empty],
+    )
+
+
+def _totals(survey: Survey) -> dict[str, str]:
+    state = survey.newest.get("state")
+    if state is None:
+        return {}
+    counts = {name.capitalize(): f"{state[name]:,}" for name in ("sessions", "locks", "keys", "events")}
+    return {**counts, "State": format_size(state["state_bytes"])}
+
+
+def _member(survey: Survey, name: str, endpoint: str) -> Member:
+    status = survey.statuses.get(name, {})
+    disk = status.get("disk", {})
+    facts = dict.fromkeys(("Applied", "Lag", "Mean write", "Disk free"), "-")
+    disk_used = None
+    if "applied_index" in status:
+        facts.update(Applied=f"{status['applied_index']:,}", Lag=f"{survey.lag(name):,}")
+    if write_count := sum(disk.get("writes", ())):
+        facts["Mean write"] = f"{disk['writes_ms'] / write_count:.1f} ms"
+    if disk.get("size_bytes"):
+        facts["Disk free"] = format_size(disk["free_bytes"])
+        disk_used = 1 - disk["free_bytes"] / disk["size_bytes"]
+    return Member(name, survey.role(name), endpoint, facts, disk_used)
+
+
+def _log(survey: Survey) -> Table:
+    lines = [
+        (age_ms, name, text)
+        for name, status in survey.statuses.items()
+        for age_ms, text in status.get("recent_log", ())
+    ]
+    rows = [(name, text, format_duration(age_ms)) for age_ms, name, text in sorted(lines)[:RECENT_MAX]]
+    return Table("Log of the members", ("Member", "Message", ">Age"), rows)
+
+
+def _text(name: bytes) -> str:
+    return name.decode("utf-8", "backslashreplace")
+
+
+class _Tables:
+    """Reads the replicated state. The number of queries and the size of their replies are bounded."""
+
+    def __init__(self, observer: Observer, prefix: bytes, *, may_be_stale: bool) -> None:
+        self._observer = observer
+        self._prefix = prefix
+        self._may_be_stale = may_be_stale
+        self._now_ms: int = self._ask(Transactions.clock.encode())[0]
+
+    def all(self) -> list[Table]:
+        return [
+            self._locks(),
+            self._maps(),
+            self._streams(),
+            self._events(),
+            self._transactions(),
+            self._services(),
+        ]
+
+    def _ask(self, body: bytes) -> Any:
+        return self._observer.query([body], may_be_stale=self._may_be_stale)[0]
+
+    def _named(self, listing: Any) -> tuple[list[Any], bool]:
+        """The first rows of a listing whose names have the prefix, and whether there are more."""
+        prefix = self._prefix.rstrip(b"\0")
+        # A listing begins after a name. No name lies between this one and the prefix, because UTF-8 has no byte 255.
+        after = prefix[:-1] + bytes((prefix[-1] - 1, 255)) if prefix else None
+        rows = [row for row in self._ask(listing.encode(after, ROWS_MAX + 1))[0] if row[0].startswith(prefix)]
+        return rows[:ROWS_MAX], len(rows) > ROWS_MAX
+
+    def _age(self, since_ms: int) -> str:
+        return format_duration(self._now_ms - since_ms) if since_ms else "-"
+
+    def _locks(self) -> Table:
+        locks, has_more = self._named(Locks.listing)
+        awaited = list({name for name, _, _, _, _, count, *_ in locks if count})
+        infos = self._observer.query(
+            [Locks.info.encode(name) for name in awaited], may_be_stale=self._may_be_stale
+        )
+        waiters = {}
+        for name, (_, first, count, *_) in zip(awaited, infos, strict=True):
+            others = f" and {count - WAITERS_NAMED:,} more" if count > WAITERS_NAMED else ""
+            waiters[name] = ", ".join(owner for _, owner, *_ in first[:WAITERS_NAMED]) + others
+        rows = [
+            (_text(name), owner, waiters.get(name, "-"), str(token), self._age(since_ms))
+            for name, _, owner, token, since_ms, *_ in locks
+        ]
+        return Table(
+            "Locks", ("Name", "Holder", "Waiters", ">Token", ">Held"), rows, "No lock is held.", has_more
+        )
+
+    def _maps(self) -> Table:
+        maps, has_more = self._named(Maps.listing)
+        rows = [
+            (_text(name), f"{keys:,}", format_size(size), f"{revision:,}")
+            for name, keys, size, revision, *_ in maps
+        ]
+        return Table("Maps", ("Name", ">Keys", ">Size", ">Revision"), rows, "No map has a key.", has_more)
+
+    def _streams(self) -> Table:
+        streams, has_more = self._named(Streams.listing)
+        rows = [(_text(name), f"{version:,}", f"{position:,}") for name, version, position, *_ in streams]
+        return Table("Streams", ("Name", ">Version", ">Position"), rows, "No stream has an event.", has_more)
+
+    def _events(self) -> Table:
+        first, last, *_ = self._ask(Streams.span.encode())
+        stored = []
+        if first <= last:
+            # 0 stands for the oldest event, also if appends drop some meanwhile.
+            stored = self._ask(Streams.feed.encode(last - RECENT_MAX if last - RECENT_MAX >= first else 0))[1]
+        rows = [
+            (_text(event.stream), event.type, f"{event.position:,}", self._age(event.time_ms))
+            for event in map(StoredEvent.unpack, reversed(stored[-RECENT_MAX:]))
+            if event.stream.startswith(self._prefix)
+        ]
+        return Table("Recent events", ("Stream", "Type", ">Position", ">Age"), rows)
+
+    def _transactions(self) -> Table:
+        pending, has_more = self._ask(Transactions.listing.encode(None, ROWS_MAX, True))
+        rows = [
+            (
+                text_of(gtid),
+                TxStatus(status).name.lower(),
+                ", ".join(resource for resource, _, _ in branches),
+                self._age(mint_ms_of(gtid)),
+            )
+            for gtid, status, _, _, branches in pending
+        ]
+        columns = ("Transaction", "Decision", "Waits for", ">Age")
+        return Table(
+            "Transactions in doubt", columns, rows, "All decided transactions are finished.", has_more
+        )
+
+    def _services(self) -> Table:
+        services, has_more = self._ask(Services.listing.encode(None, None, ROWS_MAX))
+        rows = [(name, owner, self._age(since_ms)) for name, _, owner, _, since_ms in services]
+        return Table("Services", ("Name", "Host", ">Age"), rows, has_more=has_more)

@@ -1,0 +1,163 @@
+// Asks the server for an overview every second, and draws it. See overview.py for its fields.
+// Names come from applications. They enter the document only as text, never as HTML.
+
+const REFRESH_MS = 1000;
+const TIMEOUT_MS = 10000;
+const RATES_MAX = 60;
+const TOKEN_KEY = `coordlib-token ${location.pathname}`;
+
+const $ = (id) => document.getElementById(id);
+const rates = [];
+let lastCommit = null;
+let timer = 0;
+let round = 0;
+
+function element(tag, attributes, ...children) {
+  const made = document.createElement(tag);
+  for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
+  made.append(...children.flat().filter(Boolean));
+  return made;
+}
+
+// Changes only the nodes that differ. So the selection, the focus and scroll positions stay.
+function patch(parent, children) {
+  children.forEach((child, place) => {
+    const old = parent.childNodes[place];
+    if (!old) parent.append(child);
+    else if (old.cloneNode().isEqualNode(child.cloneNode())) patch(old, [...child.childNodes]);
+    else old.replaceWith(child);
+  });
+  while (parent.childNodes.length > children.length) parent.lastChild.remove();
+}
+
+function say(id, text) {
+  patch($(id), text ? [new Text(text)] : []);
+}
+
+function facts(values) {
+  return Object.entries(values).map(([name, value]) =>
+    element("div", {}, element("dt", {}, name), element("dd", {}, value)));
+}
+
+function memberCard(member) {
+  const percent = Math.round(100 * member.disk_used);
+  return element("article", { class: `card member ${member.role.replace(/[ _]/g, "-")}` },
+    element("h3", {}, member.name, element("span", { class: "badge" }, member.role)),
+    element("code", {}, member.endpoint),
+    element("dl", {}, facts(member.facts)),
+    member.disk_used !== null && element("label", {},
+      element("progress", { max: 100, value: percent, class: percent >= 90 ? "degraded" : "" }),
+      `${percent}% of the disk used`));
+}
+
+function breakButton(table, row) {
+  const [name, holder, token] = ["Name", "Holder", ">Token"].map((title) => row[table.columns.indexOf(title)]);
+  return element("button", { "data-name": name, "data-holder": holder, "data-token": token }, "Break");
+}
+
+function tableCard(table, readOnly) {
+  const canBreak = table.title === "Locks" && !readOnly;
+  const columns = canBreak ? [...table.columns, ">"] : table.columns;
+  const line = (tag, cells) => element("tr", {}, cells.map((cell, place) =>
+    element(tag, { class: columns[place].startsWith(">") ? "right" : "" }, cell)));
+  const count = table.rows.length;
+  const isFiltered = $("prefix").value && columns[0] === "Name";
+  return element("section", { class: "card", "aria-label": table.title },
+    element("h3", {}, table.title, element("span", { class: "badge" }, `${table.has_more ? "first " : ""}${count}`)),
+    count === 0 && element("p", {}, isFiltered ? "No name begins like this." : table.empty),
+    count > 0 && element("div", { class: "rows", tabindex: 0 }, element("table", {},
+      element("thead", {}, line("th", columns.map((title) => title.replace(">", "")))),
+      element("tbody", {}, table.rows.map((row) => line("td", canBreak ? [...row, breakButton(table, row)] : row))))));
+}
+
+function drawRate(index) {
+  const now = performance.now();
+  if (lastCommit && now - lastCommit.time < REFRESH_MS) return;
+  if (lastCommit?.index) rates.push(Math.max(0, index - lastCommit.index) * 1000 / (now - lastCommit.time));
+  lastCommit = { index, time: now };
+  if (rates.length > RATES_MAX) rates.shift();
+  if (rates.length > 0) say("rate", Math.round(rates.at(-1)).toLocaleString("en"));
+  if (rates.length < 2) return;
+  const top = Math.max(1, ...rates);
+  const points = rates.map((rate, place) => `${100 * place / (rates.length - 1)},${39 - 37 * rate / top}`).join(" ");
+  $("line").setAttribute("points", points);
+  $("area").setAttribute("points", `0,40 ${points} 100,40`);
+}
+
+function drawHealth(health, notice) {
+  say("health", health);
+  say("notice", notice);
+  $("health").className = `badge ${health}`;
+  $("overview").classList.toggle("stale", health === "offline");
+  document.title = [$("cluster").textContent, health].filter(Boolean).join(": ");
+}
+
+function draw(overview) {
+  $("login").hidden = true;
+  $("overview").hidden = false;
+  say("cluster", overview.cluster);
+  say("headline", overview.headline);
+  say("footer", `coordlib · ${overview.read_only ? "read-only · " : ""}updated ${new Date().toLocaleTimeString()}`);
+  drawHealth(overview.health, "");
+  drawRate(overview.commit_index);
+  $("problems").className = `alert ${overview.health}`;
+  patch($("problems"), overview.problems.map((text) => element("li", {}, text)));
+  patch($("totals"), facts(overview.totals));
+  patch($("members"), overview.members.map(memberCard));
+  patch($("tables"), overview.tables.map((table) => tableCard(table, overview.read_only)));
+}
+
+function askForToken() {
+  drawHealth("", sessionStorage.getItem(TOKEN_KEY) ? "The token is wrong." : "");
+  sessionStorage.removeItem(TOKEN_KEY);
+  $("overview").hidden = true;
+  $("login").hidden = false;
+  $("token").focus();
+}
+
+async function ask(method, path, parameters) {
+  const token = sessionStorage.getItem(TOKEN_KEY);
+  try {
+    const response = await fetch(`${path}?${new URLSearchParams(parameters)}`, {
+      method,
+      headers: token ? { Authorization: `Bearer ${token}` } : {},
+      redirect: "error", // for example to the login page of a proxy
+      signal: AbortSignal.timeout(TIMEOUT_MS),
+    });
+    return { status: response.status, text: await response.text() };
+  } catch {
+    return { status: 0, text: "The server of this page does not answer. The other members may still work." };
+  }
+}
+
+async function refresh() {
+  clearTimeout(timer);
+  if (document.hidden) return;
+  const thisRound = ++round;
+  const { status, text } = await ask("GET", "overview", { prefix: $("prefix").value });
+  if (thisRound !== round) return; // a newer request is under way
+  if (status === 401) return askForToken();
+  timer = setTimeout(refresh, REFRESH_MS);
+  if (status === 200) draw(JSON.parse(text));
+  else drawHealth("offline", text);
+}
+
+$("login").addEventListener("submit", (event) => {
+  event.preventDefault();
+  sessionStorage.setItem(TOKEN_KEY, $("token").value.trim());
+  $("login").reset();
+  refresh();
+});
+
+$("tables").addEventListener("click", async (event) => {
+  const { name, holder, token } = event.target.dataset;
+  if (!token) return;
+  if (!confirm(`Take the lock "${name}" from ${holder}?\n\nThe holder may still be at work. Only guards and fencing tokens stop its writes.`)) return;
+  const { status, text } = await ask("POST", "break-lock", { name, token });
+  if (status !== 200) alert(text);
+  refresh();
+});
+
+$("prefix").addEventListener("input", refresh);
+document.addEventListener("visibilitychange", refresh);
+refresh();

@@ -1,0 +1,207 @@
+"""
+The ASGI application of `Cluster.asgi`.
+
+The probes and the files of the page are public, and say nothing about the cluster's contents. All other paths need the
+token in the Authorization header. There is no cookie, so another site cannot send a request in the name of a user.
+
+Each endpoint has its own few threads. So neither the application's endpoints nor many open pages can delay a probe.
+"""
+
+from __future__ import annotations
+
+import hmac
+import os
+import re
+from collections.abc import Awaitable, Callable
+from dataclasses import asdict, replace
+from importlib import resources
+from typing import Final, TypeAlias
+
+from anyio import CapacityLimiter, to_thread
+from prometheus_client.exposition import choose_encoder
+from prometheus_client.registry import Collector
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import JSONResponse, PlainTextResponse, Response
+from starlette.routing import Route
+
+from coordlib.config import Timing
+from coordlib.errors import ConfigError, CoordError, LockLost, UsageError
+from coordlib.machine import commands
+from coordlib.machine.locks import Locks
+from coordlib.monitoring.base import MonitoredNode
+from coordlib.monitoring.health import Status
+from coordlib.monitoring.observer import Observer
+from coordlib.monitoring.overview import take_overview
+from coordlib.node import request as operations
+from coordlib.node.driver import log, monotonic_ms
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["make_application"]
+
+Endpoint: TypeAlias = Callable[[Request], Awaitable[Response]]
+
+ANSWER_MS: Final = 2000  # the page waits so long for a member
+THREADS_MAX: Final = 4  # of each endpoint
+PREFIX_LENGTH_MAX: Final = 60  # characters; their bytes fit into a name
+_FILES: Final = {
+    "/": ("index.html", "text/html"),
+    "/page.css": ("page.css", "text/css"),
+    "/page.js": ("page.js", "text/javascript"),
+    "/icon.svg": ("icon.svg", "image/svg+xml"),
+}
+_HEADERS: Final = {
+    "Cache-Control": "no-store",
+    "Content-Security-Policy": "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+    "X-Content-Type-Options": "nosniff",
+}
+
+
+def make_application(
+    node: MonitoredNode,
+    stats: Callable[[], Status],
+    metrics: Collector,
+    *,
+    token: str | None,
+    read_only: bool,
+) -> Starlette:
+    """See `Cluster.asgi`."""
+    if node.observer_settings is None:
+        raise UsageError("a simulated cluster has no status page")
+    if token is None:
+        token = os.environ.get("COORDLIB_HTTP_TOKEN", "").strip() or None
+    if token is not None and not (isinstance(token, str) and re.fullmatch("[!-~]{16,}", token)):
+        raise ConfigError(
+            "the HTTP token needs 16 or more ASCII characters, and no space: try `openssl rand -hex 16`"
+        )
+    if token in [secret.strip() for secret in node.observer_settings.secrets]:
+        raise ConfigError(
+            "the HTTP token is the cluster's secret, which no browser may get: make another token"
+        )
+    site = _Site(node, stats, metrics, token, read_only)
+    return Starlette(
+        routes=[
+            *(Route(path, _file(*file)) for path, file in _FILES.items()),
+            Route("/livez", site.livez),
+            Route("/readyz", _in_thread(site.readyz)),
+            Route("/metrics", site.guarded(site.metrics)),
+            Route("/overview", site.guarded(site.overview)),
+            Route("/break-lock", site.guarded(site.break_lock), methods=["POST"]),
+        ]
+    )
+
+
+def _text(status: int, text: str) -> Response:
+    return PlainTextResponse(f"{text}\n", status, _HEADERS)
+
+
+def _file(name: str, media_type: str) -> Endpoint:
+    content = (resources.files("coordlib.monitoring") / "page" / name).read_bytes()
+
+    async def endpoint(_: Request) -> Response:
+        return Response(content, headers=_HEADERS, media_type=media_type)
+
+    return endpoint
+
+
+def _in_thread(answer: Callable[[Request], Response]) -> Endpoint:
+    limiter = CapacityLimiter(THREADS_MAX)
+
+    async def endpoint(request: Request) -> Response:
+        return await to_thread.run_sync(answer, request, limiter=limiter)
+
+    return endpoint
+
+
+def _observer(node: MonitoredNode) -> Observer:
+    """A part of the node: the first look at the page makes it, and it ends with the node."""
+    assert node.observer_settings is not None
+    timing = Timing(request_timeout_ms=ANSWER_MS)
+    return Observer(replace(node.observer_settings, name=f"page-{os.getpid()}", timing=timing))
+
+
+class _Site:
+    def __init__(
+        self,
+        node: MonitoredNode,
+        stats: Callable[[], Status],
+        metrics: Collector,
+        token: str | None,
+        read_only: bool,
+    ) -> None:
+        self._node = node
+        self._stats = stats
+        self._metrics = metrics
+        self._token = token
+        self._read_only = read_only
+
+    async def livez(self, _: Request) -> Response:
+        # It must not depend on a quorum: a restart of the remaining members would only make an outage longer.
+        return _text(200, "ok") if self._node.is_alive() else _text(503, "the node has stopped")
+
+    def readyz(self, _: Request) -> Response:
+        try:
+            status = self._stats()
+        except CoordError:
+            status = {}
+        if "node" not in status:
+            return _text(503, "the node does not answer")
+        if not status.get("leader") or not self._node.is_ready():
+            return _text(503, "no contact to a leader")
+        return _text(200, "ok") if status.get("is_current", True) else _text(503, "the member is catching up")
+
+    def guarded(self, answer: Callable[[Request], Response]) -> Endpoint:
+        """Make an endpoint that needs the token. `answer` may block."""
+        run = _in_thread(answer)
+
+        async def endpoint(request: Request) -> Response:
+            if self._token is None:
+                return _text(
+                    403, "Only the probes work without a token. Set COORDLIB_HTTP_TOKEN on the server."
+                )
+            scheme, _, given = request.headers.get("Authorization", "").partition(" ")
+            if scheme.lower() != "bearer" or not hmac.compare_digest(given.encode(), self._token.encode()):
+                refusal = _text(
+                    401, "The token is missing or wrong. Send the header `Authorization: Bearer TOKEN`."
+                )
+                refusal.headers["WWW-Authenticate"] = "Bearer"
+                return refusal
+            try:
+                return await run(request)
+            except CoordError as error:
+                return _text(503, error.message)
+
+        return endpoint
+
+    def metrics(self, request: Request) -> Response:
+        encode, content_type = choose_encoder(request.headers.get("Accept", ""))
+        return Response(encode(self._metrics), headers={**_HEADERS, "Content-Type": content_type})
+
+    def overview(self, request: Request) -> Response:
+        prefix = request.query_params.get("prefix", "")[:PREFIX_LENGTH_MAX]
+        self._node.is_ready()  # starts the node, as every first use does
+        overview = take_overview(self._node.part(_observer), prefix)
+        return JSONResponse({**asdict(overview), "read_only": self._read_only}, headers=_HEADERS)
+
+    def break_lock(self, request: Request) -> Response:
+        if self._read_only:
+            return _text(
+                403, "This page is read-only. Start it with read_only=False, or with --http-writable."
+            )
+        name, token = request.query_params.get("name", ""), request.query_params.get("token", "")
+        if not name or not re.fullmatch("[0-9]{1,19}", token):
+            return _text(400, "Give the lock's name and its holder's fencing token: ?name=...&token=...")
+        try:
+            self._node.run(_break_lock_gen(name.encode(), int(token)))
+        except LockLost:
+            return _text(409, "This holder no longer has the lock. Nothing was changed.")
+        log.warning(
+            "lock %r (token %s) was broken from the status page", name, token, extra={"event": "lock.broken"}
+        )
+        return _text(200, "ok")
+
+
+def _break_lock_gen(name: bytes, token: int) -> operations.OpGen[None]:
+    # The guard protects a new holder that got the lock while the person was deciding.
+    body = Locks.break_.encode_guarded((name, token), name)
+    commands.decode_reply((yield operations.Request(RequestKind.COMMAND, body, monotonic_ms() + ANSWER_MS)))

@@ -1,0 +1,48 @@
+"""Each problem in a status is put into words."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from coordlib.monitoring.health import Survey
+
+MEMBERS = {name: {"endpoint": f"tcp://{name}:7400", "is_up": True} for name in "ab"}
+WELL = {
+    "term": 1,
+    "leader": "a",
+    "commit_index": 50_000,
+    "applied_index": 50_000,
+    "wall_ms": 0,
+    "members": MEMBERS,
+}
+
+
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [
+        ({"applied_index": 1}, "a: 49,999 entries behind"),
+        ({"wall_ms": 300_000}, "the clock of a is 5 min ahead of the clock of b"),
+        ({"disk": {"free_bytes": 1 << 20}}, "a: only 1.0 MiB of the disk are free"),
+        ({"state": {"state_bytes": 95, "state_bytes_max": 100}}, "the state takes 95 B of 100 B"),
+        ({"transactions": {"pending_oldest_ms": 61_000}}, "unfinished for 61 s"),
+        ({"transactions": {"heuristics": 1}}, "ended by hand"),
+        (
+            {"members": {**MEMBERS, "b": {"endpoint": "tcp://b:1", "is_up": False}}},
+            "a: cannot reach b at tcp://b:1",
+        ),
+    ],
+)
+def test_a_problem_is_named(changes: dict[str, Any], words: str) -> None:
+    (problem,) = Survey("shop", {"a": WELL | changes, "b": WELL}).problems()
+    assert words in problem
+
+
+def test_a_late_answer_is_no_wrong_clock() -> None:
+    assert Survey("shop", {"a": WELL | {"wall_ms": 2900}, "b": WELL}, duration_ms=3000).problems() == []
+
+
+def test_an_old_pause_is_no_problem_now() -> None:
+    survey = Survey("shop", {"a": WELL | {"late_ms_max": 900}, "b": WELL})
+    assert (survey.problems(), len(list(survey.incidents()))) == ([], 1)

@@ -1,0 +1,176 @@
+"""Probes, the token and the overview, over HTTP."""
+
+from __future__ import annotations
+
+import re
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import coordlib
+from coordlib.api.base import ask_gen
+from coordlib.machine.transactions import Transactions
+from coordlib.monitoring.overview import ROWS_MAX
+from coordlib.txn.gtid import join_gtid
+from coordlib.wire.messages import RequestKind
+from tests.cli.conftest import SECRET, free_endpoint, start_members
+from tests.monitoring.conftest import TOKEN, Site, site_of
+from tests.programs import HERE, Program, until
+
+GUIDE = (HERE / "docs" / "monitoring.md").read_text(encoding="utf-8")
+
+
+def test_only_the_probes_and_the_empty_page_are_public(site: Site) -> None:
+    for token in ("", TOKEN[:-1], TOKEN + "x", "ü"):
+        assert {site.ask(path, token=token)[0] for path in ("livez", "readyz", "", "page.js")} == {200}
+        assert {site.ask(path, token=token)[0] for path in ("metrics", "overview")} == {401}
+        assert site.ask("break-lock", method="POST", token=token)[0] == 401
+
+
+def test_without_a_token_nobody_gets_in(cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COORDLIB_HTTP_TOKEN", "")
+    with site_of(cluster.asgi()) as site:
+        assert [site.ask(path, token="")[0] for path in ("readyz", "metrics", "overview")] == [200, 403, 403]
+
+
+@pytest.mark.parametrize("token", ["", "short", "with a space in the middle", b"x" * 20, SECRET])
+def test_a_bad_token_is_refused(token: Any) -> None:
+    with pytest.raises(coordlib.ConfigError, match="HTTP token"):
+        coordlib.connect(free_endpoint(), cluster="shop", secret=SECRET).asgi(token=token)
+
+
+def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(sys.modules, "coordlib.monitoring.web", raising=False)
+    monkeypatch.setitem(sys.modules, "anyio", None)
+    with pytest.raises(coordlib.ConfigError, match=r"pip install 'coordlib\[http\]'"):
+        coordlib.local().asgi()
+
+
+def test_the_overview_has_the_state_but_no_values(cluster: coordlib.Cluster, site: Site) -> None:
+    cluster.map("rates")["private"] = "private"
+    cluster.stream("order-1").append([("Paid", {"card": "private"})] * 30)
+
+    def wait() -> None:
+        with cluster.lock("report"):
+            pass
+
+    with ThreadPoolExecutor() as pool, cluster.lock("report") as grant:
+        for _ in range(4):
+            pool.submit(wait)
+        expected = ["report", "local", "local, local, local and 1 more", str(grant.token)]
+        until(lambda: site.table("Locks")["rows"][0][:4] == expected)
+    assert site.table("Maps")["rows"][0][:2] == ["rates", "1"]
+    assert site.table("Streams")["rows"] == [["order-1", "30", "30"]]
+    assert [int(row[2]) for row in site.table("Recent events")["rows"]] == list(range(30, 10, -1))
+    assert "private" not in site.ask("overview")[1]
+    assert site.overview()["totals"]["Sessions"] == "1"  # the page has none
+
+
+def test_the_overview_has_unfinished_transactions(cluster: coordlib.Cluster, site: Site) -> None:
+    node = cluster._node
+    now_ms = node.run(ask_gen(node, RequestKind.QUERY, Transactions.clock.encode()))[0]
+    gtid = join_gtid(now_ms, node.driver.view.session_id, 1)
+    body = Transactions.decide.encode(gtid, now_ms + 20_000, [("orders-db", "local", b"1")])
+    node.run(ask_gen(node, RequestKind.COMMAND, body))
+    assert site.table("Transactions in doubt")["rows"][0][:3] == [gtid.hex(), "committed", "orders-db"]
+
+
+def test_a_prefix_finds_names_beyond_the_first_rows(cluster: coordlib.Cluster, site: Site) -> None:
+    for name in (*(f"a{number}" for number in range(ROWS_MAX + 1)), "b", "bü", "c"):
+        cluster.map(name)[1] = 1
+    table = site.table("Maps")
+    assert (len(table["rows"]), table["has_more"]) == (ROWS_MAX, True)
+    for prefix, names in (("b", ["b", "bü"]), ("bü", ["bü"]), ("c\0", ["c"]), ("\U0001f512" * 500, [])):
+        assert [row[0] for row in site.table("Maps", prefix)["rows"]] == names
+
+
+def test_only_a_writable_page_breaks_a_lock_and_only_the_grant_that_it_saw(
+    cluster: coordlib.Cluster, site: Site
+) -> None:
+    def break_(where: Site, token: object) -> int:
+        return where.ask(f"break-lock?name=report&token={token}&", method="POST")[0]
+
+    lock = cluster.lock("report")
+    with lock as earlier:
+        pass
+    grant = lock.acquire()
+    assert grant is not None
+    with site_of(cluster.asgi(read_only=False)) as writable:
+        assert [break_(site, grant.token), break_(writable, earlier.token), break_(writable, "x")] == [
+            403,
+            409,
+            400,
+        ]
+        assert lock.locked()
+        assert break_(writable, grant.token) == 200
+        until(lambda: not lock.locked())
+
+
+def test_a_node_that_has_stopped_is_not_alive(cluster: coordlib.Cluster, site: Site) -> None:
+    def fail() -> None:
+        raise coordlib.StorageFailed("the disk is gone")
+
+    driver: Any = cluster._node.driver
+    driver._ask_later(lambda *_: fail())
+    until(lambda: not driver.is_running)
+    assert [site.ask("livez")[0], site.ask("readyz")[0], site.metrics()["up"]] == [503, 503, 0]
+
+
+def test_a_member_that_is_behind_is_not_ready(cluster: coordlib.Cluster, site: Site) -> None:
+    driver: Any = cluster._node.driver
+    driver.ask(lambda: vars(driver._kernel.session).update(fresh_ms=None, caught_up=lambda _: None), 5)
+    assert site.ask("readyz") == (503, "the member is catching up\n")
+
+
+def test_closing_the_cluster_ends_the_observer(cluster: coordlib.Cluster, site: Site) -> None:
+    site.overview()
+    cluster.close()
+    until(lambda: not any(thread.name.startswith("coordlib-page") for thread in threading.enumerate()))
+    assert {site.ask(path)[0] for path in ("livez", "readyz", "overview")} == {503}
+
+
+@pytest.mark.parametrize("kind", ["attached", "client"])
+def test_the_page_follows_a_cluster_into_an_outage(tmp_path: Path, kind: str) -> None:
+    """Without a quorum, a node is alive but not ready, and its page still has the state."""
+    with closing(start_members(["a", "b", "c"], tmp_path)) as members:
+        client = coordlib.connect(members.endpoints["a"], cluster="shop", secret=SECRET, session_ttl=2)
+        with client if kind == "client" else members.make("a") as cluster, site_of(cluster.asgi()) as site:
+            cluster.map("rates")["eur"] = 1
+            until(lambda: site.overview()["health"] == "healthy" and site.ask("readyz")[0] == 200)
+            members.close("c")
+            until(lambda: site.overview()["health"] == "degraded")
+            assert site.overview()["members"][2]["role"] == "no answer"
+            members.close("b")
+            until(lambda: site.ask("readyz")[0] == 503 and site.metrics()["has_leader"] == 0)
+            until(lambda: site.overview()["health"] == "unavailable")
+            assert site.ask("livez")[0] == 200
+            assert site.table("Maps")["rows"][0][0] == "rates"
+            cluster.close(timeout=0)
+
+
+@pytest.mark.slow
+def test_the_examples_of_the_guide_run(tmp_path: Path) -> None:
+    """In a process of their own, because Django's settings and the registry are global. The alerts name real metrics."""
+    fastapi, django, *others = re.findall(r"^```python\n(.*?)^```", GUIDE, flags=re.M | re.S)
+    serve = "print(servers.enter_context(serving(application, '127.0.0.1:0')), flush=True)"
+    begin = (
+        "import contextlib, django.conf; from coordlib.cli.http import serving\n"
+        "from django.urls import path; from django.http import HttpResponse\n"
+        "django.conf.settings.configure(ROOT_URLCONF='__main__', ALLOWED_HOSTS=['*'])\n"
+        "urlpatterns = [path('shop', lambda request: HttpResponse('django'))]\n"
+        "servers = contextlib.ExitStack(); cluster.start()"
+    )
+    settings = {"CLUSTER": "shop", "NODE": "a", "MEMBERS": f"a={free_endpoint()}", "SECRET": SECRET}
+    settings |= {"DATA_DIR": str(tmp_path / "data"), "HTTP_TOKEN": TOKEN}
+    code = "\n".join([begin, *others, fastapi, serve, django, serve, "time.sleep(100)"])
+    with Program(code, {f"COORDLIB_{name}": value for name, value in settings.items()}) as program:
+        for url in (program.line(), program.line()):
+            site = Site(f"{url}coordlib/")
+            assert {site.ask(path)[0] for path in ("", "page.css", "livez", "readyz", "overview")} == {200}
+            assert set(re.findall(r"coordlib_\w+", GUIDE)) <= set(re.findall(r"\w+", site.ask("metrics")[1]))
+        assert Site(url).ask("shop") == (200, "django")
