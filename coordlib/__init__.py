@@ -26,6 +26,7 @@ from coordlib.errors import (
     LocalProtocolError,
     LockLost,
     LockTimeout,
+    MemberRemoved,
     NoQuorum,
     NotHolder,
     NotLeader,
@@ -78,6 +79,7 @@ if TYPE_CHECKING:
         Version,
         VersionedValue,
     )
+    from coordlib.api.members import AsyncMembers, MemberInfo, Members
     from coordlib.api.projections import AsyncProjection, Projection
     from coordlib.api.sequential import AsyncSequentialMap, SequentialMap
     from coordlib.api.services import AsyncService, Service
@@ -105,6 +107,7 @@ __all__ = [
     "AsyncIds",
     "AsyncLock",
     "AsyncMap",
+    "AsyncMembers",
     "AsyncObserver",
     "AsyncPastMap",
     "AsyncProjection",
@@ -155,6 +158,9 @@ __all__ = [
     "LockLost",
     "LockTimeout",
     "Map",
+    "MemberInfo",
+    "MemberRemoved",
+    "Members",
     "NoQuorum",
     "NotHolder",
     "NotLeader",
@@ -220,6 +226,7 @@ _MODULES = {
     "sequential": "AsyncSequentialMap SequentialMap",
     "maps": "ABSENT AsyncMap AsyncPastMap KeyRange Map PastMap Version VersionedValue",
     "events": "event",
+    "members": "AsyncMembers MemberInfo Members",
     "projections": "AsyncProjection Projection",
     "services": "AsyncService Service",
     "streams": "ANY EXISTS NO_STREAM Appended AsyncStream Event Stream",

@@ -16,7 +16,7 @@
     │  └─ TransactionOutcomeUnknown · HeuristicOutcome · ServiceError
     ├─ ValueUnreadable            a stored value does not fit the map's value_type
     ├─ ProtocolError              LocalProtocolError · RemoteProtocolError · AuthenticationError
-    └─ FatalError                 the node has stopped: StorageCorrupt · StorageFailed · InvariantViolation
+    └─ FatalError                 the node has stopped: StorageCorrupt · StorageFailed · InvariantViolation · MemberRemoved
 
 Source: Maelstrom (doc/protocol.md) distinguishes definite and indeterminate errors in this way.
 """
@@ -49,6 +49,7 @@ __all__ = [
     "LocalProtocolError",
     "LockLost",
     "LockTimeout",
+    "MemberRemoved",
     "NoQuorum",
     "NotHolder",
     "NotLeader",
@@ -408,6 +409,12 @@ class StorageFull(StorageFailed):
     """The disk is full. Free space, then restart."""
 
     code = "storage-full"
+
+
+class MemberRemoved(FatalError):
+    """This member was removed from its cluster, or replaced. Its directory is of no more use. `node` is its name."""
+
+    code = "member-removed"
 
 
 class InvariantViolation(FatalError):

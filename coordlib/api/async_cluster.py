@@ -19,6 +19,7 @@ from coordlib.api.groups import AsyncGroup
 from coordlib.api.ids import AsyncIds, Generators
 from coordlib.api.locks import AsyncLock, GrantCallback, LockName, hold_in
 from coordlib.api.maps import AsyncMap, is_sequential
+from coordlib.api.members import AsyncMembers
 from coordlib.api.projections import AsyncProjection, Projection
 from coordlib.api.sequential import AsyncSequentialMap
 from coordlib.api.services import AsyncService
@@ -169,6 +170,11 @@ class AsyncCluster(ClusterBase):
     def group(self, name: str) -> AsyncGroup:
         """The group `name`. See `Cluster.group`."""
         return AsyncGroup(self._node, name)
+
+    @property
+    def members(self) -> AsyncMembers:
+        """The members of the cluster: list, add, remove, replace and promote them."""
+        return AsyncMembers(self._node)
 
     def counter(self, name: str) -> AsyncCounter:
         """The replicated counter `name`. It begins at 0."""

@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from coordlib.api.groups import Group
     from coordlib.api.ids import Ids
     from coordlib.api.maps import Map
+    from coordlib.api.members import Members
     from coordlib.api.projections import Projection
     from coordlib.api.sequential import SequentialMap
     from coordlib.api.services import Service
@@ -109,8 +110,9 @@ class ClusterBase:
 
         Args:
             name: The cluster's name; the same for all members and clients.
-            node: This member's name in `members`. A name belongs to a disk: never give it to another machine.
-            members: Name and endpoint of every member, including this one. The names are the same on every member.
+            node: This member's name in `members`. A name belongs to a disk: only `Members.replace` gives it to another.
+            members: Name and endpoint of every member, including this one. For a new cluster, the names are the same on every
+                member. Later this only says where to look: this member and one that runs are enough.
             secret: From `coordlib keys new`, the same everywhere. While it is being changed: a list, the newest first.
             data_dir: A directory on a local disk that no other node uses. All processes of this host that name it share
                 this member: the first one runs it, and the others attach to it.
@@ -579,6 +581,14 @@ class Cluster(ClusterBase):
             from coordlib.api.groups import Group
 
         return Group(self._node, name)
+
+    @property
+    def members(self) -> Members:
+        """The members of the cluster: list, add, remove, replace and promote them."""
+        with fork.importing:
+            from coordlib.api.members import Members
+
+        return Members(self._node)
 
     def counter(self, name: str) -> Counter:
         """The replicated counter `name`. It begins at 0."""

@@ -110,6 +110,8 @@ def _parser() -> argparse.ArgumentParser:
     _attach_arguments(locks)
     locks.add_argument("--json", action="store_true", help="print a JSON list")
 
+    _members_arguments(command("members", "list, add, remove, replace or promote members"))
+
     ids = command("ids", "read or mint ids, or skip ids after a restore from a backup")
     _ids_arguments(ids)
 
@@ -180,6 +182,27 @@ def _actions(parser: argparse.ArgumentParser) -> Callable[[str, str], argparse.A
         return sub
 
     return action
+
+
+def _members_arguments(parser: argparse.ArgumentParser) -> None:
+    action = _actions(parser)
+    listing = action("list", "list the members and the changes that are under way")
+    add = action("add", "add members; they vote when they have caught up")
+    add.add_argument("added", nargs="+", metavar="NAME=ENDPOINT")
+    add.add_argument("--learner", action="store_true", help="give them no vote before `promote`")
+    add.add_argument("--remove", nargs="+", default=(), metavar="NAME", help="remove these in the same step")
+    remove = action("remove", "remove members, running or not")
+    remove.add_argument("names", nargs="+", metavar="NAME")
+    replace = action("replace", "give up a member's disk; then start the member on an empty directory")
+    replace.add_argument("member", metavar="NAME[=ENDPOINT]", help="with an endpoint if that changes")
+    promote = action("promote", "let a learner vote, or take back a removal that still waits")
+    promote.add_argument("member", metavar="NAME")
+    changes = (add, remove, replace, promote, action("wait", "wait until all changes are complete"))
+    for sub in changes:
+        text = "how long to wait; then the exit code is 1, and the change goes on; default: 60"
+        sub.add_argument("--wait", metavar="SECONDS", type=float, default=60.0, help=text)
+    for sub in (listing, *changes):
+        sub.add_argument("--json", action="store_true", help="print the members as a JSON list")
 
 
 def _ids_arguments(parser: argparse.ArgumentParser) -> None:

@@ -15,7 +15,10 @@ from coordlib.machine.ledger import Ledger
 from coordlib.machine.limits import Limits, exceeded
 from coordlib.machine.table import Reclaimer, Space, Table
 
-__all__ = ["Context", "EventSource", "Kind"]
+__all__ = ["Contacts", "Context", "EventSource", "Kind"]
+
+
+Contacts = Callable[[], dict[str, tuple[str, bool]]]
 
 
 class EventSource(Protocol):
@@ -49,6 +52,7 @@ class Context(Space):
         news: What has changed since the node last looked: topic -> its keys that have changed, in any order. The topics are
             those of `Query.topics`. None: nobody waits for news.
         events: Those that earlier commands have appended. For queries only.
+        contacts: Member -> where this member looks for it, and whether it answers. For queries only.
         scan_items_max, scans_max: For queries that read page by page. Each node may have its own. See `Tuning`.
         is_readable: See `Machine.apply`.
         is_alive: Whether a session is alive. Set by the sessions, as are the next two.
@@ -62,6 +66,7 @@ class Context(Space):
     withdraw: Callable[[int], None]
     check_guard: Callable[[bytes, int], None]
     events: EventSource
+    contacts: Contacts
 
     def __init__(self, limits: Limits, reclaimer: Reclaimer) -> None:
         super().__init__(reclaimer)

@@ -37,7 +37,7 @@ from coordlib.machine.commands import (
 from coordlib.machine.counters import Counters
 from coordlib.machine.effects import Applied
 from coordlib.machine.ids import IdWindows
-from coordlib.machine.kind import Context, EventSource, Kind
+from coordlib.machine.kind import Contacts, Context, EventSource, Kind
 from coordlib.machine.ledger import Ledger
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
@@ -96,7 +96,7 @@ class Machine:
     Args:
         limits: Of a new cluster. A restored snapshot brings its own.
         initial_members: (node, endpoint, disk id or empty) of a new cluster, the same on every member.
-        scan_items_max, scans_max: See `Context`.
+        scan_items_max, scans_max, contacts: See `Context`.
         events: Gets the events of `EventsAppended`, and gives them to queries.
 
     Attributes:
@@ -113,6 +113,7 @@ class Machine:
         scan_items_max: int = 4096,
         scans_max: int = 64,
         events: EventSource | None = None,
+        contacts: Contacts = dict,
     ) -> None:
         self.applied_index = 0
         self.log_time_ms = 0
@@ -125,11 +126,13 @@ class Machine:
         self._scan_items_max = scan_items_max
         self._scans_max = scans_max
         self._events = events
+        self._contacts = contacts
         self._install(_new_state(limits or Limits(), self._reclaimer))
         self.kind(Members).found(initial_members)
 
     def _install(self, context: Context) -> None:
         context.scan_items_max, context.scans_max = self._scan_items_max, self._scans_max
+        context.contacts = self._contacts
         if self._events is not None:
             context.events = self._events
         self._context = context

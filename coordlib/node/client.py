@@ -54,6 +54,7 @@ class ClientKernel:
 
     Attributes:
         wanted_endpoints: Member -> endpoint, as the members say. The driver connects to all of them.
+        are_endpoints_current: The leader has said so. The driver gives up all other members.
         cluster_uuid: Identifies the cluster, as the members say; b"" until then.
     """
 
@@ -84,6 +85,7 @@ class ClientKernel:
         self._leader = ""
         self._term = 0
         self.wanted_endpoints: dict[str, str] = {}
+        self.are_endpoints_current = False
         self._status_calls: dict[int, Callable[[str, dict[str, Any]], None]] = {}
         self._status_id = 0
         self._is_leaderless = False  # according to the last reply
@@ -145,7 +147,10 @@ class ClientKernel:
                 if hint is not None and name in self._up:
                     self._refused(name, hint, now)
             elif isinstance(message, LeaderInfo):
-                self.wanted_endpoints = dict(message.endpoints)
+                if message.leader == name and message.term >= self._term:
+                    self.wanted_endpoints, self.are_endpoints_current = dict(message.endpoints), True
+                elif not self.are_endpoints_current:
+                    self.wanted_endpoints |= dict(message.endpoints)
                 self.cluster_uuid = message.cluster_uuid or self.cluster_uuid
                 is_news = (message.term, message.leader) != (self._term, self._leader)
                 if message.term >= self._term and message.leader and is_news:

@@ -43,7 +43,7 @@ class ClientDriver(Driver):
         transport = self._open_transport()
         incarnation = int.from_bytes(os.urandom(8), "big") >> 1
         identity = ChannelIdentity(settings.cluster, self._name, incarnation, False, b"")
-        links = Links(transport, self._keys, identity, kernel, members=(), random_bytes=os.urandom)
+        links = Links(transport, self._keys, identity, kernel, random_bytes=os.urandom)
         for endpoint in settings.endpoints:
             links.connect(endpoint)
         kernel.open_session(now)
@@ -55,6 +55,9 @@ class ClientDriver(Driver):
         assert links is not None
         if kernel.wanted_endpoints:
             endpoints, kernel.wanted_endpoints = kernel.wanted_endpoints, {}
+            if kernel.are_endpoints_current:
+                kernel.are_endpoints_current = False
+                links.disconnect_former(endpoints)
             try:
                 links.connect_missing(endpoints)
             except ConfigError as error:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordlib.config import ClientSettings, MemberSettings
 from coordlib.errors import (
     ClusterClosed,
+    ConfigError,
     CoordError,
     FatalError,
     InvariantViolation,
@@ -39,7 +40,7 @@ from coordlib.node.kernel import MemberKernel
 from coordlib.node.links import Links
 from coordlib.node.request import Request, SessionListener, SessionState, SessionView, wake_all
 from coordlib.storage.base import LogStorage
-from coordlib.transport.base import Lane, Transport, TransportEvent, TransportKeys, TransportSettings
+from coordlib.transport.base import Transport, TransportEvent, TransportKeys, TransportSettings
 from coordlib.transport.registry import find_transport
 from coordlib.wire.channel import ChannelIdentity
 from coordlib.wire.keys import ClusterKeys, load_cryptography
@@ -651,21 +652,31 @@ class MemberDriver(Driver):
         incarnation = int.from_bytes(os.urandom(8), "big") >> 1
         disk_id = recovered.identity.disk_id
         identity = ChannelIdentity(settings.cluster, settings.node, incarnation, True, disk_id)
-        members = kernel.membership.endpoints
-        links = Links(transport, self._keys, identity, kernel, members=members, random_bytes=os.urandom)
-        for name, endpoint in members.items():
-            if name != settings.node:
-                links.connect(endpoint, name, (Lane.CONTROL, Lane.BULK))
+        links = Links(transport, self._keys, identity, kernel, random_bytes=os.urandom)
+        self._redirect(kernel, links)
         kernel.wire_status = self._wire_status
         kernel.open_session(now)
         self._links = links
         self._kernel = kernel
         self._log([LogEvent(logging.INFO, "node.started", "node started", {})])
 
+    def _redirect(self, kernel: MemberKernel, links: Links) -> None:
+        """Let the connections follow the members."""
+        redirects, kernel.out.links = kernel.out.links, {}
+        for name, redirect in redirects.items():
+            try:
+                links.redirect(name, redirect)
+            except ConfigError as error:
+                if self._links is None and redirect.endpoint == kernel.membership.configured.get(name):
+                    raise  # a wrong setting, at the start
+                links.problems[name] = f"cannot connect to member {name!r}: {error}"
+
     def _carry_out(self, kernel: MemberKernel, now: int) -> None:
         links, storage, disk = self._links, self._storage, self._disk
         assert links is not None and storage is not None and disk is not None
         while (out := kernel.collect(now)) is not None:
+            if out.links:
+                self._redirect(kernel, links)
             # Messages and results first. They depend on no write, and a write that fails must not swallow them.
             if out.sends:
                 self._send(out, links)
@@ -728,9 +739,11 @@ class MemberDriver(Driver):
     def _why_no_quorum(self) -> list[str]:
         kernel, links, settings = self._kernel, self._links, self._settings
         assert isinstance(kernel, MemberKernel) and links is not None
-        count = len(settings.members)
+        count = len(kernel.membership.voters)
         if kernel.is_formed:
             text = f"no leader: it needs {kernel.membership.quorum} of the {count} members"
+        elif kernel.membership.cluster_uuid:
+            text = "this node has found its cluster, and waits to join it"
         else:
             text = (
                 f"no cluster yet: a new one forms when all {count} members run at once for the first time "
@@ -742,7 +755,8 @@ class MemberDriver(Driver):
                 reasons.append(links.problems[name])
             elif name != settings.node and not links.is_connected(name):
                 reasons.append(
-                    f"member {name!r} at {endpoint} does not answer: is it running, and can it be reached?"
+                    f"member {name!r} at {endpoint or 'an unknown endpoint'} does not answer: is it running, and can "
+                    "it be reached?"
                 )
         reasons += [peer.problem for peer in kernel.peers.known.values() if peer.problem]
         if isinstance(kernel.log, Formation):

@@ -19,6 +19,7 @@ __all__ = [
     "FinishSnapshot",
     "InboundCall",
     "LogEvent",
+    "Redirect",
     "SaveStates",
     "SendChunk",
     "SendEvents",
@@ -100,6 +101,13 @@ DiskEffect: TypeAlias = (
 )
 
 
+class Redirect(NamedTuple):
+    """Close the connections to a member, and open new ones."""
+
+    endpoint: str  # "": none
+    is_new_seat: bool  # forget the processes that had this name before
+
+
 class LogEvent(NamedTuple):
     """A structured log line: `name` is stable, `message` is for people, `fields` for machines."""
 
@@ -142,7 +150,7 @@ class Effects:
     """
     What a kernel wants done next. The driver takes each field in this order and leaves an empty one:
 
-    1. `sends`, `completed`, `changes`, `calls` and `events`. They depend on nothing that is still to be written.
+    1. `links`, `sends`, `completed`, `changes`, `calls` and `events`. They depend on nothing that is still to be written.
     2. `identity`: make it durable, then call `kernel.identity_stored()`.
     3. `persist`: make it durable, then call `kernel.raft_log.persisted()`.
     4. `client_sends`, `disk` and `save`.
@@ -150,11 +158,12 @@ class Effects:
 
     __slots__ = (
         *("calls", "changes", "client_sends", "completed", "disk", "events", "group"),
-        *("identity", "persist", "save", "sends"),
+        *("identity", "links", "persist", "save", "sends"),
     )
 
     def __init__(self, group: int) -> None:
         self.group = group  # number of the Raft group that all messages belong to
+        self.links: dict[str, Redirect] = {}  # by member
         self.sends: dict[str, list[tuple[int, Any]]] = {}
         self.client_sends: dict[bytes, list[tuple[int, Any]]] = {}
         self.identity: DiskIdentity | None = None

@@ -23,16 +23,19 @@ any more, and could not form a cluster later. (If a disk is lost, the rule that 
 still protects. `bootstrap=True` gives that up.)
 
 A wiped directory never forms a cluster: any member of the old one says which disk belongs to the name.
+
+A node that was added later, or replaces a lost disk, gets a `Roster`. It joins when the leader has recorded its disk there.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final, NoReturn
 
-from coordlib.errors import NotLeader
+from coordlib.errors import NotLeader, StartError
+from coordlib.machine.members import REPLACED
 from coordlib.machine.snapshots import SnapshotSink
 from coordlib.node.effects import Effects
 from coordlib.node.peers import Peers
@@ -40,6 +43,9 @@ from coordlib.raft.messages import Entry
 from coordlib.wire.messages import Announce, Form
 
 __all__ = ["Formation"]
+
+REFUSED_REMINDERS: Final = 2
+"""A refused node waits so many reminders for silent members. They may know that its name was given to a new disk."""
 
 _NEVER: Final = 1 << 62
 
@@ -64,6 +70,8 @@ class Formation:
         self._disk = peers.disk
         self._random_bytes = random_bytes
         peers.wants_bootstrap = wants_bootstrap
+        self._refusal: StartError | None = None
+        self._refused_reminders = 0
         if self._disk.identity.backs not in peers.membership.endpoints:
             # Backed under another list of members: that one cannot form a cluster with this member any more.
             self._disk.identity = self._disk.identity._replace(backs="")
@@ -82,8 +90,12 @@ class Formation:
     def receive(self, name: str, message: Any, now: int) -> bool:
         """Take a message of another member's log. Returns whether it is of any use here."""
         if type(message) is Announce:
-            if self._peers.heard(name, message) and message.cluster_uuid:
-                self._peers.check_own_disk(message.known_disks)
+            if (
+                self._peers.heard(name, message)
+                and message.cluster_uuid
+                and not self._peers.membership.version
+            ):
+                self._check_disk(message.known_disks)
             self.try_to_form()
         elif type(message) is Form:
             self._join(name, message)
@@ -91,8 +103,38 @@ class Formation:
             return False
         return True
 
+    def members_changed(self) -> None:
+        """A roster has come: join its cluster if it has this disk."""
+        membership, identity = self._peers.membership, self._disk.identity
+        seat = membership.seats.get(identity.node_id)
+        if identity.cluster_uuid or not membership.version:
+            return
+        self._refusal = None
+        if seat is not None and seat.disk_id == identity.disk_id:
+            self._enter(membership.cluster_uuid, membership.founders, "joined the cluster")
+            self._peers.record_members()  # in the same write: without them it would take itself for a founder
+        elif seat is not None and seat.fate != REPLACED:
+            self._check_disk(membership.disks.items())
+
+    def _check_disk(self, disks: Iterable[tuple[str, bytes]]) -> None:
+        """
+        Note if a member knows this node by another disk.
+
+        Raises:
+            StartError: It does, and all members have answered.
+        """
+        try:
+            self._peers.check_own_disk(disks)
+        except StartError as refusal:
+            if all(peer.announce is not None for peer in self._peers.known.values()):
+                raise
+            self._refusal = refusal
+
     def remind(self) -> None:
         """Once a second: announce again what may have been lost, and go on with a quorum if that was asked for."""
+        self._refused_reminders = self._refused_reminders + 1 if self._refusal else 0
+        if self._refusal is not None and self._refused_reminders >= REFUSED_REMINDERS:
+            raise self._refusal
         self._peers.announce_to_all()
         self.try_to_form(has_waited=True)
 
@@ -109,6 +151,8 @@ class Formation:
         node_id = identity.node_id
         if identity.cluster_uuid or any(peer.is_formed for peer in peers.known.values()):
             return  # there is a cluster: its members decide whether this one belongs to it
+        if peers.membership.cluster_uuid or self._refusal is not None:
+            return  # the same, although its members may have restarted since they said so
         # A member that is away may belong to a cluster by now, whatever it has announced.
         heard = {
             name: peer.announce
@@ -157,8 +201,10 @@ class Formation:
         peer, membership = self._peers.known[name], self._peers.membership
         if self._disk.identity.cluster_uuid or peer.announce is None or peer.problem or not form.cluster_uuid:
             return
-        if sorted(node for node, _ in form.disks) == list(membership.endpoints):
-            self._peers.check_own_disk(form.disks)
+        if membership.version or membership.cluster_uuid not in (b"", form.cluster_uuid):
+            return  # this node knows better
+        self._check_disk(form.disks)
+        if self._refusal is None and membership.node_id in dict(form.disks):
             self._enter(form.cluster_uuid, form.disks, f"joined the cluster that {name!r} belongs to")
 
     def _enter(self, cluster_uuid: bytes, disks: tuple[tuple[str, bytes], ...], how: str) -> None:
@@ -178,6 +224,8 @@ class Formation:
 
     def problems(self) -> list[str]:
         """Why there is no cluster yet."""
+        if self._peers.membership.cluster_uuid or self._refusal is not None:
+            return self.awaited()
         lines = []
         for name, peer in self._peers.known.items():
             if peer.problem:
@@ -189,8 +237,17 @@ class Formation:
         return [*lines, *self.awaited()]
 
     def awaited(self) -> list[str]:
-        """For each unreachable candidate, the members that back it. They form no cluster until it is back."""
-        known, node_id = self._peers.known, self._disk.identity.node_id
+        """What this node waits for: a seat, or an unreachable candidate. Its backers form no cluster until it is back."""
+        known, node_id, membership = self._peers.known, self._disk.identity.node_id, self._peers.membership
+        if self._refusal is not None:
+            return [self._refusal.message]
+        if node_id not in membership.seats:
+            endpoint = membership.configured[node_id]
+            return [
+                f"{node_id!r} is not a member of the cluster: run `coordlib members add {node_id}={endpoint}`"
+            ]
+        if membership.cluster_uuid:
+            return ["the leader has not recorded this disk yet: see `coordlib members list`"]
         digest = self._peers.membership.digest
         announced = {
             name: peer.announce

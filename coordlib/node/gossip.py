@@ -83,6 +83,7 @@ class _Peer:
         "asked",
         "asked_ms",
         "has",
+        "has_read_all",
         "is_reading",
         "latest",
         "queried_ms",
@@ -103,6 +104,7 @@ class _Peer:
         self.latest = 0  # number of the last change here when the query came
         self.has = 0  # up to which it has the changes of this replica
         self.is_reading = False  # it did not get everything in the last reply
+        self.has_read_all = False  # it has asked on after a reply with everything
         self.run = 0
         self.serial = serial  # of its timer
 
@@ -201,6 +203,17 @@ class Gossip:
         if not self._is_member and self.replica.maps:
             self._ask_members(now)
 
+    def member_gone(self, name: str, now: int) -> None:
+        """A member was removed or replaced: what it had counts no more."""
+        self.source_gone(name, now)
+        self._places.pop(name, None)
+        self._synced.pop(name, None)
+
+    def has_read_all(self, name: str) -> bool:
+        """Whether a member has all of this replica, except for the latest changes."""
+        peer = self._peers.get(name)
+        return not self.replica.log.last or (peer is not None and peer.has_read_all)
+
     def _ask_members(self, now: int) -> None:
         """Ask all members. A client keeps to one of them."""
         names = list(self._node.reachable_members())
@@ -231,6 +244,7 @@ class Gossip:
             peer.round_ms = message.wait_ms  # the member knows how many clients it has
         peer.latest = self.replica.log.last
         peer.has = self.replica.number_of(message.since)
+        peer.has_read_all |= peer.has > 0 and not peer.is_reading
         if isinstance(source, str):
             self._has[source] = peer.has
             self._end_flushes()

@@ -27,6 +27,7 @@ from coordlib.machine.effects import (
     SessionOpened,
 )
 from coordlib.machine.maps import Maps
+from coordlib.machine.members import Members
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.streams import Streams
 from coordlib.node.effects import Asker
@@ -172,7 +173,8 @@ class Group:
         return True
 
     def _learn_members(self) -> None:
-        self._membership.learn_disks((name, disk_id) for name, _, disk_id in self.machine.members())
+        members = self.machine.kind(Members)
+        self._membership.learn(members.version, members.seats().values())
 
     # -- time ----------------------------------------------------------------------------------------------
 
@@ -695,6 +697,11 @@ class LogClock:
     def is_set(self) -> bool:
         """Whether `read` returns a date. The first leader of all has none before a quorum's clocks are known."""
         return self._last_ms >= UNSET_MS_MAX or len(self._offsets) >= self._quorum
+
+    def keep_voters(self, voters: Sequence[str]) -> None:
+        """The voters have changed: only their clocks count from now on."""
+        self._quorum = len(voters) // 2 + 1
+        self._offsets = {name: offset for name, offset in self._offsets.items() if name in voters}
 
     def observe(self, voter: str, wall_ms: int, now_ms: int) -> None:
         """Note what a voter's wall clock shows about now."""

@@ -36,11 +36,13 @@ from coordlib.node.membership import Membership
 from coordlib.node.own_disk import OwnDisk
 from coordlib.node.peers import Peers
 from coordlib.node.raft_log import RaftLog
+from coordlib.node.reconfiguration import Reconfiguration
 from coordlib.node.request import Request, SessionState
 from coordlib.node.session import SessionClient
 from coordlib.raft import RawNode
 from coordlib.storage.base import DiskIdentity, EventStorage, RecoveredGroup
 from coordlib.wire.messages import (
+    Announce,
     GossipQuery,
     GossipReply,
     LeaderInfo,
@@ -51,6 +53,7 @@ from coordlib.wire.messages import (
     Reply,
     RequestKind,
     Requests,
+    Roster,
     ServiceCall,
     ServiceReply,
     Serving,
@@ -121,7 +124,7 @@ class MemberKernel:
             replica,
             tuning,
             is_member=True,
-            quorum=lambda: self.membership.quorum,
+            quorum=lambda: len(self.membership.seats) // 2 + 1,  # learners have replicas, too
             saved=saved_maps,
         )
         self.wire_status: Callable[[], dict[str, Any]] = dict  # counters and problems of the links
@@ -137,6 +140,8 @@ class MemberKernel:
         self._now = self._next_status = now
         self._wall_ms = self._late_ms = 0
         self._leader_seen = (0, "")  # term and leader
+        self._members_seen = self.membership.revision
+        self._has_warned = False  # of a member that the settings lack
         self._is_closing = False
         self._close_request: Request | None = None
         self._close_deadline = _NEVER
@@ -171,6 +176,14 @@ class MemberKernel:
             core_type=self._core_type,
         )
         self.group = self._make_group(self.log, machine)
+        self._reconfiguration = Reconfiguration(
+            self.raft_log.raft,
+            self.group,
+            self.out,
+            lambda name: self._answers(name) and self.gossip.has_read_all(name),
+        )
+        self.peers.check_seat()
+        self._follow_members()
 
     def _make_machine(self, members: tuple[tuple[str, str, bytes], ...]) -> Machine:
         tuning = self._tuning
@@ -179,6 +192,7 @@ class MemberKernel:
             scan_items_max=tuning.scan_items_max,
             scans_max=tuning.scans_max,
             initial_members=members,
+            contacts=self._contacts,
             events=self._events,
         )
 
@@ -221,14 +235,73 @@ class MemberKernel:
         self._now = now
         if identity.cluster_uuid and not self.is_formed:
             self._enter_cluster(None, ())
+        elif self.is_formed:
+            self.peers.check_seat()  # only now, so that a removed member knows it at its next start
         self.peers.announce_to_all()
+
+    # -- members that come and go --------------------------------------------------------------------------
+
+    def _follow_members(self) -> None:
+        """Let all parts follow `membership`, if it has changed."""
+        if self._members_seen == self.membership.revision:
+            return
+        self._members_seen = self.membership.revision
+        for name in self.peers.follow():
+            self.log.peer_down(name)
+            self.calls.source_gone(name)
+            self.gossip.member_gone(name, self._now)
+            self.group.service.source_gone(name)
+        self.group.service.log_clock.keep_voters(self.membership.voters)
+        for route in self._clients:
+            self.out.send_client(route, self._leader_info())
+        if isinstance(self.log, Formation):
+            self.log.members_changed()
+
+    def admits(self, name: str, disk_id: bytes) -> bool:
+        """Whether a node that connects is a member. If not, its messages go to `stranger_messages`."""
+        return self.membership.admits(name, disk_id)
+
+    def stranger_messages(self, name: str, route: bytes, messages: Sequence[tuple[int, Any]]) -> None:
+        """
+        Answer a node without a seat with the list of members.
+
+        It may want to join, or have been removed. Or it has joined while this node was away: then its own list shows that.
+        """
+        for _, message in messages:
+            if type(message) is Roster:
+                self.peers.take_roster(message)
+                self._follow_members()
+            elif type(message) is Announce and self.peers.take_offer(name, message):
+                self._record_disks(self._now)
+        if self.is_formed:
+            self.out.send_client(route, self.membership.roster)
+        elif name not in self.membership.seats and not self.membership.cluster_uuid and not self._has_warned:
+            self._has_warned = True
+            text = f"member {name!r} is not in this node's list of members: a new cluster needs the same list everywhere"
+            self.out.say(logging.WARNING, "members.unknown", text, peer=name)
+
+    def _record_disks(self, now: int) -> None:
+        for name, disk_id in self.peers.unrecorded_disks():
+            self.group.service.propose_internal(Members.record_disk.encode(name, disk_id), now)
+
+    def _answers(self, name: str) -> bool:
+        """Whether a member is connected, and has lately answered this one if that leads."""
+        if not self.can_reach(name):
+            return name == self.node_id
+        progress = self.raft_log.raft.progress.get(name)
+        return progress is None or progress.is_recent
+
+    def _contacts(self) -> dict[str, tuple[str, bool]]:
+        return {name: (endpoint, self._answers(name)) for name, endpoint in self.membership.endpoints.items()}
 
     # -- input from peers ----------------------------------------------------------------------------------
 
     def peer_up(self, name: str, incarnation: int, now: int) -> None:
         """This node's connection to a member is established; `incarnation` is the run of its process."""
         self._now = now
-        peer = self.peers.known[name]
+        peer = self.peers.known.get(name)
+        if peer is None:
+            return  # it was removed a moment ago
         peer.is_up = True
         self.log.peer_up(name, is_same_run=peer.incarnation == incarnation)
         if name == self.session.leader:
@@ -241,7 +314,8 @@ class MemberKernel:
         self.gossip.link_up(name, self._now)
 
     def peer_down(self, name: str) -> None:
-        self.peers.known[name].is_up = False
+        if name in self.peers.known:
+            self.peers.known[name].is_up = False
         self.calls.link_down(name)
         self.gossip.link_down(name)
         self.log.peer_down(name)
@@ -254,6 +328,7 @@ class MemberKernel:
             peer.announce = None
             peer.is_trusted = False
             peer.status = None
+            peer.offered_disk = b""
             self.calls.source_gone(name)
             self.gossip.source_gone(name, self._now)
             self.group.service.source_gone(name)
@@ -266,7 +341,9 @@ class MemberKernel:
             StartError: This node must stop; the message says why.
         """
         self._now = now
-        peer = self.peers.known[name]
+        peer = self.peers.known.get(name)
+        if peer is None:
+            return  # it was removed a moment ago
         for group, message in messages:
             kind = type(message)
             if group != self.out.group:
@@ -283,7 +360,14 @@ class MemberKernel:
             elif kind is MemberStatus:
                 peer.status = message
                 peer.status_ms = now
-                self.group.service.observe_clock(name, message.wall_ms, now)
+                if name in self.membership.voters:
+                    self.group.service.observe_clock(name, message.wall_ms, now)
+            elif kind is Roster:
+                if self.peers.take_roster(message):
+                    self.out.send(name, self.membership.roster)
+                self._follow_members()
+                if self.peers.known.get(name) is not peer:
+                    return  # the name has another seat now
             elif kind is Refusal:
                 self._refused(name, message)
             elif kind in (ServiceCall, ServiceReply, Serving) and peer.is_trusted:
@@ -298,6 +382,8 @@ class MemberKernel:
                     self._link_up(name)
 
     def _refused(self, name: str, refusal: Refusal) -> None:
+        if self.membership.version or not self.is_formed:
+            return  # the newest roster decides, or `Formation` by the member's announcement
         if not self.peers.knows_this_disk(name):
             raise StartError(f"member {name!r} refused this node: {refusal.message}")
         # It refused an earlier run of this node, on another disk. Since then it has announced that it knows this disk.
@@ -408,7 +494,9 @@ class MemberKernel:
             return True
         request = self._close_request
         if request is not None:
-            reachable = 1 + sum(peer.is_up for peer in self.peers.known.values())
+            reachable = sum(
+                name == self.node_id or self.peers.known[name].is_up for name in self.membership.voters
+            )
             if request.reply is None and request.error is None and reachable >= self.membership.quorum:
                 return False
             self._close_request = None
@@ -452,6 +540,8 @@ class MemberKernel:
             self._flush_session(now)
         self.log.tick(now)
         self.group.tick(now)
+        if self.membership.version and self.log.is_leader:
+            self._reconfiguration.tick(now)
         self.session.tick(now)
         if now >= self.calls.next_ms:
             self.calls.tick(now)
@@ -462,6 +552,7 @@ class MemberKernel:
         if now >= self._next_status:
             self._tell_status(now)
             self.log.remind()
+            self.peers.search()
 
     def _tell_status(self, now: int) -> None:
         """Tell the leader this node's wall clock: log time needs those of a quorum. A leader also records new disks."""
@@ -469,8 +560,7 @@ class MemberKernel:
         log, service = self.log, self.group.service
         if log.is_leader:
             service.observe_clock(self.node_id, self._wall_ms, now)
-            for name, disk_id in self.peers.unrecorded_disks():
-                service.propose_internal(Members.record_disk.encode(name, disk_id), now)
+            self._record_disks(now)
         elif log.leader:
             status = MemberStatus(self.group.machine.applied_index, self._wall_ms, self._late_ms)
             self.out.send(log.leader, status)
@@ -491,6 +581,9 @@ class MemberKernel:
             self._take_news(now)
         if log.committed and out.persist is None and group.apply(now):
             is_busy = len(log.committed) <= self._tuning.apply_batch  # if more is left, take new input first
+        if self._members_seen != self.membership.revision:
+            self._follow_members()
+            is_busy = True  # the log has yet to write them down
         if group.service.replies:
             self._send_replies(now)
         while self.local.outgoing or group.local.replies:
@@ -509,6 +602,7 @@ class MemberKernel:
             or out.events
             or out.changes
             or out.identity
+            or out.links
             or out.calls
             or out.save
         ):
@@ -609,9 +703,13 @@ class MemberKernel:
             status["problems"] = self.session.why_no_quorum() or log.problems()
         if not self.is_formed:
             return status
+        if status["role"] == "follower" and self.node_id not in self.membership.voters:
+            status["role"] = "learner"
         members: dict[str, Any] = {}
         for name, endpoint in self.membership.endpoints.items():
-            entry = members[name] = {"endpoint": endpoint, "role": "follower"}
+            role = "follower" if name in self.membership.voters else "learner"
+            state = self.membership.seats[name].state
+            entry = members[name] = {"endpoint": endpoint, "role": role, "state": state}
             if name == log.leader:
                 entry["role"] = "leader"
             if name == self.node_id:

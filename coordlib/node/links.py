@@ -12,11 +12,11 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol, cast
 
 from coordlib.errors import AuthenticationError, CoordError, LocalProtocolError, ProtocolError
-from coordlib.node.effects import LogEvent
+from coordlib.node.effects import LogEvent, Redirect
 from coordlib.transport.base import (
     ConnectionUp,
     FrameReceived,
@@ -61,7 +61,7 @@ class _Connection:
 
     __slots__ = (
         *("endpoint", "established_ms", "hello_ms", "id", "initiator"),
-        *("is_established", "is_up", "lane", "name"),
+        *("is_established", "is_named", "is_up", "lane", "name"),
     )
 
     def __init__(self, id: int, endpoint: str, lane: str, name: str, initiator: Initiator) -> None:
@@ -69,6 +69,7 @@ class _Connection:
         self.endpoint = endpoint
         self.lane = lane
         self.name = name  # of the peer; a client may learn it only from the handshake
+        self.is_named = bool(name)  # only this member may answer
         self.initiator = initiator
         self.is_up = False  # the transport is connected
         self.is_established = False  # the handshake is done
@@ -87,6 +88,8 @@ class PeerListener(Protocol):
 class MemberListener(PeerListener, Protocol):
     """A member's kernel. Members and clients connect to it."""
 
+    def admits(self, name: str, disk_id: bytes) -> bool: ...
+    def stranger_messages(self, name: str, route: bytes, messages: Sequence[tuple[int, Any]]) -> None: ...
     def peer_incarnation(self, name: str, incarnation: int) -> None: ...
     def can_reach(self, source: str | bytes) -> bool: ...
     def client_attached(self, route: bytes, name: str) -> None: ...
@@ -98,7 +101,6 @@ class Links:
     """
     Args:
         kernel: Gets all messages. A `MemberListener` if this node is a member.
-        members: Names of the members. They may change.
 
     Attributes:
         deadline: When `tick` must be called at the latest.
@@ -112,14 +114,12 @@ class Links:
         identity: ChannelIdentity,
         kernel: PeerListener,
         *,
-        members: Container[str],
         random_bytes: Callable[[int], bytes],
     ) -> None:
         self._transport = transport
         self._keys = keys
         self._identity = identity
         self._kernel = kernel
-        self._members = members
         self._random_bytes = random_bytes
         self._responder = Responder(keys, identity, random_bytes=random_bytes)
         self._connections: dict[int, _Connection] = {}
@@ -149,11 +149,33 @@ class Links:
             id = self._transport.connect(endpoint, lane)
             self._connections[id] = _Connection(id, endpoint, lane, name, initiator)
 
+    def redirect(self, name: str, redirect: Redirect) -> None:
+        """On a member: close the connections to another one, and open new ones."""
+        for connection in [c for c in self._connections.values() if c.name == name]:
+            self._disconnect(connection)
+        if redirect.is_new_seat:
+            self._incarnations.pop(name, None)
+        if redirect.endpoint:
+            self.connect(redirect.endpoint, name, (Lane.CONTROL, Lane.BULK))
+
+    def _disconnect(self, connection: _Connection) -> None:
+        del self._connections[connection.id]
+        self._transport.disconnect(connection.id)
+        self.problems.pop(connection.name, None)
+        self._lost(connection)
+
+    def disconnect_former(self, endpoints: dict[str, str]) -> None:
+        """On a client: give up the members that are not among these, or have moved. Its own endpoints stay."""
+        for c in list(self._connections.values()):
+            has_moved = not c.is_established and endpoints.get(c.name) != c.endpoint
+            if c.is_named and (c.name not in endpoints or has_moved):
+                self._disconnect(c)
+
     def connect_missing(self, endpoints: dict[str, str]) -> None:
-        """Connect to the members that have no connection yet."""
+        """On a client: connect to the members that have no connection yet."""
         covered = {c.endpoint for c in self._connections.values()} | set(self._control)
         for name, endpoint in endpoints.items():
-            if name not in covered and endpoint not in covered:
+            if endpoint and name not in covered and endpoint not in covered:
                 self.connect(endpoint, name)
 
     @property
@@ -217,16 +239,16 @@ class Links:
             return
         kernel = cast(MemberListener, self._kernel)  # only members have routes
         if peer.is_member:
-            if peer.node not in self._members or peer.node == self._identity.node:
-                text = (
-                    f"another member has this node's own name {peer.node!r}"
-                    if peer.node == self._identity.node
-                    else f"member {peer.node!r} is not in this node's list of members"
-                )
-                self._fault(
-                    "", "not-a-member", f"{text}: give every member its own name and the same list", now
-                )
+            if peer.node == self._identity.node:
+                text = f"another member has this node's own name {peer.node!r}: give every member its own"
+                self._fault("", "not-a-member", text, now)
                 return
+            if not kernel.admits(peer.node, peer.disk_id):
+                self.counters["strangers"] += 1
+                kernel.stranger_messages(peer.node, route, messages)
+                return
+            if peer.node not in self._incarnations:
+                result = result._replace(is_first=True)  # it may have been a stranger until now
             newest, hello_number = self._incarnations.get(peer.node, (peer.incarnation, 0))
             if result.is_first and (newest == peer.incarnation or result.hello_number > hello_number):
                 self._incarnations[peer.node] = peer.incarnation, max(hello_number, result.hello_number)

@@ -4,6 +4,9 @@ The other members: are they connected, what did they announce, and is their disk
 Members announce their cluster and their disk on every new connection. The cluster knows one disk for each name. A disk
 that was wiped, copied or swapped may have lost votes and entries that others count on, so it must not take part.
 
+Once the members have changed, a `Roster` goes before every announcement. Then only the newest roster says which disk is
+right: the word of a member that has missed a replacement stops nobody.
+
 Invariant: a peer is trusted only if it has announced, in this run of its process, this cluster's id and the disk that
 the cluster knows for its name. Consensus hears trusted peers only.
 """
@@ -12,14 +15,20 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
+from typing import Final
 
-from coordlib.errors import StartError
-from coordlib.node.effects import Effects
+from coordlib import cbor
+from coordlib.errors import MemberRemoved, StartError
+from coordlib.machine.members import Seat
+from coordlib.node.effects import Effects, Redirect
 from coordlib.node.membership import Membership
 from coordlib.node.own_disk import OwnDisk
-from coordlib.wire.messages import Announce, Form, MemberStatus, Refusal
+from coordlib.wire.messages import Announce, Form, MemberStatus, Refusal, Roster
 
 __all__ = ["Peer", "Peers"]
+
+SEARCH_SECONDS: Final = 3
+"""A member with two possible endpoints is looked for at each of them for so long."""
 
 
 class Peer:
@@ -27,10 +36,14 @@ class Peer:
 
     __slots__ = (
         *("acknowledged", "acknowledged_by", "announce", "incarnation", "is_behind", "is_trusted", "is_up"),
-        *("problem", "status", "status_ms", "told"),
+        *("endpoint", "missed_seconds", "offered_disk", "problem", "since", "status", "status_ms", "told"),
     )
 
-    def __init__(self) -> None:
+    def __init__(self, since: int, endpoint: str) -> None:
+        self.since = since  # of its seat
+        self.endpoint = endpoint  # where this node looks for it
+        self.missed_seconds = 0  # for how long it has not been there
+        self.offered_disk = b""  # of a node that asks for this seat, which has no disk yet
         self.is_up = False  # this node's connection to it is established
         self.incarnation = 0  # the run of its process
         self.announce: Announce | None = None  # the last one of this run
@@ -61,17 +74,99 @@ class Peers:
     def __init__(self, membership: Membership, disk: OwnDisk, out: Effects) -> None:
         self.membership = membership
         self.disk = disk
-        self.known = {name: Peer() for name in membership.endpoints if name != membership.node_id}
+        self.known: dict[str, Peer] = {}
         self.is_formed = False
         self.wants_bootstrap = False
         self._out = out
+        self.follow()
 
     def enter_cluster(self) -> None:
         """This node's disk says that it belongs to a cluster, and which disks the members have."""
         identity = self.disk.identity
         self.is_formed = True
         self.wants_bootstrap = False
+        self.membership.learn_cluster(identity.cluster_uuid, identity.disks)
         self.membership.learn_disks((*identity.disks, *identity.recorded))
+        if identity.roster:
+            version, seats, endpoints = cbor.decode(identity.roster)
+            self.membership.learn(version, map(Seat._make, seats))
+            self.membership.learn_endpoints(endpoints)
+        self.follow()
+
+    # -- members that come and go
+
+    def follow(self) -> list[str]:
+        """Keep a peer and connections for each other seat. Returns the names whose seats are gone."""
+        membership, links = self.membership, self._out.links
+        seats = membership.seats
+        gone = [
+            name for name, peer in self.known.items() if name not in seats or seats[name].since != peer.since
+        ]
+        for name in gone:
+            del self.known[name]
+            links[name] = Redirect("", is_new_seat=True)
+        for name, endpoint in membership.endpoints.items():
+            peer = self.known.get(name)
+            if peer is None and name != membership.node_id:
+                self.known[name] = Peer(seats[name].since, endpoint)
+                links[name] = Redirect(endpoint, is_new_seat=True)
+            elif peer is not None and peer.endpoint != endpoint:
+                peer.endpoint = endpoint
+                links[name] = Redirect(endpoint, is_new_seat=name in links and links[name].is_new_seat)
+        return gone
+
+    def search(self) -> None:
+        """Once a second: look elsewhere for members that do not answer."""
+        for name, peer in self.known.items():
+            peer.missed_seconds = 0 if peer.is_up else peer.missed_seconds + 1
+            if peer.missed_seconds > SEARCH_SECONDS:
+                peer.missed_seconds = 1
+                self.membership.look_elsewhere(name)
+
+    def take_roster(self, roster: Roster) -> bool:
+        """Learn from another node's list of members. Returns whether that node could learn from this one's."""
+        membership = self.membership
+        if not roster.cluster_uuid or self.disk.identity.cluster_uuid not in (b"", roster.cluster_uuid):
+            return False
+        membership.learn_cluster(roster.cluster_uuid, roster.founders)
+        if roster.cluster_uuid != membership.cluster_uuid:
+            return False
+        membership.learn(roster.version, roster.seats)
+        membership.learn_endpoints(roster.endpoints)
+        lacking = dict(membership.roster.endpoints).keys() - dict(roster.endpoints).keys()
+        return self.is_formed and (roster.version < membership.version or bool(lacking))
+
+    def take_offer(self, name: str, announce: Announce) -> bool:
+        """Note that a node asks for a seat without a disk. Returns whether that is new."""
+        peer = self.known.get(name)
+        if peer is None or name in self.membership.disks or peer.offered_disk == announce.disk_id:
+            return False
+        # Only a founding member joins before its disk is recorded. Any other used disk was removed or replaced.
+        if announce.cluster_uuid and (peer.since or announce.cluster_uuid != self.membership.cluster_uuid):
+            return False
+        peer.offered_disk = announce.disk_id
+        return True
+
+    def check_seat(self) -> None:
+        """
+        Raises:
+            MemberRemoved: This node belonged to the cluster, and has no seat any more.
+        """
+        name, seat = self.membership.node_id, self.membership.seats.get(self.membership.node_id)
+        if not self.membership.version:
+            return
+        if seat is None:
+            raise MemberRemoved(
+                f"member {name!r} was removed from the cluster. To use this machine again, empty its data_dir and run "
+                "`coordlib members add`, or attach without a vote by coordlib.connect(...)",
+                node=name,
+            )
+        if seat.disk_id != self.disk.identity.disk_id and (seat.disk_id or seat.since):
+            raise MemberRemoved(
+                f"member {name!r} was replaced, and the cluster has given up this data_dir. Unless another machine has "
+                "taken its place, start it on an empty directory",
+                node=name,
+            )
 
     # -- what this node announces
 
@@ -95,6 +190,8 @@ class Peers:
 
     def announce(self, name: str) -> None:
         """Announce this node to a peer. While the cluster forms, each decision is durable before anybody hears of it."""
+        if self.is_formed and (self.membership.version or not all(self.membership.endpoints.values())):
+            self._out.send(name, self.membership.roster)
         if self.is_formed or self._out.identity is None:
             self._out.send(name, self.announcement(name))
 
@@ -107,12 +204,13 @@ class Peers:
     # -- what peers announce
 
     def heard(self, name: str, announce: Announce) -> bool:
-        """Note an announcement. Returns whether the peer was given the same list of members."""
+        """Note an announcement. Returns False if both nodes would form a cluster, but with different members."""
         peer = self.known[name]
         peer.announce = announce
         peer.is_trusted = False
         peer.problem = ""
-        if announce.members_digest == self.membership.digest:
+        is_forming = not announce.cluster_uuid and not self.membership.cluster_uuid
+        if not is_forming or announce.members_digest == self.membership.digest:
             return True
         peer.problem = (
             f"member {name!r} was given another list of members than this node "
@@ -137,9 +235,9 @@ class Peers:
                 peer=name,
             )
 
-    def judge(self, name: str) -> Refusal | Form | None:
+    def judge(self, name: str) -> Refusal | Form | Roster | None:
         """
-        Decide whether a peer that was given the same members is trusted, and return the answer to its announcement.
+        Decide whether a peer is trusted, and return the answer to its announcement.
 
         Raises:
             StartError: This node must stop. Its own disk is not the one that the cluster knows.
@@ -155,10 +253,11 @@ class Peers:
             )
             self._out.say(logging.ERROR, "cluster.differs", peer.problem, peer=name)
             return None
-        if announce.cluster_uuid:
+        if announce.cluster_uuid and not self.membership.version:
             self.check_own_disk(announce.known_disks)
         known = self.membership.disks.get(name)
         if known is None:
+            self.take_offer(name, announce)
             peer.problem = f"the disk of member {name!r} is new and not recorded yet"
         elif known != announce.disk_id:
             peer.problem = _wrong_disk(name, known, announce.disk_id)
@@ -167,7 +266,11 @@ class Peers:
         else:
             peer.problem = ""
             peer.is_trusted = announce.cluster_uuid != b""
-        return None if announce.cluster_uuid else Form(identity.cluster_uuid, identity.disks)
+        if announce.cluster_uuid:
+            return None
+        return (
+            self.membership.roster if self.membership.version else Form(identity.cluster_uuid, identity.disks)
+        )
 
     def check_own_disk(self, disks: Iterable[tuple[str, bytes]]) -> None:
         """
@@ -189,27 +292,31 @@ class Peers:
             and (self.membership.node_id, identity.disk_id) in announce.known_disks
         )
 
-    def record_disks(self) -> None:
+    def record_members(self) -> None:
         """
-        Write down the disks that the cluster has recorded since it formed.
+        Write down what this node has learnt of the members since the cluster formed.
 
-        Otherwise a restart before the first snapshot would forget them, and with them votes that a majority may need.
+        Otherwise a restart before the next snapshot would forget it, and with it votes that a majority may need.
         """
-        identity = self.disk.identity
+        identity, membership = self.disk.identity, self.membership
+        if membership.version or membership.seats.keys() - membership.configured.keys():
+            roster = membership.roster
+            # The endpoints of seats may take turns, see `search`. That is not worth a write.
+            endpoints = [item for item in roster.endpoints if not membership.seats[item[0]].endpoint]
+            data = cbor.encode((roster.version, roster.seats, endpoints))
+            if data != identity.roster:
+                self.disk.change(roster=data)
+            return
         recorded = dict(self.membership.disks.items() - dict(identity.disks).items())
         if recorded != dict(identity.recorded):
             self.disk.change(recorded=tuple(sorted(recorded.items())))
 
     def unrecorded_disks(self) -> list[tuple[str, bytes]]:
         """Disks that this node has seen and the log does not know. The leader records them."""
-        disks, digest = self.membership.disks, self.membership.digest
         return [
-            (name, peer.announce.disk_id)
+            (name, peer.offered_disk)
             for name, peer in self.known.items()
-            if name not in disks
-            and peer.announce is not None
-            and peer.announce.members_digest == digest
-            and peer.announce.cluster_uuid in (b"", self.disk.identity.cluster_uuid)
+            if peer.offered_disk and name not in self.membership.disks
         ]
 
 
@@ -217,5 +324,6 @@ def _wrong_disk(name: str, known: bytes, found: bytes) -> str:
     return (
         f"member {name!r} came with disk {found.hex()[:12]}, but this cluster knows it by disk {known.hex()[:12]}: its "
         "data_dir was wiped, copied or swapped. It may lack votes and entries that the other members rely on. "
-        "Give the member its own directory back; a member without its disk cannot rejoin, not even under another name"
+        f"Give the member its own directory back. If that is lost, run `coordlib members replace {name}`, and start "
+        "the member again"
     )

@@ -5,6 +5,11 @@ It owns the consensus core (`RawNode`) and everything that the core needs from a
 trust in the other members' disks, and snapshots to and from them.
 
 Invariant: what depends on a write leaves only after `persisted`. The core holds such messages back.
+
+Invariant: the votes and acknowledgements of a disk count only in configurations that mean this disk.
+Why this needs care: configurations have names, and a replaced member's name passes to an empty disk. A log that lacks the
+entry of the new seat may still mean the old disk. So its node ignores the answers of the new one (`_is_namesake`). And a
+configuration that means the new disk brings its list of members along, so its node stops trusting the old one.
 """
 
 from __future__ import annotations
@@ -19,9 +24,18 @@ from coordlib.errors import StorageCorrupt
 from coordlib.machine.snapshots import SnapshotSink, SnapshotSource
 from coordlib.node.effects import OWN, CompactLog, Effects
 from coordlib.node.peers import Peers
+from coordlib.node.reconfiguration import ConfigurationEntry
 from coordlib.node.transfer import SnapshotReceiver, SnapshotSaver, SnapshotSenders
 from coordlib.raft import RaftConfig, RawNode, Ready
-from coordlib.raft.messages import AppendReply, Configuration, Entry, HardState, SnapshotMeta, VoteReply
+from coordlib.raft.messages import (
+    AppendReply,
+    Configuration,
+    Entry,
+    HardState,
+    HeartbeatReply,
+    SnapshotMeta,
+    VoteReply,
+)
 from coordlib.storage.base import CORRUPT_REMEDY, EventStorage, Persist, RecoveredGroup
 from coordlib.wire.messages import Announce, EventsChunk, Form, SnapshotAck, SnapshotChunk
 
@@ -67,7 +81,8 @@ class RaftLog:
         peers.enter_cluster()
         if recovered is None:
             recovered = RecoveredGroup(HardState(0, ""), None, [])
-        meta = recovered.snapshot or SnapshotMeta(0, 0, Configuration(membership.names))
+        founders = tuple(name for name, _ in membership.founders)
+        meta = recovered.snapshot or SnapshotMeta(0, 0, Configuration(founders))
         if meta.term > recovered.hard_state.term:
             # A snapshot is written after the term in which it ends. So the log has lost more than a torn last write.
             raise StorageCorrupt(
@@ -93,6 +108,7 @@ class RaftLog:
             entries=recovered.entries,
             random_ticks=random_ticks,
             now=now,
+            decode_configuration=lambda data: ConfigurationEntry.decode(data).configuration,
         )
         self._ready: Ready | None = None  # being written
         end = (raft.log.last_term, raft.last_index)
@@ -124,6 +140,10 @@ class RaftLog:
 
         self._was_barred = False
         self._known_revision = membership.revision
+        self._listed_index = (
+            0  # this log has the committed entries up to here, as a configuration in it shows
+        )
+        self._take_configuration()
         for name, peer in peers.known.items():
             if peer.announce is not None:
                 self._take_announcement(name, peer.announce, is_repeated=True)
@@ -189,6 +209,8 @@ class RaftLog:
         If this leaves `Effects.persist`, do not call it again before `persisted`.
         """
         raft, out = self.raft, self._out
+        if raft.configuration is not self._configuration:
+            self._take_configuration()
         if self._known_revision != self._peers.membership.revision:
             self._take_members()
         if self._was_barred and not raft.is_barred:
@@ -286,7 +308,10 @@ class RaftLog:
 
     def remind(self) -> None:
         """Once a second: announce this node again where the announcement may have been lost."""
-        self._peers.announce_to_all(only_unheard=True)
+        membership = self._peers.membership
+        # The answers tell a member that it was removed, or where the others are.
+        is_lost = (membership.version and not self.leader) or not all(membership.endpoints.values())
+        self._peers.announce_to_all(only_unheard=not is_lost)
 
     def receive(self, name: str, message: Any, now: int) -> bool:
         """Take a message of another member's log. Returns False if the member is not trusted, or not with this message."""
@@ -308,6 +333,10 @@ class RaftLog:
                 self._out.send(name, ack)
         elif kind is SnapshotAck:
             self._senders.acknowledged(name, message, now)
+        elif (
+            peer.since and kind in (AppendReply, HeartbeatReply, VoteReply) and self._is_namesake(peer.since)
+        ):
+            return False
         else:
             if kind is AppendReply:
                 position = (message.match_term, message.match_index)
@@ -328,13 +357,12 @@ class RaftLog:
             is_repeated: This node has heard it before, and judges it by what it knows now.
         """
         peers, raft, peer = self._peers, self.raft, self._peers.known[name]
-        has_same_list = peers.heard(name, announce)
+        peers.heard(name, announce)
         if not is_repeated:
             peers.compare_position(name, announce)
-        if has_same_list:
-            answer = peers.judge(name)
-            if answer is not None:
-                self._out.send(name, answer)
+        answer = peers.judge(name)
+        if answer is not None:
+            self._out.send(name, answer)
         if not is_repeated and (announce.wants_answer or peer.is_behind):
             # The announcement may be older than the member's last acknowledgement. The member then corrects it, when it
             # hears which position this node remembers.
@@ -370,11 +398,26 @@ class RaftLog:
                 remembered_index=index,
             )
 
+    def _take_configuration(self) -> None:
+        """The log has another configuration: find out which disks it means."""
+        log, membership = self.raft.log, self._peers.membership
+        self._configuration, index = log.configuration, log.configuration_index
+        if index > log.snapshot.index:  # a snapshot has its list in its state
+            _, version, seats = ConfigurationEntry.decode(log.slice(index - 1, index)[0].data)
+            self._listed_index = max(self._listed_index, version)
+            membership.learn(version, seats)
+        seat = membership.seats.get(membership.node_id)
+        self.raft.is_namesake = seat is None or self._is_namesake(seat.since)
+
+    def _is_namesake(self, since: int) -> bool:
+        """Whether the configuration may be older than a seat, and mean an earlier member of the same name."""
+        return since > max(self.raft.commit_index, self._listed_index)
+
     def _take_members(self) -> None:
-        """The disks of some members have become known: write them down, and trust the members that came with them."""
+        """The members have changed: write them down, and trust those whose disks have become known."""
         peers = self._peers
         self._known_revision = peers.membership.revision
-        peers.record_disks()
+        peers.record_members()
         for name, peer in peers.known.items():
             announce, disk_id = peer.announce, peers.membership.disks.get(name)
             if (

@@ -134,6 +134,8 @@ class RawNode:
         self.leader = ""
         self._election = Election(config, random_ticks, now, is_alone(log.configuration, self.node_id))
         self._reads = ReadQueue()
+        # Set by the caller: where the configuration has this node's name, it means an earlier node of that name.
+        self.is_namesake = False
 
         self._durable_state = hard_state  # term and vote on the disk
         self._written_state = hard_state  # term and vote on the disk or on their way there
@@ -464,6 +466,8 @@ class RawNode:
         if self.is_barred:
             return False
         log = self.log
+        if self.is_namesake:
+            return False
         if is_voter(log.configuration, self.node_id):
             return True
         # Its log says that it is removed, but until that is committed, it may be the only one whose log is

@@ -39,9 +39,8 @@ __all__ = [
 ]
 
 CORRUPT_REMEDY = (
-    "restore it from a copy made after this node stopped, or leave this member down: the others go on without it "
-    "while they are a majority. Do not empty the directory: a member without its disk cannot rejoin, not even "
-    "under another name"
+    "run `coordlib members replace` with this member's name, then start it on an empty directory. Or restore it from a "
+    "copy made after this node stopped. Meanwhile the others go on while they are a majority"
 )
 """Ends the message of every `StorageCorrupt`."""
 
@@ -70,6 +69,7 @@ class DiskIdentity(NamedTuple):
     backs: str = ""  # before the cluster forms: the candidate that this member lets form it (ADR 4)
     recorded: tuple[tuple[str, bytes], ...] = ()  # disk ids unknown then, which the log has recorded since
     cut: LogCut | None = None  # latest truncation below the highest position
+    roster: bytes = b""  # the members, once they differ from the founding or the configured ones
 
 
 class Persist(NamedTuple):

@@ -9,6 +9,7 @@ Disk::
               20  body          canonical CBOR [node_id, disk_id, cluster_name, cluster_uuid, disks, backs, recorded, cut]
                                 disks, recorded = [[node_id, disk_id], ...]
                                 cut = [[term, index], [term, index]], or [] for none
+                                a ninth field, roster, follows unless it is empty
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ _CHECKSUM = struct.Struct("<I")
 
 
 def encode_identity(identity: DiskIdentity) -> bytes:
-    body = cbor.encode_canonical((*identity[1:-1], identity.cut or ()))
+    roster = [identity.roster] if identity.roster else []
+    body = cbor.encode_canonical((*identity[1:8], identity.cut or (), *roster))
     header = _HEADER.pack(_MAGIC, identity.format_version, len(body))
     return header + _CHECKSUM.pack(crc32(body, crc32(header))) + body
 
@@ -58,7 +60,7 @@ def decode_identity(data: bytes, path: str) -> DiskIdentity:
         raise damaged
     check_format(path, version)
     try:
-        node_id, disk_id, cluster_name, cluster_uuid, disks, backs, recorded, cut = cbor.decode(body)
+        node_id, disk_id, cluster_name, cluster_uuid, disks, backs, recorded, cut, *roster = cbor.decode(body)
         return DiskIdentity(
             version,
             node_id,
@@ -69,6 +71,7 @@ def decode_identity(data: bytes, path: str) -> DiskIdentity:
             backs,
             tuple((node, disk) for node, disk in recorded),
             LogCut(*((term, index) for term, index in cut)) if cut else None,
+            *roster,
         )
     except (cbor.CBORError, ValueError, TypeError) as exc:
         raise damaged from exc

@@ -12,6 +12,7 @@ from enum import IntEnum
 from typing import NamedTuple, TypeAlias
 
 from coordlib.eventual.log import Change, Place
+from coordlib.machine.members import Seat
 from coordlib.raft.messages import SnapshotMeta
 
 __all__ = [
@@ -33,6 +34,7 @@ __all__ = [
     "ReplyStatus",
     "RequestKind",
     "Requests",
+    "Roster",
     "ServiceCall",
     "ServiceReply",
     "Serving",
@@ -114,7 +116,7 @@ class Announce(NamedTuple):
 
     cluster_uuid: bytes  # empty: the sender is not in a cluster yet
     disk_id: bytes
-    members_digest: bytes  # digest of the configured member list, which must be the same everywhere
+    members_digest: bytes  # of the founding members' names, which must be the same for a cluster to form
     wants_bootstrap: bool
     last_index: int  # highest position that the sender's log has reached, even if it was truncated since
     last_term: int
@@ -132,6 +134,21 @@ class Form(NamedTuple):
 
     cluster_uuid: bytes
     disks: tuple[tuple[str, bytes], ...]
+
+
+class Roster(NamedTuple):
+    """
+    The members as the sender knows them. It is also the only answer that a node without a seat gets.
+
+    Wire: the first release does not know it. So members send it to each other only after a change of members, or if one of
+    them lacks an endpoint.
+    """
+
+    cluster_uuid: bytes
+    founders: tuple[tuple[str, bytes], ...]  # as in Form
+    version: int
+    seats: tuple[Seat, ...]
+    endpoints: tuple[tuple[str, str], ...]  # (node id, where the sender looks for it)
 
 
 class Refusal(NamedTuple):
@@ -248,6 +265,7 @@ class GossipReply(NamedTuple):
 NodeMessage: TypeAlias = (
     Announce
     | Form
+    | Roster
     | Refusal
     | MemberStatus
     | SnapshotChunk

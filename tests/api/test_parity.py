@@ -32,6 +32,7 @@ def operations(cls: type[Any]) -> dict[str, Any]:
         (coordlib.Transaction, coordlib.AsyncTransaction, set()),
         (coordlib.Ids, coordlib.AsyncIds, set()),
         (coordlib.Group, coordlib.AsyncGroup, set()),
+        (coordlib.Members, coordlib.AsyncMembers, set()),
         (coordlib.Counter, coordlib.AsyncCounter, set()),
         (coordlib.Stream, coordlib.AsyncStream, set()),
         (coordlib.Subscription, coordlib.AsyncSubscription, set()),

@@ -76,6 +76,12 @@ class Ears:
     def peer_down(self, name: str) -> None:
         self.calls.append(("down", name))
 
+    def admits(self, name: str, disk_id: bytes) -> bool:
+        return name in ("n1", "n2", "n3")
+
+    def stranger_messages(self, name: str, route: bytes, messages: Any) -> None:
+        self.calls.append(("stranger", name))
+
     def peer_incarnation(self, name: str, incarnation: int) -> None:
         self.calls.append(("incarnation", incarnation))
 
@@ -106,7 +112,6 @@ class Bench:
             KEYS,
             identity("n1"),
             self.ears,
-            members=("n1", "n2", "n3"),
             random_bytes=os.urandom,
         )
 
@@ -204,17 +209,20 @@ def test_another_secret_is_told_in_words(bench: Bench) -> None:
     assert bench.ears.heard == []
 
 
-@pytest.mark.parametrize(
-    ("name", "words"), [("n1", "this node's own name"), ("n9", "not in this node's list of members")]
-)
-def test_a_member_that_is_none_of_ours_is_not_heard(bench: Bench, name: str, words: str) -> None:
-    """A member with this node's own name or with an unknown one is not heard."""
-    peer = bench.greet(b"r1", identity(name))
+def test_a_member_without_a_seat_is_heard_as_a_stranger(bench: Bench) -> None:
+    """Its messages do not go the way of a member's."""
+    bench.arrive(b"r1", bench.greet(b"r1", identity("n9")).seal(QUERY))
+    assert (bench.ears.heard, bench.ears.calls) == ([], [("stranger", "n9")])
+
+
+def test_a_member_with_our_name_is_not_heard(bench: Bench) -> None:
+    """It is logged once."""
+    peer = bench.greet(b"r1", identity("n1"))
     for _ in range(50):
         bench.arrive(b"r1", peer.seal(QUERY))
     assert bench.ears.heard == []
     assert len(bench.warnings) == 1
-    assert words in bench.warnings[0]
+    assert "this node's own name" in bench.warnings[0]
     assert bench.links.counters["not-a-member"] == 50
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from hashlib import sha256
 from typing import Any, Final
@@ -34,7 +34,6 @@ from coordlib.testing.simulation.marks import Marks
 from coordlib.testing.simulation.network import Network
 from coordlib.testing.simulation.plain import CLUSTER
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, SimulatedProcess
-from coordlib.transport.base import Lane
 from coordlib.wire.channel import ChannelIdentity
 from coordlib.wire.keys import ClusterKeys, generate_secret
 
@@ -220,10 +219,8 @@ class StageMember(_StageProcess, MemberProcess):
         )
         self.kernel = self._kernel
         self.transport.bind(stage.members[name])
-        self._links = _links(self, True, recovered.identity.disk_id, self.kernel.membership.endpoints)
-        for other, endpoint in sorted(stage.members.items()):
-            if other != name:
-                self._links.connect(endpoint, other, (Lane.CONTROL, Lane.BULK))
+        self._links = _links(self, True, recovered.identity.disk_id)
+        self._redirect(self.kernel, self._links)
         stage.invariants.started(self, recovered.groups.get(0), is_damaged=name in stage.damaged)
         stage.damaged.discard(name)
         if stage.has_sessions:
@@ -274,7 +271,7 @@ class StageClient(_StageProcess, ClientProcess):
             now=self.clock(),
         )
         self.kernel = self._kernel
-        self._links = _links(self, False, b"", ())
+        self._links = _links(self, False, b"")
         for endpoint in endpoints:
             self._links.connect(endpoint)
         self._kernel.open_session(self.clock())
@@ -283,7 +280,7 @@ class StageClient(_StageProcess, ClientProcess):
 Actor = StageMember | StageClient
 
 
-def _links(process: Actor, is_member: bool, disk_id: bytes, members: Container[str]) -> Any:
+def _links(process: Actor, is_member: bool, disk_id: bytes) -> Any:
     stage = process.stage
     identity = ChannelIdentity(CLUSTER, process.name, process.incarnation, is_member, disk_id)
     make = SealedLinks if stage.is_sealed else PlainLinks
@@ -295,7 +292,6 @@ def _links(process: Actor, is_member: bool, disk_id: bytes, members: Container[s
         _keys(secret),
         identity,
         process.kernel,
-        members=members,
         random_bytes=process.chance.randbytes,
     )
     if is_member:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from asyncio import CancelledError
 from collections import deque
-from collections.abc import Callable, Container, Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import nullcontext
 from functools import lru_cache, partial
 from hashlib import sha256
@@ -50,7 +50,6 @@ from coordlib.testing.simulation.choices import Stream
 from coordlib.testing.simulation.invariants import Impostor, WatchedCore
 from coordlib.testing.simulation.network import Network, SimulatedTransport
 from coordlib.testing.simulation.plain import CLUSTER, PlainLinks
-from coordlib.transport.base import Lane
 from coordlib.wire.channel import ChannelIdentity
 from coordlib.wire.keys import ClusterKeys, generate_secret
 from coordlib.wire.messages import RequestKind
@@ -358,7 +357,7 @@ class SimulatedProcess(Driver):
     def _world_time(self, clock_ms: int) -> int:
         return -(-(clock_ms - self.offset) * 1000 // self.rate)
 
-    def _make_links(self, is_member: bool, disk_id: bytes, members: Container[str]) -> Links:
+    def _make_links(self, is_member: bool, disk_id: bytes) -> Links:
         identity = ChannelIdentity(CLUSTER, self.name, self.incarnation, is_member, disk_id)
         make = Links if self.world.is_sealed else PlainLinks
         links = make(
@@ -366,7 +365,6 @@ class SimulatedProcess(Driver):
             _keys(),
             identity,
             self._kernel,
-            members=members,
             random_bytes=self.chance.randbytes,
         )
         observer, send = self.observer, links.send
@@ -636,10 +634,8 @@ class MemberProcess(SimulatedProcess, MemberDriver):
         )
         self.kernel: MemberKernel = self._kernel
         self.transport.bind(world.members[name])
-        self._links = self._make_links(True, recovered.identity.disk_id, self.kernel.membership.endpoints)
-        for other, endpoint in sorted(world.members.items()):
-            if other != name:
-                self._links.connect(endpoint, other, (Lane.CONTROL, Lane.BULK))
+        self._links = self._make_links(True, recovered.identity.disk_id)
+        self._redirect(self.kernel, self._links)
         if self.observer is not None:
             self.observer.started(self, recovered.groups.get(0), is_damaged=is_damaged)
             if not is_impostor:
@@ -706,7 +702,7 @@ class ClientProcess(SimulatedProcess, ClientDriver):
             now=self.clock(),
         )
         self.kernel: ClientKernel = self._kernel
-        self._links = self._make_links(False, b"", ())
+        self._links = self._make_links(False, b"")
         for endpoint in endpoints:
             self._links.connect(endpoint)
         self._kernel.open_session(self.clock())
