@@ -370,6 +370,8 @@ class RaftLog:
         if not peer.is_trusted:
             return
         remembered = (announce.remembered_term, announce.remembered_index)
+        if peers.membership.version and not peers.knows_this_disk(name):
+            remembered = (0, 0)  # of an earlier disk with this name
         if remembered > self._disk.reached:
             self._bar_until(remembered)
         elif peer.told < remembered and not raft.is_barred:

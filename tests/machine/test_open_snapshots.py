@@ -84,7 +84,7 @@ SITUATIONS: dict[str, Situation] = {
     ),
     "the time left of a session is logged": lambda s: (0, Sessions.checkpoint.encode([(s.waiter, 700)])),
     "the time left of a session is cleared": lambda s: (0, Sessions.checkpoint.encode([(s.quiet, -1)])),
-    "a member is to leave": lambda s: (s.one, Members.request.encode((), ["b"], (), ())),
+    "a member is to leave": lambda s: (s.quiet, Members.request.encode((), ["b"], (), ())),
     "a member has lost its vote": lambda s: (0, Members.settle.encode(["a"], ["b"])),
     "a disk is recorded": lambda s: (0, Members.record_disk.encode("b", bytes(range(16)))),
     "tokens begin a new epoch": lambda s: (0, Locks.begin_epoch.encode(2)),

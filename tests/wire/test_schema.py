@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from coordlib import cbor
 from coordlib.errors import LocalProtocolError, RemoteProtocolError
 from coordlib.eventual.log import Change, Place
+from coordlib.machine.members import Seat
 from coordlib.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -46,6 +47,7 @@ from coordlib.wire.messages import (
     ReplyStatus,
     RequestKind,
     Requests,
+    Roster,
     ServiceCall,
     ServiceReply,
     Serving,
@@ -94,6 +96,7 @@ EXAMPLES: list[Message] = [
     SnapshotChunk(3, META, 1000, 256, b"x" * 500),
     SnapshotAck(3, 100, 756, False),
     SnapshotAck(3, 100, 1000, False, 17),
+    Roster(b"u", (("n1", b"d"),), 9, (Seat("n2", "tcp://n2:1", b"e", 7),), (("n2", "tcp://n2:1"),)),
     EventsChunk(3, 100, 17, (b"one", b"two")),
     Serving(44),
     ServiceCall(7, 44, 45, 30_000, b"order"),
@@ -156,6 +159,7 @@ def test_numbers_of_kinds_do_not_change() -> None:
         "GossipQuery": 25,
         "GossipReply": 26,
         "EventsChunk": 27,
+        "Roster": 60,
     }
 
 
@@ -368,6 +372,11 @@ def longer(where: tuple[str, str], by: int) -> Message:
         ("Announce", "backs"): lambda: Announce(b"", b"", b"", False, 1, 1, (), 0, 0, False, "n" * size),
         ("Form", "cluster_uuid"): lambda: Form(bytes(size), ()),
         ("Form", "disks"): lambda: Form(b"", (("n", b""),) * size),
+        ("Roster", "cluster_uuid"): lambda: Roster(bytes(size), (), 0, (), ()),
+        ("Roster", "founders"): lambda: Roster(b"", (("n", b""),) * size, 0, (), ()),
+        ("Roster", "seats"): lambda: Roster(b"", (), 0, (Seat("n"),) * size, ()),
+        ("Roster", "endpoints"): lambda: Roster(b"", (), 0, (), (("n", "e"),) * size),
+        ("Roster", "endpoints[]"): lambda: Roster(b"", (), 0, (), (("n", "e" * size),)),
         ("Refusal", "code"): lambda: Refusal("c" * size, ""),
         ("Refusal", "message"): lambda: Refusal("", "m" * size),
         ("SnapshotChunk", "data"): lambda: SnapshotChunk(1, META, 1, 0, bytes(size)),
@@ -386,6 +395,9 @@ def longer(where: tuple[str, str], by: int) -> Message:
         ("Change", "key"): lambda: gossip(Change(b"m", bytes(size), b"")),
         ("Change", "state"): lambda: gossip(Change(b"m", b"k", bytes(size))),
     }
+    if where[0] == "Seat":
+        field: dict[str, Any] = {where[1]: bytes(size) if where[1] == "disk_id" else "n" * size}
+        return Roster(b"", (), 0, (Seat("n")._replace(**field),), ())
     message: Message = makers[where]()
     return message
 

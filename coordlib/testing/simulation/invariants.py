@@ -16,6 +16,8 @@ recovered log         a restarted member has all durable entries, and no entry t
 log matching          entries with the same term and index are equal on all disks, and so are the entries before them
 commit safety         a committed entry is never replaced or truncated, and a commit index never falls
 commit quorum         when an entry is first committed, a quorum of disks has it
+joint consensus       the voters change only through a joint configuration, and one committed step follows the other
+caught up             a new voter has the log up to the entry that added it
 commit term           a leader counts copies only for entries of its own term (Raft figure 8)
 leader completeness   a new leader has all entries that earlier terms have committed
 match index           a follower's disk has all entries that the leader counts on it
@@ -62,6 +64,7 @@ from coordlib.raft.messages import (
     VoteReply,
 )
 from coordlib.storage.base import DiskIdentity, Persist, RecoveredGroup
+from coordlib.testing.simulation.configurations import Configurations
 from coordlib.testing.simulation.decisions import Decisions
 from coordlib.testing.simulation.marks import Marks, during_snapshot
 from coordlib.testing.simulation.model import LogModel, Observed, Violation, parts_of
@@ -102,13 +105,14 @@ class _Outcome(NamedTuple):
 class _Disk:
     """The content of a member's disk, as reported by its storage."""
 
-    __slots__ = ("attempt", "base", "forgotten", "hard_state", "last", "terms")
+    __slots__ = ("attempt", "base", "forgotten", "hard_state", "inherited", "last", "terms")
 
     def __init__(self) -> None:
         self.hard_state = HardState(0, "")
         self.forgotten = (
             0  # acknowledged up to here before a fault damaged the disk; a leader may still rely on it
         )
+        self.inherited = 0  # the end of earlier disks with this name
         self.base = 0  # a snapshot replaces all entries up to here
         self.terms: dict[int, int] = {}  # index -> term
         self.last = 0
@@ -158,7 +162,7 @@ class Invariants:
     Observes a world. Every method raises `Violation` when a promise is broken.
 
     Args:
-        members: The names of all voters.
+        members: The names of the founding members.
         marks: Counts the situations that occur.
         are_clocks_bounded: Whether all clocks stay within the drift bound, so that sessions must keep their promises.
         limits: The replicated limits.
@@ -175,7 +179,9 @@ class Invariants:
         self._marks = marks
         self.are_clocks_bounded = are_clocks_bounded
         self._processes: dict[str, Observed] = {}
-        self._quorum = len(members) // 2 + 1
+        self._configurations = Configurations(
+            members, marks, lambda index: self.committed[index].term if index in self.committed else 0
+        )
         self._disks = {name: _Disk() for name in members}
         self._lives: dict[str, _Life] = {}
         self._votes: dict[tuple[str, int], str] = {}
@@ -214,7 +220,9 @@ class Invariants:
         forgotten = disk.forgotten if disk.last < disk.forgotten else 0
         if is_damaged:
             forgotten = max(disk.last, disk.forgotten)
+        inherited = disk.inherited
         self._disks[name] = disk = _Disk()
+        disk.inherited = inherited
         disk.forgotten = forgotten
         disk.hard_state = group.hard_state
         disk.base = disk.last = base
@@ -245,6 +253,13 @@ class Invariants:
             raise Violation(
                 "one cluster", f"{name} wants to form a cluster, but has backed another candidate"
             )
+
+    def new_disk(self, name: str) -> None:
+        """Note that a name passes to an empty disk. A deposed leader may still count on the old one."""
+        old, new = self._disks.get(name, _Disk()), _Disk()
+        new.inherited = max(old.last, old.inherited)
+        self._disks[name] = new
+        self._votes = {key: vote for key, vote in self._votes.items() if key[0] != name}
 
     def is_behind(self, name: str) -> bool:
         """Whether a fault has erased acknowledged entries of the member, and it does not have all of them again."""
@@ -390,6 +405,10 @@ class Invariants:
                     f"{name} has entry {index} of term {term} after an entry of term {before}, others after term {found[0]}",
                 )
             before = term
+            if kind == EntryKind.CONFIGURATION:
+                self._configurations.written(
+                    Entry(term, index, kind, data), terms, lambda n: self._disks[n].last
+                )
 
     # -- messages ----------------------------------------------------------------------------------------------------
 
@@ -483,7 +502,12 @@ class Invariants:
             for peer, progress in raft.progress.items():
                 match, disk = progress.match, disks[peer]
                 # A follower in a later term may have replaced entries that a deposed leader still counts.
-                if match <= disk.forgotten or match <= disk.base or disk.hard_state[0] > term:
+                if (
+                    match <= disk.forgotten
+                    or match <= disk.base
+                    or match <= disk.inherited
+                    or disk.hard_state[0] > term
+                ):
                     continue
                 held, expected = disk.terms.get(match), term_at(match)
                 if held is None or (held != expected and expected >= 0):  # below 0: compacted
@@ -581,7 +605,7 @@ class Invariants:
 
     def _check_quorum(self, name: str, index: int, term: int) -> None:
         holders = [member for member, disk in self._disks.items() if disk.holds(index, term)]
-        if len(holders) < self._quorum:
+        if not self._configurations.is_quorum(holders, index, self._disks[name].terms):
             raise Violation(
                 "commit quorum",
                 f"{name} commits entry {index} of term {term}, but only these disks have it: {holders}",

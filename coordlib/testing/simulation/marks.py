@@ -11,15 +11,11 @@ from collections.abc import Iterable
 
 from coordlib.machine.commands import COMMANDS
 from coordlib.machine.locks import Locks
-from coordlib.machine.members import Members
 
 __all__ = ["SOMETIMES", "Marks", "during_snapshot"]
 
 UNUSED = (Locks.break_, Locks.begin_epoch)
 """Commands that no application and no member sends yet."""
-
-EARLY = (Members.record_disk,)
-"""Commands that are applied before a member takes its first snapshot, with rare exceptions."""
 
 
 def during_snapshot(number: int) -> str:
@@ -48,6 +44,9 @@ SOMETIMES: dict[str, str] = {
     "drift_felt": "a process measured more or less time than had passed",
     "latent_rot_found": "a file that had changed unnoticed was detected when it was read",
     "formed_under_faults": "a cluster had to form under faults",
+    "voters_all_exchanged": "a change of members kept none of the voters",
+    "joint_ended_by_another_leader": "one leader began joint consensus, and another one ended it",
+    "removed_member_told": "a removed or replaced member heard of that, and stopped",
     "map_ceased": "the last key of a map was removed",
     "map_came_back": "a map that had been empty got a key again",
     "tx_decided_out_of_order": "a transaction was decided after one that had begun later",
@@ -57,7 +56,7 @@ SOMETIMES: dict[str, str] = {
     **{
         during_snapshot(number): f"{command.name} was applied while a snapshot was being taken"
         for number, command in COMMANDS.items()
-        if command not in UNUSED + EARLY
+        if command not in UNUSED
     },
 }
 """Marks of the invariants and faults, with descriptions. Workloads have their own; `run.MARKS` has all."""

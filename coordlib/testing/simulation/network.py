@@ -398,6 +398,7 @@ class Network:
         self.trace = 0
         self.fatal: list[tuple[str, CoordError]] = []
         self.stopped: list[tuple[int, str, CoordError]] = []
+        self.tolerated: tuple[type[CoordError], ...] = ()  # expected of every member, at any time
         self._expected: dict[str, tuple[type[CoordError], ...]] = {}
         self._heap: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
         self._serial = 0
@@ -475,7 +476,7 @@ class Network:
 
     def expect(self, name: str, *kinds: type[CoordError]) -> None:
         """Accept these errors of a member, because a fault may cause them. Without errors: accept none from now on."""
-        self._expected[name] = (*self._expected.get(name, ()), *kinds) if kinds else ()
+        self._expected[name] = (*(*self._expected.get(name, ()), *self.tolerated), *kinds) if kinds else ()
 
     def note_error(self, name: str, error: CoordError) -> None:
         if isinstance(error, self._expected.get(name, ())):

@@ -17,6 +17,7 @@ from coordlib.testing.simulation.choices import Choices, Stream
 from coordlib.testing.simulation.fault_kinds import (
     FAULT_KINDS,
     FORMING_KINDS,
+    SPOILING_KINDS,
     Fault,
     draw_fault,
     draw_faults,
@@ -33,6 +34,7 @@ TOTAL_MS = 60_000
 FORMING_MS = 4_000
 SEPARATE_FOUNDERS_SHARE = 0.1
 OPEN_SNAPSHOTS_SHARE = 0.15
+OPERATOR_SHARE = 0.2
 RARE_FAULTS: Final = {"mute_leaders": (0.2, 1), "return_leader": (0.2, 4)}
 """
 Faults that are added to a share of the plans, and how many.
@@ -104,6 +106,7 @@ class Plan:
     faults: tuple[Fault, ...]
     forming_faults: tuple[Fault, ...] = ()  # before the cluster is formed
     bootstrap: tuple[str, ...] = ()  # members that start with `bootstrap=True`
+    has_operator: bool = False  # who changes the members
     is_sealed: bool = False
     reads_by_lease: bool = False
     segment_size_bytes: int = 64 * 1024
@@ -195,6 +198,7 @@ def draw_plan(seed: int) -> Plan:
     )
     plan = _keep_snapshots_open(Choices(seed).stream("open snapshots"), plan)
     plan = _add_rare_faults(Choices(seed).stream("rare faults"), plan)
+    plan = _add_operator(Choices(seed).stream("has operator"), plan)
     return _separate_founders(Choices(seed).stream("founders"), plan)
 
 
@@ -219,6 +223,16 @@ def _add_rare_faults(chance: Stream, plan: Plan) -> Plan:
                 draw_fault(chance, kind, chance.randint(FAULTS_FROM_MS, SAFETY_MS)) for _ in range(count)
             ]
     return replace(plan, faults=tuple(sorted(faults)))
+
+
+def _add_operator(chance: Stream, plan: Plan) -> Plan:
+    """In some plans, change the members. These spoil no disks: any two members may be all the voters."""
+    if chance.random() >= OPERATOR_SHARE:
+        return plan
+    faults = (
+        fault._replace(kind="crash") if fault.kind in SPOILING_KINDS else fault for fault in plan.faults
+    )
+    return replace(plan, has_operator=True, faults=tuple(sorted(faults)))
 
 
 def _separate_founders(chance: Stream, plan: Plan) -> Plan:
@@ -322,5 +336,6 @@ def loaded_plan(seed: int) -> Plan:
         limits=Limits(),
         load=replace(plan.load, operations_per_second=50),
         faults=draw_faults(chance, members=5, clients=2, from_ms=FAULTS_FROM_MS, to_ms=SAFETY_MS),
+        has_operator=False,
         is_sealed=False,
     )

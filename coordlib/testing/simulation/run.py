@@ -1,6 +1,7 @@
 """Run one seed: a phase with faults, a liveness phase with a bare majority, then repair and the final checks.
 
 1. The cluster forms, applications start, and the planned faults happen. Promises must hold, but operations may fail.
+   In some runs an operator changes the members meanwhile. All these changes must end after a repair.
 2. Liveness: a majority is repaired, and the other members are gone for good. All applications in the majority must soon
    succeed again. (TigerBeetle's VOPR: with random faults alone, a stuck cluster may recover only because a fault ends.)
 3. Everything is repaired and restarted. All data is read back, all states must be equal, and the history must be legal.
@@ -26,6 +27,7 @@ from coordlib.testing.simulation.fault_kinds import SPOILING_KINDS, Fault
 from coordlib.testing.simulation.faults import FaultInjector
 from coordlib.testing.simulation.invariants import Invariants, Violation
 from coordlib.testing.simulation.marks import Marks
+from coordlib.testing.simulation.operator import Operator
 from coordlib.testing.simulation.plan import FORMING_MS, Plan, draw_plan
 from coordlib.testing.simulation.processes import MemberProcess, Process
 from coordlib.testing.simulation.workload import PromiseBroken, Workload
@@ -41,6 +43,8 @@ CHECK_EVERY_MS = 50
 RECOVERY_MS_MAX = 15_000
 """Limit for the first reply after a repair: ten of the longest election timeouts, and a session TTL."""
 QUIET_MS_MAX = 20_000
+RESTORE_MS_MAX = 40_000
+"""A machine may have to leave, restart on a new disk, and catch up. Other changes wait for that."""
 PROBE_SECONDS_MAX = 5.0
 
 # Minimum numbers for a useful run.
@@ -146,6 +150,7 @@ class _Run:
             on_end=self._process_ended,
             marks=self.marks,
         )
+        self.operator = Operator(self.world, self.marks)
         self._probes = 0
 
     def go(self) -> Report:
@@ -155,6 +160,8 @@ class _Run:
             self.injector.schedule()
             self._run_until(plan.safety_ms)
             self._add_faults()
+            if plan.has_operator:
+                self._restore_members()
             self._check_liveness()
             self._finish()
             return self._report()
@@ -165,7 +172,7 @@ class _Run:
 
     def _check_events(self, process: Process) -> None:
         spoiling = self.injector.applied.keys() & SPOILING_KINDS
-        self.invariants.events(process, is_any_disk_spoiled=bool(spoiling))
+        self.invariants.events(process, is_any_disk_spoiled=bool(spoiling) or self.operator.has_wiped)
 
     # -- phases ------------------------------------------------------------------------------------------------------
 
@@ -181,6 +188,8 @@ class _Run:
             self.marks.hit("formed_under_faults")
             world.on_end = self.injector.ended
         self._await(FORM_MS_MAX, "the cluster does not form", self._has_formed)
+        if self.plan.has_operator:
+            self.operator.begin()
         for number in range(self.plan.clients):
             world.start_client(f"c{number + 1}")
         for process in list(world.processes.values()):
@@ -205,6 +214,11 @@ class _Run:
     @property
     def _leader_changes(self) -> int:
         return max(0, len(self.invariants.leaders) - 1)
+
+    def _restore_members(self) -> None:
+        self.injector.heal()
+        self.operator.restore()
+        self._await(RESTORE_MS_MAX, "the changes of members do not end", lambda: self.operator.is_done)
 
     def _check_liveness(self) -> None:
         """Repair a bare majority. The other members are gone for good."""

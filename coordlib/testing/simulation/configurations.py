@@ -1,0 +1,65 @@
+"""Checks of the configurations in the members' logs: how the voters change, and which disks are a quorum."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+
+from coordlib.node.reconfiguration import ConfigurationEntry
+from coordlib.raft.messages import Configuration, Entry
+from coordlib.testing.simulation.marks import Marks
+from coordlib.testing.simulation.model import Violation
+
+__all__ = ["Configurations"]
+
+
+class Configurations:
+    """
+    All configurations that were ever written.
+
+    Args:
+        committed_term: The term of the committed entry at an index; 0 if none is known.
+    """
+
+    def __init__(self, founders: Sequence[str], marks: Marks, committed_term: Callable[[int], int]) -> None:
+        self._written = {(0, 0): Configuration(tuple(sorted(founders)))}  # by index and term
+        self._marks = marks
+        self._committed_term = committed_term
+
+    def _in_force(self, index: int, terms: dict[int, int]) -> tuple[int, int]:
+        """Return the position of the configuration at an index of a log with these terms."""
+        return max(
+            (at, term)
+            for at, term in self._written
+            if at <= index and terms.get(at, self._committed_term(at)) == term
+        )
+
+    def written(self, entry: Entry, terms: dict[int, int], last_index: Callable[[str], int]) -> None:
+        """Check a configuration that a disk with these terms has stored. `last_index`: of each member's disk."""
+        if (entry.index, entry.term) in self._written:
+            return
+        position = self._in_force(entry.index - 1, terms)
+        old = self._written[position]
+        new, _, seats = ConfigurationEntry.decode(entry.data)
+        self._written[entry.index, entry.term] = new
+        if (new.outgoing or new.voters) != old.voters or (old.outgoing and new.outgoing):
+            raise Violation("joint consensus", f"entry {entry.index} goes from {old} to {new}")
+        if self._committed_term(position[0]) != position[1]:
+            raise Violation("joint consensus", f"entry {entry.index} follows {old}, which is not committed")
+        for seat in seats:
+            if seat.name in new.voters and seat.name not in old.voters and last_index(seat.name) < seat.since:
+                raise Violation("caught up", f"entry {entry.index} lets {seat.name} vote without the log")
+        if new.outgoing and not set(new.voters) & set(new.outgoing):
+            self._marks.hit("voters_all_exchanged")
+        if old.outgoing and position[1] != entry.term:
+            self._marks.hit("joint_ended_by_another_leader")
+
+    def is_quorum(self, holders: Collection[str], index: int, terms: dict[int, int]) -> bool:
+        """Whether these disks can commit an entry. Its leader may have a later configuration by then."""
+        in_force = self._in_force(index, terms)
+        return any(
+            all(
+                2 * sum(name in holders for name in half) > len(half) for half in (voters, outgoing or voters)
+            )
+            for position, (voters, _, outgoing) in self._written.items()
+            if position == in_force or position[0] > index
+        )
