@@ -26,7 +26,7 @@ ARROWS: dict[str, set[str]] = {
     "raft": BASE,
     "machine": BASE,
     "eventual": BASE,
-    "wire": BASE | {"raft", "eventual"},
+    "wire": BASE | {"raft", "machine", "eventual"},
     "storage": BASE | {"descriptors", "raft", "wire"},
     "transport": {"errors"},
     "node": BASE | {"config", "raft", "machine", "eventual", "wire", "storage", "transport"},

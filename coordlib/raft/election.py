@@ -37,7 +37,7 @@ class Election:
         self._random_ticks = random_ticks
         self._silence_ticks = config.election_ticks_min
         self._timeout_max = config.election_ticks_max
-        self._timeout = 0
+        self._timeout = config.election_ticks_min
         self.votes: dict[str, bool] = {}  # answers to the present campaign
         self.deadline = now  # campaign then, unless a leader is heard
         self.is_timer_due = False  # the next tick starts the timeout anew

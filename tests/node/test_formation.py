@@ -405,7 +405,7 @@ def test_nobody_is_invited_before_the_cluster_is_on_the_disk() -> None:
     """
     The first announcement makes a member form the cluster. Others are answered when the identity is on disk.
     """
-    members = dict.fromkeys(("n1", "n2", "n3"), "")
+    members = {name: f"memory://{name}" for name in ("n1", "n2", "n3")}
     kernel = MemberKernel(
         node_id="n1",
         members=members,

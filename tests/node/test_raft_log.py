@@ -21,7 +21,9 @@ NOW = 1000
 def test_a_snapshot_replaces_the_entries_that_wait_to_be_applied() -> None:
     """The snapshot includes the entries that a follower has not applied yet."""
     out = Effects(0)
-    identity = DiskIdentity(FORMAT_VERSION, "n1", b"1" * 16, "shop", b"c" * 16, (("n1", b"1" * 16),))
+    identity = DiskIdentity(
+        FORMAT_VERSION, "n1", b"1" * 16, "shop", b"c" * 16, (("n1", b"1" * 16), ("n2", b""), ("n3", b""))
+    )
     peers = Peers(Membership("n1", dict.fromkeys(MEMBERS, "")), OwnDisk(identity, out), out)
     machine, ahead = Machine(), Machine()
     log = RaftLog(

@@ -476,10 +476,10 @@ class Network:
 
     def expect(self, name: str, *kinds: type[CoordError]) -> None:
         """Accept these errors of a member, because a fault may cause them. Without errors: accept none from now on."""
-        self._expected[name] = (*(*self._expected.get(name, ()), *self.tolerated), *kinds) if kinds else ()
+        self._expected[name] = (*self._expected.get(name, ()), *kinds) if kinds else ()
 
     def note_error(self, name: str, error: CoordError) -> None:
-        if isinstance(error, self._expected.get(name, ())):
+        if isinstance(error, self._expected.get(name, ()) + self.tolerated):
             self.stopped.append((self.now, name, error))
         else:
             self.fatal.append((name, error))

@@ -91,10 +91,10 @@ class Operator:
             if not is_out and seat is not None and seat.role == VOTER:
                 raise Violation("member stopped", f"{name} is a voter, but says: {machine.fatal}")
             self._marks.hit("removed_member_told")
-        elif not (is_out and identity.cluster_uuid) or (
-            machine.is_up and (self._is_restoring or self._chance.random() >= UNTOLD_SHARE)
-        ):
-            return
+        else:
+            is_left_alone = machine.is_up and (self._is_restoring or self._chance.random() >= UNTOLD_SHARE)
+            if is_left_alone or not (is_out and identity.cluster_uuid):
+                return
         machine.kill()
         self._new_disk(name)
         self.has_wiped = True

@@ -1,0 +1,61 @@
+"""`coordlib members`, and the same from Python, on real members."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+
+import pytest
+
+import coordlib
+from coordlib.cli import main
+from tests.cli.conftest import Members, free_endpoint
+
+
+def test_an_operator_changes_the_members(
+    three: Members, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Replace a lost disk, add a learner, promote it, and remove a running member."""
+    for variable, value in three.environment.items():
+        monkeypatch.setenv(variable, value)
+
+    def members(*words: str, code: int = 0) -> dict[str, str]:
+        assert code == main(["members", *words, "--json", "--timeout", "15"])
+        return {member["name"]: member["state"] for member in json.loads(capsys.readouterr().out)}
+
+    three.clusters["a"].map("m")["k"] = 1
+    three.close("c")
+    shutil.rmtree(three.directory / "c")
+    with pytest.raises(coordlib.StartError, match="`coordlib members replace c`"):
+        three.make("c").start()
+    assert members("replace", "c")["c"] == "joining"
+    assert members("wait", "--wait", "0", code=1)["c"] == "joining"
+    three.start(["c"])
+    assert members("wait") == dict.fromkeys("abc", "voter")
+
+    three.endpoints = {"c": three.endpoints["c"], "d": free_endpoint()}
+    assert members("add", f"d={three.endpoints['d']}", "--learner", "--wait", "0")["d"] == "joining"
+    three.start(["d"])
+    assert members("promote", "d")["d"] == "voter"
+    three.clusters["a"].members.remove("a")
+    with pytest.raises(coordlib.MemberRemoved):
+        next(iter(three.clusters["a"].map("m").watch("never written")))
+    assert members("remove", "b") == dict.fromkeys("cd", "voter")
+    assert three.clusters["d"].map("m", consistency="sequential")["k"] == 1
+    assert main(["members", "add", "e"]) == 2
+    assert "NAME=ENDPOINT" in capsys.readouterr().err
+
+
+def test_tasks_change_the_members(solo: Members) -> None:
+    """An endpoint that the transport cannot use stops no member."""
+
+    async def change() -> list[coordlib.MemberInfo]:
+        endpoint = solo.endpoints["solo"]
+        async with coordlib.AsyncCluster.connect(endpoint, cluster="shop", secret=solo.secret) as client:
+            await client.members.add("other", "memory://other", timeout=0)
+            await client.members.replace("other", endpoint=free_endpoint())
+            await client.members.remove("other")
+            return await client.members.list()
+
+    assert [coordlib.MemberInfo("solo", solo.endpoints["solo"], "voter", True)] == asyncio.run(change())
