@@ -52,7 +52,7 @@ def test_tasks_change_the_members(solo: Members) -> None:
 
     async def change() -> list[coordlib.MemberInfo]:
         endpoint = solo.endpoints["solo"]
-        async with coordlib.AsyncCluster.connect(endpoint, cluster="shop", secret=solo.secret) as client:
+        async with coordlib.connect_async(endpoint, cluster="shop", secret=solo.secret) as client:
             await client.members.add("other", "memory://other", timeout=0)
             await client.members.replace("other", endpoint=free_endpoint())
             await client.members.remove("other")
