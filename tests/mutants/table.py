@@ -51,6 +51,7 @@ MUTANTS: dict[str, Mutant] = {mutant.name: mutant for mutants in AREAS.values() 
 INVARIANTS = frozenset(
     (
         "applied order",
+        "caught up",
         "commit quorum",
         "commit safety",
         "commit term",
@@ -62,6 +63,7 @@ INVARIANTS = frozenset(
         "fencing token",
         "horizon",
         "id window",
+        "joint consensus",
         "leader completeness",
         "log matching",
         "map reply",

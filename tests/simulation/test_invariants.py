@@ -37,7 +37,7 @@ from coordlib.raft.messages import (
 )
 from coordlib.storage.base import DiskIdentity, Persist, RecoveredGroup
 from coordlib.testing.disk import PendingChange
-from coordlib.testing.simulation import contents, decisions, invariants, marks, model
+from coordlib.testing.simulation import configurations, contents, decisions, invariants, marks, model
 from coordlib.testing.simulation.invariants import ROUNDS_MAX, Impostor, Invariants, Violation, WatchedCore
 from coordlib.testing.simulation.marks import Marks
 from tests.simulation.test_decisions import WRONG_REPLIES
@@ -936,9 +936,12 @@ VIOLATIONS: Final[dict[str, tuple[Callable[[], None], ...]]] = {
 def test_the_table_has_exactly_the_existing_checks() -> None:
     """Each row of the module's table has a violation in this file, and every check is in the table."""
     rows = re.findall(r"^([a-z]+(?: [a-z]+)*)  +\S", invariants.__doc__ or "", re.MULTILINE)
-    elsewhere = set(WRONG_REPLIES.values())  # see test_decisions
+    elsewhere = set(WRONG_REPLIES.values()) | {
+        "joint consensus",
+        "caught up",
+    }  # see test_decisions, test_configurations
     assert sorted(rows) == sorted([*VIOLATIONS, *elsewhere])
-    modules = (contents, decisions, invariants, model)
+    modules = (configurations, contents, decisions, invariants, model)
     source = "".join(Path(str(module.__file__)).read_text(encoding="utf-8") for module in modules)
     assert set(re.findall(r'Violation\(\s*"([a-z ]+)"', source)) == set(VIOLATIONS) | elsewhere
 

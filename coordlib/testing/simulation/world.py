@@ -10,6 +10,7 @@ Each process has its own clock, with its own start and rate. Ciphers are replace
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Self
 
 from coordlib.errors import CoordError
 from coordlib.testing.disk import CrashNow
@@ -25,7 +26,7 @@ class World(Network):
 
     processes: dict[str, Process]
 
-    def __enter__(self) -> World:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
