@@ -121,8 +121,7 @@ def _parser() -> argparse.ArgumentParser:
     tx = command("tx", "list transactions, show unfinished ones, and record decisions of people")
     _tx_arguments(tx)
 
-    keys = command("keys", "create a secret for a cluster")
-    keys.add_argument("action", choices=["new"], help="print a new secret, for all members of a cluster")
+    _keys_arguments(command("keys", "create the secret of a cluster, or change it without downtime"))
 
     doctor = command(
         "doctor", "check this machine, the settings of a member, and its running cluster", epilog=_ENVIRONMENT
@@ -171,14 +170,16 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _actions(parser: argparse.ArgumentParser) -> Callable[[str, str], argparse.ArgumentParser]:
-    """Return a function that adds an action to a command. Every action can attach to a cluster."""
+def _actions(parser: argparse.ArgumentParser) -> Callable[..., argparse.ArgumentParser]:
+    """Return a function that adds an action to a command. By default, an action can attach to a cluster."""
     actions = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
 
-    def action(name: str, text: str) -> argparse.ArgumentParser:
+    def action(name: str, text: str, *, attaches: bool = True) -> argparse.ArgumentParser:
         description = text[0].upper() + text[1:] + "."
-        sub = actions.add_parser(name, help=text, description=description, epilog=_ENVIRONMENT)
-        _attach_arguments(sub)
+        sub = actions.add_parser(name, help=text, description=description)
+        if attaches:
+            sub.epilog = _ENVIRONMENT
+            _attach_arguments(sub)
         return sub
 
     return action
@@ -237,6 +238,21 @@ def _ids_arguments(parser: argparse.ArgumentParser) -> None:
         skip,
         "latest time of an id of the original, if it may be later than the clocks here: in ms since 1970, or in the form of "
         "`coordlib ids inspect`",
+    )
+
+
+def _keys_arguments(parser: argparse.ArgumentParser) -> None:
+    action = _actions(parser)
+    action("new", "print a new secret, for all members of a cluster", attaches=False)
+    action("status", "show the secrets of each member by their ids; exit code 1 if a process lacks yours")
+    rotate = action(
+        "rotate", "add a new secret to --secret-file (or COORDLIB_SECRET_FILE), and say what to do next"
+    )
+    rotate.add_argument(
+        "--finish", action="store_true", help="remove the old secret, if no process needs it any more"
+    )
+    rotate.add_argument(
+        "--ignore-clients", action="store_true", help="finish although clients use the old secret"
     )
 
 

@@ -1,15 +1,135 @@
-"""`coordlib keys new`: print a new secret for a cluster."""
+"""
+`coordlib keys`: make a secret, and change it without downtime. See docs/secrets.md.
+
+::
+
+    [old] ──rotate──▶ [new, old] ──rotate --finish──▶ [new]
+
+The command changes a file. The operator hands it to all processes, and restarts them one host at a time. The new secret
+never travels through the cluster, because whoever has stolen the old one could get it there.
+
+Invariant: any two processes share a secret. It holds while they are at most one step apart. So a step is refused until every
+member reports exactly the secrets of the file, and no connected client uses an older one than the first.
+"""
 
 from __future__ import annotations
 
 import argparse
 import os
+import stat
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
 
-from coordlib.wire.keys import generate_secret
+from coordlib.cli.client import format_table
+from coordlib.cli.settings import client_settings
+from coordlib.errors import ConfigError, UsageError
+from coordlib.monitoring.health import Survey
+from coordlib.monitoring.observer import Observer
+from coordlib.storage.files import PosixFileSystem
+from coordlib.wire.keys import ClusterKeys, generate_secret
 
 __all__ = ["run"]
 
 
 def run(arguments: argparse.Namespace) -> int:
-    print(generate_secret(os.urandom))
+    """Return 1 if a process does not have the secrets of this command yet."""
+    if arguments.action == "new":
+        print(generate_secret(os.urandom))
+        return 0
+    is_rotating = arguments.action == "rotate"
+    if is_rotating:
+        arguments.secret_file = arguments.secret_file or os.environ.get("COORDLIB_SECRET_FILE")
+        if not arguments.secret_file:
+            raise ConfigError("this command changes a file with the present secret: give --secret-file FILE")
+    settings = client_settings(arguments, f"keys-{os.getpid()}")
+    ids = [id.hex() for id in ClusterKeys.from_secrets(settings.secrets, settings.cluster).epoch_ids]
+    with Observer(settings) as observer:
+        survey = observer.survey()
+    obstacles = _member_obstacles(survey, ids)
+    if not (is_rotating and arguments.ignore_clients):
+        obstacles += _client_obstacles(survey)
+    if obstacles or not is_rotating:
+        rows = [(name, " ".join(_reported(survey, name, "ids")) or "-") for name in survey.endpoints]
+        print(
+            *format_table([("member", "ids of its secrets"), *rows, ("(yours)", " ".join(ids))]), "", sep="\n"
+        )
+    if obstacles:
+        print("Nothing was changed:" if is_rotating else "Not done yet:", *obstacles, sep="\n  - ")
+        return 1
+    if is_rotating:
+        _rotate(arguments.secret_file, settings.secrets, is_finishing=arguments.finish)
+    elif len(ids) > 1:
+        print("All connected processes have the new secret. Next: `coordlib keys rotate --finish`.")
+    else:
+        print("All members accept only this secret.")
     return 0
+
+
+def _reported(survey: Survey, name: str, what: str) -> list[str]:
+    return list(survey.statuses.get(name, {}).get("keys", {}).get(what, ()))
+
+
+def _member_obstacles(survey: Survey, ids: list[str]) -> list[str]:
+    # Without a leader, the list of members may be old.
+    texts = [] if survey.leader else ["the cluster has no leader: see `coordlib status`"]
+    for name in survey.endpoints:
+        theirs = _reported(survey, name, "ids")
+        if name in survey.silent:
+            texts.append(f"member {name!r} does not answer: start it, or remove it from the cluster")
+        elif not theirs:
+            texts.append(f"member {name!r} does not report its secrets: upgrade coordlib there")
+        elif theirs[0] not in ids:
+            texts.append(f"member {name!r} has a newer secret than you: go on with its file")
+        elif theirs != ids:
+            texts.append(
+                f"member {name!r} has other secrets than you: give all hosts the newest file, and restart them"
+            )
+    return texts
+
+
+def _client_obstacles(survey: Survey) -> list[str]:
+    clients = {client for name in survey.statuses for client in _reported(survey, name, "old_clients")}
+    return [
+        f"client {name!r} uses the old secret: restart it with the newest file" for name in sorted(clients)
+    ]
+
+
+def _rotate(path: str, secrets: Sequence[str], *, is_finishing: bool) -> None:
+    if is_finishing and len(secrets) == 1:
+        raise UsageError(f"{path} has only one secret, so there is nothing to finish")
+    if not is_finishing and len(secrets) > 1:
+        raise UsageError(f"{path} has a new secret already. Next: `coordlib keys rotate --finish`")
+    try:
+        _replace(
+            Path(path).resolve(), secrets[:1] if is_finishing else [generate_secret(os.urandom), *secrets]
+        )
+    except OSError as error:
+        raise ConfigError(
+            f"cannot replace {path}: {error.strerror}. Use a copy in a directory of your own"
+        ) from error
+    last = (
+        "`coordlib keys status`. The old secret works until then"
+        if is_finishing
+        else "`coordlib keys rotate --finish`"
+    )
+    print(
+        f"{path} now has {'only the new secret' if is_finishing else 'a new secret and the old one'}. Next:\n"
+        "  1. Copy it to all members and clients.\n"
+        "  2. Restart them, one host at a time. After each host, wait until `coordlib status` shows no problem.\n"
+        f"  3. Run {last}."
+    )
+
+
+def _replace(path: Path, secrets: Sequence[str]) -> None:
+    """Replace the file atomically and durably. It keeps its comments, its owner and its mode."""
+    before = path.stat()
+    comments = [line for line in path.read_text(encoding="utf-8").splitlines() if line.startswith("#")]
+    with tempfile.TemporaryDirectory(dir=path.parent, prefix=".coordlib-") as private:
+        with open(f"{private}/secret", "w", encoding="utf-8") as file:
+            print(*comments, *secrets, sep="\n", file=file, flush=True)
+            os.fchown(file.fileno(), before.st_uid, before.st_gid)
+            os.fchmod(file.fileno(), stat.S_IMODE(before.st_mode))
+            os.fsync(file.fileno())
+        os.replace(file.name, path)
+    PosixFileSystem().sync_directory(str(path.parent))

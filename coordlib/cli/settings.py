@@ -73,6 +73,8 @@ def client_settings(arguments: argparse.Namespace, name: str) -> ClientSettings:
             raise ConfigError("members must be a table with the name and endpoint of every member")
         endpoints = ",".join(str(endpoint) for endpoint in members.values())
         cluster, secret, transport = values["name"], values.get("secret"), values.get("transport", "zmq")
+        if arguments.secret_file is not None:
+            secret = _secret(arguments.secret_file)
     else:
         cluster = arguments.cluster or os.environ.get("COORDLIB_CLUSTER")
         if not cluster:
@@ -96,8 +98,9 @@ def _environment() -> dict[str, Any]:
 
 
 def _secret(path: str | None) -> list[str] | None:
-    path = path or os.environ.get("COORDLIB_SECRET_FILE")
-    if path is None or (os.environ.get("COORDLIB_SECRET") and path == os.environ.get("COORDLIB_SECRET_FILE")):
+    if path is None and not os.environ.get("COORDLIB_SECRET"):
+        path = os.environ.get("COORDLIB_SECRET_FILE")
+    if path is None:
         return [text.strip() for text in os.environ.get("COORDLIB_SECRET", "").split(",") if text.strip()]
     try:
         with open(path, encoding="utf-8") as file:

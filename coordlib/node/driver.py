@@ -367,6 +367,7 @@ class Driver:
             "wire": {**links.counters, **transport.counters()},
             "wire_problems": dict(links.problems),
             "late_ms_max": self.late_ms_max,
+            "keys": links.keys_status(),
             "wall_ms": self.wall_clock(),
             "recent_log": [[self.clock() - time_ms, text] for time_ms, text in self._recent_log.copy()],
         }

@@ -13,6 +13,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
+from itertools import islice
 from typing import Any, Final, Protocol, cast
 
 from coordlib.errors import AuthenticationError, CoordError, LocalProtocolError, ProtocolError
@@ -44,6 +45,8 @@ __all__ = ["Links", "MemberListener", "PeerListener"]
 
 HELLO_AGAIN_MS: Final = 1000
 """A handshake without an answer is repeated after this time."""
+
+CLIENTS_NAMED_MAX: Final = 20
 
 _HANDSHAKE_TEXTS: Final = {
     "wrong-key": "it ends the connection during the handshake. Either COORDLIB_SECRET or the name of the cluster differs, "
@@ -186,6 +189,17 @@ class Links:
     def is_connected(self, name: str) -> bool:
         return name in self._control
 
+    def keys_status(self) -> dict[str, list[str]]:
+        """The ids of this node's secrets, and some clients that still need an older one than the first."""
+        # A member learns that a client is gone only when it sends something. So it sends an empty message.
+        clients = (
+            name for route, name in self._responder.clients_of_older_epochs().items() if self.reply(route, [])
+        )
+        return {
+            "ids": [id.hex() for id in self._keys.epoch_ids],
+            "old_clients": list(islice(clients, CLIENTS_NAMED_MAX)),
+        }
+
     # -- receiving -----------------------------------------------------------------------------------------
 
     def receive(self, events: Sequence[TransportEvent], now: int) -> None:
@@ -208,6 +222,7 @@ class Links:
             elif connection is not None:
                 connection.is_up = type(event) is ConnectionUp
                 if connection.is_up:
+                    connection.initiator.use_epoch(0)  # the peer may have restarted with our newest secret
                     self._start_over(connection, now)
                 else:
                     self._lost(connection)

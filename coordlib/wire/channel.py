@@ -179,7 +179,7 @@ class RejectFrame(NamedTuple):
 
 
 class _Session:
-    __slots__ = ("hello_number", "is_live", "kid", "opener", "peer", "route", "seal", "was_used")
+    __slots__ = ("epoch_id", "hello_number", "is_live", "kid", "opener", "peer", "route", "seal", "was_used")
 
     def __init__(
         self, peer: ChannelIdentity, kid: bytes, opener: Encrypt0Opener, seal: Encrypt0Seal, route: bytes
@@ -192,6 +192,7 @@ class _Session:
         self.is_live = False  # a message from the peer has opened
         self.was_used = False  # since `_evict_open` last checked
         self.hello_number = 0
+        self.epoch_id = b""
 
 
 class _PendingHello(NamedTuple):
@@ -294,7 +295,9 @@ def _make_session(
 
     seal = Encrypt0Seal(*direction(sending, their_kid, ours, theirs), prefix=_HEAD)
     opener = Encrypt0Opener(*direction(1 - sending, our_kid, theirs, ours))
-    return _Session(theirs, our_kid, opener, seal, route)
+    session = _Session(theirs, our_kid, opener, seal, route)
+    session.epoch_id = epoch.epoch_id
+    return session
 
 
 class Initiator:
@@ -606,6 +609,12 @@ class Responder:
         """Return the node at the other end of a live route."""
         session = self._routes.get(route)
         return None if session is None else session.peer
+
+    def clients_of_older_epochs(self) -> dict[bytes, str]:
+        """Route -> name, of the clients whose sessions do not use our first secret."""
+        older = self._keys.epoch_ids[1:]
+        sessions = self._routes.values() if older else ()
+        return {s.route: s.peer.node for s in sessions if s.epoch_id in older and not s.peer.is_member}
 
     def seal(self, route: bytes, plaintext: bytes) -> bytes:
         """

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
@@ -32,7 +32,7 @@ class Members:
         self.endpoints = {name: free_endpoint() for name in names}
         self.clusters: dict[str, Cluster] = {}
 
-    def make(self, name: str, *, secret: str = SECRET, start_timeout: float = 15) -> Cluster:
+    def make(self, name: str, *, secret: Sequence[str] = SECRET, start_timeout: float = 15) -> Cluster:
         return Cluster(
             "shop",
             node=name,
