@@ -88,7 +88,10 @@ def _survey(cluster: Cluster, values: dict[str, Any]) -> Survey:
     settings = cluster._node.observer_settings
     assert settings is not None
     timing = Timing(request_timeout_ms=round(CONNECT_SECONDS * 1000))
-    settings = replace(settings, endpoints=tuple(values["members"].values()), timing=timing)
+    endpoints = list(values["members"].values())
+    if os.path.exists(settings.endpoints[0].removeprefix("ipc://")):
+        endpoints.append(settings.endpoints[0])  # a container may be unable to reach its own published port
+    settings = replace(settings, endpoints=tuple(endpoints), timing=timing)
     with closing(Observer(settings)) as observer:
         return observer.survey()
 

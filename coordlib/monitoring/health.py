@@ -93,7 +93,8 @@ class Survey:
 
     def problems(self) -> list[str]:
         """Everything that is wrong now. Each text goes away with its cause."""
-        texts = list(self.connection_problems)
+        # If all members answer, these are about former members, or about a second way to a member.
+        texts = list(self.connection_problems) if self.silent or not self.leader else []
         for name, endpoint in self.endpoints.items():
             if name in self.statuses:
                 texts += [f"{name}: {text}" for text in self._member_problems(name)]

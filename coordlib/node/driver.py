@@ -139,6 +139,7 @@ class Driver:
     clock: Callable[[], int] = staticmethod(monotonic_ms)
     wall_clock: Callable[[], int] = staticmethod(wall_ms)
     _call_handler: CallHandler | None = None
+    _reconnect_ms_max = 2000  # there may be thousands of clients
     _busy = "CPU-bound threads of this process hold the interpreter"  # why the node thread may be late
 
     def __init__(self, name: str, settings: MemberSettings | ClientSettings) -> None:
@@ -445,7 +446,10 @@ class Driver:
 
     def _open_transport(self) -> Transport:
         keys = self._keys.curve if self._needs_keys else ()
-        settings = TransportSettings(keys=tuple(TransportKeys(*pair) for pair in keys))
+        settings = TransportSettings(
+            keys=tuple(TransportKeys(*pair) for pair in keys),
+            reconnect_interval_ms_max=self._reconnect_ms_max,
+        )
         self._transport = transport = self._make_transport(settings)
         return transport
 
@@ -595,6 +599,7 @@ class Driver:
 class MemberDriver(Driver):
     """Runs one member."""
 
+    _reconnect_ms_max = 400  # a restarted member is of no use until the others have connected to it
     _busy = (
         f'{Driver._busy}, or the disk of data_dir is slow. Against the first, isolation="process" gives the member a '
         "process of its own"

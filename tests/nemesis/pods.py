@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import json
 import os
 import re
 import signal
@@ -103,6 +104,11 @@ class Pods(ExitStack):
 
     def await_probe(self, path: str, *names: str) -> None:
         until(lambda: all(self.get(name, path)[0] == 200 for name in names), 60)
+
+    def await_health(self, name: str) -> None:
+        """Wait until this member is ready, and its page shows no problem."""
+        self.await_probe("readyz", name)
+        until(lambda: json.loads(self.get(name, "overview")[1])["health"] == "healthy")
 
     def leads(self, name: str) -> bool:
         return "\ncoordlib_is_leader 1" in self.get(name, "metrics")[1]

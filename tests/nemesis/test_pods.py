@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import sys
 from collections.abc import Iterator
@@ -108,7 +107,7 @@ def test_the_leading_pod_drains_within_the_grace_period(pods: Pods) -> None:
 
 
 def test_two_rolling_updates_change_the_secret_under_load(pods: Pods) -> None:
-    """Each pod is replaced as soon as the one before is ready. The client is always one step behind."""
+    """Each pod is replaced as soon as the status shows no problem. The client is always one step behind."""
     pods.start(*MEMBERS)
     pods.await_probe("readyz", *MEMBERS)
     for step in (["rotate"], ["rotate", "--finish"]):
@@ -117,7 +116,7 @@ def test_two_rolling_updates_change_the_secret_under_load(pods: Pods) -> None:
             for name in reversed(MEMBERS):
                 pods.delete(name)
                 pods.start(name)
-                pods.await_probe("readyz", name)
+                pods.await_health(name)
     status = pods.run("client", "-m", "coordlib.cli", "keys", "status")
     assert "only this secret" in status.communicate(timeout=60)[0]
 
@@ -130,7 +129,7 @@ def test_members_and_clients_use_published_ports(pods: Pods) -> None:
     pods.start(*MEMBERS)
     pods.await_probe("readyz", *MEMBERS)
     follower, _, leader = sorted(MEMBERS, key=pods.leads)
-    until(lambda: json.loads(pods.get(follower, "overview")[1])["health"] == "healthy")
+    pods.await_health(follower)
     doctor = pods.run(follower, "-m", "coordlib.cli", "doctor")
     report = doctor.communicate(timeout=60)[0]
     assert doctor.returncode == 0, report

@@ -9,6 +9,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -255,6 +256,20 @@ def test_a_file_that_is_not_a_socket_is_kept(server: Endpoint, tmp_path: Path) -
 
 
 # -- settings --------------------------------------------------------------------------------------
+
+
+def test_the_wrong_listener_of_two_costs_no_interval() -> None:
+    """Half of the first attempts fail. Fewer than 35 of 40 connections come up once in 100 million runs."""
+    keys = [cluster_keys("new"), cluster_keys()]
+    server = Endpoint(ZmqTransport(_settings(keys=keys)))
+    client = Endpoint(
+        ZmqTransport(_settings(reconnect_interval_ms=600_000, reconnect_interval_ms_max=600_000))
+    )
+    with closing(server.transport), closing(client.transport):
+        bound = server.transport.bind("tcp://127.0.0.1:0")
+        for _ in range(40):
+            client.transport.connect(bound)
+        pump(server, client, until=lambda: sum(type(event) is ConnectionUp for event in client.events) >= 35)
 
 
 def test_keys_are_required() -> None:

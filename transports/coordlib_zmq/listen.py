@@ -26,6 +26,7 @@ from coordlib_zmq.names import find_addresses
 from coordlib_zmq.options import BACKLOG
 
 __all__ = [
+    "KEY_ATTEMPTS",
     "Endpoint",
     "addresses_of",
     "can_share_port",
@@ -37,6 +38,9 @@ __all__ = [
     "short_endpoint",
     "start_error",
 ]
+
+KEY_ATTEMPTS: Final = 8
+"""Handshakes without a pause between them. With two listeners, all of them reach the wrong one in 1 of 256 cases."""
 
 PATH_SIZE_MAX: Final = 103  # of a Unix socket: Linux allows 107 bytes, macOS 103
 

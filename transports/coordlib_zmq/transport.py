@@ -18,7 +18,7 @@ the endpoint has a host name: then each attempt takes the next of the addresses 
 ::
 
     connecting --handshake done--> up --lost--> waiting --interval--> connecting
-        \\--handshake failed--> waiting --longer interval, next keys--> connecting
+        \\--handshake failed with all keys--> waiting --longer interval--> connecting
 
 This module never decodes a frame. It starts Python threads only to look up host names (libzmq's I/O thread runs
 no Python code).
@@ -112,6 +112,7 @@ class _Connection(_Source):
 
     __slots__ = (
         "address_index",
+        "attempts",
         "connect_at",
         "endpoint",
         "failed",
@@ -132,7 +133,8 @@ class _Connection(_Source):
         self.lane = lane
         self.has_socket = False
         self.is_up = False
-        self.failed = 0  # failures in a row: each set of keys, at each host, is one
+        self.failed = 0  # rounds of attempts that have failed in a row
+        self.attempts = 0  # failed handshakes in this round
         self.address_index = 0  # the next address of its host name to try; unchanged after a success
         self.key_index = 0  # the next keys to try; unchanged after a success
         self.failure: tuple[int, int] | None = None  # event and value from the monitor
@@ -579,7 +581,7 @@ class ZmqTransport:
             else:
                 self._counters["no_address"] += 1
                 events.append(HandshakeFailed(connection.id, connection.endpoint, "no-address"))
-                connection.failed += len(self._keys)
+                connection.failed += 1
                 self._connect_later(connection, now)
 
     def _try_next_address(self, connection: _Connection) -> None:
@@ -591,7 +593,7 @@ class ZmqTransport:
             self._close_connection(connection)
             connection.connect_at = self._due = now
         else:
-            connection.failed += len(self._keys)
+            connection.failed += 1
             self._connect_later(connection, now)
 
     def _close_connection(self, connection: _Connection) -> None:
@@ -613,8 +615,8 @@ class ZmqTransport:
     def _connect_later(self, connection: _Connection, now: float) -> None:
         settings = self._settings
         self._close_connection(connection)
-        # Try all sets of keys before the interval grows.
-        doublings = min(connection.failed // len(self._keys), 16)
+        connection.attempts = 0
+        doublings = min(connection.failed, 16)
         interval_ms = min(settings.reconnect_interval_ms << doublings, settings.reconnect_interval_ms_max)
         connection.connect_at = now + interval_ms / 1000 * random.uniform(0.5, 1.0)
         self._due = min(self._due, connection.connect_at)
@@ -899,7 +901,7 @@ class ZmqTransport:
             self._counters["connection_lost"] += 1
             events.append(ConnectionDown(connection.id))
         else:
-            connection.failed += 1
+            connection.attempts += 1
             connection.key_index += 1
             reason = (
                 monitor.failure_reason(*connection.failure, is_ours=True)
@@ -908,9 +910,13 @@ class ZmqTransport:
             )
             self._count_failure(reason)
             # Report a failure, and leave the address, only after all sets of keys were tried.
-            if connection.failed % len(self._keys) == 0:
-                connection.address_index += 1
-                events.append(HandshakeFailed(connection.id, connection.endpoint, reason))
+            if connection.attempts < (listen.KEY_ATTEMPTS if reason == "wrong-key" else len(self._keys)):
+                self._close_connection(connection)
+                connection.connect_at = self._due = now
+                return
+            connection.failed += 1
+            connection.address_index += 1
+            events.append(HandshakeFailed(connection.id, connection.endpoint, reason))
         self._connect_later(connection, now)
 
     def _count_failure(self, reason: str) -> None:
