@@ -7,7 +7,7 @@ STAMP := $(VENV)/.installed
 # Tests and benchmarks start many processes, which should share the compiled modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test test-slow lint bench simulate mutants kill9 bank duplicates nemesis powercuts clean
+.PHONY: demo test test-slow lint bench bench-peers simulate mutants kill9 bank duplicates nemesis powercuts clean
 
 # DB=postgres or DB=mariadb: the demo also starts database servers, from installed binaries.
 DB ?=
@@ -30,6 +30,12 @@ lint: $(STAMP)
 bench: $(STAMP)
 	$(PY) -m pip install --quiet --disable-pip-version-check -e '.[bench]'
 	$(PY) benchmarks/run.py
+
+# Compares with installed etcd, ZooKeeper and Redis, and with PySyncObj. Updates the figures in README.md and docs/.
+# For a part of it: ARGS="--quick --systems coordlib etcd --rows lock".
+bench-peers: $(STAMP)
+	$(PY) -m pip install --quiet --disable-pip-version-check -e '.[bench-peers]'
+	$(PY) -m benchmarks.peers $(ARGS)
 
 # SEEDS: a number of seeds or a range (100-200). TWICE: how many seeds run again, in another process, to compare the traces.
 SEEDS ?= 1000

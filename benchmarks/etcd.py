@@ -20,13 +20,29 @@ from typing import Any, Final, Self
 
 from benchmarks.processes import free_ports
 
-__all__ = ["Etcd", "EtcdMissing"]
+__all__ = ["Etcd", "EtcdMissing", "etcd_command"]
 
 MEMBERS: Final = 3
 
 
 class EtcdMissing(Exception):
     """etcd or its client is not installed. The message says how to get it."""
+
+
+def etcd_command(number: int, directory: str, peer_ports: list[int], client_port: int) -> list[str]:
+    """Return the command that starts one member."""
+    peers = [f"http://127.0.0.1:{port}" for port in peer_ports]
+    return [
+        "etcd",
+        f"--name=e{number}",
+        f"--data-dir={directory}",
+        "--log-level=error",
+        "--initial-cluster=" + ",".join(f"e{other}={url}" for other, url in enumerate(peers)),
+        f"--initial-advertise-peer-urls={peers[number]}",
+        f"--listen-peer-urls={peers[number]}",
+        f"--advertise-client-urls=http://127.0.0.1:{client_port}",
+        f"--listen-client-urls=http://127.0.0.1:{client_port}",
+    ]
 
 
 def _field(number: int, data: bytes) -> bytes:
@@ -50,37 +66,18 @@ class Etcd:
             self._grpc: Any = importlib.import_module("grpc")
         except ImportError:
             raise EtcdMissing("its client is not installed (pip install grpcio)") from None
-        program = shutil.which("etcd")
-        if program is None:
+        if shutil.which("etcd") is None:
             raise EtcdMissing("it is not installed (apt-get install etcd-server)")
         self._directory = tempfile.mkdtemp(prefix="etcd-bench-", dir=directory)
         ports = free_ports(2 * MEMBERS)
-        urls = [f"http://127.0.0.1:{port}" for port in ports]
-        names = [f"e{number}" for number in range(MEMBERS)]
-        peers = ",".join(f"{name}={url}" for name, url in zip(names, urls, strict=False))
-        self._processes = []
-        for name, peer, client in zip(names, urls, urls[MEMBERS:], strict=False):
-            command = [
-                program,
-                "--name",
-                name,
-                "--data-dir",
-                f"{self._directory}/{name}",
-                "--log-level",
-                "error",
-            ]
-            command += [
-                "--initial-cluster",
-                peers,
-                "--initial-advertise-peer-urls",
-                peer,
-                "--listen-peer-urls",
-                peer,
-            ]
-            command += ["--advertise-client-urls", client, "--listen-client-urls", client]
-            self._processes.append(
-                subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        self._processes = [
+            subprocess.Popen(
+                etcd_command(number, f"{self._directory}/{number}", ports[:MEMBERS], port),
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
             )
+            for number, port in enumerate(ports[MEMBERS:])
+        ]
         self._channel = self._grpc.insecure_channel(f"127.0.0.1:{ports[MEMBERS]}")
         self._put = self._channel.unary_unary("/etcdserverpb.KV/Put")
         self._range = self._channel.unary_unary("/etcdserverpb.KV/Range")

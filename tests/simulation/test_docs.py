@@ -76,10 +76,10 @@ def test_the_numbers_agree_with_the_code() -> None:
 def test_every_target_that_a_page_names_exists() -> None:
     """`make X` in a page names a target of the Makefile."""
     makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
-    targets = set(re.findall(r"^([a-z0-9]+):", makefile, re.MULTILINE))
+    targets = set(re.findall(r"^([a-z0-9-]+):", makefile, re.MULTILINE))
     for name, text in PAGES.items():
-        named = set(re.findall(r"`make ([a-z0-9]+)", text)) | set(
-            re.findall(r"^make ([a-z0-9]+)", text, re.MULTILINE)
+        named = set(re.findall(r"`make ([a-z0-9-]+)", text)) | set(
+            re.findall(r"^make ([a-z0-9-]+)", text, re.MULTILINE)
         )
         assert named <= targets, name
 

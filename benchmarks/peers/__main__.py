@@ -1,0 +1,115 @@
+"""Measure coordlib beside etcd, ZooKeeper, Redis and PySyncObj. A complete run also updates the README and docs/."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import signal
+import sys
+import sysconfig
+import tempfile
+from collections.abc import Sequence
+from contextlib import closing
+from pathlib import Path
+from time import monotonic, sleep, strftime
+from typing import Any
+
+from benchmarks.figures import machine
+from benchmarks.peers.report import PAGES, Report
+from benchmarks.peers.rows import ROWS, Measurement
+from benchmarks.peers.systems import SYSTEMS, Running, System
+from benchmarks.processes import ROOT
+from coordlib.raft import rawnode
+
+
+def _busy_percent() -> int:
+    """Return how much of the machine other programs use."""
+
+    def ticks() -> list[int]:
+        return [int(word) for word in Path("/proc/stat").read_text().split()[1:9]]
+
+    before = ticks()
+    sleep(0.5)
+    spent = [now - then for now, then in zip(ticks(), before, strict=True)]
+    return round(100 - 100 * spent[3] / sum(spent))
+
+
+def _machine() -> dict[str, Any]:
+    # Debian builds with PGO without this option of `configure`.
+    has_pgo = "--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS")
+    is_debian = sys.base_prefix == "/usr" and Path("/etc/debian_version").exists()
+    return {
+        **machine(),
+        "build": "Debian's build with PGO"
+        if is_debian
+        else "built with PGO"
+        if has_pgo
+        else "built without PGO",
+        "core": "pure Python" if rawnode.__file__.endswith(".py") else "compiled",
+        "busy_percent": _busy_percent(),
+    }
+
+
+def measure(system: System, rows: Sequence[str], directory: str, **effort: Any) -> dict[str, list[float]]:
+    """Start a system, measure it, and stop it. Return the rounds of each row."""
+    with (
+        tempfile.TemporaryDirectory(prefix="coordlib-peers-", dir=directory) as scratch,
+        closing(Running(system, scratch)) as running,
+    ):
+        for number in range(system.servers):
+            running.start(number)
+        measurement = Measurement(running, **effort)
+        measurement.warm_up()
+        return {
+            row: [float(f"{one:.4g}") for one in getattr(measurement, row)()] for row in ROWS if row in rows
+        }
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.peers", description=__doc__)
+    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
+    parser.add_argument("--rows", nargs="+", choices=ROWS, default=list(ROWS))
+    parser.add_argument("--quick", action="store_true", help="one short round: only a rough impression")
+    parser.add_argument(
+        "--dir", default="/var/tmp", help="directory for the logs; decides which disk is measured"
+    )
+    parser.add_argument("--json", type=Path, help="also write the results to this file")
+    options = parser.parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers are stopped
+    effort = {"rounds": 1, "seconds": 0.25} if options.quick else {"rounds": 3, "seconds": 0.4}
+    results: dict[str, Any] = {"date": strftime("%Y-%m-%d"), "machine": _machine(), **effort, "systems": {}}
+    for name in options.systems:
+        system, began = SYSTEMS[name], monotonic()
+        print(f"{system.title}: ", end="", flush=True)
+        if (versions := system.versions()) is None:
+            print(f"not installed. On Debian: apt-get install {system.debian_package}")
+            continue
+        try:
+            rows = measure(system, options.rows, options.dir, **effort)
+        except RuntimeError as error:
+            print(f"failed. {error}")
+            continue
+        results["systems"][name] = {"versions": versions, "rows": rows}
+        print(f"measured in {monotonic() - began:.0f} s")
+    report = Report(results)
+    print(
+        "",
+        report.table(),
+        "Where the others win:",
+        report.wins(),
+        report.goals(),
+        report.machine(),
+        sep="\n\n",
+    )
+    if options.json:
+        options.json.write_text(json.dumps(results, indent=1) + "\n")
+    if list(results["systems"]) == list(SYSTEMS) and options.rows == list(ROWS) and not options.quick:
+        report.publish(ROOT)
+        print(f"\nUpdated {', '.join(PAGES)} and docs/assets.")
+    else:
+        print("\nThe run was not complete, so the documentation keeps its figures.")
+    return 0 if list(results["systems"]) == options.systems else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
