@@ -1,7 +1,7 @@
 """The setting of the failure tests: members, databases, a service, and processes that can be killed.
 
 Each transfer writes a row with its number and an amount in each of its places. The amounts sum up to 0. A transfer must be
-in all of its places or in none. `await_end` waits for that, at most as long as docs/transactions.md says, and then checks all
+in all of its places or in none. `await_end` waits for that, at most as long as docs/transaction-protocol.md says, and then checks all
 transfers so far.
 """
 
@@ -52,7 +52,7 @@ PLACES: Final = ("first", "second", "third", "vault", "map")
 
 class Bounds:
     """
-    The longest times that branches stay prepared, in seconds, as in docs/transactions.md, with the constants used here.
+    The longest times that branches stay prepared, in seconds, as in docs/transaction-protocol.md, with the constants used here.
 
     Attributes:
         answer: For any request. One log entry takes milliseconds, but a slow machine may need up to `request_timeout`.
