@@ -7,7 +7,7 @@ STAMP := $(VENV)/.installed
 # Tests and benchmarks start many processes, which should share the compiled modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test test-slow lint bench bench-peers simulate mutants kill9 bank duplicates nemesis powercuts clean
+.PHONY: demo test test-slow lint docs bench bench-peers simulate mutants kill9 bank duplicates nemesis powercuts clean
 
 # DB=postgres or DB=mariadb: the demo also starts database servers, from installed binaries.
 DB ?=
@@ -26,6 +26,12 @@ lint: $(STAMP)
 	$(PY) -m ruff check .
 	$(PY) -m ruff format --check .
 	$(PY) -m mypy
+
+# A broken link or a page outside the navigation is an error. `.venv/bin/mkdocs serve` shows changes as you write.
+docs: $(STAMP)
+	$(PY) -m pip install --quiet --disable-pip-version-check -e '.[docs]'
+	$(PY) -m mkdocs build --strict
+	@echo "Open build/site/index.html"
 
 bench: $(STAMP)
 	$(PY) -m pip install --quiet --disable-pip-version-check -e '.[bench]'

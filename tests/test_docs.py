@@ -33,7 +33,9 @@ from tests.txn.conftest import mariadb_server, postgresql_server
 __all__ = ["mariadb_server", "postgresql_server"]  # fixtures for the pages
 
 ROOT = Path(__file__).resolve().parent.parent
-PAGES = {path: path.read_text("utf-8") for path in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))}
+PAGES = {
+    path: path.read_text("utf-8") for path in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
+}
 BLOCK = re.compile(r"^ *(?:```py(?:thon)?\b[^\n]*|<!-- test)\n(.*?)^ *(?:```|-->)$", re.M | re.S)
 FILE_NAME = re.compile(r"# ([\w/]+\.py)\b")
 STARTS_A_SERVER = re.compile(r'fixture\("(conninfo|\w+_server)"\)|PostgreSQLServer\(')
@@ -102,8 +104,14 @@ def _import_as(path: Path, source: str) -> None:
     ],
 )
 def test_the_page_runs(
-    page: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    page: Path,
+    request: pytest.FixtureRequest,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
+    def printed() -> list[str]:
+        return capsys.readouterr().out.splitlines()
+
     module = ModuleType("page")
     monkeypatch.setitem(sys.modules, "page", module)  # dataclasses look up the types of their fields there
     with asyncio.Runner() as runner, ExitStack() as stack:
@@ -112,7 +120,7 @@ def test_the_page_runs(
             coordlib=coordlib,
             cluster=stack.enter_context(coordlib.local()),
             fixture=request.getfixturevalue,
-            printed=lambda: capsys.readouterr().out.splitlines(),
+            printed=printed,
         )
         for block in BLOCK.finditer(PAGES[page]):
             source = dedent(block[1])

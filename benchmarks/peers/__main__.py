@@ -50,19 +50,28 @@ def _machine() -> dict[str, Any]:
     }
 
 
-def measure(system: System, rows: Sequence[str], directory: str, **effort: Any) -> dict[str, list[float]]:
-    """Start a system, measure it, and stop it. Return the rounds of each row."""
-    with (
-        tempfile.TemporaryDirectory(prefix="coordlib-peers-", dir=directory) as scratch,
-        closing(Running(system, scratch)) as running,
-    ):
-        for number in range(system.servers):
-            running.start(number)
-        measurement = Measurement(running, **effort)
-        measurement.warm_up()
-        return {
-            row: [float(f"{one:.4g}") for one in getattr(measurement, row)()] for row in ROWS if row in rows
-        }
+def measure(
+    system: System, rows: Sequence[str], directory: str, **effort: Any
+) -> dict[str, list[float] | None]:
+    """Return the rounds of each row. If the system fails or hangs in a row, that has None, and the system starts anew."""
+    results: dict[str, list[float] | None] = {}
+    while due := [row for row in ROWS if row in rows and row not in results]:
+        with (
+            tempfile.TemporaryDirectory(prefix="coordlib-peers-", dir=directory) as scratch,
+            closing(Running(system, scratch)) as running,
+        ):
+            for number in range(system.servers):
+                running.start(number)
+            measurement = Measurement(running, **effort)
+            measurement.warm_up()
+            for row in due:
+                try:
+                    results[row] = [float(f"{one:.4g}") for one in getattr(measurement, row)()]
+                except RuntimeError as error:
+                    print(f"the row {row!r} failed. {error}")
+                    results[row] = None
+                    break
+    return results
 
 
 def main() -> int:
@@ -87,7 +96,7 @@ def main() -> int:
         try:
             rows = measure(system, options.rows, options.dir, **effort)
         except RuntimeError as error:
-            print(f"failed. {error}")
+            print(f"did not start. {error}")
             continue
         results["systems"][name] = {"versions": versions, "rows": rows}
         print(f"measured in {monotonic() - began:.0f} s")

@@ -68,6 +68,8 @@ class Report:
         self._rows = [row for row in ROWS if any((system, row) in self._values for system in self._systems)]
 
     def _cell(self, system: str, row: str) -> str:
+        if self._results["systems"].get(system, {"rows": {}})["rows"].get(row, []) is None:
+            return "failed"
         return _shown(row, self._values.get((system, row)))
 
     def _ratio(self, system: str, other: str, row: str) -> float:
@@ -127,7 +129,7 @@ class Report:
         return _table(["", "coordlib", "etcd", "Time against etcd", "Goal: at most", ""], lines)
 
     def _warning(self) -> str:
-        busy = self._results["machine"]["busy_percent"]
+        busy: int = self._results["machine"]["busy_percent"]
         return f" **Other work used {busy} % of the machine, so these figures are not reliable.**" * (
             busy > 20
         )
@@ -137,7 +139,7 @@ class Report:
             "{cores} cores ({cpu}), {system} {kernel}.".format(**self._results["machine"]) + self._warning(),
             "Python {python}, {build}. coordlib's core is {core}.".format(**self._results["machine"]),
             *dict.fromkeys(f"{measured['versions']}." for measured in self._results["systems"].values()),
-            "Measured on {date}, in {rounds} rounds of {seconds} s.".format(**self._results),
+            "Measured on {date}. Rounds: {rounds} x {seconds} s.".format(**self._results),
         ]
         return "\n".join(f"* {line}" for line in lines)
 

@@ -147,14 +147,14 @@ class Measurement:
         for number in extras:
             running.start(number)
         running.leader()
-        for _ in range(self._rounds):
+        for _ in range(1 + self._rounds):
             start = monotonic() + 0.05
             for worker in running.workers.values():
                 worker.begin("contend", start=start, seconds=2 * self._seconds)
             rounds.append([worker.reply()["value"] for worker in running.workers.values()])
         for number in extras:
             running.stop(number)
-        return rounds
+        return rounds[1:]  # the first one warms up
 
     def contended(self) -> list[float]:
         return [sum(turns) / (2 * self._seconds) for turns in self._turns if any(turns)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import faulthandler
 import json
 import os
 import signal
@@ -19,7 +20,7 @@ from benchmarks.figures import median
 from benchmarks.peers import clients
 from benchmarks.peers.clients import KEYS
 
-REQUEST_SECONDS_MAX: Final = 90
+REQUEST_SECONDS_MAX: Final = 30
 
 
 def _retried(operation: Callable[[], Any]) -> Any:
@@ -139,6 +140,7 @@ class Worker:
 
 
 def main() -> None:
+    faulthandler.register(signal.SIGALRM, all_threads=False, chain=True)  # shows where it hangs, and ends it
     signal.alarm(REQUEST_SECONDS_MAX)
     worker = Worker(**json.loads(sys.stdin.readline()))
     for line in sys.stdin:

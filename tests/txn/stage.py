@@ -1,8 +1,8 @@
 """The setting of the failure tests: members, databases, a service, and processes that can be killed.
 
 Each transfer writes a row with its number and an amount in each of its places. The amounts sum up to 0. A transfer must be
-in all of its places or in none. `await_end` waits for that, at most as long as docs/transaction-protocol.md says, and then checks all
-transfers so far.
+in all of its places or in none. `await_end` waits for that, at most as long as docs/transaction-protocol.md says, and then
+checks all transfers so far.
 """
 
 from __future__ import annotations

@@ -1,0 +1,101 @@
+"""MkDocs hooks. They generate the reference from the code, so that it has every public name and command."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import re
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import griffe
+from mkdocs.structure.files import File
+
+import coordlib
+from coordlib.cli.app import _parser
+
+DOCS = Path(__file__).parent
+TITLES = {
+    "async_cluster": "Cluster for asyncio",
+    "base": "Revisions and tokens",
+    "eventual": "Eventual maps",
+    "sequential": "Sequential maps",
+    "folders": "Observers",
+}
+"""For the modules of `coordlib.api` whose name is not a good title."""
+PACKAGES = ("coordlib.ids", "coordlib.testing", "coordlib.txn.resources")
+
+
+class Docstrings(griffe.Extension):
+    """Adapts the conventions of our docstrings to Markdown."""
+
+    def on_instance(self, *, obj: griffe.Object, **_: Any) -> None:
+        if obj.docstring:
+            text = re.sub(r"\n*\.\. versionadded:: .*", "", obj.docstring.value)
+            text = re.sub(r"^::\n", "", text, flags=re.M).replace("::\n", ":\n")
+            obj.docstring.value = re.sub(
+                r"^    (\w+(?:, \w+)+): (.*(?:\n {8}.*)*)", _one_each, text, flags=re.M
+            )
+
+
+def _one_each(found: re.Match[str]) -> str:
+    """Split an item such as "NoQuorum, Overloaded: Nothing happened."."""
+    return "\n".join(f"    {name}: {found[2]}" for name in found[1].split(", "))
+
+
+def _api_pages() -> Iterator[tuple[str, str]]:
+    def page(title: str, module: str, names: list[str]) -> tuple[str, str]:
+        blocks = [f"::: {module}.{name}" for name in names]
+        return f"reference/{title.lower().replace(' ', '-')}.md", "\n\n".join([f"# {title}", *blocks])
+
+    titles = {
+        module: TITLES.get(module, module.replace("_", " ").capitalize()) for module in coordlib._MODULES
+    }
+    for module in sorted(titles, key=lambda module: ("cluster" not in module, titles[module])):
+        names = coordlib._MODULES[module].split()
+        names.sort(key=lambda name: (name.startswith("Async"), f"Async{name}" not in names))
+        yield page(titles[module], "coordlib", names)
+    yield (
+        "reference/errors.md",
+        "# Errors\n\n::: coordlib.errors\n    options: "
+        "{show_root_heading: false, show_root_toc_entry: false, show_bases: true, inherited_members: false}",
+    )
+    for package in PACKAGES:
+        yield page(package, package, import_module(package).__all__)
+
+
+def _help(parser: argparse.ArgumentParser) -> Iterator[str]:
+    yield f"{'#' * len(parser.prog.split())} {parser.prog}\n\n```text\n{parser.format_help()}```\n"
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for command in action.choices.values():
+                yield from _help(command)
+
+
+def _search_worker(files: Any) -> str:
+    """Browsers refuse to start a worker from a file: address. This script starts the theme's search from a string."""
+    (source,) = (file.content_string for file in files if re.search(r"workers/search.*\.js$", file.src_uri))
+    address = f"URL.createObjectURL(new Blob([{json.dumps(source)}]))"
+    return f"window.Worker = class extends Worker {{ constructor() {{ super({address}) }} }}"
+
+
+def _section(items: list[Any], title: str) -> list[Any]:
+    return next(item[title] for item in items if isinstance(item, dict) and title in item)
+
+
+def on_files(files: Any, config: Any) -> None:
+    pages = dict(_api_pages())
+    _section(_section(config.nav, "Reference"), "Python API").extend(pages)
+    decisions = sorted(f"adr/{path.name}" for path in DOCS.glob("adr/*.md"))
+    _section(_section(config.nav, "Internals"), "Decisions").extend(decisions)
+    pages["reference/command.md"] = "\n".join(_help(_parser())).replace("coordlib", "The coordlib command", 1)
+    pages["changelog.md"] = (DOCS.parent / "CHANGELOG.md").read_text("utf-8").replace("](docs/", "](")
+    pages[config.extra["polyfills"][0]] = _search_worker(files)
+    for name, text in pages.items():
+        files.append(File.generated(config, name, content=text))
+
+
+def on_page_markdown(markdown: str, **_: Any) -> str:
+    return re.sub(r"^<!-- test\n.*?^-->$", "", markdown, flags=re.M | re.S)
