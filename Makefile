@@ -30,7 +30,7 @@ lint: $(STAMP)
 # A broken link or a page outside the navigation is an error. `.venv/bin/mkdocs serve` shows changes as you write.
 docs: $(STAMP)
 	$(PY) -m pip install --quiet --disable-pip-version-check -e '.[docs]'
-	$(PY) -m mkdocs build --strict
+	NO_MKDOCS_2_WARNING=1 $(PY) -m mkdocs build --strict
 	@echo "Open build/site/index.html"
 
 bench: $(STAMP)

@@ -232,7 +232,6 @@ class PySyncObj:
         own = None if place.is_extra else f"127.0.0.1:{place.port}"
         others = {f"127.0.0.1:{port}" for port in place.ports} - {own}
         self._node = library.SyncObj(own, others, settings, consumers=[self._map, self._counter, self._locks])
-        self._node.waitReady()
         self.is_leader = self._node._isLeader
         self.get_stale = self._map.get
 
