@@ -94,6 +94,8 @@ nav:
       - deployment.md
       - sizing.md
       - monitoring.md
+      - members.md
+      - secrets.md
       - recovery.md
   - Reference:
       - configuration.md
