@@ -95,6 +95,9 @@ nav:
       - sizing.md
       - monitoring.md
       - members.md
+      - leadership.md
+      - backups.md
+      - upgrades.md
       - secrets.md
       - recovery.md
   - Reference:

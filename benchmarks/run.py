@@ -22,7 +22,7 @@ from typing import Any, Final
 # So that it also runs as a file, from anywhere.
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from benchmarks import consistency, events, minting
+from benchmarks import consistency, events, minting, operating
 from benchmarks.figures import Line, Report, median, quantile, quantiles
 from benchmarks.floor import Floor, measure_floor
 from benchmarks.processes import Application, Fleet
@@ -422,6 +422,14 @@ class Bench:
         """Reads, writes and watches of maps at each level, beside etcd"""
         consistency.measure(self.report, self.directory, count=self.count(2000, 200))
 
+    def rolling_restart(self) -> None:
+        """Restart three members one after the other, while a client and the other members write."""
+        operating.rolling_restart(self.report, self.directory, rounds=self.count(3, 1))
+
+    def snapshot_rounds(self) -> None:
+        """The longest round of the node thread while a large state is saved, sent, installed and backed up."""
+        operating.snapshot_rounds(self.report, self.directory, keys=self.count(1_000_000, 20_000))
+
     def events(self) -> None:
         """Event streams: appends beside those of map keys, batches, a replay, and memory"""
         events.measure(
@@ -454,6 +462,8 @@ PARTS: Final[dict[str, tuple[str, ...]]] = {
     "rss": (),
     "million_keys": ("million_keys_start",),
     "consistency": consistency.LINES,
+    "rolling_restart": (),
+    "snapshot_rounds": (),
     "events": events.LINES,
     "ids_mint": ("ids_mint_many", "ids_cap"),
     "tx_map": (),

@@ -146,10 +146,15 @@ class Timing:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tuning:
     """
-    Sizes of the queues, batches and snapshots inside a node. Each node may have its own.
+    What each node may choose for itself: its share of the work, and the sizes of its queues, batches and snapshots.
 
-    The defaults suit every application. Tests use small values, so that they reach each bound.
+    The default sizes suit every application. Tests use small values, so that they reach each bound.
     """
+
+    priority: int = 1
+    """The member with the highest one leads. With 0, a member leads only while no other one can."""
+    follower_reads: bool = False
+    """Whether followers answer the linearizable reads of this process's application."""
 
     requests_pending_max: int = 8192
     """Unanswered requests of this process's application. Further ones are refused with `Overloaded`."""
@@ -206,6 +211,12 @@ class Tuning:
     """Bytes of entries that are not committed. Further commands are refused with `Overloaded`."""
     committed_entries_max: int = 4096
     """Committed entries that consensus hands over at a time."""
+
+    def __post_init__(self) -> None:
+        if type(self.priority) is not int or not 0 <= self.priority <= 100:
+            raise ConfigError(f"priority is a whole number from 0 to 100; got {self.priority!r}")
+        if type(self.follower_reads) is not bool:
+            raise ConfigError(f"follower_reads is True or False; got {self.follower_reads!r}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -285,6 +296,7 @@ class MemberSettings:
             transport=self.transport,
             name=name,
             timing=self.timing,
+            tuning=self.tuning,
             group=self.group,
         )
 
@@ -323,6 +335,8 @@ _KNOWN = {
     "isolation",
     "bootstrap",
     "reads",
+    "follower_reads",
+    "priority",
     "election_timeout",
     *_SECONDS,
 }
@@ -390,10 +404,12 @@ def load_environment(environment: Mapping[str, str] | None = None) -> dict[str, 
     values["members"] = _parse_members(found["members"])
     if "secret" in found:
         values["secret"] = _parse_secrets(found["secret"])
-    if "bootstrap" in found:
-        if found["bootstrap"] not in ("0", "1", "true", "false"):
-            raise ConfigError("COORDLIB_BOOTSTRAP is 1 or 0")
-        values["bootstrap"] = found["bootstrap"] in ("1", "true")
+    for key in sorted(found.keys() & {"bootstrap", "follower_reads"}):
+        if found[key] not in ("0", "1", "true", "false"):
+            raise ConfigError(f"{_variable(key)} is 1 or 0")
+        values[key] = found[key] in ("1", "true")
+    if found.get("priority", "").isdecimal():
+        values["priority"] = int(found["priority"])
     for key in _SECONDS:
         if key in found:
             values[key] = _parse_seconds(found[key], f"COORDLIB_{key.upper()}")

@@ -7,7 +7,7 @@
     │  ├─ ConfigError · ClusterClosed · ForkedError · FlavourError · TransportNotFound · NotStarted
     │  └─ ResourceNotTwoPhase · TooManyLastResources
     ├─ DefiniteError              did not happen and will not
-    │  ├─ NotLeader · NoQuorum · Overloaded · QuotaExceeded · StartError · WaitTimeout
+    │  ├─ NotLeader · NoQuorum · Overloaded · QuotaExceeded · StartError · WaitTimeout · UpgradeNeeded
     │  ├─ ConditionFailed > VersionConflict · KeyMissing · KeyExists · RevisionCompacted
     │  ├─ LockTimeout · LockLost · NotHolder · SessionExpired · IdLeaseExpired · IdOverflow
     │  └─ ServiceUnreachable · TransactionAborted > TransactionConflict
@@ -72,6 +72,7 @@ __all__ = [
     "TransactionConflict",
     "TransactionOutcomeUnknown",
     "TransportNotFound",
+    "UpgradeNeeded",
     "UsageError",
     "ValueUnreadable",
     "VersionConflict",
@@ -183,6 +184,12 @@ class NoQuorum(DefiniteError):
 
     code = "no-quorum"
     retryable = True
+
+
+class UpgradeNeeded(DefiniteError):
+    """Some `members` run a version that lacks this operation. Nothing was appended; upgrade them first."""
+
+    code = "upgrade-needed"
 
 
 class Overloaded(DefiniteError):

@@ -66,6 +66,10 @@ PURE = [
         PACKAGE / "node" / f"{name}.py"
         for name in (
             "kernel",
+            "backup",
+            "follower_reads",
+            "leadership",
+            "profiles",
             "client",
             "calls",
             "gossip",

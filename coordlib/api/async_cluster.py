@@ -20,6 +20,7 @@ from coordlib.api.ids import AsyncIds, Generators
 from coordlib.api.locks import AsyncLock, GrantCallback, LockName, hold_in
 from coordlib.api.maps import AsyncMap, is_sequential
 from coordlib.api.members import AsyncMembers
+from coordlib.api.operating import backup_gen, transfer_gen
 from coordlib.api.projections import AsyncProjection, Projection
 from coordlib.api.sequential import AsyncSequentialMap
 from coordlib.api.services import AsyncService
@@ -270,6 +271,14 @@ class AsyncCluster(ClusterBase):
     async def outcome(self, gtid: bytes) -> str:
         """See `Cluster.outcome`."""
         return await self._node.arun(outcome_gen(self._node, gtid))
+
+    async def transfer_leadership(self, to: str | None = None) -> str:
+        """See `Cluster.transfer_leadership`. Cancelled, the transfer may still happen."""
+        return await self._node.arun(transfer_gen(self._node, to))
+
+    async def backup(self, path: str | os.PathLike[str]) -> int:
+        """See `Cluster.backup`. Cancelled, it leaves no unfinished file."""
+        return await self._node.arun(backup_gen(self._node, path))
 
     async def stats(self) -> dict[str, Any]:
         """See `Cluster.stats`."""

@@ -30,6 +30,7 @@ from coordlib.config import (
     ClientSettings,
     MemberSettings,
     Timing,
+    Tuning,
     check_secrets,
     client_environment,
     drift_percent,
@@ -98,6 +99,8 @@ class ClusterBase:
         isolation: str = "thread",
         bootstrap: bool = False,
         reads: str = "lease",
+        follower_reads: bool = False,
+        priority: int = 1,
         heartbeat: float = 0.05,
         election_timeout: tuple[float, float] = (0.3, 0.6),
         session_ttl: float = 10.0,
@@ -125,6 +128,10 @@ class ClusterBase:
             reads: With "lease" the leader alone answers linearizable reads while its lease lasts. This needs clocks whose
                 rates differ by less than `drift_bound`. With "quorum" it asks a majority for each batch of reads, and
                 needs no clocks.
+            follower_reads: Let a follower answer this process's reads of keys and counters. They stay linearizable.
+                It relieves the leader of many or large reads; a single read takes longer.
+            priority: 0 to 100. The healthy member with the highest one leads. With 0, a member leads only while no other
+                one can.
             session_ttl: Locks and ephemeral keys of a process that crashed or was cut off are free after so many seconds.
             request_timeout: So many seconds a call waits for the cluster, for example while there is no leader.
             start_timeout: So many seconds `start()` waits for a leader.
@@ -153,6 +160,7 @@ class ClusterBase:
             transport=transport,
             bootstrap=bool(bootstrap),
             reads=reads,
+            tuning=Tuning(priority=priority, follower_reads=follower_reads),
             timing=timing,
         )
         _check_secrets_and_transport(settings)
@@ -217,6 +225,7 @@ class ClusterBase:
         request_timeout: float = 10.0,
         start_timeout: float = 10.0,
         drift_bound: float = 0.01,
+        follower_reads: bool = False,
         name: str = "",
     ) -> Self:
         """
@@ -227,7 +236,7 @@ class ClusterBase:
 
         Args:
             endpoints: Of some members ("tcp://10.0.0.1:7400,tcp://10.0.0.2:7400"). They tell it the others.
-            drift_bound: The same as for the members.
+            drift_bound, follower_reads: The same as for the members.
             name: For `coordlib status` and the owners of locks; by default made from the process id.
         """
         known = client_environment() if None in (endpoints, cluster, secret) else {}
@@ -246,6 +255,7 @@ class ClusterBase:
             transport=transport,
             name=name,
             timing=timing,
+            tuning=Tuning(follower_reads=follower_reads),
         )
         _check_secrets_and_transport(settings)
         return cls._client(settings)
@@ -811,6 +821,35 @@ class Cluster(ClusterBase):
             from coordlib.api.transactions import outcome_gen
 
         return self._node.run(outcome_gen(self._node, gtid))
+
+    def transfer_leadership(self, to: str | None = None) -> str:
+        """
+        Let the member `to` lead, or the best other member. Returns the new leader. Requests wait for a moment, and none fails.
+
+        Raises:
+            ConditionFailed: That member is no voter, is down or behind, or has a lower priority than another one.
+            CommitTimeout: It has not taken over in time.
+            NoQuorum: No leader answers. The transfer may have begun.
+        """
+        from coordlib.api.operating import transfer_gen
+
+        return self._node.run(transfer_gen(self._node, to))
+
+    def backup(self, path: str | os.PathLike[str]) -> int:
+        """
+        Write all data of the cluster to a file for `coordlib restore`, while the cluster works on. Returns its revision.
+
+        The file has every write that had ended before this call, and the eventual maps as the leader has them. It replaces an
+        older file only when it is complete and durable. It is not encrypted, and only its owner can read it.
+
+        Raises:
+            NoQuorum: No leader answers.
+            ConditionFailed: The leader changed during each of three attempts.
+            OSError: The file cannot be written.
+        """
+        from coordlib.api.operating import backup_gen
+
+        return self._node.run(backup_gen(self._node, path))
 
     def stats(self) -> dict[str, Any]:
         """

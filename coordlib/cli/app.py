@@ -122,6 +122,7 @@ def _parser() -> argparse.ArgumentParser:
     _tx_arguments(tx)
 
     _keys_arguments(command("keys", "create the secret of a cluster, or change it without downtime"))
+    _operating_commands(command)
 
     doctor = command(
         "doctor", "check this machine, the settings of a member, and its running cluster", epilog=_ENVIRONMENT
@@ -204,6 +205,41 @@ def _members_arguments(parser: argparse.ArgumentParser) -> None:
         sub.add_argument("--wait", metavar="SECONDS", type=float, default=60.0, help=text)
     for sub in (listing, *changes):
         sub.add_argument("--json", action="store_true", help="print the members as a JSON list")
+
+
+def _operating_commands(command: Callable[..., argparse.ArgumentParser]) -> None:
+    def add(name: str, text: str) -> argparse.ArgumentParser:
+        sub = command(name, text, epilog=_ENVIRONMENT)
+        sub.set_defaults(module="coordlib.cli.operating")
+        return sub
+
+    transfer = add("transfer", "let another member lead")
+    transfer.add_argument("member", nargs="?", metavar="MEMBER", help="default: the best other member")
+    _attach_arguments(transfer)
+    backup = add("backup", "write all data of a running cluster to a file")
+    backup.add_argument("file", metavar="FILE")
+    _attach_arguments(backup)
+
+    not_before = "time of the newest id of the original, if it may be later than the clock here"
+    restore = add("restore", "make the first member of a new cluster from a backup")
+    restore.add_argument("file", metavar="FILE")
+    _restore_arguments(restore, not_before)
+    repair = add("repair", "after the loss of a majority, make a new cluster from a stopped survivor")
+    repair.add_argument(
+        "--majority-is-lost", action="store_true", help="do it; without this, only show the consequences"
+    )
+    repair.add_argument("--not-before", metavar="TIME", help=not_before)
+    for sub in (restore, repair):
+        sub.add_argument("--config", metavar="FILE", help="this member's TOML file")
+        sub.add_argument("--node", help="name of this member")
+        sub.add_argument("--data-dir", metavar="DIR", help="directory of this member")
+        sub.add_argument(
+            "--timeout",
+            metavar="SECONDS",
+            type=float,
+            default=3.0,
+            help="wait so long for other members; default: 3",
+        )
 
 
 def _ids_arguments(parser: argparse.ArgumentParser) -> None:

@@ -102,6 +102,7 @@ class Machine:
     Attributes:
         applied_index: The last entry that was applied.
         log_time_ms: Its log_time. Never goes back.
+        applied_commands: Numbers of the commands that this process has executed. Not replicated.
         lookup: See `Sessions.lookup`.
     """
 
@@ -117,6 +118,7 @@ class Machine:
     ) -> None:
         self.applied_index = 0
         self.log_time_ms = 0
+        self.applied_commands: set[int] = set()
         self._reclaimer = Reclaimer()
         # The latest commands that were checked here: a leader decodes a command once, and a repeated one not again.
         self._decoded: dict[bytes, tuple[Command[...], list[Any], Guard]] = {}
@@ -248,6 +250,7 @@ class Machine:
         try:
             if refusal is not None:
                 raise refusal
+            self.applied_commands.add(declared.number)
             if declared.needs_session != bool(session):
                 raise RemoteProtocolError(f"command {declared.number} in session {session}")
             if guard is not None:

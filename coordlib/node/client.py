@@ -12,13 +12,15 @@ from typing import Any, Final
 
 from coordlib import cbor
 from coordlib.config import Timing, Tuning
-from coordlib.errors import ClusterClosed, CoordError
+from coordlib.errors import ClusterClosed, CoordError, FatalError
 from coordlib.eventual.replica import Replica
 from coordlib.machine.maps import Maps
 from coordlib.node.calls import Calls
 from coordlib.node.copies import Copies
 from coordlib.node.effects import Effects, Source
+from coordlib.node.follower_reads import FollowerReads
 from coordlib.node.gossip import Gossip
+from coordlib.node.lineage import replaces
 from coordlib.node.local import LocalClient
 from coordlib.node.request import Request, SessionState
 from coordlib.node.session import SessionClient
@@ -77,6 +79,7 @@ class ClientKernel:
             self, self.out, random_bytes, is_member=False, pending_max=tuning.calls_pending_max
         )
         self.local = LocalClient(self.out, tuning, choice=int.from_bytes(random_bytes(4), "big"))
+        self.reads = FollowerReads(self.session, self.local, self.out, tuning)
         # What one member has is as certain as a client can know.
         self.gossip = Gossip(self, self.out, replica, tuning, is_member=False, quorum=lambda: 2)
         self.copies = Copies(self.out, self.local, tuning.requests_pending_max)
@@ -96,6 +99,7 @@ class ClientKernel:
         self._now = now
         self.counters: dict[str, int] = {"leader_changes": 0}
         self.cluster_uuid = b""
+        self._cluster_of: dict[str, bytes] = {}  # by member
 
     @property
     def maps(self) -> Maps:
@@ -147,11 +151,12 @@ class ClientKernel:
                 if hint is not None and name in self._up:
                     self._refused(name, hint, now)
             elif isinstance(message, LeaderInfo):
+                if not self._note_cluster(name, message.cluster_uuid):
+                    return
                 if message.leader == name and message.term >= self._term:
                     self.wanted_endpoints, self.are_endpoints_current = dict(message.endpoints), True
                 elif not self.are_endpoints_current:
                     self.wanted_endpoints |= dict(message.endpoints)
-                self.cluster_uuid = message.cluster_uuid or self.cluster_uuid
                 is_news = (message.term, message.leader) != (self._term, self._leader)
                 if message.term >= self._term and message.leader and is_news:
                     self.counters["leader_changes"] += 1
@@ -179,6 +184,29 @@ class ClientKernel:
                 text = f"member {name!r} refused this client: {message.message}"
                 self.out.say(logging.ERROR, "refused", text, peer=name)
 
+    def _note_cluster(self, name: str, cluster_uuid: bytes) -> bool:
+        """
+        Note the cluster of a member, and stop using members from before a restore. Returns False for such a member.
+
+        Raises:
+            FatalError: This client has used the cluster before the restore.
+        """
+        if self._term and self._wants_session and replaces(cluster_uuid, self.cluster_uuid):
+            raise FatalError(
+                "the cluster was restored or repaired. This process may remember data that is lost, so its node stops. "
+                "Restart the process"
+            )
+        self._cluster_of[name] = cluster_uuid
+        if cluster_uuid and not replaces(self.cluster_uuid, cluster_uuid):
+            self.cluster_uuid = cluster_uuid
+        outdated = [
+            other for other, theirs in self._cluster_of.items() if replaces(self.cluster_uuid, theirs)
+        ]
+        for other in outdated:
+            del self._cluster_of[other]
+            self.peer_down(other)
+        return name not in outdated
+
     def ask_status(self, name: str, answer: Callable[[str, dict[str, Any]], None]) -> None:
         """Ask a connected member for its status. `answer` is called in the node thread."""
         self._status_id += 1
@@ -203,7 +231,7 @@ class ClientKernel:
             self.gossip.flush(request, now)
         elif request.kind == RequestKind.COPY_QUERY:
             self.copies.read(request, now)
-        else:
+        elif not self.reads.take(request, now):
             self.session.submit(request, now)
 
     # -- for calls between applications --------------------------------------------------------------------
@@ -239,6 +267,7 @@ class ClientKernel:
 
     def fail(self, error: CoordError) -> Effects:
         self.session.fail_all(error)
+        self.reads.fail_all(error)
         self.calls.fail_all(error)
         self.copies.fail_all(error)
         self.local.fail_all(error)
@@ -274,6 +303,8 @@ class ClientKernel:
     def collect(self, now: int) -> Effects | None:
         self._now = now
         session = self.session
+        if self.reads.count:
+            self.reads.advance(now)
         if session.has_outgoing and session.leader in self._up:
             requests = session.flush(now)
             if requests:
@@ -306,6 +337,7 @@ class ClientKernel:
             "connected": self.connected,
             "session": self.session.view.session_id,
             "calls_pending": self.session.pending_count,
+            "follower_reads": self.reads.answered,
             "local_queries_pending": self.local.pending_count,
             "copies": self.copies.status(),
             "application_calls": {**self.calls.sizes, **self.calls.counters},

@@ -75,6 +75,11 @@ class SavedMaps(NamedTuple):
     states: Sequence[tuple[bytes, bytes, int, bytes]]
     notes: bytes  # empty: nothing was ever saved
 
+    @staticmethod
+    def first_notes() -> bytes:
+        """The notes for states from a backup: there is no earlier run, and nothing is known of other members."""
+        return cbor.encode([[], b""])
+
 
 class _Peer:
     """Another replica, while there is a connection."""

@@ -10,7 +10,8 @@ What is not here: connections, the application's session, disks, elections.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 from coordlib import cbor
@@ -61,6 +62,8 @@ GAP_MS_MAX: Final = 60_000
 
 UNSET_MS_MAX: Final = 946_684_800_000
 """2000-01-01. An earlier log time was logged before a quorum's clocks were known."""
+_OPERATIONS: Final = (RequestKind.TRANSFER, RequestKind.BACKUP)
+_READS: Final = (RequestKind.QUERY, RequestKind.WAIT, RequestKind.KEEP_ALIVE, *_OPERATIONS)
 _COMMAND: Final = EntryKind.COMMAND
 _NEVER: Final = 1 << 62
 
@@ -92,6 +95,7 @@ class Group:
         self.counters = {"applied_rounds": 0}
         self._events = events
         self._saved_events = (0, 1)  # index of the newest snapshot, and the oldest event that it needs
+        self._kept_events: list[int] = []  # the oldest event that each open backup needs
         self._membership = membership
         self._on_applied = on_applied
         self._apply_at = _NEVER  # on a follower: when the committed entries are due
@@ -208,7 +212,17 @@ class Group:
             self._has_garbage = machine.free_slice()
             index, first = self._saved_events
             if log.snapshot_index == index:  # it is durable: a restart needs no older events
-                self._events.drop(first)
+                self._events.drop(min([first, *self._kept_events]))
+
+    @contextmanager
+    def keeping_events(self) -> Iterator[None]:
+        """Keep the files of all events that the state has now, until the block ends."""
+        first = self.machine.kind(Streams).first
+        self._kept_events.append(first)
+        try:
+            yield
+        finally:
+            self._kept_events.remove(first)
 
 
 class _Proposed(NamedTuple):
@@ -240,7 +254,11 @@ class RequestService:
         term: In which this member leads; 0: it follows.
         next_expiry: When `expire_sessions` must be called at the latest.
         next_tidy: The same for `tidy`.
+        check_known: Refuses a command that other members cannot apply.
+        operate: Answers a request of an operator, when the leadership is confirmed.
     """
+
+    operate: Callable[[WireRequest, int], bytes]
 
     def __init__(self, timing: Timing, tuning: Tuning, log: OrderedLog, machine: Machine) -> None:
         self._timing = timing
@@ -252,6 +270,7 @@ class RequestService:
         )
         self.replies: dict[Asker, list[Reply]] = {}
         self.log_clock = LogClock(0, 0, 1)
+        self.check_known: Callable[[bytes], None] = lambda command: None
         self._forget()
 
     def _forget(self) -> None:
@@ -351,7 +370,7 @@ class RequestService:
             try:
                 if kind == RequestKind.COMMAND:
                     self._command(source, request, now)
-                elif kind not in (RequestKind.QUERY, RequestKind.WAIT, RequestKind.KEEP_ALIVE):
+                elif kind not in _READS:
                     raise UsageError(f"unknown kind of request {kind}: upgrade this node")
                 elif self._reads_asked + len(self._reads) >= self._tuning.requests_held_max:
                     raise Overloaded("too many reads wait for confirmation; back off and retry")
@@ -410,6 +429,7 @@ class RequestService:
                 return
         pending = self._pending_of.get(session, 0)
         self._machine.check(session, sequence, request.acknowledged, body, pending, self._pending_bytes)
+        self.check_known(body)
         self.counters["commands"] += 1
         entry = self._log.propose(
             commands.pack_entry(self.log_clock.read(now), session, sequence, request.acknowledged, body)
@@ -534,6 +554,8 @@ class RequestService:
             self.handle(source, (request,), now, is_confirmed=True)
         elif request.kind == RequestKind.WAIT:
             self._wait(source, request)
+        elif request.kind in _OPERATIONS:
+            self._reply(source, request.request_id, ReplyStatus.OK, self.operate(request, now))
         elif session in self._expiring:
             self._expiring[session].append(_Read(source, request))
         elif session in self._deadlines:

@@ -16,25 +16,30 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 from coordlib import cbor
 from coordlib.config import Timing, Tuning
-from coordlib.errors import ClusterClosed, CoordError, StartError
+from coordlib.errors import ClusterClosed, CoordError, FatalError, StartError
 from coordlib.eventual.replica import Replica
-from coordlib.machine import Machine
+from coordlib.machine import Machine, commands
 from coordlib.machine.limits import Limits
 from coordlib.machine.maps import Maps
 from coordlib.machine.members import Members
+from coordlib.node.backup import Backups
 from coordlib.node.calls import Calls
 from coordlib.node.effects import Effects, Source
+from coordlib.node.follower_reads import FollowerReads
 from coordlib.node.formation import Formation
 from coordlib.node.gossip import Gossip, SavedMaps
 from coordlib.node.group import AppliedListener, Group
+from coordlib.node.leadership import Leadership
 from coordlib.node.local import LocalClient
 from coordlib.node.membership import Membership
 from coordlib.node.own_disk import OwnDisk
 from coordlib.node.peers import Peers
+from coordlib.node.profiles import Profiles
 from coordlib.node.raft_log import RaftLog
 from coordlib.node.reconfiguration import Reconfiguration
 from coordlib.node.request import Request, SessionState
@@ -118,6 +123,10 @@ class MemberKernel:
         self.session = SessionClient(timing, tuning, node_id, random_bytes)
         self.calls = Calls(self, self.out, random_bytes, is_member=True, pending_max=tuning.calls_pending_max)
         self.local = LocalClient(self.out, tuning, members=("",))
+        self.reads = FollowerReads(self.session, self.local, self.out, tuning)
+        self.profiles = Profiles(self.peers, self.out, tuning.priority)
+        self._leadership = Leadership(self.profiles, self._is_staying, timing, self.out)
+        self._backups = Backups(events, replica, tuning.chunk_size_bytes)
         self.gossip = Gossip(
             self,
             self.out,
@@ -132,7 +141,7 @@ class MemberKernel:
         self._tuning = tuning
         self._limits = limits
         self._events = events
-        self._random_ticks = random_ticks
+        self._random_ticks = self._leadership.election_timeouts(random_ticks)
         self._reads_by_lease = reads_by_lease
         self._on_applied = on_applied
         self._core_type = core_type
@@ -184,6 +193,8 @@ class MemberKernel:
         )
         self.peers.check_seat()
         self._follow_members()
+        self.group.service.check_known = partial(self.profiles.check_known, machine)
+        self.group.service.operate = self._operate
 
     def _make_machine(self, members: tuple[tuple[str, str, bytes], ...]) -> Machine:
         tuning = self._tuning
@@ -291,6 +302,9 @@ class MemberKernel:
         progress = self.raft_log.raft.progress.get(name)
         return progress is None or progress.is_recent
 
+    def _is_staying(self, name: str) -> bool:
+        return self.can_reach(name) and name in self.membership.seats and not self.membership.seats[name].fate
+
     def _contacts(self) -> dict[str, tuple[str, bool]]:
         return {name: (endpoint, self._answers(name)) for name, endpoint in self.membership.endpoints.items()}
 
@@ -329,6 +343,7 @@ class MemberKernel:
             peer.is_trusted = False
             peer.status = None
             peer.offered_disk = b""
+            self.profiles.restarted(name)
             self.calls.source_gone(name)
             self.gossip.source_gone(name, self._now)
             self.group.service.source_gone(name)
@@ -368,6 +383,8 @@ class MemberKernel:
                 self._follow_members()
                 if self.peers.known.get(name) is not peer:
                     return  # the name has another seat now
+            elif kind is StatusReply:
+                self.counters["untrusted_messages"] += not self.profiles.receive(name, message.body)
             elif kind is Refusal:
                 self._refused(name, message)
             elif kind in (ServiceCall, ServiceReply, Serving) and peer.is_trusted:
@@ -441,6 +458,22 @@ class MemberKernel:
         else:
             self.group.service.handle(route, requests, now)
 
+    def _operate(self, request: WireRequest, now: int) -> bytes:
+        """Answer a request for a transfer, or for a piece of a backup."""
+        try:
+            match request.kind, cbor.decode(request.body):
+                case RequestKind.TRANSFER, [int(term), str(target)]:
+                    results = self._leadership.transfer(self.raft_log.raft, term, target)
+                case RequestKind.BACKUP, [int(number), str(name)]:
+                    results = self._backups.piece(self.group, self.cluster_uuid, number, name, now)
+                case _:
+                    raise commands.malformed("not a number and a name")
+        except FatalError:
+            raise
+        except CoordError as error:
+            return commands.encode_error(error)
+        return cbor.encode((0, *results))
+
     def _leader_info(self) -> LeaderInfo:
         endpoints = tuple(self.membership.endpoints.items())
         return LeaderInfo(self.log.term, self.log.leader, endpoints, self.cluster_uuid)
@@ -463,7 +496,7 @@ class MemberKernel:
             self.calls.submit(request, now)
         elif request.kind == RequestKind.FLUSH:
             self.gossip.flush(request, now)
-        else:
+        elif self.group.service.term or not self.reads.take(request, now):
             self.session.submit(request, now)
 
     # -- for calls between applications --------------------------------------------------------------------
@@ -484,6 +517,7 @@ class MemberKernel:
         if not self._is_closing:
             self._is_closing = True
             self._close_deadline = deadline_ms
+            self.profiles.set_fit(False)
             self._close_request = self.session.close(now, deadline_ms)
 
     def has_left(self, now: int) -> bool:
@@ -501,12 +535,15 @@ class MemberKernel:
                 return False
             self._close_request = None
             self.session.closed()
+        if self.log.is_leader:
+            self._leadership.leave(self.raft_log.raft)
         return not self.log.hand_over()
 
     def fail(self, error: CoordError) -> Effects:
         """The node stops for good: end everything that waits. The driver still gives the results to the callers."""
         self.maps.context.is_readable = False
         self.session.fail_all(error)
+        self.reads.fail_all(error)
         self.calls.fail_all(error)
         self.local.fail_all(error)
         self.gossip.fail_all(error)
@@ -534,7 +571,9 @@ class MemberKernel:
         """Let time pass. Call it after all input that is there; `now` was read after that."""
         self._now = now
         self._wall_ms = wall_ms
-        self._late_ms = max(self._late_ms, late_ms)
+        if late_ms > 0:
+            self._late_ms = max(self._late_ms, late_ms)
+            self._leadership.was_late(late_ms, now)
         if self.session.has_outgoing:
             # Before the log looks at the time: a lease that holds now may answer these reads.
             self._flush_session(now)
@@ -553,6 +592,9 @@ class MemberKernel:
             self._tell_status(now)
             self.log.remind()
             self.peers.search()
+            self._backups.close(now)
+            if self.is_formed and not self._is_closing:
+                self._leadership.review(self.raft_log.raft, now)
 
     def _tell_status(self, now: int) -> None:
         """Tell the leader this node's wall clock: log time needs those of a quorum. A leader also records new disks."""
@@ -564,6 +606,7 @@ class MemberKernel:
         elif log.leader:
             status = MemberStatus(self.group.machine.applied_index, self._wall_ms, self._late_ms)
             self.out.send(log.leader, status)
+            self.profiles.tell(log.leader)
             self._late_ms = 0
 
     # -- output --------------------------------------------------------------------------------------------
@@ -574,6 +617,8 @@ class MemberKernel:
         log, group, session, out = self.log, self.group, self.session, self.out
         if log.committed and out.sends:
             return out  # acknowledgements leave before anything is applied
+        if self.reads.count:
+            self.reads.advance(now)
         if session.has_outgoing:
             self._flush_session(now)
         is_busy = log.advance(now)
@@ -639,6 +684,7 @@ class MemberKernel:
         if self._leader_seen[1] == self.node_id:
             text = f"no longer leader of term {self._leader_seen[0]}"
             out.say(logging.INFO, "leader.lost", text, term=term)
+            self._backups.close()
         self._leader_seen = seen
         if leader:
             self.counters["leader_changes"] += 1
@@ -693,6 +739,7 @@ class MemberKernel:
             "disk_id": self._disk.identity.disk_id.hex(),
             "clients": len(self._clients),
             "calls_pending": self.session.pending_count,
+            "follower_reads": self.reads.answered,
             "local_queries_pending": self.local.pending_count,
             "session": self.session.view.session_id,
             "application_calls": {**self.calls.sizes, **self.calls.counters},
@@ -710,6 +757,7 @@ class MemberKernel:
             role = "follower" if name in self.membership.voters else "learner"
             state = self.membership.seats[name].state
             entry = members[name] = {"endpoint": endpoint, "role": role, "state": state}
+            entry.update(self.profiles.status(name))
             if name == log.leader:
                 entry["role"] = "leader"
             if name == self.node_id:

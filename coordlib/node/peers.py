@@ -23,7 +23,7 @@ from coordlib.machine.members import Seat
 from coordlib.node.effects import Effects, Redirect
 from coordlib.node.membership import Membership
 from coordlib.node.own_disk import OwnDisk
-from coordlib.wire.messages import Announce, Form, MemberStatus, Refusal, Roster
+from coordlib.wire.messages import Announce, Form, MemberStatus, Refusal, Roster, StatusReply
 
 __all__ = ["Peer", "Peers"]
 
@@ -77,6 +77,7 @@ class Peers:
         self.known: dict[str, Peer] = {}
         self.is_formed = False
         self.wants_bootstrap = False
+        self.profile: StatusReply | None = None  # goes with each announcement, see `node.profiles`
         self._out = out
         self.follow()
 
@@ -193,6 +194,8 @@ class Peers:
         if self.is_formed and (self.membership.version or not all(self.membership.endpoints.values())):
             self._out.send(name, self.membership.roster)
         if self.is_formed or self._out.identity is None:
+            if self.profile is not None:
+                self._out.send(name, self.profile)
             self._out.send(name, self.announcement(name))
 
     def announce_to_all(self, *, only_unheard: bool = False) -> None:

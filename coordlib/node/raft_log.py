@@ -450,5 +450,6 @@ class RaftLog:
             "commit_index": raft.commit_index,
             "first_index": raft.log.start_index + 1,
             "last_index": raft.last_index,
+            "last_term": raft.log.last_term,
             "snapshot_index": self.snapshot_index,
         }

@@ -36,6 +36,7 @@ import struct
 from typing import Final, NamedTuple
 
 from coordlib.errors import invariant
+from coordlib.node.lineage import origin_of
 
 __all__ = [
     "EVIDENCE",
@@ -123,8 +124,8 @@ def _tag(kind: str, name: str, size: int) -> bytes:
 
 
 def cluster_tag(uuid: bytes) -> bytes:
-    """5 bytes for a cluster. They tell its branches from another cluster's in a shared database."""
-    return hashlib.sha256(b"coordlib cluster\0" + uuid).digest()[:TAG_SIZE]
+    """5 bytes for a cluster. They tell its branches from another cluster's in a shared database. A restore keeps them."""
+    return hashlib.sha256(b"coordlib cluster\0" + origin_of(uuid)).digest()[:TAG_SIZE]
 
 
 def resource_tag(name: str) -> bytes:

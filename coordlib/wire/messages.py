@@ -59,6 +59,8 @@ class RequestKind(IntEnum):
     CALL = 6  # body: a call of another application's service. It travels as ServiceCall, not as WireRequest
     LOCAL_QUERY = 7  # body: a query; one member answers from its own state. It travels as LocalQuery
     FLUSH = 8  # no body; waits until a write of eventual maps is safe. It does not travel
+    TRANSFER = 16  # body: CBOR [term, member]; see `node.leadership.Leadership.transfer`
+    BACKUP = 17  # body: CBOR [number of a piece, name of the backup]; see `node.backup.Backups.piece`
 
 
 class ReplyStatus(IntEnum):

@@ -29,7 +29,7 @@ from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.processes import WALL_MS, MemberProcess
 from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World
-from coordlib.wire.messages import Announce, Form, Refusal
+from coordlib.wire.messages import Announce, Form, Refusal, StatusReply
 from tests.replicas import new_replica
 
 PATIENCE_MS = 15_000
@@ -438,9 +438,11 @@ def test_nobody_is_invited_before_the_cluster_is_on_the_disk() -> None:
     effects = kernel.collect(2000)
     assert effects is not None and effects.identity is not None and effects.identity.cluster_uuid
     sent = [message for messages in effects.sends.values() for _, message in messages]
-    assert not any(isinstance(message, Form) or message.cluster_uuid for message in sent), sent
+    assert not any(isinstance(message, Form) or getattr(message, "cluster_uuid", b"") for message in sent), (
+        sent
+    )
     identity, effects.identity, effects.sends = effects.identity, None, {}
     kernel.identity_stored(identity, 2000)
     effects = kernel.collect(2000)
     assert effects is not None
-    assert [type(message) for _, message in effects.sends["n2"]][:2] == [Form, Announce]
+    assert [type(message) for _, message in effects.sends["n2"]][:3] == [Form, StatusReply, Announce]

@@ -18,7 +18,7 @@ from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import Replies, RequestKind, Requests, WireRequest
 from tests.eventual import test_replica
 from tests.machine import test_limits, test_maps
-from tests.node import test_calls, test_gossip, test_local, test_session, test_transfer
+from tests.node import test_calls, test_gossip, test_leadership, test_local, test_session, test_transfer
 from tests.node.test_calls import Village
 from tests.node.test_driver import NOW, ROUTE, make_kernel
 from tests.node.test_service import TTL_MS, Leader, error_of, put, ready_leader
@@ -170,6 +170,8 @@ def test_so_many_entries_stay_behind_a_snapshot() -> None:
 
 
 REACHED: dict[str, object] = {
+    "priority": test_leadership.test_the_preferred_member_leads_whenever_it_is_there,
+    "follower_reads": test_leadership.test_a_follower_answers_many_reads_for_one_question,
     "requests_pending_max": test_session.test_too_many_requests_are_refused,
     "requests_unanswered_max": test_session.test_unanswered_commands_are_limited,
     "calls_pending_max": test_calls.test_every_queue_is_limited,

@@ -123,6 +123,13 @@ class _Application:
         """Return the counts of `visits`, as this member knows them."""
         return {"visits": self._cluster.map(VISITS, consistency="eventual", resolve="counter").snapshot()}
 
+    def operate(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Write, transfer the leadership, and take a backup."""
+        written = self._cluster.map("filler").put("before the backup", True)
+        leader = self._cluster.transfer_leadership()
+        self._cluster.backup(request["path"])
+        return {"written": written, "leader": leader}
+
     def fill_log(self, _: dict[str, Any]) -> dict[str, Any]:
         """Write until the log needs a new file, which it cannot create: the disk is full. Then the process ends."""
         filler = self._cluster.map("filler")

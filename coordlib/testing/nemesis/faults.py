@@ -17,6 +17,9 @@ from dataclasses import dataclass, field
 from time import monotonic, time
 from typing import Final
 
+from coordlib.node.restore import load_backup
+from coordlib.storage.backups import read_backup
+from coordlib.storage.memory import MemoryEvents
 from coordlib.testing.nemesis.application import EXIT_FATAL
 from coordlib.testing.nemesis.capabilities import DISKS, SHIM
 from coordlib.testing.nemesis.disks import LoopDisk
@@ -161,6 +164,28 @@ async def _restart_all(nemesis: Nemesis) -> Effect:
             fleet.violations.append(f"{name} {how} at a regular shutdown")
     ended = codes.count(0)
     return Effect(ended == len(names), {"regular shutdowns": ended}, f"all restarted {manner}")
+
+
+async def _operate(nemesis: Nemesis) -> Effect:
+    fleet = nemesis.fleet
+    process = fleet.processes[nemesis.rng.choice(list(fleet.processes))]
+    path = str(fleet.directory / "backup")
+    deadline = monotonic() + END_SECONDS_MAX
+    while True:
+        try:
+            answer = await process.do("operate", path=path, timeout_seconds=END_SECONDS_MAX)
+            break
+        except ApplicationError as error:  # network faults go on meanwhile
+            if monotonic() > deadline:
+                return Effect(False, note=str(error))
+            await asyncio.sleep(0.1)
+    machine, _ = load_backup(read_backup(path), MemoryEvents())
+    machine.check_invariants()
+    if machine.applied_index < answer["written"]:
+        fleet.violations.append(
+            f"a backup has revision {machine.applied_index}, but began after {answer['written']}"
+        )
+    return Effect(True, {"transfers": 1, "backups": 1}, f"{answer['leader']} took over")
 
 
 # -- disks -------------------------------------------------------------------------------------------------
@@ -381,6 +406,7 @@ FAULTS: Final = {
         Fault("kill-all", NODES, "kill -9 of all members", _kill_all),
         Fault("pause", NODES, "SIGSTOP for 0.1 to 8 s", _pause),
         Fault("restart-all", NODES, "regular shutdown of all members, at once or one by one", _restart_all),
+        Fault("operate", NODES, "a transfer of the leadership, then a backup", _operate),
         Fault("fsync", NODES, "every fsync fails with EIO", _fsync, SHIM),
         Fault("slow-fsync", NODES, "every fsync takes up to 0.4 s longer", _slow_fsync, SHIM),
         Fault("disk-full", NODES, "a member's filesystem has no free block", _disk_full, DISKS),

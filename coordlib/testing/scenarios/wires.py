@@ -46,6 +46,7 @@ from coordlib.wire.messages import (
     Requests,
     SnapshotAck,
     SnapshotChunk,
+    StatusReply,
 )
 
 __all__ = [
@@ -65,6 +66,7 @@ _NAMES: dict[type, str] = {
     HeartbeatReply: "heartbeat-reply",
     TimeoutNow: "timeout-now",
     Announce: "announce",
+    StatusReply: "announce",  # the profile that goes with it
     Form: "form",
     Refusal: "refusal",
     MemberStatus: "status",

@@ -33,6 +33,7 @@ from coordlib.testing.simulation.workload.leases import Leases
 from coordlib.testing.simulation.workload.load import Load
 from coordlib.testing.simulation.workload.load import draw_load as _draw_load
 from coordlib.testing.simulation.workload.locks import Locks
+from coordlib.testing.simulation.workload.operators import Operators
 from coordlib.testing.simulation.workload.registers import Registers
 from coordlib.testing.simulation.workload.replicas import Replicas
 from coordlib.testing.simulation.workload.shelves import Shelves
@@ -46,6 +47,7 @@ __all__ = ["SERVICES", "SOMETIMES", "Load", "Marks", "PromiseBroken", "Service",
 SERVICES: Final[tuple[type[Service], ...]] = (
     Registers, Locks, Counters, Inserts, Groups, Tickets, Ids, Bank, Shelves, Sums, Flags, Followers,
     Archive, Leases, Replicas, Journals,
+    Operators,
 )  # fmt: skip
 
 SOMETIMES: Final[dict[str, str]] = {
@@ -53,6 +55,7 @@ SOMETIMES: Final[dict[str, str]] = {
     "acquire_refused_at_once": "an acquisition without a timeout was refused because the lock was held",
     "acquire_timed_out": "a waiter timed out, and its request was withdrawn",
     "archive_compacted": "an old revision of a map could not be read any more",
+    "backup_restored": "a backup was taken under faults, and restored",
     "cancelled_operation": "a task was cancelled during its operation",
     "cas_failed": "a compare-and-set found another value",
     "error_commit-timeout": "a request timed out after it was sent",
@@ -72,6 +75,7 @@ SOMETIMES: Final[dict[str, str]] = {
     "id_workers_exhausted": "all workers of a layout were leased, and a process got none",
     "ids_minted_without_quorum": "ids were minted while most members were down",
     "increment_refused": "two processes incremented the same number, and one was refused",
+    "leadership_transferred": "an operator had the leadership transferred",
     "lease_over": "a key with a time to live had ended when it was looked for",
     "journal_append_repeated": "an append with an unknown outcome was repeated with the same id",
     "journal_conflict": "a stream had another version than an append expected",

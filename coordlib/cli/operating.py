@@ -1,0 +1,166 @@
+"""`coordlib transfer`, `backup`, `restore` and `repair`."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import time
+from contextlib import closing
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from coordlib.cli.client import Client
+from coordlib.cli.ids import time_ms
+from coordlib.cli.settings import member_arguments
+from coordlib.config import ClientSettings, check_name, check_secrets, milliseconds
+from coordlib.errors import ConfigError, UsageError
+from coordlib.machine import Machine
+from coordlib.machine.locks import Locks
+from coordlib.node.client_driver import ClientDriver
+from coordlib.node.driver import wall_ms
+from coordlib.node.restore import load_directory, needs_repair, open_directory, repair, restore
+from coordlib.storage.backups import read_backup
+from coordlib.storage.identity import IDENTITY_NAME
+
+__all__ = ["run"]
+
+LOOK_SECONDS: Final = 0.05
+
+
+def run(arguments: argparse.Namespace) -> int:
+    try:
+        {"transfer": _transfer, "backup": _backup, "restore": _restore, "repair": _repair}[arguments.command](
+            arguments
+        )
+    except OSError as error:
+        raise UsageError(f"a file cannot be written: {error}") from error
+    return 0
+
+
+def _transfer(arguments: argparse.Namespace) -> None:
+    with Client(arguments) as client:
+        print(f"{client.cluster.transfer_leadership(arguments.member)} leads")
+
+
+def _backup(arguments: argparse.Namespace) -> None:
+    with Client(arguments) as client:
+        revision = client.cluster.backup(arguments.file)
+    print(f"{arguments.file} has revision {revision}: {os.path.getsize(arguments.file):,} bytes")
+
+
+def _restore(arguments: argparse.Namespace) -> None:
+    values, not_before_ms = _settings(arguments)
+    pieces = read_backup(arguments.file)
+    if not arguments.original_is_stopped:
+        raise UsageError(
+            f"{arguments.file} is intact; nothing was restored yet. All writes after this backup will be lost. If the "
+            "original cluster still runs, both will grant the same locks. Stop its members and applications for good, then "
+            "repeat this with --original-is-stopped"
+        )
+    _refuse_leader(_ask(values, values["members"], arguments.timeout))
+    machine = restore(pieces, values["data_dir"], values["name"], values["node"], wall_ms(), not_before_ms)
+    print(f"restored {arguments.file} into {values['data_dir']}")
+    _print_next_steps(values, machine)
+
+
+def _repair(arguments: argparse.Namespace) -> None:
+    values, not_before_ms = _settings(arguments)
+    directory, node = values["data_dir"], values["node"]
+    if not os.path.exists(os.path.join(directory, IDENTITY_NAME)):
+        raise UsageError(f"{directory} is not the directory of a member: correct data_dir")
+    with closing(open_directory(directory, values["name"], node)) as storage:
+        found = storage.open()
+        machine = load_directory(storage, found)
+        endpoints = {
+            name: endpoint or values["members"].get(name, "") for name, endpoint, _ in machine.members()
+        }
+        statuses = _ask(values, {**values["members"], **endpoints}, arguments.timeout)
+        _refuse_leader(statuses)
+        cluster_id = found.identity.cluster_uuid.hex()
+        alive = {name: status for name, status in statuses.items() if status["cluster_uuid"] == cluster_id}
+        lost = sorted(endpoints.keys() - alive.keys() - {node})
+        if not needs_repair(found, [node, *alive]):
+            raise UsageError(
+                f"no repair is needed: {', '.join([node, *alive])} can elect a leader. Nothing was changed. Start {node}, and "
+                "use `coordlib members replace` for lost members"
+            )
+        group = found.groups[0]
+        end = group.entries[-1] if group.entries else group.snapshot
+        assert end is not None
+        for name, status in alive.items():
+            if (status.get("last_term", end.term), status["last_index"]) > (end.term, end.index):
+                raise UsageError(
+                    f"{name} has a newer log than {node}. Nothing was changed. Stop {name}, and repair there"
+                )
+        print(
+            f"WARNING: {len(lost)} of {len(endpoints)} members are missing: {', '.join(lost)}. The log of {node} ends with "
+            f"entry {end.index} of term {end.term}, at {_time(machine.log_time_ms)}.\n"
+            "A repair LOSES all acknowledged writes that only the missing members have. It cannot be undone.\n"
+            "If these members still run behind a broken network, there will be two clusters that grant the same locks.",
+            flush=True,
+        )
+        if not arguments.majority_is_lost:
+            raise UsageError(
+                "nothing was changed. If they are lost for good, repeat this with --majority-is-lost"
+            )
+        repair(storage, found, machine, wall_ms(), not_before_ms)
+    print(f"repaired {directory}")
+    _print_next_steps(values, machine)
+
+
+def _settings(arguments: argparse.Namespace) -> tuple[dict[str, Any], int]:
+    """The member's settings, and --not-before in ms."""
+    values = member_arguments(arguments)
+    check_name(values["name"], "cluster")
+    check_name(values["node"], "node")
+    if not values.get("data_dir"):
+        raise ConfigError("data_dir is missing: give --data-dir, or set COORDLIB_DATA_DIR")
+    values["data_dir"] = os.path.abspath(values["data_dir"])
+    return values, time_ms(arguments.not_before or "0")
+
+
+def _ask(values: dict[str, Any], members: dict[str, str], seconds: float) -> dict[str, dict[str, Any]]:
+    """The status of each member that answers within this time."""
+    timeout_ms = milliseconds(seconds, "--timeout", low=100, high=600_000)
+    settings = ClientSettings(
+        cluster=values["name"],
+        endpoints=tuple(filter(None, members.values())),
+        secrets=check_secrets(values.get("secret")),
+        transport=values.get("transport", "zmq"),
+    )
+    driver = ClientDriver(settings, wants_session=False)
+    others = members.keys() - {values["node"]}
+    deadline = time.monotonic() + timeout_ms / 1000
+    try:
+        while time.monotonic() < deadline and not (others and others <= set(driver.stats()["connected"])):
+            time.sleep(LOOK_SECONDS)
+        for problem in driver.stats()["wire_problems"].values():
+            print(f"WARNING: a member may be running: {problem}")
+        return driver.ask_status(seconds)
+    finally:
+        driver.stop(0)
+
+
+def _refuse_leader(statuses: dict[str, dict[str, Any]]) -> None:
+    for status in statuses.values():
+        if status.get("leader"):
+            raise UsageError(
+                f"the cluster is running, and {status['leader']} leads it. Nothing was changed. For a member that has lost "
+                "its disk, use `coordlib members replace`"
+            )
+
+
+def _print_next_steps(values: dict[str, Any], machine: Machine) -> None:
+    node = values["node"]
+    print(
+        f"{node} is now the only member of a new cluster, with restore epoch {machine.kind(Locks).epoch}. All locks are free.\n"
+        f"1. Start {node}.\n"
+        "2. Start the other members with empty directories, and add them:"
+    )
+    others = [f"{name}={endpoint}" for name, endpoint in values["members"].items() if name != node]
+    print("     coordlib members add", *(others or ["NAME=ENDPOINT ..."]))
+    print("3. Restart all applications. If they use transactions, look at `coordlib tx in-doubt`.")
+
+
+def _time(time_ms: int) -> str:
+    return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="seconds")

@@ -1,0 +1,161 @@
+"""`coordlib transfer`, `backup`, `restore` and `repair` with real members, and leaders that hang."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import threading
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import coordlib
+from coordlib.cli.app import main
+from coordlib.node.driver import wall_ms
+from coordlib.node.restore import restore
+from coordlib.storage.backups import BackupWriter, read_backup
+from tests.cli.conftest import Members
+from tests.programs import until
+
+Command = Callable[..., str]
+QUICK = ("--timeout", "0.1")
+
+
+@pytest.fixture
+def command(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Command:
+    """Run a command on the host of a member, check its exit code, and return its output."""
+
+    def run(members: Members, node: str, *arguments: object, code: int = 0) -> str:
+        own = {"COORDLIB_NODE": node, "COORDLIB_DATA_DIR": str(members.directory / node)}
+        for name, value in (members.environment | own).items():
+            monkeypatch.setenv(name, value)
+        found = main([str(argument) for argument in arguments])
+        output = "".join(capsys.readouterr())
+        assert found == code, output
+        return output
+
+    return run
+
+
+def fill(cluster: coordlib.Cluster) -> None:
+    cluster.map("rates")["eur"] = 1.09
+    cluster.map("rates").put("worker", 1, ephemeral=True)
+    cluster.stream("order").append([("Placed", {"number": number}) for number in range(3)])
+    cluster.map("presence", consistency="eventual")["ann"] = "here"
+    cluster.lock("held").acquire()
+
+
+def check(cluster: coordlib.Cluster) -> None:
+    assert cluster.map("rates").snapshot() == {"eur": 1.09}
+    assert [event.version for event in cluster.stream("order").read()] == [1, 2, 3]
+    assert cluster.map("presence", consistency="eventual").snapshot() == {"ann": "here"}
+    assert not cluster.lock("held").locked()
+    with cluster.transaction():
+        cluster.stream("other").append(("Placed", {}))
+
+
+def numbers(cluster: coordlib.Cluster) -> tuple[int, ...]:
+    """A new token, id and revision."""
+    with cluster.lock("x") as grant:
+        return grant.token, cluster.ids().mint(), cluster.map("later").put("key", 1)
+
+
+def test_a_restore_has_all_data_and_repeats_no_number(
+    solo: Members, command: Command, tmp_path: Path
+) -> None:
+    """Not even if the same backup is restored twice."""
+    file = tmp_path / "backup"
+    fill(solo.clusters["solo"])
+    command(solo, "solo", "backup", file)
+    assert file.stat().st_mode & 0o777 == 0o600
+    assert "--original-is-stopped" in command(solo, "solo", "restore", file, code=2)
+    arguments = ("restore", file, "--original-is-stopped", *QUICK)
+    for _ in range(2):
+        before = numbers(solo.clusters["solo"])
+        solo.close()
+        assert "belongs to a member" in command(solo, "solo", *arguments, code=2)
+        shutil.rmtree(solo.directory / "solo")
+        command(solo, "solo", *arguments)
+        solo.start(["solo"])
+        check(solo.clusters["solo"])
+        assert not solo.clusters["solo"].map("later")
+        assert [new > old for new, old in zip(numbers(solo.clusters["solo"]), before, strict=True)] == [
+            True
+        ] * 3
+
+
+def test_no_member_starts_from_an_unfinished_restore(tmp_path: Path) -> None:
+    async def back_up() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            await cluster.backup(tmp_path / "backup")
+
+    asyncio.run(back_up())
+    header, *_ = read_backup(str(tmp_path / "backup"))
+    with pytest.raises(coordlib.UsageError, match="clock of this machine"):
+        restore(iter([header]), str(tmp_path / "a"), "shop", "a", wall_ms() - 3_600_000)
+    with pytest.raises(coordlib.CoordError, match="ends too early"):
+        restore(iter([header]), str(tmp_path / "a"), "shop", "a", wall_ms())
+    with pytest.raises(coordlib.StartError, match="unfinished restore"):
+        Members(["a"], tmp_path).start(["a"])
+
+
+def test_every_damage_of_a_file_is_noticed_before_it_is_used(tmp_path: Path) -> None:
+    path = tmp_path / "backup"
+    with closing(BackupWriter(str(path))) as file:
+        file.write(b"first")
+        file.finish()
+    with closing(BackupWriter(str(path))) as file:
+        file.write(b"unfinished")
+    assert (list(read_backup(str(path))), list(tmp_path.iterdir())) == ([b"first"], [path])
+    data = path.read_bytes()
+    for place, byte in enumerate(data):
+        for damaged in (data[:place], data[:place] + bytes([byte ^ 1]) + data[place + 1 :], data + b"x"):
+            path.write_bytes(damaged)
+            with pytest.raises(coordlib.CoordError, match=r"damaged|no backup|upgrade"):
+                read_backup(str(path))
+
+
+def test_a_repair_is_refused_until_a_majority_is_lost(three: Members, command: Command) -> None:
+    assert command(three, "a", "transfer", "a") == "a leads\n"
+    fill(three.clusters["a"])
+    arguments = ("repair", "--majority-is-lost")
+    assert "in use" in command(three, "a", *arguments, code=2)
+    three.close("a")
+    before = numbers(three.clusters["b"])
+    assert "is running" in command(three, "a", *arguments, code=2)
+    three.close("c")
+    until(lambda: not three.clusters["b"].stats()["leader"])
+    assert "no repair is needed" in command(three, "a", *arguments, "--timeout", 1, code=2)
+    three.close("b")
+    assert "2 of 3 members are missing: b, c" in command(three, "a", "repair", *QUICK, code=2)
+    output = command(three, "a", *arguments, *QUICK)
+    assert "LOSES" in output
+    three.start(["a"])
+    for name in "bc":
+        shutil.rmtree(three.directory / name)
+        three.clusters[name] = three.make(name)
+        three.clusters[name].start(wait=False)
+    command(three, "a", *output.partition("     coordlib ")[2].splitlines()[0].split())
+    three.close("a")
+    check(three.clusters["b"])
+    assert [new > old for new, old in zip(numbers(three.clusters["c"]), before, strict=True)] == [True] * 3
+
+
+@pytest.mark.parametrize("stuck", ["write", "apply"])
+def test_a_leader_that_hangs_is_replaced(three: Members, monkeypatch: pytest.MonkeyPatch, stuck: str) -> None:
+    """Its connections stay open. The write that met the hanging leader is executed once."""
+    name = three.clusters["a"].stats()["leader"]
+    other = three.clusters["b" if name == "a" else "a"]
+    driver: Any = three.clusters[name]._node.driver
+    part = driver._storage if stuck == "write" else driver._kernel.group.machine
+    original, is_over = getattr(part, stuck), threading.Event()
+    monkeypatch.setattr(part, stuck, lambda *arguments: is_over.wait() and original(*arguments))
+    try:
+        assert other.counter("n").add() == 1
+        assert other.stats()["leader"] != name
+    finally:
+        is_over.set()
+    assert three.clusters[name].counter("n").add() == 2

@@ -1,0 +1,211 @@
+"""Who leads, who answers reads, and what a leader does for operators and for older members. In the simulated world."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from coordlib import cbor
+from coordlib.api.base import ask_gen
+from coordlib.api.maps import _MapBase
+from coordlib.api.operating import transfer_gen
+from coordlib.config import Tuning, load_environment
+from coordlib.errors import CommitTimeout, ConditionFailed, ConfigError, RemoteProtocolError, UpgradeNeeded
+from coordlib.machine.counters import Counters
+from coordlib.machine.versions import FIRST_FEATURES
+from coordlib.node import profiles
+from coordlib.node.follower_reads import PATIENCE_MS as FOLLOWER_MS
+from coordlib.node.leadership import STALLS_MAX, STALLS_MS
+from coordlib.node.request import OpGen
+from coordlib.testing.simulation.processes import Process
+from coordlib.testing.simulation.world import World
+from coordlib.wire.messages import RequestKind
+from tests.node.test_transfer import PATIENCE_MS, follower_of, leader_of, write
+
+
+@pytest.fixture
+def world() -> Iterator[World]:
+    with World(5) as world:
+        yield world
+        assert world.fatal == []
+
+
+def start(world: World, *, follower_reads: bool = False, **priorities: int) -> None:
+    """Start these members, or all, and let them settle."""
+    for name, priority in (priorities or dict.fromkeys(world.members, 1)).items():
+        world.tuning = Tuning(priority=priority, follower_reads=follower_reads)
+        world.start_member(name)
+    world.run(4000)
+
+
+def run(process: Process, generator: OpGen[Any]) -> Any:
+    operation = process.start_operation(generator)
+    assert process.world.run(PATIENCE_MS, lambda: operation.is_done)
+    if operation.error is not None:
+        raise operation.error
+    return operation.result
+
+
+def test_the_preferred_member_leads_whenever_it_is_there(world: World) -> None:
+    start(world, n1=1, n2=2, n3=3)
+    assert leader_of(world).name == "n3"
+    leader_of(world).leave()
+    world.run(100)
+    assert leader_of(world).name == "n2"
+    world.run(10_000)
+    start(world, n3=3)
+    term = leader_of(world).raft.term
+    world.run(15_000)
+    assert (leader_of(world).name, leader_of(world).raft.term) == ("n3", term)
+
+
+def test_a_member_with_priority_0_lets_the_others_win(world: World) -> None:
+    start(world, n1=0, n2=1, n3=1)
+    for _ in range(6):
+        leader = leader_of(world)
+        leader.kill()
+        world.run(2500)
+        start(world, follower_reads=False, **{leader.name: 1})
+    assert world.member("n1").raft.counters["elected"] == 0
+
+
+def test_a_member_with_priority_0_passes_on_what_only_it_has(world: World) -> None:
+    """If it never campaigned, these two would have no leader, although they are a quorum."""
+    start(world, n1=0, n2=2, n3=1)
+    world.member("n3").kill()
+    write(world, world.member("n2"), 3)
+    world.member("n2").kill()
+    start(world, n3=1)
+    assert leader_of(world).name == "n3"
+    assert run(leader_of(world), _MapBase(leader_of(world), "m")._len_gen()) == 3
+
+
+def test_a_leader_that_keeps_stalling_lets_others_lead_for_a_while(world: World) -> None:
+    """Its heartbeats still come in time, so there would be no election."""
+    start(world, n1=2, n2=1, n3=1)
+    slow = world.member("n1")
+    for _ in range(STALLS_MAX):
+        assert slow.is_leader
+        slow._late_ms = world.timing.election_ms_min
+        world.run(1500)
+    assert not slow.is_leader
+    assert not world.run(STALLS_MS // 2, lambda: slow.is_leader)
+    assert world.run(STALLS_MS, lambda: slow.is_leader)
+
+
+def test_a_transfer_takes_no_election_timeout_and_is_done_once(world: World) -> None:
+    start(world)
+    client, target, began = world.start_client("c"), follower_of(world), world.now
+    term = target.raft.term
+    assert run(client, transfer_gen(client, target.name)) == target.name
+    assert world.now - began < world.timing.election_ms_min
+    assert run(client, transfer_gen(client, target.name)) == target.name
+    late_copy = ask_gen(client, RequestKind.TRANSFER, cbor.encode((term, "")))
+    assert run(client, late_copy) == [term + 1, target.name, False]
+    assert run(client, transfer_gen(client, None)) == leader_of(world).name != target.name
+
+
+def test_a_transfer_that_cannot_succeed_says_why(world: World) -> None:
+    start(world, n1=0, n2=1, n3=1)
+    leader = leader_of(world)
+    other = world.member("n2" if leader.name == "n3" else "n3")
+    other.pause()
+    with pytest.raises(CommitTimeout):
+        run(leader, transfer_gen(leader, other.name))
+    world.run(1000)
+    for target, reason in (("n1", "lower priority"), ("n9", "These are: n1"), (other.name, "These are: n1")):
+        with pytest.raises(ConditionFailed, match=reason):
+            run(leader, transfer_gen(leader, target))
+    for body in (b"", b"\x01", cbor.encode(("a", 1))):
+        with pytest.raises(RemoteProtocolError):
+            run(leader, ask_gen(leader, RequestKind.TRANSFER, body))
+    write(world, leader, 1)
+
+
+def test_the_settings_come_from_the_environment_and_are_checked() -> None:
+    given = {"CLUSTER": "c", "NODE": "a", "MEMBERS": "a=tcp://a:1", "PRIORITY": "0", "FOLLOWER_READS": "1"}
+    values = load_environment({f"COORDLIB_{name}": value for name, value in given.items()})
+    assert (values["priority"], values["follower_reads"]) == (0, True)
+    with pytest.raises(ConfigError, match="0 to 100"):
+        Tuning(priority=-1)
+
+
+# -- reads of followers
+
+
+@pytest.mark.parametrize("is_client", [False, True])
+def test_a_follower_answers_many_reads_for_one_question(world: World, is_client: bool) -> None:
+    """It has not applied the last write when they begin."""
+    start(world, follower_reads=True)
+    leader, reader = leader_of(world), world.start_client("c") if is_client else follower_of(world)
+    write(world, leader, 50)
+    before = leader.service.counters["queries"]
+    reads = [reader.start_operation(_MapBase(reader, "m")._get_gen(key, None)) for key in range(50)]
+    world.run(100)
+    assert [read.result for read in reads] == ["x" * 300] * 50
+    assert leader.service.counters["queries"] == before + 1
+    assert (reader.kernel.reads.answered, reader.kernel.reads.count) == (50, 0)
+
+
+def test_the_leader_answers_for_a_follower_that_is_behind(world: World) -> None:
+    start(world, follower_reads=True)
+    client = world.start_client("c")
+    world.run(500)
+    leader, asked = leader_of(world), client.kernel.local.member
+    assert asked is not None and asked != leader.name
+    world.cut(leader.name, asked)
+    write(world, leader, 1)
+    began = world.now
+    assert [run(client, _MapBase(client, "m")._len_gen()) for _ in range(5)] == [1] * 5
+    assert world.now - began < 2 * FOLLOWER_MS
+
+
+# -- older members
+
+ADD = Counters.add.encode(b"n", 1)
+
+
+def make_old(world: World, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    """Restart a member as one of a first version that sends no profile, and cannot add to counters."""
+    features = FIRST_FEATURES - {(0, Counters.add.number)}
+    monkeypatch.setattr(profiles, "FIRST_FEATURES", features)
+    monkeypatch.setattr(profiles, "_FIRST", profiles.Profile(features=features))
+    world.member(name).kill()
+    kernel = world.start_member(name).kernel
+    kernel.peers.profile = None
+    monkeypatch.setattr(kernel.profiles, "tell", lambda name: None)
+    world.run(1000)
+
+
+def test_a_command_is_refused_while_a_member_cannot_apply_it(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start(world, n1=2, n2=1, n3=1)
+    leader = leader_of(world)
+    make_old(world, monkeypatch, "n3")
+    write(world, leader, 1)
+    last_index = leader.raft.last_index
+    with pytest.raises(UpgradeNeeded, match="n3"):
+        run(leader, ask_gen(leader, RequestKind.COMMAND, ADD))
+    assert leader.raft.last_index == last_index
+    world.member("n3").kill()
+    world.run(100)
+    assert run(leader, ask_gen(leader, RequestKind.COMMAND, ADD)) == [1]
+    # It comes back too late, and must not end a feature that is in use.
+    make_old(world, monkeypatch, "n3")
+    assert run(leader, ask_gen(leader, RequestKind.COMMAND, ADD)) == [2]
+
+
+def test_older_members_that_are_down_count_if_a_quorum_needs_them(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start(world, n1=2, n2=1, n3=1)
+    for name in ("n2", "n3"):
+        make_old(world, monkeypatch, name)
+    for name in ("n2", "n3"):
+        world.member(name).kill()
+    world.run(50)
+    with pytest.raises(UpgradeNeeded, match="n2, n3"):
+        run(leader_of(world), ask_gen(leader_of(world), RequestKind.COMMAND, ADD))
