@@ -59,11 +59,13 @@ from coordlib.errors import (
 if TYPE_CHECKING:
     from coordlib.api.aggregates import Aggregate, Aggregates, AsyncAggregates
     from coordlib.api.async_cluster import AsyncCluster, connect_async
+    from coordlib.api.barriers import AsyncBarrier, AsyncLatch, Barrier, Latch
     from coordlib.api.base import Revision, Token
     from coordlib.api.batches import AsyncBatch, Batch, BatchResult, Delete, Equals, Put, Unchanged
     from coordlib.api.cluster import Cluster, connect, local
     from coordlib.api.codec import Codec
     from coordlib.api.counters import AsyncCounter, Counter
+    from coordlib.api.elections import AsyncElection, Election, Leader
     from coordlib.api.events import event
     from coordlib.api.eventual import AsyncEventualMap, EventualMap
     from coordlib.api.folders import AsyncObserver, Observer
@@ -100,12 +102,15 @@ __all__ = [
     "Aggregates",
     "Appended",
     "AsyncAggregates",
+    "AsyncBarrier",
     "AsyncBatch",
     "AsyncCluster",
     "AsyncCounter",
+    "AsyncElection",
     "AsyncEventualMap",
     "AsyncGroup",
     "AsyncIds",
+    "AsyncLatch",
     "AsyncLock",
     "AsyncMap",
     "AsyncMembers",
@@ -119,6 +124,7 @@ __all__ = [
     "AsyncTransaction",
     "AsyncWatch",
     "AuthenticationError",
+    "Barrier",
     "Batch",
     "BatchResult",
     "CallLost",
@@ -134,6 +140,7 @@ __all__ = [
     "Counter",
     "DefiniteError",
     "Delete",
+    "Election",
     "Equals",
     "Event",
     "EventualMap",
@@ -152,6 +159,8 @@ __all__ = [
     "KeyExists",
     "KeyMissing",
     "KeyRange",
+    "Latch",
+    "Leader",
     "LeadershipLost",
     "LocalProtocolError",
     "Lock",
@@ -222,6 +231,8 @@ _MODULES = {
     "counters": "AsyncCounter Counter",
     "folders": "AsyncObserver Observer",
     "groups": "AsyncGroup Group Roster",
+    "elections": "AsyncElection Election Leader",
+    "barriers": "AsyncBarrier AsyncLatch Barrier Latch",
     "eventual": "AsyncEventualMap EventualMap",
     "ids": "AsyncIds Ids",
     "locks": "AsyncLock Grant GrantState Lock LockInfo",

@@ -10,10 +10,12 @@ from functools import partial
 from typing import Any, Literal, ParamSpec, Self, TypeVar, Unpack, overload
 
 from coordlib.api.aggregates import A, AsyncAggregates
+from coordlib.api.barriers import AsyncBarrier, AsyncLatch
 from coordlib.api.batches import AsyncBatch, Equals, Unchanged
 from coordlib.api.cluster import ClusterBase
 from coordlib.api.codec import Codec
 from coordlib.api.counters import AsyncCounter
+from coordlib.api.elections import AsyncElection, LeaderOnly, once_per_gen
 from coordlib.api.eventual import AsyncEventualMap
 from coordlib.api.groups import AsyncGroup
 from coordlib.api.ids import AsyncIds, Generators
@@ -176,6 +178,39 @@ class AsyncCluster(ClusterBase):
     def members(self) -> AsyncMembers:
         """The members of the cluster: list, add, remove, replace and promote them."""
         return AsyncMembers(self._node)
+
+    def election(
+        self,
+        name: str,
+        *,
+        payload: Any = None,
+        on_lost: GrantCallback | None = None,
+        on_suspended: GrantCallback | None = None,
+    ) -> AsyncElection:
+        """A candidate of the election `name`. See `Cluster.election`."""
+        return AsyncElection(self._node, name, payload, on_lost, on_suspended)
+
+    def leader_only(self, name: str) -> LeaderOnly:
+        """Decorate an `async def` to run only in the leader's process. See `Cluster.leader_only`."""
+        return LeaderOnly(self._node, name, is_async=True)
+
+    async def once_per(self, name: str, seconds: float) -> bool:
+        """See `Cluster.once_per`."""
+        return await self._node.arun(once_per_gen(self._node, name, seconds))
+
+    def barrier(
+        self,
+        name: str,
+        parties: int,
+        action: Callable[[], object] | None = None,
+        timeout: float | None = None,
+    ) -> AsyncBarrier:
+        """The barrier `name`. See `Cluster.barrier`."""
+        return AsyncBarrier(self._node, name, parties, action, timeout)
+
+    def latch(self, name: str, count: int) -> AsyncLatch:
+        """The latch `name`. See `Cluster.latch`."""
+        return AsyncLatch(self._node, name, count)
 
     def counter(self, name: str) -> AsyncCounter:
         """The replicated counter `name`. It begins at 0."""

@@ -54,10 +54,12 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
     from coordlib.api.aggregates import A, Aggregates
+    from coordlib.api.barriers import Barrier, Latch
     from coordlib.api.batches import Batch, Equals, Unchanged
     from coordlib.api.codec import Codec
     from coordlib.api.coordinator import Coordinator
     from coordlib.api.counters import Counter
+    from coordlib.api.elections import Election, LeaderOnly
     from coordlib.api.eventual import EventualMap
     from coordlib.api.groups import Group
     from coordlib.api.ids import Ids
@@ -599,6 +601,63 @@ class Cluster(ClusterBase):
             from coordlib.api.members import Members
 
         return Members(self._node)
+
+    def election(
+        self,
+        name: str,
+        *,
+        payload: Any = None,
+        on_lost: GrantCallback | None = None,
+        on_suspended: GrantCallback | None = None,
+    ) -> Election:
+        """A candidate of the election `name`. While it leads, all see its `payload`. The callbacks are those of `lock`."""
+        with fork.importing:
+            from coordlib.api.elections import Election
+
+        return Election(self._node, name, payload, on_lost, on_suspended)
+
+    def leader_only(self, name: str) -> LeaderOnly:
+        """
+        Decorate a function, `def` or `async def`, to run only in the process that leads the election `name`.
+
+        In other processes a call returns None. If nobody leads, the caller's process becomes the leader, and stays it. Each
+        call asks the cluster first, and may raise NoQuorum. A later loss of the leadership does not stop the function.
+        """
+        with fork.importing:
+            from coordlib.api.elections import LeaderOnly
+
+        return LeaderOnly(self._node, name, is_async=False)
+
+    def once_per(self, name: str, seconds: float) -> bool:
+        """
+        True for one caller, and then False for all callers for so many seconds: `if cluster.once_per("report", 3600)`.
+
+        The cluster's clock counts. The period is used up even if the winner crashes, and perhaps after a CommitTimeout.
+        """
+        with fork.importing:
+            from coordlib.api.elections import once_per_gen
+
+        return self._node.run(once_per_gen(self._node, name, seconds))
+
+    def barrier(
+        self,
+        name: str,
+        parties: int,
+        action: Callable[[], object] | None = None,
+        timeout: float | None = None,
+    ) -> Barrier:
+        """The barrier `name`. The other arguments are those of `threading.Barrier`. This alone sends nothing."""
+        with fork.importing:
+            from coordlib.api.barriers import Barrier
+
+        return Barrier(self._node, name, parties, action, timeout)
+
+    def latch(self, name: str, count: int) -> Latch:
+        """The latch `name`, which opens after `count` calls of `count_down()`. This alone sends nothing."""
+        with fork.importing:
+            from coordlib.api.barriers import Latch
+
+        return Latch(self._node, name, count)
 
     def counter(self, name: str) -> Counter:
         """The replicated counter `name`. It begins at 0."""

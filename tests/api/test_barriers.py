@@ -1,0 +1,120 @@
+"""Barriers and latches, beyond CPython's own tests: tasks, dead processes, wrong arguments."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from typing import Any
+
+import pytest
+
+import coordlib
+from coordlib.testing import Simulation
+
+
+def test_many_tasks_pass_in_rounds_and_leave_no_key() -> None:
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            rounds = cluster.counter("rounds")
+            barrier = cluster.barrier("b", 4, rounds.add)
+            numbers = await asyncio.gather(*[barrier.wait() for _ in range(20)])
+            assert sorted(numbers) == sorted([0, 1, 2, 3] * 5)
+            assert await rounds.add(0) == 5
+            assert await cluster.map("coordlib.barrier").size() == 0
+
+    asyncio.run(main())
+
+
+def test_a_cancelled_party_leaves_and_a_wrong_one_is_refused() -> None:
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster, cluster.map("coordlib.barrier").watch() as keys:
+            barrier = cluster.barrier("b", 2)
+            waiting = asyncio.create_task(barrier.wait())
+            await anext(keys)
+            with pytest.raises(coordlib.UsageError, match="for 2 parties, not for 3"):
+                await cluster.barrier("b", 3).wait()
+            waiting.cancel()
+            await anext(keys)
+            assert (await barrier.n_waiting, await barrier.broken) == (0, False)
+            await barrier.abort()
+            with pytest.raises(asyncio.BrokenBarrierError):
+                await barrier.wait()
+            await barrier.reset()
+            async with cluster.barrier("b", 1, timeout=0) as number:
+                assert number == 0
+
+    asyncio.run(main())
+
+
+def test_an_action_that_raises_breaks_the_barrier(cluster: coordlib.Cluster) -> None:
+    barrier = cluster.barrier("b", 1, lambda: cluster.map("m")["missing"])
+    with pytest.raises(KeyError):
+        barrier.wait()
+    with pytest.raises(threading.BrokenBarrierError, match="reset"):
+        barrier.wait()
+
+
+def test_a_dead_party_does_not_count() -> None:
+    passed: list[int] = []
+
+    def party(cluster: coordlib.Cluster) -> None:
+        passed.append(cluster.barrier("b", 2).wait())
+
+    with Simulation(seed=1, members=1, session_ttl=2) as sim:
+        sim.start("a", party)
+        sim.run(seconds=3)
+        sim.kill("a")
+        sim.run(seconds=3)
+        sim.start("b", party)
+        sim.run(seconds=3)
+        assert passed == []
+        sim.restart("a")
+        sim.run(seconds=3)
+    assert sorted(passed) == [0, 1]
+
+
+def test_waits_with_a_timeout_end_without_the_cluster() -> None:
+    def party(cluster: coordlib.Cluster) -> None:
+        with pytest.raises(coordlib.IndeterminateError):
+            cluster.barrier("b", 2).wait(20)
+        began = time.monotonic()
+        assert not cluster.latch("l", 1).wait(2)
+        assert 2 <= time.monotonic() - began < 4  # in simulated time
+
+    with Simulation(seed=1, members=1) as sim:
+        app = sim.start("a", party)
+        sim.run(seconds=3)
+        sim.isolate("a")
+        sim.run_until(lambda: app.is_done, seconds=40)
+
+
+def test_a_latch_counts_each_named_part_once(cluster: coordlib.Cluster) -> None:
+    latch = cluster.latch("l", 3)
+    for part in ("a", "a", None):
+        latch.count_down(part)
+    assert (latch.remaining(), latch.wait(0)) == (1, False)
+    latch.count_down()
+    latch.count_down()
+    assert (latch.remaining(), latch.wait(0)) == (0, True)
+    latch.reset()
+    assert (latch.remaining(), len(cluster.map("coordlib.latch"))) == (3, 0)
+
+
+def test_a_waiter_sees_a_latch_that_is_reset_at_once() -> None:
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            latch = cluster.latch("l", 1)
+            waiting = asyncio.create_task(latch.wait())
+            assert await latch.remaining() == 1
+            await latch.count_down()
+            await latch.reset()
+            assert await waiting
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("arguments", [(0,), (1001,), ("2",), (2, 5), (2, None, -1), (2, asyncio.sleep)])
+def test_bad_arguments_are_refused(arguments: tuple[Any, ...]) -> None:
+    with pytest.raises(coordlib.UsageError):
+        coordlib.local().barrier("b", *arguments)
