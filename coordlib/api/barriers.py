@@ -24,9 +24,13 @@ from coordlib.api.folders import Folder, Items, Mirror, Presence, deadline_of, u
 from coordlib.errors import (
     CommitTimeout,
     CoordError,
-    DefiniteError,
     FlavourError,
     IndeterminateError,
+    NoQuorum,
+    Overloaded,
+    QuotaExceeded,
+    RevisionCompacted,
+    SessionExpired,
     UsageError,
 )
 from coordlib.machine.maps import Maps
@@ -101,7 +105,7 @@ class _BarrierBase:
             yield from presence.write_gen()
             try:
                 return (yield from self._follow_gen(mirror, party, until_ms))
-            except DefiniteError as error:
+            except (NoQuorum, Overloaded, QuotaExceeded, RevisionCompacted, SessionExpired) as error:
                 raise IndeterminateError(
                     f"this party has arrived at barrier {self.name!r}, and the others may have passed it: {error}"
                 ) from error

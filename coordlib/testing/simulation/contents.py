@@ -29,7 +29,7 @@ Place = tuple[bytes, bytes]
 class Contents:
     """All maps of a cluster, at every revision."""
 
-    __slots__ = ("_maps", "_marks", "_past", "_revisions", "revision")
+    __slots__ = ("_maps", "_marks", "_owners", "_past", "_revisions", "revision")
 
     def __init__(self, marks: Marks) -> None:
         self._marks = marks
@@ -37,6 +37,7 @@ class Contents:
         self._maps: dict[bytes, dict[bytes, tuple[bytes, int]]] = {}  # map -> key -> value, mod revision
         self._past: dict[Place, list[tuple[int, bytes | None]]] = {}  # revisions and values, ascending
         self._revisions: dict[bytes, int] = {}  # map -> revision of its last change
+        self._owners: dict[Place, int] = {}  # the session with which a key ends
 
     def apply(self, index: int, args: Sequence[Any], results: list[Any]) -> None:
         """
@@ -83,9 +84,18 @@ class Contents:
             return [], {}  # wrong: it must be refused
         return [index], {key: rest[1]}
 
+    def put_ephemeral(self, index: int, session: int, place: Place, value: bytes) -> None:
+        """Set a key that ends with a session."""
+        self.change(index, {place: value})
+        self._owners[place] = session
+
+    def end_session(self, index: int, session: int) -> None:
+        self.change(index, {place: None for place, owner in self._owners.items() if owner == session})
+
     def change(self, index: int, changes: Mapping[Place, bytes | None]) -> None:
         """Set or delete keys at one revision."""
         for (name, key), value in changes.items():
+            self._owners.pop((name, key), None)
             content = self._maps.setdefault(name, {})
             if value is not None:
                 if not content and name in self._revisions:

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from coordlib.errors import CoordError
 from coordlib.machine import Machine, commands
-from coordlib.machine.effects import Applied
+from coordlib.machine.effects import Applied, SessionEnded
 from coordlib.machine.limits import Limits
 from coordlib.machine.maps import Maps
 from coordlib.machine.transactions import Transactions, TxStatus
@@ -79,11 +79,17 @@ class Decisions:
         log_time_ms, session, sequence, _, operation = commands.unpack_entry(entry.data)
         self.log_time_ms = max(self.log_time_ms, log_time_ms)
         self.contents.revision = entry.index
+        for effect in applied.effects:
+            if isinstance(effect, SessionEnded):
+                self.contents.end_session(entry.index, effect.session)
         if not commands.is_success(applied.reply):
             return  # refused: it had no effect
         args = parts_of(operation)
         opcode, index = args[0], entry.index
-        if opcode not in _TX_COMMANDS and opcode not in MAP_COMMANDS:
+        is_ephemeral = (
+            opcode == Maps.put_ending.number and args[4] is None
+        )  # the model has no keys with a ttl
+        if opcode not in _TX_COMMANDS and opcode not in MAP_COMMANDS and not is_ephemeral:
             return
         if session and (session, sequence) in self._seen:
             if opcode == Transactions.decide.number:
@@ -93,6 +99,8 @@ class Decisions:
         results = commands.decode_reply(applied.reply)
         if opcode in MAP_COMMANDS:
             self.contents.apply(index, args, results)
+        elif is_ephemeral:
+            self.contents.put_ephemeral(index, session, (args[1], args[2]), args[3])
         elif opcode == Transactions.decide.number:
             self._check_decide(index, args, results, holders)
         elif opcode == Transactions.resolve.number:

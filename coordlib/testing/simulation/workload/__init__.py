@@ -33,6 +33,7 @@ from coordlib.testing.simulation.workload.leases import Leases
 from coordlib.testing.simulation.workload.load import Load
 from coordlib.testing.simulation.workload.load import draw_load as _draw_load
 from coordlib.testing.simulation.workload.locks import Locks
+from coordlib.testing.simulation.workload.meetings import Meetings
 from coordlib.testing.simulation.workload.operators import Operators
 from coordlib.testing.simulation.workload.registers import Registers
 from coordlib.testing.simulation.workload.replicas import Replicas
@@ -47,7 +48,7 @@ __all__ = ["SERVICES", "SOMETIMES", "Load", "Marks", "PromiseBroken", "Service",
 SERVICES: Final[tuple[type[Service], ...]] = (
     Registers, Locks, Counters, Inserts, Groups, Tickets, Ids, Bank, Shelves, Sums, Flags, Followers,
     Archive, Leases, Replicas, Journals,
-    Operators,
+    Operators, Meetings,
 )  # fmt: skip
 
 SOMETIMES: Final[dict[str, str]] = {
@@ -56,6 +57,8 @@ SOMETIMES: Final[dict[str, str]] = {
     "acquire_timed_out": "a waiter timed out, and its request was withdrawn",
     "archive_compacted": "an old revision of a map could not be read any more",
     "backup_restored": "a backup was taken under faults, and restored",
+    "barrier_broken": "a party was told that its barrier broke",
+    "barrier_passed": "a party passed a barrier",
     "cancelled_operation": "a task was cancelled during its operation",
     "cas_failed": "a compare-and-set found another value",
     "error_commit-timeout": "a request timed out after it was sent",
