@@ -206,6 +206,11 @@ class _GroupBase:
         if membership is not None:
             yield from membership.end_gen()
 
+    def _remove_gen(self, member: str) -> OpGen[bool]:
+        _, items = yield from self._folder.read_gen()
+        joins = [item for item, value in items.items() if decode_value(value)[0] == member]
+        return bool(joins) and (yield from self._folder.write_gen(dict.fromkeys(joins)))
+
     def _members_gen(self) -> OpGen[Roster]:
         _, items = yield from self._folder.read_gen()
         return _roster_of(items)
@@ -246,6 +251,14 @@ class Group(_GroupBase):
         """
         self._node.run(self._leave_gen())
 
+    def remove(self, member: str) -> bool:
+        """
+        Remove a member that is known to be dead, without a wait for its `session_ttl`. Returns whether it was there.
+
+        A living member is not told, and comes back with its next join or session.
+        """
+        return self._node.run(self._remove_gen(member))
+
     def members(self) -> Roster:
         """The present members."""
         return self._node.run(self._members_gen())
@@ -269,6 +282,10 @@ class AsyncGroup(_GroupBase):
     async def leave(self) -> None:
         """See `Group.leave`."""
         await self._node.arun(self._leave_gen())
+
+    async def remove(self, member: str) -> bool:
+        """See `Group.remove`."""
+        return await self._node.arun(self._remove_gen(member))
 
     async def members(self) -> Roster:
         """The present members."""

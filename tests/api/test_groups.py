@@ -40,6 +40,7 @@ def test_an_earlier_member_of_the_same_name_does_not_remove_the_later_one(cluste
     assert new.members() == {"a": "new"}
     old.leave()
     assert new.members() == {"a": "new"}
+    assert (old.remove("a"), old.remove("a"), len(new.members())) == (True, False, 0)
 
 
 def test_a_roster_may_need_several_pages(cluster: coordlib.Cluster) -> None:

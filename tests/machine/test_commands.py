@@ -58,6 +58,8 @@ COMMANDS: dict[commands.Command[...], bytes] = {
     Maps.keep_history: Maps.keep_history.encode(b"m", 10, None),
     Maps.tidy: Maps.tidy.encode(),
     Maps.put_ending: Maps.put_ending.encode(b"m", b"k", b"v", 5, False),
+    Maps.add_if_present: Maps.add_if_present.encode(b"m", b"k", -5),
+    Maps.touch: Maps.touch.encode(b"m", b"k", 5),
     Maps.add: Maps.add.encode(b"m", b"k", -5),
     IdWindows.lease: IdWindows.lease.encode(b"orders", LAYOUT, 10_000),
     IdWindows.renew: IdWindows.renew.encode(b"orders", 0, 1, 10_000),

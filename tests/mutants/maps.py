@@ -20,6 +20,12 @@ _ENDINGS_TESTS = ("tests/machine/test_endings.py",)
 
 MUTANTS = (
     Mutant(
+        "add-brings-an-ended-key-back",
+        "the counter of a rate limit ends just before an increment, and then stays for ever",
+        (replace(_MAPS + "add_if_present", "key) is None:", "key) is None and not _mutant_hit():"),),
+        tests=("tests/contrib/test_django.py",),
+    ),
+    Mutant(
         "missing-key-of-an-emptied-map-is-not-read-again",
         "a transaction reads two maps while another one moves a key between them, and finds it in neither",
         (

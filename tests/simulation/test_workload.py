@@ -42,7 +42,8 @@ TIMING = Timing(session_ttl_ms=3000, request_timeout_ms=3000)
 LOAD = Load(
     operations_per_second=20,
     outstanding_max=16,
-    weights={service.name: service.weight for service in SERVICES},
+    # Meetings begin several operations at once, so they have no exact rate. They have a test of their own.
+    weights={service.name: service.weight for service in SERVICES if service.name != "meetings"},
     keys=2,
     hot_share=0.3,
     key_life_ms=2000,
@@ -179,6 +180,12 @@ def test_in_a_calm_world_the_rate_is_exact_and_no_session_is_lost() -> None:
         run.finish()
     assert run.workload.operations == run.workload.started
     assert not {"session_lost", "session_suspended", "grant_lost", "holder_crashed"} & run.marks.counts.keys()
+
+
+def test_barriers_are_passed_and_broken() -> None:
+    run = Run(replace(LOAD, weights={"meetings": 1.0}, share_cancelled=0.1))
+    run.run_completely(8000)
+    assert {"barrier_passed", "barrier_broken"} <= run.marks.counts.keys()
 
 
 def test_large_groups_are_scanned_in_pages_at_one_revision() -> None:

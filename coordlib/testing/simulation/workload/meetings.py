@@ -73,13 +73,21 @@ class Meetings(Service):
 
     def begin(self, worker: Worker) -> None:
         stream = worker.stream(self.site, self.name)
-        what = stream.choice(("group", "election", "latch", "period", "barrier", "barrier", "barrier"))
-        if what == "group" and worker in self._joining and self._joining[worker].outcome is Outcome.OPEN:
+        if stream.random() < 0.3:
+            self._change_group(worker, stream)
+            return
+        barrier = self._barrier_gen
+        make = stream.choice((barrier, barrier, self._election_gen, self._latch_gen, self._period_gen))
+        for _ in range(stream.randint(1, 4)):  # their bugs need several callers at the same time
+            self.site.begin(worker, self.name, make.__name__, make(worker, stream), lambda _: None)
+
+    def _change_group(self, worker: Worker, stream: Stream) -> None:
+        if worker in self._joining and self._joining[worker].outcome is Outcome.OPEN:
             return  # one thread at a time uses the handle
-        operation = getattr(self, f"_{what}_gen")(worker, stream)
-        task = self.site.begin(worker, self.name, what, operation, lambda _: None)
-        if what == "group":
-            self._joining[worker] = task
+        operation = self._group_gen(worker, stream)
+        task = self._joining[worker] = self.site.begin(worker, self.name, "group", operation, lambda _: None)
+        if self.site.load.share_cancelled and stream.random() < 0.3:
+            self.site.world.after(stream.choice((1, 5)), task.cancel)
 
     def _group_gen(self, worker: Worker, stream: Stream) -> OpGen[None]:
         group = self._groups[worker]
@@ -107,10 +115,13 @@ class Meetings(Service):
     def _barrier_gen(self, worker: Worker, stream: Stream) -> OpGen[None]:
         barrier = _BarrierBase(worker.process, NAME, PARTIES)
         party = f"party-{next(self._numbers)}"
-        if stream.random() < 0.05:
-            yield from barrier._abort_gen()
+        if stream.random() < 0.15:
+            yield Pause(stream.choice((0.001, 0.01, 0.1)))
+            yield from stream.choice((barrier._abort_gen, barrier._reset_gen))()
         try:
-            self._parties[party] = yield from barrier._wait_gen(party, stream.choice((0, 0.1, 3, 3, 3, 3)))
+            self._parties[party] = yield from barrier._wait_gen(
+                party, stream.choice((0, 0.01, 0.03, 3, 3, 3))
+            )
             self.site.marks.hit("barrier_passed")
         except BrokenBarrierError:
             self._parties[party] = None

@@ -1,0 +1,38 @@
+"""dogpile.cache's own tests of backends and mutexes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from dogpile.cache import make_region
+from dogpile.testing import fixtures
+
+import coordlib
+from coordlib.contrib.dogpile import MutexProxy
+
+CLUSTER = coordlib.local()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _running() -> Iterator[None]:
+    with CLUSTER:
+        yield
+
+
+@pytest.mark.slow
+class TestBackend(fixtures._GenericBackendTestSuite):
+    backend = "coordlib"
+    config_args = {"arguments": {"cluster": CLUSTER, "ttl": 600}}
+
+
+class TestMutexAndSerializer(fixtures._GenericSerializerTestSuite, fixtures._GenericMutexTestSuite):
+    backend = "coordlib"
+    config_args = {"arguments": {"cluster": CLUSTER}}
+
+
+def test_another_backend_gets_the_mutex_also_for_a_long_key() -> None:
+    one, other = [make_region().configure("dogpile.cache.memory", wrap=[MutexProxy(CLUSTER)]) for _ in "ab"]
+    key = "k" * 10_000
+    locked = one.get_or_create(key, lambda: (other.key_is_locked(key), other.key_is_locked(key + "2")))
+    assert locked == (True, False)
