@@ -11,16 +11,16 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 from typing import Any, ClassVar, Final, NamedTuple, ParamSpec, TypeVar, overload
 
 from coordlib.api.base import Node, Runner, Token, ask_gen
 from coordlib.api.codec import decode_value, encode_key, encode_name, encode_value
 from coordlib.api.folders import AsyncObserver, Folder, Items, Observer, Presence
-from coordlib.api.locks import AsyncLock, Grant, GrantCallback, Lock, guard_of
+from coordlib.api.locks import AsyncLock, Grant, GrantCallback, GrantState, Lock, guard_of
 from coordlib.api.map_backends import Ending, ReplicatedMap
 from coordlib.config import milliseconds
-from coordlib.errors import CoordError, FlavourError, KeyExists, LockLost, NotHolder, UsageError
+from coordlib.errors import CoordError, FlavourError, KeyExists, NotHolder, UsageError
 from coordlib.machine.locks import Locks
 from coordlib.node.request import OpGen
 from coordlib.wire.messages import RequestKind
@@ -81,18 +81,20 @@ class _ElectionBase:
         return self.grant is not None
 
     def _lost(self, grant: Grant) -> None:
-        self._retract(grant)  # the session lives on if the lock was broken
+        self._retract()  # the session lives on if the lock was broken
         if self._on_lost is not None:
             self._on_lost(grant)
 
-    def _retract(self, grant: Grant) -> None:
-        presence = self._announcements.pop(grant, None)
-        if presence is not None:
-            with suppress(CoordError):  # the cluster was closed, which has removed it
-                self._node.driver.submit(presence.withdrawal())
+    def _retract(self) -> None:
+        """Withdraw the announcements of grants that have ended."""
+        for grant, presence in self._announcements.copy().items():
+            if grant.state in (GrantState.RELEASED, GrantState.LOST):
+                self._announcements.pop(grant, None)
+                with suppress(CoordError):  # the cluster was closed, which has removed it
+                    self._node.driver.submit(presence.withdrawal())
 
     def _announce_gen(self, grant: Grant, payload: Any) -> OpGen[None]:
-        """If this raises, the caller must resign."""
+        """If this raises, the caller must release the grant."""
         info = yield from self._lock._info_gen()
         value = encode_value([info.owner, grant.token, payload])
         presence = Presence(self._folder, _LEADER, value, guard_of(grant, self._node))
@@ -111,13 +113,6 @@ class _ElectionBase:
         if grant is None:
             raise NotHolder(f"this handle does not lead election {self.name!r}: call campaign() first")
         return grant
-
-    def _step_down(self) -> bool:
-        """Begin to resign. Returns whether there is a grant to release."""
-        grant = self._lock.grant
-        if grant is not None:
-            self._retract(grant)
-        return grant is not None
 
     def _leader_gen(self) -> OpGen[Leader | None]:
         _, items = yield from self._folder.read_gen()
@@ -185,18 +180,24 @@ class Election(_ElectionBase):
         Raises:
             LockLost: The leadership had been lost before; another process may have led meanwhile.
         """
-        if self._step_down():
-            self._lock.release()
+        try:
+            with suppress(NotHolder):
+                self._lock.release()
+        finally:
+            self._retract()
 
     def __enter__(self) -> Grant:
-        return _elected(self.name, self.campaign())
+        with ExitStack() as stack:
+            grant = stack.enter_context(self._lock)
+            self._node.run(self._announce_gen(grant, self._payload))
+            stack.pop_all()
+        return grant
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
-            self.resign()
-        except CoordError:
-            if error is None:
-                raise
+            self._lock.__exit__(kind, error, trace)
+        finally:
+            self._retract()
 
     def leader(self) -> Leader | None:
         """The present leader. None: there is none, or the leadership is just changing hands."""
@@ -240,18 +241,24 @@ class AsyncElection(_ElectionBase):
 
     async def resign(self) -> None:
         """See `Election.resign`."""
-        if self._step_down():
-            await self._lock.release()
+        try:
+            with suppress(NotHolder):
+                await self._lock.release()
+        finally:
+            self._retract()
 
     async def __aenter__(self) -> Grant:
-        return _elected(self.name, await self.campaign())
+        async with AsyncExitStack() as stack:
+            grant = await stack.enter_async_context(self._lock)
+            await self._node.arun(self._announce_gen(grant, self._payload))
+            stack.pop_all()
+        return grant
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
-            await self.resign()
-        except CoordError:
-            if error is None:
-                raise
+            await self._lock.__aexit__(kind, error, trace)
+        finally:
+            self._retract()
 
     async def leader(self) -> Leader | None:
         """See `Election.leader`."""
@@ -260,12 +267,6 @@ class AsyncElection(_ElectionBase):
     def watch(self) -> AsyncObserver[Leader | None]:
         """See `Election.watch`: `async for leader in election.watch()`."""
         return AsyncObserver(self._node, self._folder, _leader_of)
-
-
-def _elected(name: str, grant: Grant | None) -> Grant:
-    if grant is None:
-        raise LockLost(f"the candidate has resigned from election {name!r} before it was elected")
-    return grant
 
 
 class LeaderOnly:

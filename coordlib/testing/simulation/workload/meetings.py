@@ -110,7 +110,7 @@ class Meetings(Service):
             yield Pause(stream.choice((0.1, 2.0)))
             yield from election._announce_gen(grant, "late")  # like a leader that was paused
         finally:
-            election._retract(grant)
+            election._retract()
 
     def _barrier_gen(self, worker: Worker, stream: Stream) -> OpGen[None]:
         barrier = _BarrierBase(worker.process, NAME, PARTIES)
