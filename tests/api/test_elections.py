@@ -51,7 +51,10 @@ def test_a_cancelled_campaign_leaves_nothing(steps: int) -> None:
             async with election as grant:
                 await election.proclaim("now")
                 assert await election.leader() == Leader("local", grant.token, "now")
-            assert await anext(election.watch()) is None
+            assert await election.leader() is None
+            async for leader in election.watch():  # the announcement is removed in the background
+                if leader is None:
+                    break
 
     asyncio.run(main())
 

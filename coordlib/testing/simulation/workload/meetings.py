@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from itertools import count, pairwise
 from threading import BrokenBarrierError
 from typing import Any, Final
@@ -13,6 +13,7 @@ from coordlib.api.elections import Election, once_per_gen
 from coordlib.api.folders import Folder
 from coordlib.api.groups import _GroupBase
 from coordlib.api.locks import Lock
+from coordlib.machine.commands import Part
 from coordlib.node.request import OpGen, Pause
 from coordlib.testing.simulation.choices import Stream
 from coordlib.testing.simulation.contents import Contents
@@ -38,6 +39,14 @@ class _Runner:
 
     def part(self, kind: Callable[[Any], Any]) -> Any:
         return self._parts.setdefault(kind, kind(self))
+
+
+class _SlowFolder(Folder):
+    """The folder of a thread that is paused between its decision and its write."""
+
+    def write_gen(self, changes: Mapping[str, bytes | None], conditions: Sequence[Part] = ()) -> OpGen[bool]:
+        yield Pause(0.2)
+        return (yield from super().write_gen(changes, conditions))
 
 
 class Meetings(Service):
@@ -114,14 +123,14 @@ class Meetings(Service):
 
     def _barrier_gen(self, worker: Worker, stream: Stream) -> OpGen[None]:
         barrier = _BarrierBase(worker.process, NAME, PARTIES)
+        if stream.random() < 0.5:
+            barrier._folder = _SlowFolder(worker.process, "barrier", NAME)
         party = f"party-{next(self._numbers)}"
         if stream.random() < 0.15:
             yield Pause(stream.choice((0.001, 0.01, 0.1)))
             yield from stream.choice((barrier._abort_gen, barrier._reset_gen))()
         try:
-            self._parties[party] = yield from barrier._wait_gen(
-                party, stream.choice((0, 0.01, 0.03, 3, 3, 3))
-            )
+            self._parties[party] = yield from barrier._wait_gen(party, stream.choice((0, 0, 0.1, 3, 3, 3)))
             self.site.marks.hit("barrier_passed")
         except BrokenBarrierError:
             self._parties[party] = None
