@@ -16,7 +16,7 @@ from coordlib.api.locks import Lock
 from coordlib.machine.commands import Part
 from coordlib.node.request import OpGen, Pause
 from coordlib.testing.simulation.choices import Stream
-from coordlib.testing.simulation.contents import Contents
+from coordlib.testing.simulation.contents import Contents, Place
 from coordlib.testing.simulation.workload.site import Outcome, Service, Site, Task, Worker
 
 __all__ = ["Meetings"]
@@ -57,6 +57,7 @@ class Meetings(Service):
     * The tokens of announced leaders never fall.
     * A latch opens only after enough different parts.
     * Two winners of `once_per` are a period apart.
+    * A join that has failed leaves no member.
     * In the end the group has exactly the living members, nobody leads, and nobody waits at the barrier.
     """
 
@@ -68,6 +69,7 @@ class Meetings(Service):
         self._numbers = count()
         self._groups: dict[Worker, _GroupBase] = {}
         self._joining: dict[Worker, Task] = {}
+        self._failed_joins: dict[Place, Task] = {}
         self._parties: dict[str, int | None] = {}  # the result of each wait; None: broken
         self._parts: list[set[str]] = [set()]  # that were begun, for each latch
         self._wins: list[tuple[int, int]] = []  # log_time before and after
@@ -93,17 +95,23 @@ class Meetings(Service):
     def _change_group(self, worker: Worker, stream: Stream) -> None:
         if worker in self._joining and self._joining[worker].outcome is Outcome.OPEN:
             return  # one thread at a time uses the handle
-        operation = self._group_gen(worker, stream)
-        task = self._joining[worker] = self.site.begin(worker, self.name, "group", operation, lambda _: None)
+        self._check_failed_joins()
+        group, member = self._groups[worker], f"{worker.name}-{next(self._numbers)}"
+        operation = group._leave_gen() if stream.random() < 0.3 else group._join_gen(None, member, member)
+
+        def ended(task: Task) -> None:
+            if task.error is not None and group.member != member:
+                self._failed_joins[group._folder.place(f"{member}.0")] = task
+
+        task = self._joining[worker] = self.site.begin(worker, self.name, "group", lambda _: operation, ended)
         if self.site.load.share_cancelled and stream.random() < 0.3:
             self.site.world.after(stream.choice((1, 5)), task.cancel)
 
-    def _group_gen(self, worker: Worker, stream: Stream) -> OpGen[None]:
-        group = self._groups[worker]
-        if stream.random() < 0.3:
-            yield from group._leave_gen()
-        else:
-            yield from group._join_gen(None, None, f"{worker.name}-{next(self._numbers)}")
+    def _check_failed_joins(self) -> None:
+        contents = self.site.contents
+        for place, task in self._failed_joins.items():
+            if contents and contents.value(*place) and all(request.reply for request in task.detached):
+                self.site.broken("presence", f"{task} has failed, but its member is in the group")
 
     def _election_gen(self, worker: Worker, stream: Stream) -> OpGen[None]:
         node = self._groups[worker]._node
