@@ -68,6 +68,9 @@ nav:
       - guarantees.md
       - Comparison: comparison.md
   - How to:
+      - Coordinate:
+          - elections.md
+          - groups.md
       - Share state:
           - maps.md
           - counters.md
@@ -80,6 +83,7 @@ nav:
           - events.md
       - In your application:
           - frameworks.md
+          - adapters.md
           - asyncio.md
           - errors.md
           - testing-your-application.md
