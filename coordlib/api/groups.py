@@ -117,6 +117,7 @@ class _Membership:
         request = presence.request
         request.view, request.is_detached, request.wake = view, True, partial(self._renewed, request)
         self.presences.append(presence)
+        del self.presences[:-4]  # older ones have ended with their sessions
         driver.submit(request)
         if self.is_over:
             driver.submit(presence.withdrawal())
