@@ -43,7 +43,7 @@ def open_orders(solo: Members, kind: str = "", sabotage: str = "") -> Iterator[t
         for name in SERVICES:
             of_services[name] = open_store(kind, directory / name)
             stack.callback(of_services[name].close)
-        desk = Orders(View([], is_plain=True, out=output), environment, directory, of_services, read_orders)
+        desk = Orders(View([], output), environment, directory, of_services, read_orders)
         with desk:
             desk.open()
             yield desk, output

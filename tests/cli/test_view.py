@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import io
+import sys
 from typing import Any
 
 import pytest
 
-from coordlib.cli.demo.view import View
+from coordlib.cli.demo.story import open_view
+from coordlib.cli.demo.view import COLUMN_NS, Curve
 
 STATUSES: dict[str, dict[str, Any]] = {
     "a": {"role": "leader", "term": 3, "commit_index": 120, "applied_index": 120},
@@ -23,7 +25,7 @@ class Terminal(io.StringIO):
 
 def test_a_file_gets_plain_lines_and_at_most_one_status_a_second() -> None:
     out = io.StringIO()
-    view = View(["a", "b", "c", "d"], out=out)
+    view = open_view(["a", "b", "c", "d"], out=out)
     view.event("begun")
     view.status(STATUSES, "9 locks")
     view.status(STATUSES, "10 locks")
@@ -35,21 +37,46 @@ def test_a_file_gets_plain_lines_and_at_most_one_status_a_second() -> None:
 
 
 def test_a_terminal_is_redrawn_in_place_and_keeps_the_events(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The status of six lines is erased before other output."""
+    """Each line of the status is erased before other output."""
     monkeypatch.setenv("TERM", "xterm")
     out = Terminal()
-    view = View(["a", "b", "c", "d"], out=out)
+    view = open_view(["a", "b", "c", "d"], out=out)
     view.status(STATUSES, "9 locks")
     view.event("killed", is_bad=True)
     view.line("the end")
-    block, after = out.getvalue().split("\x1b[6F\x1b[J")
+    block, after = out.getvalue().split("\r")
+    assert after.count("\x1b[1A\x1b[2K") == block.count("\n")
     assert "behind" in block
-    assert "20" in next(line for line in block.splitlines() if line.startswith("b"))
+    assert "20" in next(line for line in block.splitlines() if "follower" in line)
     assert "killed" in after
     assert after.endswith("the end\n")
 
 
 def test_is_plain_overrides_a_terminal() -> None:
     out = Terminal()
-    View(["a"], is_plain=True, out=out).event("begun", is_good=True)
+    open_view(["a"], is_plain=True, out=out).event("begun", is_good=True)
     assert "\x1b" not in out.getvalue()
+
+
+def test_a_terminal_without_rich_gets_plain_lines_and_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setitem(sys.modules, "rich", None)
+    out = Terminal()
+    open_view(["a"], out=out).event("begun", is_good=True)
+    assert "coordlib[rich]" in out.getvalue() and "\x1b" not in out.getvalue()
+
+
+def test_the_curve_has_a_gap_only_where_nothing_was_written() -> None:
+    curve = Curve()
+    for column, count in enumerate([100, 100, 0, 0, 1, 40], 500):
+        curve.add_writes([column * COLUMN_NS] * count)
+    curve.add_kill(502 * COLUMN_NS)
+    assert curve.draw(80) == [
+        " 1,000/s ##    ",
+        "         ##    ",
+        "         ##    ",
+        "         ##   #",
+        "       0 ##  .#",
+        "           ^ kill -9",
+    ]
+    assert curve.draw(13, now_ns=507 * COLUMN_NS)[-2:] == ["       0 .# ", ""]

@@ -10,11 +10,13 @@ import os
 import shutil
 import signal
 import statistics
+import sys
 import tempfile
 import time
+from importlib.util import find_spec
 from pathlib import Path
 from types import FrameType, TracebackType
-from typing import Any, Final
+from typing import Any, Final, TextIO
 
 from coordlib.cli.demo import records
 from coordlib.cli.demo.placing import SERVICES, Orders
@@ -26,7 +28,7 @@ from coordlib.errors import StartError
 from coordlib.node.client_driver import ClientDriver
 from coordlib.wire.keys import generate_secret
 
-__all__ = ["run"]
+__all__ = ["open_view", "run"]
 
 NAMES: Final = ["orders-1", "orders-2", "orders-3"]
 CLUSTER: Final = "demo"
@@ -48,6 +50,18 @@ def _terminate(_signal: int, _frame: FrameType | None) -> None:
     raise _Terminated
 
 
+def open_view(names: list[str], *, is_plain: bool = False, out: TextIO | None = None) -> View:
+    """Return the best view that the output allows."""
+    out = out or sys.stdout
+    if not is_plain and out.isatty() and os.environ.get("TERM") != "dumb":
+        if find_spec("rich"):
+            from coordlib.cli.demo.screen import Screen
+
+            return Screen(names, out)
+        print("For colours and a live curve: pip install 'coordlib[rich]'", file=out)
+    return View(names, out)
+
+
 def run(*, seconds: float, is_plain: bool, sabotage: str, database: str = "") -> int:
     """
     Run the demo. Return 0 if every proof holds, else 1.
@@ -61,7 +75,7 @@ def run(*, seconds: float, is_plain: bool, sabotage: str, database: str = "") ->
         CoordError: The demo could not run.
     """
     program_path()
-    view = View(NAMES, is_plain=is_plain)
+    view = open_view(NAMES, is_plain=is_plain)
     previous = {number: signal.signal(number, _terminate) for number in (signal.SIGTERM, signal.SIGHUP)}
     try:
         with _Demo(view, sabotage, database) as demo:
@@ -196,7 +210,7 @@ class _Demo:
         return self._observer.ask_status(0.5)
 
     def _count_lines(self, path: Path, word: bytes = b"") -> int:
-        """Return the number of lines of a file that begin with `word`. Reads only new data."""
+        """Return the number of lines of a file that begin with `word`. Reads only new data, and adds writes to the curve."""
         offset, count = self._line_counts.get(path, (0, 0))
         try:
             with open(path, "rb") as file:
@@ -205,6 +219,8 @@ class _Demo:
         except FileNotFoundError:
             return 0
         data = data[: data.rfind(b"\n") + 1]
+        if path.match("acks-*.log"):
+            self._view.curve.add_writes(int(line.split()[0]) for line in data.splitlines())
         count += (b"\n" + data).count(b"\n" + word) - (0 if word else 1)
         self._line_counts[path] = (offset + len(data), count)
         return count
@@ -264,6 +280,7 @@ class _Demo:
         died_at = self._last_index
         application = self._applications.pop(victim)
         killed_ns = time.monotonic_ns()
+        self._view.curve.add_kill(time.monotonic_ns())
         application.kill()
         # Write this line only when the process is certainly dead.
         os.write(self._journal, f"killed {time.monotonic_ns()} {application.pid}\n".encode())
@@ -363,6 +380,7 @@ class _Demo:
         ]
         findings[-1:-1] = orders
         view.line()
+        view.show_curve()
         view.line(f"longest gap without an acknowledged write after kill -9 of the leader: {gap_ms:.0f} ms")
         if exclusion.handovers_ns:
             waits = [wait / 1e9 for _, wait in exclusion.handovers_ns]
