@@ -107,6 +107,7 @@ nav:
   - Reference:
       - configuration.md
       - reference/command.md
+      - stability.md
       - changelog.md
       - Python API: []
   - Internals:

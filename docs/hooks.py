@@ -39,6 +39,11 @@ class Docstrings(griffe.Extension):
                 r"^    (\w+(?:, \w+)+): (.*(?:\n {8}.*)*)", _one_each, text, flags=re.M
             )
 
+    def on_class_members(self, *, cls: griffe.Class, **_: Any) -> None:
+        """Users get handles from a cluster, so hide their constructors."""
+        if cls.path.startswith("coordlib.api.") and cls.name != "ClusterBase":
+            cls.members.pop("__init__", None)
+
 
 def _one_each(found: re.Match[str]) -> str:
     """Split an item such as "NoQuorum, Overloaded: Nothing happened."."""
@@ -55,7 +60,7 @@ def _api_pages() -> Iterator[tuple[str, str]]:
     }
     for module in sorted(titles, key=lambda module: ("cluster" not in module, titles[module])):
         names = coordlib._MODULES[module].split()
-        names.sort(key=lambda name: (name.startswith("Async"), f"Async{name}" not in names))
+        names = sorted(names, key=lambda name: (name.startswith("Async"), f"Async{name}" not in names))
         yield page(titles[module], "coordlib", names)
     yield (
         "reference/errors.md",
