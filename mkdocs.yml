@@ -95,15 +95,20 @@ nav:
       - consistency.md
       - two-phase-commit.md
   - Operations:
-      - deployment.md
-      - sizing.md
-      - monitoring.md
-      - members.md
-      - leadership.md
-      - backups.md
-      - upgrades.md
-      - secrets.md
-      - recovery.md
+      - Set up:
+          - deployment.md
+          - sizing.md
+          - monitoring.md
+          - secrets.md
+      - Maintain:
+          - Members: members.md
+          - leadership.md
+          - upgrades.md
+          - backups.md
+      - Fix:
+          - incidents.md
+          - recovery.md
+          - stuck-transactions.md
   - Reference:
       - configuration.md
       - reference/command.md
@@ -118,6 +123,7 @@ nav:
           - formats.md
           - formats-disk.md
           - formats-machine.md
+          - formats-eventual.md
       - Tests:
           - contributing.md
           - simulation.md

@@ -915,7 +915,7 @@ class Cluster(ClusterBase):
         The state of this node: role, term, indexes, members, sessions, counters. Keys are stable; new ones may be added.
 
         "transactions" counts the cluster's transactions (only on members), "transactions_here" those of this handle: see
-        docs/transactions.md.
+        docs/stuck-transactions.md.
         """
         return self._stats()
 
