@@ -19,7 +19,7 @@ from coordlib.api.base import Absent, ReadableNode, Revision
 from coordlib.api.codec import CANONICAL, Codec, encode_key
 from coordlib.api.map_backends import LocalMap, reach_gen
 from coordlib.api.maps import AsyncMap, Map, _MapBase
-from coordlib.api.overlay import current_transaction
+from coordlib.api.overlay import current_transaction, enclosing
 from coordlib.api.values import K, V
 from coordlib.api.watches import revision_gen
 from coordlib.errors import CoordError
@@ -71,7 +71,7 @@ class _SequentialBase(_MapBase[K, V]):
         """The value; _ABSENT: there is none; _ASK: only the node can tell."""
         local = self._local
         maps = local.maps
-        if maps is None or current_transaction.get() is not None:
+        if maps is None or (current_transaction.get() is not None and enclosing(self._node)):
             return _ASK
         record = maps.peek(local.name, encode_key(key))
         if not maps.context.is_readable:

@@ -71,7 +71,7 @@ def test_each_caller_gets_its_own_object(cluster: coordlib.Cluster, value: Any) 
 
 
 def test_tasks_read_without_leaving_the_task() -> None:
-    """`get` and `contains` do not wait, once the map was read."""
+    """`get` and `contains` do not wait, once the map was read. A transaction of another cluster does not matter."""
 
     async def main() -> None:
         async with coordlib.AsyncCluster.local() as cluster:
@@ -86,7 +86,8 @@ def test_tasks_read_without_leaving_the_task() -> None:
             assert age is not None
             assert 0 < age < 60
 
-    asyncio.run(main())
+    with coordlib.local() as other, other.transaction():
+        asyncio.run(main())
 
 
 def test_an_unknown_consistency_is_refused(cluster: coordlib.Cluster) -> None:
