@@ -73,9 +73,14 @@ def _source(module: ModuleType) -> str:
     return inspect.getsource(module)
 
 
+@cache
+def _parse(source: str) -> ast.Module:
+    return ast.parse(source)
+
+
 def _span(source: str, qualified_name: str) -> tuple[int, int]:
     """Return the start and end offsets of a function."""
-    body: list[ast.stmt] = ast.parse(source).body
+    body = _parse(source).body
     node: ast.stmt | None = None
     for part in qualified_name.split("."):
         found = [

@@ -67,6 +67,7 @@ def test_every_global_invariant_is_in_the_table() -> None:
     assert named - {"busy loop", "false alarm", "left behind", "impostor"} == INVARIANTS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", QUICK)
 def test_a_defect_is_found_from_outside(name: str) -> None:
     """A few seeds are enough, although `invariant()` is switched off."""

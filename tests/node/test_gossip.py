@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from coordlib.config import Tuning
+from coordlib.config import Timing, Tuning
 from coordlib.errors import CommitTimeout
 from coordlib.eventual.strategies import LastWriterWins
 from coordlib.node.gossip import ROUND_MS
@@ -24,8 +24,9 @@ SOON_MS = 100
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    """Five members that remember deletions for a minute."""
-    with World(1, members=5, tuning=Tuning(eventual_memory_ms=MEMORY_MS)) as world:
+    """Five members that remember deletions for a minute. Gossip needs no heartbeats, so they are rare."""
+    timing = Timing(heartbeat_ms=300, election_ms_min=1200, election_ms_max=1800)
+    with World(1, members=5, timing=timing, tuning=Tuning(eventual_memory_ms=MEMORY_MS)) as world:
         world.start_all()
         world.run(2000)
         yield world
