@@ -137,6 +137,7 @@ def test_a_child_has_the_resources_and_services_of_its_parent(tmp_path: Path, is
         cluster.start()
         assert cluster.service("adder").add(1, 2) == 3
         cluster.close()
+        store.close()
 
     in_child(use)
     use()

@@ -247,7 +247,7 @@ def test_an_engine_of_sqlalchemy_has_connections(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
 ) -> None:
     sqlalchemy = pytest.importorskip("sqlalchemy")
-    engine = sqlalchemy.create_engine("sqlite://", creator=connect)
+    engine = sqlalchemy.create_engine("sqlite://", creator=connect, poolclass=sqlalchemy.NullPool)
     with cluster.projection(
         "balances", {Account.deposited: deposited}, into=engine.raw_connection
     ) as projection:

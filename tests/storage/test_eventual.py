@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -16,13 +17,18 @@ def open_file(directory: Path, warnings: list[str] | None = None) -> EventualFil
     return EventualFile(str(directory), ([] if warnings is None else warnings).append)
 
 
+def contents(directory: Path, warnings: list[str] | None = None) -> object:
+    with closing(open_file(directory, warnings)) as file:
+        return file.load()
+
+
 def test_states_come_back_in_the_order_of_their_numbers(tmp_path: Path) -> None:
     file = open_file(tmp_path)
     assert file.load() == ([], b"")
     file.write([(b"m", b"a", 1, b"old"), (b"m", b"b", 2, b"b"), (b"m", b"gone", 3, b"")], [], b"first")
     file.write([(b"m", b"a", 4, b"new")], [(b"m", b"gone"), (b"m", b"never there")], b"second")
     file.close()
-    assert open_file(tmp_path).load() == ([(b"m", b"b", 2, b"b"), (b"m", b"a", 4, b"new")], b"second")
+    assert contents(tmp_path) == ([(b"m", b"b", 2, b"b"), (b"m", b"a", 4, b"new")], b"second")
 
 
 def test_a_batch_is_stored_as_a_whole_or_not_at_all(tmp_path: Path) -> None:
@@ -33,7 +39,7 @@ def test_a_batch_is_stored_as_a_whole_or_not_at_all(tmp_path: Path) -> None:
         file.write([(b"m", b"b", 2, b"2"), (b"m", b"a", 2, object())], [(b"m", b"a")], b"other")  # type: ignore[list-item]
     file.write([], [], b"notes")
     file.close()
-    assert open_file(tmp_path).load() == ([(b"m", b"a", 1, b"1")], b"notes")
+    assert contents(tmp_path) == ([(b"m", b"a", 1, b"1")], b"notes")
 
 
 @pytest.mark.parametrize("damage", ["noise", "version", "schema"])
@@ -55,7 +61,7 @@ def test_a_damaged_file_is_put_aside(tmp_path: Path, damage: str) -> None:
     assert (tmp_path / "eventual.db.damaged-1").exists()
     file.write([(b"m", b"a", 1, b"1")], [], b"")
     file.close()
-    assert open_file(tmp_path, warnings).load() == ([(b"m", b"a", 1, b"1")], b"")
+    assert contents(tmp_path, warnings) == ([(b"m", b"a", 1, b"1")], b"")
     assert len(warnings) == 1
 
 
