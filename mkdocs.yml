@@ -69,6 +69,7 @@ nav:
       - Comparison: comparison.md
   - How to:
       - Coordinate:
+          - locks.md
           - elections.md
           - groups.md
       - Share state:

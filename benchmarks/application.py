@@ -293,6 +293,11 @@ class _ThreadApplication:
 
         return _counted(once, request["count"])
 
+    def cycle_locks(self, request: dict[str, Any]) -> dict[str, Any]:
+        from benchmarks.locks import cycle
+
+        return cycle(self._cluster, request)
+
     def put_in_flight(self, request: dict[str, Any]) -> dict[str, Any]:
         """`threads` threads put at the same time, `count` values in all."""
         put, value, threads = self._map.put, "v" * 100, request["threads"]

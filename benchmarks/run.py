@@ -22,7 +22,7 @@ from typing import Any, Final
 # So that it also runs as a file, from anywhere.
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from benchmarks import consistency, events, minting, operating
+from benchmarks import consistency, events, locks, minting, operating
 from benchmarks.figures import Line, Report, median, quantile, quantiles
 from benchmarks.floor import Floor, measure_floor
 from benchmarks.processes import Application, Fleet
@@ -436,6 +436,14 @@ class Bench:
             self.report, self.directory, count=self.count(1000, 100), events=self.count(1_000_000, 10_000)
         )
 
+    def locks(self) -> None:
+        """New, repeated and contended locks, beside etcd"""
+        locks.measure(self.report, self.directory, seconds=self.count(10, 4) / 10, rounds=self.rounds)
+
+    def lock_scale(self) -> None:
+        """Many waiters, locks and sessions"""
+        locks.measure_scale(self.report, divisor=self.count(1, 10))
+
     # -- ids -----------------------------------------------------------------------------------------------
 
     def ids_mint(self) -> None:
@@ -465,6 +473,8 @@ PARTS: Final[dict[str, tuple[str, ...]]] = {
     "rolling_restart": (),
     "snapshot_rounds": (),
     "events": events.LINES,
+    "locks": locks.LINES,
+    "lock_scale": locks.SCALE_LINES,
     "ids_mint": ("ids_mint_many", "ids_cap"),
     "tx_map": (),
     "tx_databases": ("tx_decided", "tx_applied", "tx_8_threads_applied", "tx_8_threads_decided"),

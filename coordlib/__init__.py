@@ -24,6 +24,7 @@ from coordlib.errors import (
     KeyMissing,
     LeadershipLost,
     LocalProtocolError,
+    LockCancelled,
     LockLost,
     LockTimeout,
     MemberRemoved,
@@ -49,6 +50,7 @@ from coordlib.errors import (
     TransactionConflict,
     TransactionOutcomeUnknown,
     TransportNotFound,
+    UpgradeConflict,
     UpgradeNeeded,
     UsageError,
     ValueUnreadable,
@@ -69,9 +71,11 @@ if TYPE_CHECKING:
     from coordlib.api.events import event
     from coordlib.api.eventual import AsyncEventualMap, EventualMap
     from coordlib.api.folders import AsyncObserver, Observer
+    from coordlib.api.grants import Grant, GrantState, cancel_task
     from coordlib.api.groups import AsyncGroup, Group, Roster
     from coordlib.api.ids import AsyncIds, Ids
-    from coordlib.api.locks import AsyncLock, Grant, GrantState, Lock, LockInfo
+    from coordlib.api.lock_kinds import AsyncRLock, AsyncRWLock, AsyncSemaphore, RLock, RWLock, Semaphore
+    from coordlib.api.locks import AsyncLock, Contender, Lock, LockInfo
     from coordlib.api.maps import (
         ABSENT,
         AsyncMap,
@@ -117,6 +121,9 @@ __all__ = [
     "AsyncObserver",
     "AsyncPastMap",
     "AsyncProjection",
+    "AsyncRLock",
+    "AsyncRWLock",
+    "AsyncSemaphore",
     "AsyncSequentialMap",
     "AsyncService",
     "AsyncStream",
@@ -136,6 +143,7 @@ __all__ = [
     "CommitTimeout",
     "ConditionFailed",
     "ConfigError",
+    "Contender",
     "CoordError",
     "Counter",
     "DefiniteError",
@@ -164,6 +172,7 @@ __all__ = [
     "LeadershipLost",
     "LocalProtocolError",
     "Lock",
+    "LockCancelled",
     "LockInfo",
     "LockLost",
     "LockTimeout",
@@ -182,11 +191,14 @@ __all__ = [
     "ProtocolError",
     "Put",
     "QuotaExceeded",
+    "RLock",
+    "RWLock",
     "RemoteProtocolError",
     "ResourceNotTwoPhase",
     "Revision",
     "RevisionCompacted",
     "Roster",
+    "Semaphore",
     "SequentialMap",
     "Service",
     "ServiceError",
@@ -206,6 +218,7 @@ __all__ = [
     "TransactionOutcomeUnknown",
     "TransportNotFound",
     "Unchanged",
+    "UpgradeConflict",
     "UpgradeNeeded",
     "UsageError",
     "ValueUnreadable",
@@ -214,6 +227,7 @@ __all__ = [
     "VersionedValue",
     "WaitTimeout",
     "Watch",
+    "cancel_task",
     "connect",
     "connect_async",
     "event",
@@ -235,7 +249,9 @@ _MODULES = {
     "barriers": "AsyncBarrier AsyncLatch Barrier Latch",
     "eventual": "AsyncEventualMap EventualMap",
     "ids": "AsyncIds Ids",
-    "locks": "AsyncLock Grant GrantState Lock LockInfo",
+    "grants": "Grant GrantState cancel_task",
+    "lock_kinds": "AsyncRLock AsyncRWLock AsyncSemaphore RLock RWLock Semaphore",
+    "locks": "AsyncLock Contender Lock LockInfo",
     "sequential": "AsyncSequentialMap SequentialMap",
     "maps": "ABSENT AsyncMap AsyncPastMap KeyRange Map PastMap Version VersionedValue",
     "events": "event",

@@ -9,7 +9,8 @@
     ├─ DefiniteError              did not happen and will not
     │  ├─ NotLeader · NoQuorum · Overloaded · QuotaExceeded · StartError · WaitTimeout · UpgradeNeeded
     │  ├─ ConditionFailed > VersionConflict · KeyMissing · KeyExists · RevisionCompacted
-    │  ├─ LockTimeout · LockLost · NotHolder · SessionExpired · IdLeaseExpired · IdOverflow
+    │  ├─ LockTimeout · LockCancelled · LockLost · NotHolder · UpgradeConflict
+    │  ├─ SessionExpired · IdLeaseExpired · IdOverflow
     │  └─ ServiceUnreachable · TransactionAborted > TransactionConflict
     ├─ IndeterminateError         may have happened, or may still happen
     │  ├─ CommitTimeout · LeadershipLost · CallTimeout · CallLost
@@ -47,6 +48,7 @@ __all__ = [
     "KeyMissing",
     "LeadershipLost",
     "LocalProtocolError",
+    "LockCancelled",
     "LockLost",
     "LockTimeout",
     "MemberRemoved",
@@ -72,6 +74,7 @@ __all__ = [
     "TransactionConflict",
     "TransactionOutcomeUnknown",
     "TransportNotFound",
+    "UpgradeConflict",
     "UpgradeNeeded",
     "UsageError",
     "ValueUnreadable",
@@ -260,13 +263,25 @@ class LockTimeout(DefiniteError, TimeoutError):
     retryable = True
 
 
+class LockCancelled(DefiniteError):
+    """`cancel()` ended the wait for a lock. The request was withdrawn, so it will not be granted later."""
+
+    code = "lock-cancelled"
+
+
+class UpgradeConflict(DefiniteError):
+    """Another reader already waits to become the writer. Release the read lock, and begin again."""
+
+    code = "upgrade-conflict"
+
+
 class LockLost(DefiniteError):
     """The grant no longer holds the lock. Every command guarded by it was refused."""
 
     code = "lock-lost"
 
 
-class NotHolder(DefiniteError):
+class NotHolder(DefiniteError, RuntimeError, ValueError):
     """The caller released a lock that this handle does not hold, or used a lease of ids that has ended."""
 
     code = "not-holder"

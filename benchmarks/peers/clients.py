@@ -74,7 +74,7 @@ class Coordlib:
         await self._async_map.put(key, VALUE)
 
     def lock(self, name: str) -> None:
-        with self._cluster.lock(name):
+        with self._cluster.lock(name, keep=True):
             pass
 
     lock_again = lock

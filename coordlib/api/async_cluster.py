@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, ParamSpec, Self, TypeVar, Unpack, overload
 
@@ -17,9 +17,12 @@ from coordlib.api.codec import Codec
 from coordlib.api.counters import AsyncCounter
 from coordlib.api.elections import AsyncElection, LeaderOnly, once_per_gen
 from coordlib.api.eventual import AsyncEventualMap
+from coordlib.api.grants import GrantCallback
 from coordlib.api.groups import AsyncGroup
 from coordlib.api.ids import AsyncIds, Generators
-from coordlib.api.locks import AsyncLock, GrantCallback, LockName, hold_in
+from coordlib.api.kept_locks import AsyncKeptLock
+from coordlib.api.lock_kinds import AsyncRLock, AsyncRWLock, AsyncSemaphore
+from coordlib.api.locks import AsyncLock, LockName, LockOptions, hold_in
 from coordlib.api.maps import AsyncMap, is_sequential
 from coordlib.api.members import AsyncMembers
 from coordlib.api.operating import backup_gen, transfer_gen
@@ -87,11 +90,30 @@ class AsyncCluster(ClusterBase):
         *,
         timeout: float | None = None,
         ttl: float | None = None,
+        delay: float = 0,
+        keep: bool = False,
         on_lost: GrantCallback | None = None,
         on_suspended: GrantCallback | None = None,
     ) -> AsyncLock:
         """The lock `name`, for `async with`. See `Cluster.lock`. Callbacks run on another thread."""
-        return AsyncLock(self._node, name, timeout, on_lost, on_suspended, ttl)
+        kind = AsyncKeptLock if keep else AsyncLock
+        return kind(self._node, name, timeout, on_lost, on_suspended, ttl, delay)
+
+    def rlock(self, name: str, **options: Unpack[LockOptions]) -> AsyncRLock:
+        """The lock `name`, which the task that holds it may acquire again. For the options, see `lock`."""
+        return AsyncRLock(self._node, name, **options)
+
+    def rwlock(self, name: str, **options: Unpack[LockOptions]) -> AsyncRWLock:
+        """The lock `name`, for many readers or one writer. For the options, see `lock`."""
+        return AsyncRWLock(self._node, name, **options)
+
+    def multilock(self, names: Iterable[str], **options: Unpack[LockOptions]) -> AsyncLock:
+        """Up to 256 locks as one: all or none, with one token. Their order does not matter. For the options, see `lock`."""
+        return AsyncLock._of_all(self._node, names, options)
+
+    def semaphore(self, name: str, permits: int = 1, **options: Unpack[LockOptions]) -> AsyncSemaphore:
+        """The lock `name`, for at most `permits` holders at once. For the options, see `lock`."""
+        return AsyncSemaphore(self._node, name, permits, **options)
 
     def locked(
         self, name: LockName, *, timeout: float | None = None, ttl: float | None = None

@@ -6,6 +6,7 @@ the simulator's processes are nodes, too.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NewType, Protocol, TypeVar
 
@@ -100,8 +101,14 @@ class ReadableNode(Node, Protocol):
 class LockNode(Node, Protocol):
     """A node whose process can hold locks."""
 
+    kept_locks: OrderedDict[Any, Any]
+    """For `kept_locks` alone. It is no part, because finding a part takes a system call."""
+
     def grant_ended(self, grant: Any) -> None:
-        """The ttl of this grant is over. Called in the node thread."""
+        """This grant was broken, or its ttl is over. Called in the node thread."""
+
+    def submit(self, request: Request) -> None:
+        """Send a request for which nobody waits, if the node runs in this process. It never blocks or raises."""
 
 
 class NodeDriver(RequestDriver, Protocol):

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, Self
 
 from coordlib.api.base import ReadableNode, Revision, Runner, ask_gen
 from coordlib.api.codec import encode_key
-from coordlib.api.locks import Guard, guard_of
+from coordlib.api.grants import Guard, guard_of
 from coordlib.api.map_backends import reach_writes_gen
 from coordlib.api.maps import ABSENT, AsyncMap, Map
 from coordlib.api.overlay import enclosing

@@ -8,7 +8,7 @@ This module imports only the code that the first lock needs. It imports the rest
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import (
     TYPE_CHECKING,
@@ -24,7 +24,10 @@ from typing import (
 
 from coordlib.api.base import NodeDriver
 from coordlib.api.cluster_node import ClusterNode
-from coordlib.api.locks import GrantCallback, Lock, LockName, hold_in
+from coordlib.api.grants import GrantCallback
+from coordlib.api.kept_locks import KeptLock
+from coordlib.api.lock_kinds import RLock, RWLock, Semaphore
+from coordlib.api.locks import Lock, LockName, LockOptions, hold_in
 from coordlib.api.signals import stopped_by_signals
 from coordlib.config import (
     ClientSettings,
@@ -482,6 +485,8 @@ class Cluster(ClusterBase):
         *,
         timeout: float | None = None,
         ttl: float | None = None,
+        delay: float = 0,
+        keep: bool = False,
         on_lost: GrantCallback | None = None,
         on_suspended: GrantCallback | None = None,
     ) -> Lock:
@@ -492,10 +497,31 @@ class Cluster(ClusterBase):
             timeout: Seconds to wait for the lock: in a `with` block, and in `acquire()`. None: without a limit.
             ttl: Seconds after which a grant ends, unless `grant.extend()` is called: for a holder that hangs while its process
                 lives. None: it is held until it is released, or its process dies.
+            delay: If the holder's session expires, nobody gets the lock for so many more seconds. It is for stores that
+                cannot check tokens: late writes of the holder can arrive meanwhile.
+            keep: Nobody waits for a release. If this process takes the lock again and again, it keeps it in between and asks
+                nobody, until another process wants it. Others may see it as held for a second after its last use.
             on_lost: Called with the grant, on a thread of coordlib, when the lock was lost.
             on_suspended: The same, when the cluster does not answer, and the lock may soon be lost.
         """
-        return Lock(self._node, name, timeout, on_lost, on_suspended, ttl)
+        kind = KeptLock if keep else Lock
+        return kind(self._node, name, timeout, on_lost, on_suspended, ttl, delay)
+
+    def rlock(self, name: str, **options: Unpack[LockOptions]) -> RLock:
+        """The lock `name`, which the thread that holds it may acquire again. For the options, see `lock`."""
+        return RLock(self._node, name, **options)
+
+    def rwlock(self, name: str, **options: Unpack[LockOptions]) -> RWLock:
+        """The lock `name`, for many readers or one writer. For the options, see `lock`."""
+        return RWLock(self._node, name, **options)
+
+    def multilock(self, names: Iterable[str], **options: Unpack[LockOptions]) -> Lock:
+        """Up to 256 locks as one: all or none, with one token. Their order does not matter. For the options, see `lock`."""
+        return Lock._of_all(self._node, names, options)
+
+    def semaphore(self, name: str, permits: int = 1, **options: Unpack[LockOptions]) -> Semaphore:
+        """The lock `name`, for at most `permits` holders at once. For the options, see `lock`."""
+        return Semaphore(self._node, name, permits, **options)
 
     def locked(
         self, name: LockName, *, timeout: float | None = None, ttl: float | None = None

@@ -12,16 +12,17 @@ import os
 import sys
 import threading
 import time
+from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
 
 from coordlib.api.base import AnyPart, NodeDriver, Part, Runner
-from coordlib.api.locks import Grant, GrantCallbacks
+from coordlib.api.grants import Grant, GrantCallbacks
 from coordlib.config import ClientSettings, milliseconds
 from coordlib.errors import ClusterClosed, CoordError, ForkedError, NoQuorum, StorageFailed, UsageError
 from coordlib.node.driver import Driver, monotonic_ms
-from coordlib.node.request import Instrument, OpGen, SessionState, run, start
+from coordlib.node.request import Instrument, OpGen, Request, SessionState, run, start
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -97,6 +98,7 @@ class ClusterNode:
         self._driver: NodeDriver | None = None
         self._lock = threading.RLock()  # a part may need another part
         self._parts: dict[object, Any] = {}
+        self.kept_locks: OrderedDict[Any, Any] = OrderedDict()
         self._callbacks = GrantCallbacks()
         self._loop: AbstractEventLoop | None = None
         self._forget_exit: Callable[[], object] | None = None
@@ -127,6 +129,11 @@ class ClusterNode:
 
     def grant_ended(self, grant: Grant) -> None:
         self._callbacks.ended(grant)
+
+    def submit(self, request: Request) -> None:
+        driver = self._driver
+        if driver is not None and driver.pid == os.getpid():
+            driver.submit(request)
 
     def check_process(self) -> None:
         """

@@ -6,7 +6,7 @@ from typing import Any, Protocol
 
 from coordlib.api.base import Node, Runner, ask_gen
 from coordlib.api.codec import encode_name
-from coordlib.api.locks import EncodedGuard, Guard, guard_of
+from coordlib.api.grants import EncodedGuard, Guard, guard_of, write_gen
 from coordlib.api.overlay import Enclosing, Overlay, enclosing
 from coordlib.errors import UsageError
 from coordlib.machine.commands import Part
@@ -41,12 +41,12 @@ class ReplicatedCounter:
 
     def add_gen(self, amount: int, guard: EncodedGuard) -> OpGen[int | None]:
         body = Counters.add.encode_guarded(guard, self.name, amount)
-        (value,) = yield from ask_gen(self._node, RequestKind.COMMAND, body)
+        (value,) = yield from write_gen(self._node, body, guard)
         return int(value)
 
     def set_gen(self, value: int, guard: EncodedGuard) -> OpGen[None]:
         body = Counters.set.encode_guarded(guard, self.name, value)
-        yield from ask_gen(self._node, RequestKind.COMMAND, body)
+        yield from write_gen(self._node, body, guard)
 
 
 class TransactionCounter:

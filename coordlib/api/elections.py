@@ -17,7 +17,8 @@ from typing import Any, ClassVar, Final, NamedTuple, ParamSpec, TypeVar, overloa
 from coordlib.api.base import Node, Runner, Token, ask_gen
 from coordlib.api.codec import decode_value, encode_key, encode_name, encode_value
 from coordlib.api.folders import AsyncObserver, Folder, Items, Observer, Presence
-from coordlib.api.locks import AsyncLock, Grant, GrantCallback, GrantState, Lock, guard_of
+from coordlib.api.grants import Grant, GrantCallback, GrantState, guard_of
+from coordlib.api.locks import AsyncLock, Lock
 from coordlib.api.map_backends import Ending, ReplicatedMap
 from coordlib.config import milliseconds
 from coordlib.errors import CoordError, FlavourError, KeyExists, NotHolder, UsageError

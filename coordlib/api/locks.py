@@ -1,11 +1,7 @@
 """Locks: first come, first served; fenced by tokens; bound to the session of this process.
 
-A holder may rely on its grant until its own clock says that the session may have ended (`Grant.ensure_held`). But a
-paused process can still write late. So write with `guard=grant`, or send the grant's token to a store that refuses
-smaller ones.
-
-Source: fencing tokens as in Kleppmann, "Designing Data-Intensive Applications", chapter 8; SUSPENDED and LOST are
-ZooKeeper's words.
+`_LockBase` has the operations of every kind of lock. `Lock` and `AsyncLock` run them for threads and for tasks. `lock_kinds`
+and `kept_locks` build on these three. `grants` has what a holder gets.
 """
 
 from __future__ import annotations
@@ -14,35 +10,37 @@ import functools
 import logging
 import threading
 import weakref
-from collections.abc import Callable
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, Protocol, TypeVar, cast
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, Self, TypedDict, TypeVar, cast
 
-from coordlib.api.base import LockNode, Node, Runner, Token, ask_gen
+from coordlib.api.base import LockNode, Runner, ask_gen
 from coordlib.api.codec import encode_name
+from coordlib.api.grants import Grant, GrantCallback, GrantState, _Limit, cancel_task
 from coordlib.config import milliseconds
 from coordlib.errors import (
-    ClusterClosed,
     CommitTimeout,
     CoordError,
     DefiniteError,
     FlavourError,
     ForkedError,
     IndeterminateError,
+    LockCancelled,
     LockLost,
     LockTimeout,
     NoQuorum,
     NotHolder,
     SessionExpired,
     UsageError,
-    invariant,
 )
 from coordlib.machine import commands
-from coordlib.machine.locks import AcquisitionState, Locks
+from coordlib.machine.locks import DELAY_MS_MAX, NAMES_MAX, AcquisitionState, Demand, Locks, Terms
 from coordlib.node.request import (
     FOREVER_MS,
     Expiry,
+    GrantWait,
+    Interruption,
     OpGen,
+    Pause,
     Request,
     SessionState,
     SessionView,
@@ -52,324 +50,82 @@ from coordlib.wire.messages import RequestKind
 
 if TYPE_CHECKING:
     from asyncio import Task
-    from queue import SimpleQueue
 
-    Owner = threading.Thread | Task[Any]
+    from coordlib.api.grants import Owner
 
-__all__ = [
-    "AsyncLock",
-    "EncodedGuard",
-    "Grant",
-    "GrantCallbacks",
-    "GrantState",
-    "Guard",
-    "Lock",
-    "LockInfo",
-    "guard_of",
-]
+__all__ = ["AsyncLock", "Contender", "Lock", "LockInfo", "LockName", "LockOptions", "hold_in"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
 log = logging.getLogger("coordlib")
 WITHDRAW_MS: Final = 1000
 WAIT_MS_MAX: Final = 10 * 365 * 86_400_000
-GrantCallback = Callable[["Grant"], Any]
+RECALL_MS: Final = 500
+"""A caller that does not block still waits so long for a process that keeps the lock: it may be idle."""
+
+BREAK_LOOK_SECONDS: Final = 0.05
+_PLAIN: Final = Terms()
 LockName = str | Callable[..., str]
 _encode_cached = functools.lru_cache(maxsize=1024)(encode_name)  # programs use few names, many times
-EncodedGuard = tuple[bytes, int] | None
 
 
-class GrantState:
-    """The state of a grant, as far as its holder can know."""
+class LockOptions(TypedDict, total=False):
+    """The options of every kind of lock. See `Cluster.lock`."""
 
-    HELD = "held"
-    SUSPENDED = "suspended"  # no contact to the cluster for half the TTL: it may be lost soon
-    LOST = "lost"
-    RELEASED = "released"
+    timeout: float | None
+    ttl: float | None
+    delay: float
+    on_lost: GrantCallback | None
+    on_suspended: GrantCallback | None
 
 
 class LockInfo(NamedTuple):
-    """The holder of a lock, by the name of its process, and the number of waiters."""
+    """The oldest holder of a lock, by the name of its process, and the number of waiters."""
 
     owner: str  # empty if it is free
     token: int
     waiters: int
 
 
-class Grant:
+class Contender(NamedTuple):
     """
-    A lock, held. Its methods do not ask the cluster: they read the clock in the caller's thread.
+    A holder of a lock, or a waiter.
 
-    .. versionadded:: 0.1
-    """
-
-    __slots__ = (
-        "__weakref__",
-        "_is_lost",
-        "_is_released",
-        "_limit",
-        "_lock",
-        "_owner",
-        "_sequence",
-        "_token",
-        "_until_ms",
-        "_view",
-        "name",
-    )
-
-    def __init__(self, lock: _LockBase, view: SessionView, sequence: int, token: int) -> None:
-        self.name = lock.name
-        self._lock = lock
-        self._owner: Owner | None = None  # for messages
-        self._view = view
-        self._sequence = sequence
-        self._token = token
-        self._limit: _Limit | None = None  # only with a ttl
-        self._until_ms = FOREVER_MS
-        self._is_released = False
-        self._is_lost = False
-
-    def __repr__(self) -> str:
-        return f"<coordlib.Grant of {self.name!r}, token {self._token}, {self.state}>"
-
-    @property
-    def token(self) -> Token:
-        """The fencing token: greater than that of every earlier grant of any lock of this cluster."""
-        return Token(self._token)
-
-    @property
-    def _lock_name(self) -> bytes:
-        return self._lock._lock_name
-
-    @property
-    def _node(self) -> LockNode:
-        return self._lock._node
-
-    @property
-    def state(self) -> str:
-        """One of GrantState."""
-        if self._is_released:
-            return GrantState.RELEASED
-        now = self._lock._node.clock()
-        if self._is_lost or now >= self._until_ms or not self._view.is_valid(now):
-            return GrantState.LOST
-        if self._view.state is SessionState.SUSPENDED:
-            return GrantState.SUSPENDED
-        return GrantState.HELD
-
-    @property
-    def lost(self) -> bool:
-        """Whether the lock was lost: another process may hold it now."""
-        return self.state == GrantState.LOST
-
-    def remaining(self) -> float:
-        """For how many seconds the lock is held at least, without any contact to the cluster."""
-        if self._is_released or self._is_lost or self._view.state >= SessionState.LOST:
-            return 0.0
-        return max(0, min(self._until_ms, self._view.valid_until_ms) - self._lock._node.clock()) / 1000
-
-    def extend(self) -> None:
-        """
-        Begin the `ttl` of the lock again, from now on. Any thread may call it.
-
-        Raises:
-            LockLost: The grant has ended.
-            UsageError: The lock has no `ttl`: it is held until it is released.
-        """
-        if self._limit is None:
-            raise UsageError(f"lock {self.name!r} has no ttl: it is held until it is released")
-        self.ensure_held()
-        end = self._lock._node.clock() + self._limit.ttl_ms
-        self._limit.ends.append(end)
-        self.ensure_held()  # see the invariant of _Limit
-        self._until_ms = end
-
-    def ensure_held(self) -> None:
-        """
-        Return if the lock is held at this moment, by the holder's own pessimistic clock.
-
-        Raises:
-            LockLost: It is not, or not for certain. Stop the work that it protected.
-        """
-        state = self.state
-        if state == GrantState.RELEASED:
-            raise LockLost(f"lock {self.name!r} was released", token=self._token)
-        if self._view.state is SessionState.INHERITED:
-            raise LockLost(self._whose(), token=self._token)
-        if state == GrantState.LOST:
-            if self._limit is not None and self._lock._node.clock() >= self._until_ms:
-                raise LockLost(
-                    f"lock {self.name!r} (token {self._token}) was lost: it was neither released nor extended within its ttl "
-                    f"of {self._limit.ttl_ms / 1000:g} s, and another process may hold it now",
-                    token=self._token,
-                )
-            raise LockLost(
-                f"lock {self.name!r} (token {self._token}) was lost: this process could not reach the cluster in time, "
-                "and another process may hold it now",
-                token=self._token,
-            )
-
-    def _whose(self) -> str:
-        return (
-            f"lock {self.name!r} (token {self._token}) belongs to the parent process: acquire it in this one"
-        )
-
-    def _released(self) -> None:
-        self._is_released = True
-        self._owner = None
-        self._view.grants.pop(self, None)
-
-
-class _Limit:
-    """
-    The end of a grant with a ttl. The holder moves it. The holder's node thread releases the lock then.
-
-    Invariant: the release is sent only when the grant has ended by the holder's own clock.
-
-    Neither thread waits for the other. The holder adds a later end, then sees by the clock that the grant has not ended
-    yet, and only then relies on the later end. The node thread reads the clock first, then the ends. So if it misses the
-    later end, the holder sees that the grant has ended.
+    Attributes:
+        owner: The name of its process. Empty if the process has died.
+        state: "holding", "waiting", "broken" (it has not confirmed that yet), or "delayed" (it has died, see `delay=`).
+        token, held_seconds: 0 for a waiter.
     """
 
-    __slots__ = ("ends", "grant", "is_over", "request", "ttl_ms")
-
-    def __init__(self, ttl_ms: int) -> None:
-        self.ttl_ms = ttl_ms
-        self.request: Request | None = None  # its reply tells of the grant
-        self.grant: Grant | None = None  # as soon as the caller has it
-        self.ends: list[int] = []  # the latest one counts
-        self.is_over = False  # the caller has given up
-
-    def begin(self, grant: Grant) -> None:
-        """The caller has the grant. The time counts from now, or from when the node thread saw the grant, if it was first."""
-        self.ends.append(grant._node.clock() + self.ttl_ms)
-        grant._limit, grant._until_ms = self, self.ends[0]
-        self.grant = grant
-
-    def hold_until(self, now: int) -> int:
-        """Until when to hold back the release. See `Expiry`."""
-        grant, ends = self.grant, self.ends
-        if self.is_over or (grant is not None and (grant._is_released or grant._is_lost)):
-            return FOREVER_MS
-        if not ends:
-            reply = None if self.request is None else self.request.reply
-            if reply is None or commands.decode_reply(reply)[0] not in (True, AcquisitionState.HELD):
-                return now + self.ttl_ms // 4  # not granted yet
-            ends.append(now + self.ttl_ms)  # the caller may hang: it does not take its grant
-        count = len(ends)
-        end = max(ends[:count])
-        if count > 1:
-            ends.append(end)
-            del ends[:count]
-        if now >= end and grant is not None:
-            invariant(now >= grant._until_ms, "the holder of lock %r still relies on it", grant.name)
-        return end
-
-    def ended(self) -> None:
-        """The release is on its way. Called in the node thread."""
-        if self.grant is not None:
-            self.grant._node.grant_ended(self.grant)
+    owner: str
+    state: str
+    token: int
+    held_seconds: float
 
 
-class Guard(Protocol):
-    """A grant of a lock of the same cluster."""
-
-    @property
-    def token(self) -> int: ...
-
-    @property
-    def _lock_name(self) -> bytes: ...
-
-    @property
-    def _node(self) -> Node: ...
+class _TimeoutTooLarge(UsageError, OverflowError):
+    """threading.Lock raises an OverflowError."""
 
 
-def guard_of(guard: Guard | None, node: Node) -> EncodedGuard:
-    """
-    Encode the guard of a write: (lock, token). The write is refused unless the lock still has this token.
+class _Attempt:
+    """One call of `acquire`, as `cancel` and the clean-up after an interrupt see it."""
 
-    Raises:
-        UsageError: It is no grant, or one of another cluster, whose locks may have the same names and tokens.
-        LockLost: Its handle was closed.
-        NoQuorum: It is a grant of another handle, and this one does not know its cluster yet.
-    """
-    if guard is None:
-        return None
-    if isinstance(guard, Grant) and guard._limit is not None:
-        guard.ensure_held()
-    try:
-        encoded, other = (guard._lock_name, guard.token), guard._node
-    except AttributeError:
-        raise UsageError(f"guard must be the grant of a lock; got {type(guard).__name__}") from None
-    if other is not node:
-        try:
-            theirs = other.cluster_uuid
-        except ClusterClosed as error:
-            message = "the handle that held the lock was closed, which released it"
-            raise LockLost(message, token=guard.token) from error
-        if theirs != node.cluster_uuid:
-            raise UsageError("guard is a grant of another cluster: its lock protects nothing here")
-    return encoded
+    ask: Request | None = None
+    wait: Request | None = None
+    limit: _Limit | None = None  # only with a ttl
+    grant: Grant | None = None
+    wake: Callable[[_Attempt], None] | None = None  # ends a wait within this process
+    is_cancelled = False
 
-
-class GrantCallbacks:
-    """Calls `on_suspended` and `on_lost` on a thread of their own, because the node thread must not block."""
-
-    def __init__(self) -> None:
-        self._queue: SimpleQueue[tuple[GrantCallback, Grant] | None] | None = None
-
-    def session_changed(self, view: SessionView, state: SessionState) -> None:
-        """Called in the node thread."""
-        if state not in (SessionState.SUSPENDED, SessionState.LOST):
-            return
-        for grant in list(view.grants):
-            if state is SessionState.LOST:
-                self._lost(grant, "lost")
-            else:
-                text = "no contact to the cluster, the lock may be lost soon"
-                self._tell(grant, "suspended", text, grant._lock._on_suspended)
-
-    def ended(self, grant: Grant) -> None:
-        """The ttl of a grant is over. Called in the node thread."""
-        if not (grant._is_released or grant._is_lost):
-            self._lost(grant, "lost, because it was not extended within its ttl")
-
-    def _lost(self, grant: Grant, text: str) -> None:
-        grant._is_lost = True
-        grant._view.grants.pop(grant, None)
-        self._tell(grant, "lost", text, grant._lock._on_lost)
-
-    def _tell(self, grant: Grant, event: str, text: str, callback: GrantCallback | None) -> None:
-        extra = {"event": f"lock.{event}", "lock": grant.name}
-        log.warning("lock %r (token %d): %s", grant.name, grant._token, text, extra=extra)
-        if callback is None:
-            return
-        if self._queue is None:
-            from queue import SimpleQueue  # few applications need it
-
-            self._queue = SimpleQueue()
-            thread = threading.Thread(target=_call_back, args=(self._queue,), name="coordlib-callbacks")
-            thread.daemon = True
-            thread.start()
-        self._queue.put((callback, grant))
-
-    def close(self) -> None:
-        if self._queue is not None:
-            self._queue.put(None)
-            self._queue = None
-
-
-def _call_back(waiting: SimpleQueue[tuple[GrantCallback, Grant] | None]) -> None:
-    while (item := waiting.get()) is not None:
-        callback, grant = item
-        try:
-            callback(grant)
-        except BaseException:
-            # Also sys.exit(): other callbacks need this thread.
-            log.exception("lock %r: the callback failed", grant.name, extra={"event": "lock.callback-failed"})
+    def __init__(self, owner: Owner | None = None) -> None:
+        self.owner = owner
 
 
 def _wait_ms(timeout: float) -> int:
+    if isinstance(timeout, int | float) and timeout > WAIT_MS_MAX / 1000:
+        if timeout > threading.TIMEOUT_MAX:
+            raise _TimeoutTooLarge(f"timeout {timeout!r} is too large: leave it out to wait without a limit")
+        return WAIT_MS_MAX
     return milliseconds(timeout, "timeout", low=0, high=WAIT_MS_MAX)
 
 
@@ -378,7 +134,10 @@ def _ttl_ms(ttl: float | None) -> int | None:
 
 
 class _LockBase:
-    """What `Lock` and `AsyncLock` share."""
+    """What all kinds of locks share, for threads and for tasks."""
+
+    _base: Grant | None = None  # the grant that this handle upgrades or downgrades
+    _is_kept = False
 
     def __init__(
         self,
@@ -388,20 +147,51 @@ class _LockBase:
         on_lost: GrantCallback | None = None,
         on_suspended: GrantCallback | None = None,
         ttl: float | None = None,
+        delay: float = 0,
     ) -> None:
         self.name = name
         self._node = node
         # Only a str is surely hashable. Anything else gets the error of `encode_name`.
         encode = _encode_cached if type(name) is str else encode_name
         self._lock_name = encode(name, "lock")
+        self._names = [self._lock_name]
+        self._terms = (
+            _PLAIN if delay == 0 else Terms(delay_ms=milliseconds(delay, "delay", low=0, high=DELAY_MS_MAX))
+        )
         self._timeout = timeout
         if timeout is not None:
             _wait_ms(timeout)
         self._ttl_ms = _ttl_ms(ttl)
+        if ttl is not None and self._is_kept:
+            raise UsageError("a lock with keep=True cannot have a ttl: leave out one of them")
+        if on_lost is cancel_task and isinstance(self, Lock):
+            raise FlavourError(
+                "a thread cannot be cancelled: on_lost=cancel_task needs a lock of an AsyncCluster"
+            )
         self._on_lost = on_lost
         self._on_suspended = on_suspended
         self._grant: Grant | None = None
         self._blocks: dict[Owner, list[Grant]] = {}  # the grants of the `with` blocks of each
+        self._attempts: dict[_Attempt, None] = {}
+
+    @classmethod
+    def _of_all(cls, node: LockNode, names: Iterable[str], options: LockOptions) -> Self:
+        """One handle for several locks."""
+        if isinstance(names, str | bytes) or not isinstance(names, Iterable):
+            raise UsageError(f"multilock takes a list of names; got {names!r}")
+        by_bytes = {encode_name(name, "lock"): name for name in names}
+        if not 1 <= len(by_bytes) <= NAMES_MAX:
+            raise UsageError(f"multilock takes 1 to {NAMES_MAX} names; got {len(by_bytes)}")
+        lock = cls(node, by_bytes[min(by_bytes)], **options)
+        lock._names = sorted(by_bytes)
+        lock.name = ", ".join([by_bytes[name] for name in lock._names])
+        return lock
+
+    def _permitting(self, permits: int, base: Grant | None = None) -> Self:
+        """Finish a new handle for a semaphore, a reader, or a change of mode. See `Terms`."""
+        self._terms = self._terms._replace(permits=permits, beside=0 if base is None else base._sequence)
+        self._base = base
+        return self
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
@@ -412,45 +202,84 @@ class _LockBase:
         grant = self._grant
         return None if grant is None or grant._is_released else grant
 
+    def cancel(self) -> None:
+        """
+        End the waits of all threads and tasks that are acquiring this handle now. Any thread may call it.
+
+        Their `acquire` returns None, and their `with` raises `LockCancelled`. A caller that gets the lock at the same moment
+        keeps it. Later calls of `acquire` are not affected.
+        """
+        for attempt in list(self._attempts):
+            attempt.is_cancelled = True  # first: the waiter sets `wait`, and reads this then
+            if attempt.wait is not None:
+                self._node.submit(Interruption(attempt.wait))
+            elif attempt.wake is not None:
+                attempt.wake(attempt)
+
     def _release_body(self, sequence: int) -> bytes:
         return Locks.release.encode(self._lock_name, sequence)
 
-    def _timeout_of(self, blocking: bool, timeout: float) -> float | None:
+    def _timeout_of(self, blocking: bool, timeout: float | None) -> float | None:
         """
         Check the arguments of `acquire`, which are those of threading.Lock. Returns how long it waits.
 
         Raises:
             UsageError: threading.Lock refuses them, too.
         """
-        if timeout == -1:
+        if timeout == -1 or timeout is None:
             return self._timeout if blocking else 0
         if not blocking:
             raise UsageError("acquire() with blocking=False does not wait: leave out the timeout")
         _wait_ms(timeout)
         return timeout
 
-    def _limited_gen(self, ttl_ms: int, timeout: float | None, asked: list[Request] | None) -> OpGen[Grant]:
-        """`_acquire_gen` for a lock with a ttl."""
-        limit = _Limit(ttl_ms)
-        try:
-            return (yield from self._acquire_gen(timeout, asked, limit))
-        except BaseException:
-            limit.is_over = True
-            raise
+    def _take_at_once(self, attempt: _Attempt) -> Grant | None:
+        """A grant that this process has already. Only other kinds of locks have one."""
+        return None
 
-    def _acquire_gen(
-        self, timeout: float | None, asked: list[Request] | None = None, limit: _Limit | None = None
-    ) -> OpGen[Grant]:
+    def _acquire_gen(self, timeout: float | None, attempt: _Attempt | None = None) -> OpGen[Grant]:
         """
-        Args:
-            asked: Gets the request, before it is sent.
-            limit: Only for `_limited_gen`.
-
         Raises:
-            LockTimeout: Not granted in time. The others are those of `Lock.acquire`.
+            LockTimeout, LockCancelled: Not granted. The others are those of `Lock.acquire`.
         """
-        if self._ttl_ms is not None and limit is None:
-            return (yield from self._limited_gen(self._ttl_ms, timeout, asked))
+        attempt = attempt or _Attempt()
+        try:
+            self._attempts[attempt] = None
+            grant = self._grant = yield from self._obtain_gen(timeout, attempt)
+            return grant
+        except BaseException:
+            if attempt.limit is not None:
+                attempt.limit.is_over = True
+            raise
+        finally:
+            self._attempts.pop(attempt, None)
+
+    def _obtain_gen(self, timeout: float | None, attempt: _Attempt) -> OpGen[Grant]:
+        view, sequence, token = yield from self._claim_gen(timeout, attempt, self._terms)
+        grant = attempt.grant = Grant(self, view, sequence, token)
+        grant._owner = attempt.owner
+        if attempt.limit is not None:
+            attempt.limit.begin(grant)
+        self._register(grant)
+        if self._base is not None and self._terms.permits > 1:
+            self._base._give_back()  # a downgrade
+        return grant
+
+    def _register(self, grant: Grant) -> int:
+        """Have the node thread watch a new grant. Returns the `Demand` that came before."""
+        view = grant._view
+        view.grants[grant._sequence] = grant  # before the checks: a later loss marks the grant
+        _, demand = view.notices.get(grant._sequence, (0, Demand.NONE))
+        if demand == Demand.BREAK or grant.lost:
+            grant._give_back()
+            error = LockLost if demand == Demand.BREAK or grant._is_broken else SessionExpired
+            raise error(f"lock {self.name!r} was granted, but lost before this process could use it")
+        return demand
+
+    def _claim_gen(
+        self, timeout: float | None, attempt: _Attempt, terms: Terms
+    ) -> OpGen[tuple[SessionView, int, int]]:
+        """Ask the cluster, and wait. Returns the session, the sequence and the token of the grant."""
         node = self._node
         start = node.clock()
         wait_ms = None if timeout is None else _wait_ms(timeout)
@@ -459,11 +288,17 @@ class _LockBase:
         ask_deadline = max(
             min(deadline, start + node.request_timeout_ms), start + min(WITHDRAW_MS, node.request_timeout_ms)
         )
-        ask = Request(RequestKind.COMMAND, Locks.acquire.encode(self._lock_name, wait_ms != 0), ask_deadline)
-        if asked is not None:
-            asked.append(ask)
-        if limit is not None:
+        if terms == _PLAIN and len(self._names) == 1:
+            body = Locks.acquire.encode(self._lock_name, wait_ms != 0)  # every version knows this one
+        else:
+            body = Locks.claim.encode(self._names, wait_ms != 0, *terms)
+        ask = attempt.ask = Request(RequestKind.COMMAND, body, ask_deadline)
+        if self._base is not None:
+            self._base.ensure_held()
+            ask.view = self._base._view  # its sequence means something else in another session
+        if self._ttl_ms is not None:
             # Before the request: this caller may hang when the lock is granted.
+            limit = attempt.limit = _Limit(self._ttl_ms)
             limit.request = ask
             expiry = Expiry(ask, self._release_body, limit.hold_until)
             expiry.wake = limit.ended
@@ -476,36 +311,37 @@ class _LockBase:
             # The request may still be granted: undo it.
             yield Withdrawal(ask, self._release_body)
             raise
-        is_granted, token, _ = commands.decode_reply(reply)
+        is_granted, token, place = commands.decode_reply(reply)
         view = ask.view
         assert view is not None
-        if not is_granted:
-            if wait_ms == 0:
-                raise LockTimeout(f"lock {self.name!r} is held by {self._holder(view)}", lock=self.name)
-            token = yield from self._wait_gen(ask, view, deadline, timeout, limit)
-        grant = Grant(self, view, ask.sequence, token)
-        if limit is not None:
-            limit.begin(grant)
-        view.grants[grant] = None  # before the check: a later loss marks the grant
-        if grant.state == GrantState.LOST:
-            # This process was paused until its session or the grant ended.
-            view.grants.pop(grant, None)
-            yield Withdrawal(ask, self._release_body)
-            raise SessionExpired(f"lock {self.name!r} was granted, but lost before this process could use it")
-        self._grant = grant
-        return grant
+        if is_granted:
+            return view, ask.sequence, token
+        if wait_ms != 0:
+            return view, ask.sequence, (yield from self._wait_gen(ask, view, deadline, timeout, attempt))
+        if not place:
+            raise LockTimeout(f"lock {self.name!r} is held by {self._holder(view)}", lock=self.name)
+        if attempt.limit is not None:
+            attempt.limit.is_over = True
+        return (yield from self._claim_gen(RECALL_MS / 1000, attempt, terms))
+
+    def _check_cancelled(self, attempt: _Attempt) -> None:
+        if attempt.is_cancelled:
+            raise LockCancelled(f"the wait for lock {self.name!r} was cancelled", lock=self.name) from None
 
     def _wait_gen(
-        self, ask: Request, view: SessionView, deadline: int, timeout: float | None, limit: _Limit | None
+        self, ask: Request, view: SessionView, deadline: int, timeout: float | None, attempt: _Attempt
     ) -> OpGen[int]:
         query = Locks.acquisition.encode(self._lock_name, view.session_id, ask.sequence)
-        wait = Request(RequestKind.WAIT, query, deadline, sequence=ask.sequence, view=view)
-        if limit is not None:
-            limit.request = wait
+        wait = attempt.wait = GrantWait(RequestKind.WAIT, query, deadline, sequence=ask.sequence, view=view)
+        if attempt.is_cancelled:
+            wait.deadline_ms = 0
+        if attempt.limit is not None:
+            attempt.limit.request = wait
         try:
             reply = yield wait
         except NoQuorum:
             yield from self._withdraw_gen(ask, view)
+            self._check_cancelled(attempt)
             raise LockTimeout(
                 f"lock {self.name!r} was not granted within {timeout:g} s, and the request was withdrawn: it is held by "
                 f"{self._holder(view)}",
@@ -538,7 +374,7 @@ class _LockBase:
             raise
 
     def _release_gen(self, grant: Grant) -> OpGen[bool]:
-        """Whether the lock was still held."""
+        """Release it, and wait for the cluster. Returns whether the lock was still held."""
         if grant._view.state is SessionState.INHERITED:
             raise ForkedError(grant._whose())
         grant._released()
@@ -563,13 +399,25 @@ class _LockBase:
             yield Request(RequestKind.COMMAND, body, view=view, is_detached=True)
             raise
         (was,) = commands.decode_reply(reply)
-        return bool(was == AcquisitionState.HELD)
+        return bool(was == AcquisitionState.HELD) and not grant._is_broken
+
+    def _release_at_once(self, grant: Grant, wait: bool | None) -> bool:
+        """Do a release that needs no answer. Returns False if it needs one. Raises as `Lock.release` does."""
+        if not grant._depth and (not self._is_kept if wait is None else wait):
+            return False
+        was_lost = grant.lost
+        if was_lost and grant._view.state is SessionState.INHERITED:
+            raise ForkedError(grant._whose())
+        if not grant._depth:
+            grant._give_back()
+        self._check_release(grant, not was_lost)
+        return True
 
     def _holder(self, view: SessionView) -> str:
         """Who holds the lock that this process does not get, as far as is known here."""
-        for grant in list(view.grants):
-            if grant._lock_name == self._lock_name:
-                owner = grant._owner
+        for grant in list(view.grants.values()):
+            if grant._lock_name in self._names:
+                owner = (grant._user or grant)._owner
                 if owner is None:
                     return "this process"
                 if isinstance(owner, threading.Thread):
@@ -582,13 +430,11 @@ class _LockBase:
 
     def _entered(self, owner: Owner, grant: Grant) -> Grant:
         """Remember the grant of a `with` block. The handle may get others before the block ends."""
-        grant._owner = owner
         self._blocks[owner] = [*self._blocks.get(owner, ()), grant]
         return grant
 
     def _acquired(self, owner: Owner, grant: Grant) -> Grant:
         """In a `with` block whose grant was released or lost, the new grant takes its place: the block's end releases it."""
-        grant._owner = owner
         grants = self._blocks.get(owner)
         if grants and grants[-1].state in (GrantState.RELEASED, GrantState.LOST):
             grants[-1] = grant
@@ -647,17 +493,57 @@ class _LockBase:
             return LockInfo("", 0, waiters)
         return LockInfo(holder[1], holder[2], waiters)
 
+    def _locked_gen(self) -> OpGen[bool]:
+        if self._terms.permits == 1 and len(self._names) == 1:
+            info = yield from self._info_gen()  # every version knows this query
+            return bool(info.token or info.waiters)
+        body = Locks.is_taken.encode(self._names, self._terms.permits)
+        (is_taken,) = yield from ask_gen(self._node, RequestKind.QUERY, body)
+        return bool(is_taken)
+
+    def _contenders_gen(self) -> OpGen[list[Contender]]:
+        (rows,) = yield from ask_gen(self._node, RequestKind.QUERY, Locks.contenders.encode(self._lock_name))
+        return [Contender(owner, state, token, held_ms / 1000) for owner, state, token, held_ms, *_ in rows]
+
+    def _break_gen(self, timeout: float, force: bool) -> OpGen[bool]:
+        node, command = self._node, Locks.break_ if force else Locks.revoke
+        deadline = node.clock() + _wait_ms(timeout)
+        tokens = {}
+        for name in self._names:
+            *_, tokens[name] = yield from ask_gen(node, RequestKind.COMMAND, command.encode(name))
+        for name, token in tokens.items():
+            while token and not force and not (yield from self._has_passed_gen(name, token)):
+                if node.clock() >= deadline:
+                    raise CommitTimeout(
+                        f"lock {self.name!r} is broken, but a holder has not confirmed it within {timeout:g} s. The lock "
+                        "passes on when that holder confirms, or when its session and its delay have ended",
+                        lock=self.name,
+                    )
+                yield Pause(BREAK_LOOK_SECONDS)
+        return any(tokens.values())
+
+    def _has_passed_gen(self, name: bytes, token: int) -> OpGen[bool]:
+        """Whether all holders up to this token are known to have left."""
+        try:
+            holder, _, _ = yield from ask_gen(self._node, RequestKind.QUERY, Locks.info.encode(name))
+        except DefiniteError:
+            return False  # this error would tell the caller that the break has not happened
+        return holder is None or bool(holder[2] > token)
+
 
 class _Block:
     """One run of a `with` block of a `Lock`. Nothing refers to it any more when the interpreter has left the block."""
 
     grant: Grant | None = None
+    has_left = False
 
     def __init__(self, lock: Lock) -> None:
         self.lock = lock
 
     def __del__(self) -> None:
         if self.grant is not None and not self.grant._is_released:
+            if self.grant._depth and not self.has_left:
+                self.grant._depth -= 1
             self.lock._abandon(self.grant)
 
 
@@ -700,26 +586,27 @@ class Lock(_LockBase):
 
     _node: Runner
 
-    def acquire(self, blocking: bool = True, timeout: float = -1) -> Grant | None:
+    def acquire(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
         """
         Acquire the lock, as threading.Lock does. Returns the grant, or None if the lock was not granted in time.
 
-        After a timeout or an interrupt it is not granted any more: the request is withdrawn. In a `with` block whose
+        After a timeout, `cancel` or an interrupt it is not granted any more: the request is withdrawn. In a `with` block whose
         grant has ended, the end of the block releases the new grant.
 
         Args:
             blocking: Whether to wait for another holder.
-            timeout: Seconds. -1: that of the handle, or without a limit if it has none.
+            timeout: Seconds. -1 or None: that of the handle, or without a limit if it has none.
 
         Raises:
             NoQuorum: The cluster could not be asked; nothing happened.
             CommitTimeout, LeadershipLost: It was asked and did not answer; a grant that still comes is given back.
             SessionExpired: Contact was lost for longer than the session's TTL.
+            LockLost: It was broken as soon as it was granted.
         """
         within = self._timeout_of(blocking, timeout)
         try:
             return self._acquire(within, self._acquired)
-        except LockTimeout:
+        except (LockTimeout, LockCancelled):
             return None
 
     # threading.Condition uses the next two methods if a lock has them.
@@ -733,36 +620,45 @@ class Lock(_LockBase):
 
     def _acquire(self, timeout: float | None, keep: Callable[[Owner, Grant], Grant]) -> Grant:
         """Acquire it, and `keep` the grant. If a signal handler raises an exception meanwhile, nobody has the lock."""
-        asked: list[Request] = []
+        owner = threading.current_thread()
+        attempt = _Attempt(owner)
         try:
-            return keep(threading.current_thread(), self._node.run(self._acquire_gen(timeout, asked)))
+            grant = self._take_at_once(attempt) or self._node.run(self._acquire_gen(timeout, attempt))
+            return keep(owner, grant)
         except (DefiniteError, IndeterminateError):
             raise
         except BaseException:
-            for ask in asked:
-                for grant in list(ask.view.grants) if ask.view is not None else ():
-                    if grant._sequence == ask.sequence:
-                        grant._released()
-                self._send(Withdrawal(ask, self._release_body))
+            if attempt.grant is not None:
+                attempt.grant._give_back()
+            if attempt.ask is not None:
+                self._node.submit(Withdrawal(attempt.ask, self._release_body))
             raise
 
-    def _send(self, request: Request) -> None:
-        """Send a request for which nobody waits."""
-        with suppress(CoordError):  # the cluster was closed, which has released everything
-            self._node.driver.submit(request)
-
-    def release(self) -> None:
+    def release(self, *, wait: bool | None = None) -> None:
         """
         Give the lock back. Without contact to the cluster, the release is retried in the background.
+
+        Args:
+            wait: Whether to return only when other processes see the release. By default it waits, except with `keep`.
 
         Raises:
             NotHolder: This handle does not hold it.
             LockLost: It had been lost before; another process may have held it meanwhile.
         """
-        self._release(self._take_grant(threading.current_thread()))
+        grant = None
+        try:
+            grant = self._take_grant(threading.current_thread())
+            self._release(grant, wait)
+        except CoordError:
+            raise
+        except BaseException:
+            if grant is not None and not grant._depth:
+                grant._give_back()  # a signal handler has raised it, perhaps before the release was sent
+            raise
 
-    def _release(self, grant: Grant) -> None:
-        self._check_release(grant, self._node.run(self._release_gen(grant)))
+    def _release(self, grant: Grant, wait: bool | None = None) -> None:
+        if not self._release_at_once(grant, wait):
+            self._check_release(grant, self._node.run(self._release_gen(grant)))
 
     def __enter__(self) -> Grant:
         block = _entering.block()
@@ -785,28 +681,50 @@ class Lock(_LockBase):
             self._check_exit(error, failure)
         except BaseException:
             # A signal handler has raised it, perhaps before the release was sent.
-            self._abandon(grant or self._left(threading.current_thread()))
+            grant = grant or self._left(threading.current_thread())
+            self._abandon(grant)
             raise
+        finally:
+            if block is not None and grant is not None:
+                block.has_left = True
 
     def _abandon(self, grant: Grant) -> None:
         """Release it in the background, after an interrupt of its block."""
-        grant._released()
+        if not grant._depth:
+            grant._give_back()
         for owner, grants in list(self._blocks.items()):
             if grant in grants:
                 grants.remove(grant)
                 if not grants:
                     del self._blocks[owner]
-        if grant._view.state < SessionState.LOST:
-            body = self._release_body(grant._sequence)
-            self._send(Request(RequestKind.COMMAND, body, view=grant._view, is_detached=True))
 
     def info(self) -> LockInfo:
-        """Its holder, and the number of waiters."""
+        """Its oldest holder, and the number of waiters. Of a multilock: those of its first name."""
         return self._node.run(self._info_gen())
 
+    def contenders(self) -> list[Contender]:
+        """Its first 100 holders, and then its first 100 waiters, oldest first. Of a multilock: those of its first name."""
+        return self._node.run(self._contenders_gen())
+
     def locked(self) -> bool:
-        """Whether anybody holds it."""
-        return self.info().token != 0
+        """Whether a new acquisition would have to wait."""
+        return self._node.run(self._locked_gen())
+
+    def break_(self, *, timeout: float = 30, force: bool = False) -> bool:
+        """
+        Take the lock away from all its holders, in any process, and wait until they have left. Returns whether it had any.
+
+        The process of a holder marks its grant as lost, calls `on_lost`, and confirms. That works while the holding thread
+        hangs. If the process does not answer, the lock passes on when its session ends. A running `delay` ends at once.
+
+        Args:
+            timeout: Seconds to wait for the holders.
+            force: Pass the lock on at once. A holder may then still rely on it: only tokens and guards protect the data.
+
+        Raises:
+            CommitTimeout: A holder has not confirmed in time. The lock stays broken, and will pass on.
+        """
+        return self._node.run(self._break_gen(timeout, force))
 
 
 class AsyncLock(_LockBase):
@@ -818,39 +736,63 @@ class AsyncLock(_LockBase):
 
     _node: Runner
 
-    async def acquire(self, blocking: bool = True, timeout: float = -1) -> Grant | None:
+    async def acquire(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
         """See `Lock.acquire`."""
         within = self._timeout_of(blocking, timeout)
         try:
-            return self._acquired(_current_task(), await self._node.arun(self._acquire_gen(within)))
-        except LockTimeout:
+            return await self._acquire(within, self._acquired)
+        except (LockTimeout, LockCancelled):
             return None
 
-    async def release(self) -> None:
-        """See `Lock.release`. Cancelled, the release is retried in the background."""
-        await self._release(self._take_grant(_current_task()))
+    async def _acquire(self, timeout: float | None, keep: Callable[[Owner, Grant], Grant]) -> Grant:
+        owner = _current_task()
+        attempt = _Attempt(owner)
+        return keep(
+            owner, self._take_at_once(attempt) or await self._node.arun(self._acquire_gen(timeout, attempt))
+        )
 
-    async def _release(self, grant: Grant) -> None:
-        self._check_release(grant, await self._node.arun(self._release_gen(grant)))
+    async def release(self, *, wait: bool | None = None) -> None:
+        """See `Lock.release`. Cancelled, the release is retried in the background."""
+        await self._release(self._take_grant(_current_task()), wait)
+
+    async def _release(self, grant: Grant, wait: bool | None = None) -> None:
+        if not self._release_at_once(grant, wait):
+            self._check_release(grant, await self._node.arun(self._release_gen(grant)))
 
     async def __aenter__(self) -> Grant:
-        return self._entered(_current_task(), await self._node.arun(self._acquire_gen(self._timeout)))
+        return await self._acquire(self._timeout, self._entered)
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        task, wait = _current_task(), None
         try:
-            grant = self._left(_current_task())
+            grant = self._left(task)
+            if grant._has_cancelled:
+                from asyncio import CancelledError
+
+                # As asyncio.timeout does: the cancellation becomes an error, unless somebody else has cancelled, too.
+                grant._has_cancelled = wait = False
+                if not task.uncancel() and isinstance(error, CancelledError):
+                    error = None
             if not grant._is_released:
-                await self._release(grant)
+                await self._release(grant, wait)
         except CoordError as failure:
             self._check_exit(error, failure)
 
     async def info(self) -> LockInfo:
-        """Its holder, and the number of waiters."""
+        """See `Lock.info`."""
         return await self._node.arun(self._info_gen())
 
+    async def contenders(self) -> list[Contender]:
+        """See `Lock.contenders`."""
+        return await self._node.arun(self._contenders_gen())
+
     async def locked(self) -> bool:
-        """Whether anybody holds it."""
-        return (await self.info()).token != 0
+        """Whether a new acquisition would have to wait."""
+        return await self._node.arun(self._locked_gen())
+
+    async def break_(self, *, timeout: float = 30, force: bool = False) -> bool:
+        """See `Lock.break_`."""
+        return await self._node.arun(self._break_gen(timeout, force))
 
 
 def _current_task() -> Task[Any]:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, Protocol
 
 from coordlib.api.base import Node, ReadableNode, ask_gen
 from coordlib.api.codec import EVERYTHING, Span, decode_key, decode_value, encode_value
-from coordlib.api.locks import EncodedGuard
+from coordlib.api.grants import EncodedGuard, write_gen
 from coordlib.api.overlay import Overlay, scan_gen
 from coordlib.errors import CommitTimeout, CoordError, KeyExists, UsageError
 from coordlib.machine.commands import Part
@@ -102,8 +102,8 @@ class ReplicatedMap:
     def _query(self, body: bytes) -> OpGen[list[Any]]:
         return ask_gen(self._node, RequestKind.QUERY, body)
 
-    def _command(self, body: bytes) -> OpGen[list[Any]]:
-        return ask_gen(self._node, RequestKind.COMMAND, body)
+    def _command(self, body: bytes, guard: EncodedGuard = None) -> OpGen[list[Any]]:
+        return write_gen(self._node, body, guard)
 
     def get_gen(self, key: bytes) -> OpGen[bytes | None]:
         (value,) = yield from self._query(Maps.get.encode(self.name, key))
@@ -131,19 +131,21 @@ class ReplicatedMap:
         return zip(flat[::2], flat[1::2], strict=True)
 
     def put_gen(self, key: bytes, value: bytes, guard: EncodedGuard) -> OpGen[int]:
-        (revision,) = yield from self._command(Maps.put.encode_guarded(guard, self.name, key, value))
+        (revision,) = yield from self._command(Maps.put.encode_guarded(guard, self.name, key, value), guard)
         return int(revision)
 
     def insert_gen(self, key: bytes, value: bytes, guard: EncodedGuard) -> OpGen[int]:
-        (revision,) = yield from self._command(Maps.insert.encode_guarded(guard, self.name, key, value))
+        (revision,) = yield from self._command(
+            Maps.insert.encode_guarded(guard, self.name, key, value), guard
+        )
         return int(revision)
 
     def delete_gen(self, key: bytes, guard: EncodedGuard) -> OpGen[bool]:
-        was_there, _ = yield from self._command(Maps.delete.encode_guarded(guard, self.name, key))
+        was_there, _ = yield from self._command(Maps.delete.encode_guarded(guard, self.name, key), guard)
         return bool(was_there)
 
     def pop_gen(self, key: bytes, guard: EncodedGuard) -> OpGen[bytes | None]:
-        value, _ = yield from self._command(Maps.pop.encode_guarded(guard, self.name, key))
+        value, _ = yield from self._command(Maps.pop.encode_guarded(guard, self.name, key), guard)
         return value  # type: ignore[no-any-return]  # as the machine replies
 
     def popitem_gen(self) -> OpGen[tuple[bytes, bytes] | None]:
@@ -155,7 +157,7 @@ class ReplicatedMap:
         return bytes(present)
 
     def update_gen(self, items: Mapping[bytes, bytes], guard: EncodedGuard) -> OpGen[int]:
-        (revision,) = yield from self._command(Maps.update.encode_guarded(guard, self.name, items))
+        (revision,) = yield from self._command(Maps.update.encode_guarded(guard, self.name, items), guard)
         return int(revision)
 
     def clear_gen(self) -> OpGen[int]:
@@ -166,11 +168,11 @@ class ReplicatedMap:
         self, key: bytes, expected: bytes | None, new: bytes | None, guard: EncodedGuard
     ) -> OpGen[bool]:
         body = Maps.compare_and_set.encode_guarded(guard, self.name, key, expected, new)
-        was_expected, _, _ = yield from self._command(body)
+        was_expected, _, _ = yield from self._command(body, guard)
         return bool(was_expected)
 
     def add_gen(self, key: bytes, amount: int, guard: EncodedGuard) -> OpGen[int]:
-        value, _ = yield from self._command(Maps.add.encode_guarded(guard, self.name, key, amount))
+        value, _ = yield from self._command(Maps.add.encode_guarded(guard, self.name, key, amount), guard)
         return int(value)
 
     def add_if_present_gen(self, key: bytes, amount: int) -> OpGen[int | None]:
@@ -188,7 +190,7 @@ class ReplicatedMap:
     ) -> OpGen[int]:
         """Set a key that ends by itself. With `is_new` it must not be there, see `insert_gen`."""
         body = Maps.put_ending.encode_guarded(guard, self.name, key, value, *ending, is_new)
-        (revision,) = yield from self._command(body)
+        (revision,) = yield from self._command(body, guard)
         return int(revision)
 
 
@@ -221,8 +223,8 @@ class LocalMap(ReplicatedMap):
         self.maps, self._asked_ms = node.maps, asked_ms or self._asked_ms
         return reply
 
-    def _command(self, body: bytes) -> OpGen[list[Any]]:
-        reply = yield from super()._command(body)
+    def _command(self, body: bytes, guard: EncodedGuard = None) -> OpGen[list[Any]]:
+        reply = yield from super()._command(body, guard)
         yield from reach_gen(self.node, self.name, int(reply[-1]))
         return reply
 

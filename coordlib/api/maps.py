@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypedDict, Un
 
 from coordlib.api.base import ABSENT, Absent, Node, Revision, Runner, ask_gen
 from coordlib.api.codec import CANONICAL, Codec, Span, decode_key, encode_key, encode_name, key_range
-from coordlib.api.locks import Guard, guard_of
+from coordlib.api.grants import Guard, guard_of
 from coordlib.api.map_backends import (
     Ending,
     MapBackend,

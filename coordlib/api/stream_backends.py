@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.codec import decode_value, encode_name, encode_value
 from coordlib.api.events import NewEvent, RecordedEvent
-from coordlib.api.locks import EncodedGuard
+from coordlib.api.grants import EncodedGuard
 from coordlib.api.overlay import Enclosing, Overlay, enclosing
 from coordlib.errors import VersionConflict
 from coordlib.ids.uuid7 import uuid7

@@ -16,7 +16,7 @@ from uuid import UUID
 from coordlib.api.base import Node, Runner, ask_gen
 from coordlib.api.codec import encode_name, encode_value
 from coordlib.api.events import NewEvent, RecordedEvent, reader_of, type_of
-from coordlib.api.locks import Guard, guard_of
+from coordlib.api.grants import Guard, guard_of
 from coordlib.api.overlay import Enclosing, enclosing
 from coordlib.api.stream_backends import SCHEMA, Page, ReplicatedStreams, streams_of
 from coordlib.config import milliseconds

@@ -30,7 +30,7 @@ from coordlib.api.base import Node, NodeDriver, Revision, Runner, ask_gen
 from coordlib.api.codec import Codec
 from coordlib.api.coordinator import Coordinator
 from coordlib.api.counters import AsyncCounter, Counter, _CounterBase
-from coordlib.api.locks import Grant, Guard, guard_of
+from coordlib.api.grants import Grant, Guard, guard_of
 from coordlib.api.map_backends import reach_writes_gen
 from coordlib.api.maps import AsyncMap, Map, _MapBase
 from coordlib.api.overlay import Enclosing, Overlay, current_transaction, enclosing

@@ -105,7 +105,18 @@ def _parser() -> argparse.ArgumentParser:
     )
 
     locks = command(
-        "locks", "list the locks with their holders and the number of waiters", epilog=_ENVIRONMENT
+        "locks", "list the locks with their holders and waiters, or break one", epilog=_ENVIRONMENT
+    )
+    locks.add_argument(
+        "action",
+        nargs="?",
+        choices=["list", "show", "break"],
+        default="list",
+        help="show: all holders and waiters of a lock. break: take a lock from its holders, and wait until they confirm",
+    )
+    locks.add_argument("lock", nargs="?", metavar="NAME", help="the lock to show or break")
+    locks.add_argument(
+        "--force", action="store_true", help="break at once, although a holder may still rely on the lock"
     )
     _attach_arguments(locks)
     locks.add_argument("--json", action="store_true", help="print a JSON list")

@@ -1,4 +1,4 @@
-"""`coordlib locks`: list the locks and their holders. Asks the leader, as any client does."""
+"""`coordlib locks`: list the locks and their holders, show one, or break one. Asks the leader, as any client does."""
 
 from __future__ import annotations
 
@@ -6,15 +6,41 @@ import argparse
 import json
 
 from coordlib.cli.client import PAGE, Client, format_table
+from coordlib.errors import UsageError
 from coordlib.machine.locks import Locks
 
 __all__ = ["run"]
 
 
 def run(arguments: argparse.Namespace) -> int:
+    action, name = arguments.action, arguments.lock
+    if (action == "list") != (name is None) or (arguments.force and action != "break"):
+        raise UsageError(
+            "use `coordlib locks`, `coordlib locks show NAME` or `coordlib locks break NAME [--force]`"
+        )
     with Client(arguments) as client:
-        rows = list(client.rows(lambda after: Locks.listing.encode(after, PAGE)))
-    locks = [
+        if action == "break":
+            was_held = client.cluster.lock(name).break_(force=arguments.force)
+            text = f"lock {name!r} was taken from its holders" if was_held else f"lock {name!r} was not held"
+            print(json.dumps({"lock": name, "was_held": was_held}) if arguments.json else text)
+            return 0
+        rows = (
+            _list(client)
+            if name is None
+            else [each._asdict() for each in client.cluster.lock(name).contenders()]
+        )
+    if arguments.json:
+        print(json.dumps(rows))
+    elif not rows:
+        print("no lock is held" if name is None else f"lock {name!r} is not held")
+    else:
+        print("\n".join(format_table([list(rows[0]), *(list(row.values()) for row in rows)])))
+    return 0
+
+
+def _list(client: Client) -> list[dict[str, object]]:
+    rows = client.rows(lambda after: Locks.listing.encode(after, PAGE))
+    return [
         {
             "lock": name.decode("utf-8", "backslashreplace"),
             "holder": owner,
@@ -23,11 +49,3 @@ def run(arguments: argparse.Namespace) -> int:
         }
         for name, _session, owner, token, _since_ms, waiters in rows
     ]
-    locks.sort(key=lambda lock: str(lock["lock"]))
-    if arguments.json:
-        print(json.dumps(locks))
-    elif not locks:
-        print("no lock is held")
-    else:
-        print("\n".join(format_table([list(locks[0]), *(list(lock.values()) for lock in locks)])))
-    return 0

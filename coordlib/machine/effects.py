@@ -9,6 +9,7 @@ __all__ = [
     "Applied",
     "Effect",
     "EventsAppended",
+    "LockDemanded",
     "LockGranted",
     "LockWithdrawn",
     "MembersChanged",
@@ -24,6 +25,15 @@ class LockGranted(NamedTuple):
     sequence: int
     lock: bytes
     token: int
+
+
+class LockDemanded(NamedTuple):
+    """The holder of a lock is to give it back."""
+
+    session: int
+    sequence: int
+    token: int
+    demand: int  # a `locks.Demand`
 
 
 class LockWithdrawn(NamedTuple):
@@ -55,7 +65,13 @@ class EventsAppended(NamedTuple):
 
 
 Effect: TypeAlias = (
-    LockGranted | LockWithdrawn | SessionOpened | SessionEnded | MembersChanged | EventsAppended
+    LockGranted
+    | LockDemanded
+    | LockWithdrawn
+    | SessionOpened
+    | SessionEnded
+    | MembersChanged
+    | EventsAppended
 )
 
 

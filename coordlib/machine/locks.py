@@ -1,32 +1,56 @@
-"""Locks: the holder and the waiters of each, and the fencing token of every grant.
+"""Locks of all kinds: the holders and the waiters of each, and the fencing token of every grant.
 
-An *acquisition* is one `acquire` command, known by its session and sequence. It holds its lock, waits for it, or is gone.
-A session may have several on one lock, for example of two threads: they exclude each other. Waiters are granted the lock
-in the order of the log. A lock without holder does not exist.
+An *acquisition* is one `acquire` or `claim` command, known by its session and sequence. It holds its locks, waits for them,
+or is gone. Two acquisitions of one session exclude each other like any others. A lock that nobody wants does not exist.
 
-Invariants: tokens rise strictly over all grants of all locks, also when a lock is deleted and created again, and over
+One rule makes every kind of lock. An acquisition says how many holders it permits, itself included: 1 for a lock or a
+writer, n for a semaphore, `SHARED` for a reader. It is granted when it is the first waiter of each of its locks, and when
+it and all holders permit one more. All queues are in the order of the log, so waiters never block each other in a circle.
+
+Invariants: a lock has no more holders than each of them permits, apart from `Terms.beside`. An acquisition holds all of
+its locks or none. Tokens rise strictly over all grants of all locks, also when a lock is deleted and created again, and over
 snapshots, because one replicated counter gives them all. Only a session that is alive is granted a lock (etcd #11456).
 A release names its acquisition, so that a late one never frees another (etcd #22082).
 
 The time limits of acquisitions are not replicated: the caller withdraws an acquisition that takes too long.
 """
 
-from collections import OrderedDict
-from collections.abc import Collection
-from typing import Annotated, Any, TypeAlias
+from bisect import bisect_left, insort
+from collections import OrderedDict, deque
+from collections.abc import Iterable, Sequence
+from itertools import islice
+from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
 from coordlib.cbor import decode, encode
-from coordlib.errors import LockLost, invariant
+from coordlib.errors import LockLost, UpgradeConflict, UsageError, invariant
 from coordlib.machine.commands import Name, Reply, Uint, check_uint, command, malformed, query, write
-from coordlib.machine.effects import LockGranted, LockWithdrawn
+from coordlib.machine.effects import LockDemanded, LockGranted, LockWithdrawn
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import Limits, exceeded
 from coordlib.machine.table import Table
 
-__all__ = ["AcquisitionState", "Lock", "Locks"]
+__all__ = [
+    "DELAY_MS_MAX",
+    "NAMES_MAX",
+    "SHARED",
+    "TOKENS_MAX",
+    "AcquisitionState",
+    "Demand",
+    "Lock",
+    "Locks",
+    "Terms",
+]
 
 GRANTS_BITS = 48  # at a million grants a second: 8.9 years
-_WAITERS_SHOWN = 100
+
+# Disk: the next five decide the outcome of commands.
+SHARED: Final = (1 << 32) - 1
+NAMES_MAX: Final = 256
+DELAY_MS_MAX: Final = 3_600_000
+TOKENS_MAX: Final = 65_536
+_DELAYS_ENDED_MAX: Final = 256  # by one command
+
+_CONTENDERS_SHOWN = 100
 _LOCKS_SHOWN = 1000
 
 
@@ -38,24 +62,140 @@ class AcquisitionState:
     NONE = "none"
 
 
-class Lock:
-    """A lock that is held. Changed only by `Locks`."""
+class Demand:
+    """What the cluster wants of a holder. It only rises."""
 
-    __slots__ = ("sequence", "session", "since_ms", "token", "waiters")
+    NONE = 0
+    RECALL = 1  # release the lock after its present use: another acquisition wants it
+    BREAK = 2  # stop relying on the lock, and release it now
 
-    def __init__(self, session: int, sequence: int, token: int, since_ms: int) -> None:
+
+class Terms(NamedTuple):
+    """
+    What an acquisition asks for. The defaults are those of a plain lock.
+
+    Attributes:
+        permits: How many holders it permits, itself included.
+        delay_ms: If its session expires, it goes on blocking others for this time. Source: Chubby §2.4 (lock-delay).
+        beside: The sequence of a holder of the same session, or 0. That one does not count against it, and it goes before
+            all waiters. So a reader becomes the writer, and the writer a reader.
+        tokens: How many consecutive tokens it gets. With more than one, its process keeps the lock between uses.
+    """
+
+    permits: int = 1
+    delay_ms: int = 0
+    beside: int = 0
+    tokens: int = 1
+
+
+_PLAIN: Final = Terms()
+
+
+class Acquisition:
+    """One object, shared by all of its locks. Changed only by `Locks`."""
+
+    __slots__ = (
+        "demand",
+        "is_plain",
+        "names",
+        "sequence",
+        "session",
+        "since_ms",
+        "terms",
+        "token",
+        "until_ms",
+    )
+
+    def __init__(self, session: int, sequence: int, names: list[bytes], terms: Terms, is_plain: bool) -> None:
         self.session = session
         self.sequence = sequence
-        self.token = token
-        self.since_ms = since_ms
-        self.waiters: OrderedDict[tuple[int, int], None] | None = (
-            None  # (session, sequence), first come first
-        )
+        self.names = names  # sorted
+        self.terms = terms
+        self.is_plain = is_plain  # made by `acquire`
+        self.token = 0  # the first one; 0: it waits
+        self.since_ms = 0
+        self.demand = Demand.NONE
+        self.until_ms = 0  # the end of its delay; 0: its session is alive
+
+
+class Lock:
+    """A lock that has a holder or a waiter. Changed only by `Locks`."""
+
+    __slots__ = ("holders", "permits", "waiters")
+
+    def __init__(self) -> None:
+        # No plain dicts: finding their first item takes longer with every item that was removed before it.
+        self.holders: OrderedDict[int, Acquisition] = OrderedDict()  # by token, oldest first
+        self.waiters: OrderedDict[Acquisition, None] = OrderedDict()  # first come first
+        self.permits: dict[int, int] = {}  # derived: permits -> number of holders with them
+
+    @property
+    def holder(self) -> Acquisition | None:
+        """The oldest one."""
+        return next(iter(self.holders.values()), None)
+
+    @property
+    def waiter(self) -> Acquisition | None:
+        """The first one."""
+        return next(iter(self.waiters), None)
+
+    def has_room(self, permits: int, ignored: Acquisition | None = None) -> bool:
+        """Whether a newcomer with these permits, and all holders but the ignored one, permit one more."""
+        count = len(self.holders) - (ignored is not None)
+        for permitted, holders in self.permits.items():
+            if ignored is None or permitted != ignored.terms.permits or holders > 1:
+                permits = min(permits, permitted)
+        return count < permits
+
+    def add(self, acquisition: Acquisition) -> None:
+        if acquisition.token:
+            permits = acquisition.terms.permits
+            self.holders[acquisition.token] = acquisition
+            self.permits[permits] = self.permits.get(permits, 0) + 1
+        else:
+            self.waiters[acquisition] = None
+
+    def remove(self, acquisition: Acquisition) -> None:
+        if acquisition.token:
+            permits = acquisition.terms.permits
+            del self.holders[acquisition.token]
+            self.permits[permits] -= 1
+            if not self.permits[permits]:
+                del self.permits[permits]
+        else:
+            del self.waiters[acquisition]
 
 
 def _freeze(lock: Lock) -> bytes:
-    waiters = [number for waiter in lock.waiters or () for number in waiter]
-    return encode((lock.session, lock.sequence, lock.token, lock.since_ms, waiters))
+    everyone = [*lock.holders.values(), *lock.waiters]
+    first = everyone[0]
+    if all(each.is_plain for each in everyone) and not first.demand:
+        # Disk: every version reads this short form.
+        waiters = [number for each in everyone[1:] for number in (each.session, each.sequence)]
+        return encode((first.session, first.sequence, first.token, first.since_ms, waiters))
+    rows = [
+        (
+            each.session,
+            each.sequence,
+            each.token,
+            each.since_ms,
+            each.demand,
+            each.until_ms,
+            each.is_plain,
+            *each.terms,
+        )
+        for each in everyone
+    ]
+    return encode((rows,))
+
+
+def _thaw(record: bytes) -> Iterable[Sequence[Any]]:
+    """The rows of `_freeze`, from either form."""
+    *holder, rows = decode(record)
+    if holder:
+        waiters = [(*waiter, 0, 0) for waiter in zip(rows[::2], rows[1::2], strict=True)]
+        return [(*row, Demand.NONE, 0, True) for row in (holder, *waiters)]
+    return list(rows)
 
 
 def _check_epoch(value: Any, limits: Limits) -> None:
@@ -68,7 +208,7 @@ Epoch: TypeAlias = Annotated[int, _check_epoch]
 
 
 class Locks(Kind):
-    """All locks that are held."""
+    """All locks that are held or waited for."""
 
     FIELDS = ("epoch", "grants")
     TABLES = ("table",)
@@ -76,10 +216,11 @@ class Locks(Kind):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.table: Table[Lock] = Table(context, _freeze)
-        # Derived from the table: session -> sequence -> lock. Sorted before it is iterated.
-        self._by_session: dict[int, dict[int, bytes]] = {}
-        self.acquisitions = 0
-        self.grants = 0  # so far
+        # Derived from the table: session -> sequence -> acquisition. Sorted before a command iterates it.
+        self._by_session: dict[int, dict[int, Acquisition]] = {}
+        self._delayed: list[tuple[int, int, int]] = []  # derived, and sorted: until ms, session, sequence
+        self.acquisitions = 0  # each counts once for each of its locks
+        self.grants = 0  # tokens so far
         self.epoch = 0  # number of the last restore from a backup
         context.check_guard = self.check_guard
 
@@ -90,42 +231,93 @@ class Locks(Kind):
         """
         Take a lock, or wait for it. The acquisition is known by the session and sequence of this command.
 
-        Reply: is granted, token, place in the queue.
+        Reply: is granted, token, place in the queue. A refusal has place 1 if it has recalled a lock that may be idle.
         """
-        held = self._check_acquire(lock, wait)
-        context = self.context
-        session, sequence = context.session, context.sequence
-        if held is not None and not wait:
-            return False, 0, 0
-        self._by_session.setdefault(session, {})[sequence] = lock
-        self.acquisitions += 1
-        if held is None:
-            token = self._next_token()
-            self.table.put(lock, Lock(session, sequence, token, context.now_ms))
-            return True, token, 0
-        self.table.touch(lock)
-        if held.waiters is None:
-            held.waiters = OrderedDict()
-        held.waiters[session, sequence] = None
-        return False, 0, len(held.waiters)
+        return self._enter([lock], wait, _PLAIN, is_plain=True)
 
     @acquire.before_append
-    def _check_acquire(self, lock: bytes, wait: bool) -> Lock | None:
-        """Refuse the acquisition if a limit would be exceeded. Returns the lock if it is held."""
-        limits = self.context.limits
-        held = self.table.get(lock)
-        if held is not None:
+    def _check_acquire(self, lock: bytes, wait: bool) -> None:
+        self._admit([lock], wait, _PLAIN)
+
+    @command(19)
+    def claim(
+        self,
+        locks: Sequence[Name],
+        wait: bool = True,
+        permits: Uint = 1,
+        delay_ms: Uint = 0,
+        beside: Uint = 0,
+        tokens: Uint = 1,
+    ) -> Reply:
+        """`acquire` for all of these locks or none, with `Terms`."""
+        terms = Terms(permits, delay_ms, beside, tokens)
+        _check_terms(locks, terms)
+        if beside:
+            base = self._find(locks[0], self.context.session, beside)
+            if base is None or not base.token or base.demand == Demand.BREAK:
+                raise LockLost("the grant to upgrade or downgrade has ended", lock=locks[0])
+            if {permits, base.terms.permits} != {1, SHARED}:
+                raise UsageError("only a reader can be upgraded, and only the writer can be downgraded")
+            first = self._lock(locks[0]).waiter
+            if permits == 1 and first is not None and first.terms.beside:
+                raise UpgradeConflict(
+                    "another reader waits to upgrade this lock, so both would wait for ever. Release the read lock, "
+                    "and begin again",
+                    lock=locks[0],
+                )
+        return self._enter(sorted(locks), wait, terms, is_plain=False)
+
+    @claim.before_append
+    def _check_claim(self, locks: list[bytes], wait: bool, *terms: int) -> None:
+        _check_terms(locks, Terms(*terms))
+        self._admit(locks, wait, Terms(*terms))
+
+    def _admit(self, names: list[bytes], wait: bool, terms: Terms) -> bool:
+        """Refuse the acquisition if a limit would be exceeded. Returns whether it would be granted at once."""
+        limits, session = self.context.limits, self.context.session
+        is_free, waiting = True, 0
+        for name in names:
+            lock = self.table.get(name)
+            if lock is not None:
+                waiting = max(waiting, len(lock.waiters))
+                if (lock.waiters and not terms.beside) or not self._fits(name, lock, session, terms):
+                    is_free = False
+        if not is_free:
             if not wait:
-                return held  # the acquisition will be refused, and leaves nothing behind
-            waiting = len(held.waiters or ())
+                return False  # the acquisition will be refused, and leaves nothing behind
             if waiting >= limits.lock_waiters_max:
                 raise exceeded("lock_waiters_max", limits.lock_waiters_max, waiting + 1)
-        if self.acquisitions >= limits.acquisitions_max:
-            raise exceeded("acquisitions_max", limits.acquisitions_max, self.acquisitions + 1)
-        mine = self._by_session.get(self.context.session)
+        if self.acquisitions + len(names) > limits.acquisitions_max:
+            raise exceeded("acquisitions_max", limits.acquisitions_max, self.acquisitions + len(names))
+        mine = self._by_session.get(session)
         if mine is not None and len(mine) >= limits.session_acquisitions_max:
             raise exceeded("session_acquisitions_max", limits.session_acquisitions_max, len(mine) + 1)
-        return held
+        return is_free
+
+    def _enter(self, names: list[bytes], wait: bool, terms: Terms, *, is_plain: bool) -> Reply:
+        is_free = self._admit(names, wait, terms)
+        if not is_free:
+            recalled = [name for name in names if self._recall(name)]
+            if not wait:
+                return False, 0, 1 if recalled else 0
+        session, sequence = self.context.session, self.context.sequence
+        new = Acquisition(session, sequence, names, terms, is_plain)
+        self._by_session.setdefault(session, {})[sequence] = new
+        self.acquisitions += len(names)
+        if is_free:
+            self._give_token(new)
+        place = 0
+        for name in names:
+            lock = self.table.get(name)
+            if lock is None:
+                self.table.put(name, lock := Lock())
+            else:
+                self.table.touch(name)
+            lock.add(new)
+            if not is_free:
+                lock.waiters.move_to_end(new, last=not terms.beside)
+                place = 1 if terms.beside else max(place, len(lock.waiters))
+        return is_free, new.token, place
 
     @command(17)
     def release(self, lock: Name, acquisition: Uint) -> Reply:
@@ -140,36 +332,51 @@ class Locks(Kind):
         return (self._release(lock, acquisition),)
 
     def _release(self, lock: bytes, acquisition: int) -> str:
-        session = self.context.session
         state = AcquisitionState.NONE
-        held = self.table.get(lock)
-        if held is not None:
-            if held.sequence == acquisition and held.session == session:
-                state = AcquisitionState.HELD
-                self._forget(session, acquisition)
-                self._pass_on(lock, held)
-            elif held.waiters and (session, acquisition) in held.waiters:
-                state = AcquisitionState.QUEUED
-                self.table.touch(lock)
-                del held.waiters[session, acquisition]
-                self._forget(session, acquisition)
-                # Its caller may be waiting for it.
-                self.context.effects.append(LockWithdrawn(session, acquisition))
+        found = self._find(lock, self.context.session, acquisition)
+        if found is not None:
+            state = AcquisitionState.HELD if found.token else AcquisitionState.QUEUED
+            if not found.token:  # its caller may be waiting for it
+                self.context.effects.append(LockWithdrawn(found.session, found.sequence))
+            self._remove(found)
+            self._pass_on(found.names)
         if acquisition < self.context.sequence:
             self.context.withdraw(acquisition)
         return state
 
     @command(18)
     def break_(self, lock: Name) -> Reply:
-        """Take a lock away from its holder, and give it to the next waiter. Reply: was it held, token of the holder."""
-        held = self.table.get(lock)
-        if held is None:
-            return False, 0
-        token = held.token
-        self._forget(held.session, held.sequence)
-        self.context.effects.append(LockWithdrawn(held.session, held.sequence))
-        self._pass_on(lock, held)
-        return True, token
+        """Take a lock from its holders at once, although they may still rely on it. Reply: was it held, oldest token."""
+        holders = self._holders(lock)
+        for holder in holders:
+            self._demand(holder, Demand.BREAK)
+        self._evict(holders)
+        return (True, holders[0].token) if holders else (False, 0)
+
+    @command(20)
+    def revoke(self, lock: Name) -> Reply:
+        """
+        Demand a lock back from all its holders, and end its delays. Reply: the token of the newest holder, or 0.
+
+        Invariant: a living holder keeps the lock until it releases it. Only the holder knows when it no longer relies on it.
+        """
+        holders = self._holders(lock)
+        for holder in holders:
+            if not holder.until_ms:
+                self._demand(holder, Demand.BREAK)
+        self._evict([holder for holder in holders if holder.until_ms])
+        return (holders[-1].token if holders else 0,)
+
+    @command(21, is_internal=True)
+    def tidy(self) -> Reply:
+        """End delays whose time is over."""
+        due = [each for each in self._delayed[:_DELAYS_ENDED_MAX] if each[0] <= self.context.now_ms]
+        self._evict([self._by_session[session][sequence] for _, session, sequence in due])
+        return ()
+
+    def due_ms(self) -> int | None:
+        """The log time from which `tidy` has something to do."""
+        return self._delayed[0][0] if self._delayed else None
 
     @command(9, is_internal=True)
     def begin_epoch(self, epoch: Epoch) -> Reply:
@@ -179,24 +386,17 @@ class Locks(Kind):
         return ()
 
     def end_sessions(self, sessions: list[int]) -> None:
-        freed: list[bytes] = []
+        ended: list[Acquisition] = []
         for session in sessions:
-            for sequence, lock in sorted(self._by_session.pop(session, {}).items()):
-                self.acquisitions -= 1
-                held = self.table.get(lock)
-                assert held is not None  # it has this acquisition
-                if held.session == session and held.sequence == sequence:
-                    freed.append(lock)
+            has_expired = session != self.context.session  # otherwise its own command ends it
+            for sequence, each in sorted(self._by_session.get(session, {}).items()):
+                if has_expired and each.token and each.terms.delay_ms:
+                    self._touch(each)
+                    each.until_ms = self.context.now_ms + each.terms.delay_ms
+                    insort(self._delayed, (each.until_ms, session, sequence))
                 else:
-                    assert held.waiters is not None
-                    self.table.touch(lock)
-                    del held.waiters[session, sequence]
-                self.context.effects.append(LockWithdrawn(session, sequence))
-        # All of them have left the queues before a lock is granted.
-        for lock in sorted(freed):
-            held = self.table.get(lock)
-            assert held is not None
-            self._pass_on(lock, held)
+                    ended.append(each)
+        self._evict(ended)
 
     # --- for commands of other kinds ----------------------------------------------------------------------
 
@@ -208,8 +408,9 @@ class Locks(Kind):
             LockLost: The lock has another holder, or none.
         """
         held = self.table.get(lock)
-        if held is None or held.token != token:
-            present = 0 if held is None else held.token
+        holder = None if held is None else held.holders.get(token) or held.holder
+        if holder is None or holder.until_ms or not 0 <= token - holder.token < holder.terms.tokens:
+            present = 0 if holder is None or holder.until_ms else holder.token
             raise LockLost(
                 f"token {token} is not that of the lock's holder ({present or 'nobody'}): refused",
                 lock=lock,
@@ -234,60 +435,83 @@ class Locks(Kind):
     @query(18)
     def acquisition(self, lock: Name, session: Uint, sequence: Uint) -> Reply:
         """What an acquisition is. A caller can wait until it is no longer queued. Reply: state, token, place in the queue."""
-        held = self.table.get(lock)
-        if held is not None:
-            if held.session == session and held.sequence == sequence:
-                return AcquisitionState.HELD, held.token, 0
-            for place, waiter in enumerate(held.waiters or (), 1):
-                if waiter == (session, sequence):
-                    return AcquisitionState.QUEUED, 0, place
-        return AcquisitionState.NONE, 0, 0
+        found = self._find(lock, session, sequence)
+        if found is None or found.until_ms:
+            return AcquisitionState.NONE, 0, 0
+        if found.token:
+            return AcquisitionState.HELD, found.token, 0
+        return AcquisitionState.QUEUED, 0, list(self._lock(lock).waiters).index(found) + 1
 
     @acquisition.waits_while
     def _is_queued(self, lock: bytes, session: int, sequence: int) -> bool:
-        held = self.table.get(lock)
-        return held is not None and (session, sequence) in (held.waiters or ())
+        found = self._find(lock, session, sequence)
+        return found is not None and not found.token
 
     @query(16)
     def info(self, lock: Name) -> Reply:
         """
-        Reply: [session, owner, token, since ms] of the holder or None, [[session, owner], ...] of the first waiters, number
-        of waiters.
+        Reply: [session, owner, token, since ms] of the oldest holder or None, [[session, owner], ...] of the first waiters,
+        number of waiters.
         """
-        held = self.table.get(lock)
-        if held is None:
-            return None, [], 0
-        owner_of = self.context.owner_of
-        waiters: Collection[tuple[int, int]] = held.waiters or ()
-        shown = [
-            (session, owner_of(session))
-            for (session, _), _ in zip(waiters, range(_WAITERS_SHOWN), strict=False)
-        ]
-        holder = (held.session, owner_of(held.session), held.token, held.since_ms)
-        return holder, shown, len(waiters)
+        held = self.table.get(lock) or Lock()
+        shown = [self._row(waiter)[:2] for waiter in islice(held.waiters, _CONTENDERS_SHOWN)]
+        return held.holder and self._row(held.holder), shown, len(held.waiters)
 
     @query(17)
     def listing(self, after: Name | None = None, limit: Uint = 1000) -> Reply:
-        """Reply: [[lock, session, owner, token, since ms, waiters], ...] sorted by name, are there more."""
+        """Reply: [[lock, session, owner, token, since ms, waiters], ...] sorted by name, are there more. See `info`."""
         limit = max(1, min(limit, _LOCKS_SHOWN))
         rows: list[tuple[Any, ...]] = []
         for name, held in self.table.items(b"" if after is None else after + b"\0"):
             if len(rows) == limit:
                 return rows, True
-            owner = self.context.owner_of(held.session)
-            rows.append((name, held.session, owner, held.token, held.since_ms, len(held.waiters or ())))
+            if held.holder is not None:
+                rows.append((name, *self._row(held.holder), len(held.waiters)))
         return rows, False
+
+    @query(19)
+    def contenders(self, lock: Name) -> Reply:
+        """Reply: [[owner, state, token, ms held], ...] of the first holders, and then of the first waiters."""
+        context, held = self.context, self.table.get(lock) or Lock()
+        now_ms = context.now_ms if context.leader_clock is None else context.leader_clock()
+        rows = []
+        for each in islice(held.holders.values(), _CONTENDERS_SHOWN):
+            state = "delayed" if each.until_ms else "broken" if each.demand == Demand.BREAK else "holding"
+            rows.append((context.owner_of(each.session), state, each.token, now_ms - each.since_ms))
+        rows += [
+            (context.owner_of(each.session), "waiting", 0, 0)
+            for each in islice(held.waiters, _CONTENDERS_SHOWN)
+        ]
+        return (rows,)
+
+    @query(20)
+    def is_taken(self, locks: Sequence[Name], permits: Uint) -> Reply:
+        """Reply: would an acquisition with these permits have to wait."""
+        found = filter(None, map(self.table.get, locks))
+        return (any(lock.waiters or not lock.has_room(permits) for lock in found),)
+
+    def demands(self, session: int) -> list[LockDemanded]:
+        """For the leader, which repeats them: the demands that a session has not met yet."""
+        mine = self._by_session.get(session, {}).values()
+        return [LockDemanded(session, each.sequence, each.token, each.demand) for each in mine if each.demand]
+
+    def _row(self, each: Acquisition) -> tuple[int, str, int, int]:
+        return each.session, self.context.owner_of(each.session), each.token, each.since_ms
 
     # --- state --------------------------------------------------------------------------------------------
 
     def load(self, table: str, key: bytes, record: bytes) -> None:
-        session, sequence, token, since_ms, waiting = decode(record)
-        lock = Lock(session, sequence, token, since_ms)
-        waiters = list(zip(waiting[::2], waiting[1::2], strict=True))
-        if waiters:
-            lock.waiters = OrderedDict.fromkeys(waiters)
-        for owner, number in [(session, sequence), *waiters]:
-            self._by_session.setdefault(owner, {})[number] = key
+        lock = Lock()
+        for session, sequence, token, since_ms, demand, until_ms, is_plain, *terms in _thaw(record):
+            mine = self._by_session.setdefault(session, {})
+            each = mine.get(sequence)
+            if each is None:
+                each = mine[sequence] = Acquisition(session, sequence, [], Terms(*terms), is_plain)
+                each.token, each.since_ms, each.demand, each.until_ms = token, since_ms, demand, until_ms
+                if until_ms:
+                    insort(self._delayed, (until_ms, session, sequence))
+            each.names.append(key)  # records come in the order of their keys
+            lock.add(each)
             self.acquisitions += 1
         self.table.put(key, lock)
 
@@ -295,48 +519,128 @@ class Locks(Kind):
         return {"locks": len(self.table), "acquisitions": self.acquisitions, "grants": self.grants}
 
     def check_invariants(self) -> None:
-        seen: dict[int, dict[int, bytes]] = {}
+        seen: dict[Acquisition, list[bytes]] = {}
         for name, lock in self.table.items():
+            invariant(bool(lock.holders or lock.waiters), "nobody wants lock %r", name)
+            invariant(sum(lock.permits.values()) == len(lock.holders), "permits of lock %r", name)
+            invariant(lock.waiter is None or not self._is_due(lock.waiter), "lock %r was not passed on", name)
+            for each in (*lock.holders.values(), *lock.waiters):
+                seen.setdefault(each, []).append(name)
+        for each in seen:
             invariant(
-                lock.token & ((1 << GRANTS_BITS) - 1) <= self.grants, "token %d was never given", lock.token
+                each.token & ((1 << GRANTS_BITS) - 1) <= self.grants, "token %d was never given", each.token
             )
-            for owner, number in [(lock.session, lock.sequence), *(lock.waiters or ())]:
-                invariant(
-                    self.context.is_alive(owner), "session %d has ended, its acquisition has not", owner
-                )
-                seen.setdefault(owner, {})[number] = name
-        invariant(seen == self._by_session, "index by session differs from the table")
+            is_alive = self.context.is_alive(each.session)
+            invariant(
+                is_alive != bool(each.until_ms), "session %d has ended, its acquisition has not", each.session
+            )
+        indexed = {each: each.names for mine in self._by_session.values() for each in mine.values()}
+        invariant(seen == indexed, "index by session differs from the table")
         invariant(self.acquisitions == sum(map(len, seen.values())), "count of acquisitions is wrong")
+        delayed = sorted([(each.until_ms, each.session, each.sequence) for each in seen if each.until_ms])
+        invariant(delayed == self._delayed, "index of delays differs from the table")
 
-    def _next_token(self) -> int:
-        self.grants += 1
+    def _lock(self, name: bytes) -> Lock:
+        lock = self.table.get(name)
+        assert lock is not None  # the caller knows an acquisition of it
+        return lock
+
+    def _holders(self, name: bytes) -> list[Acquisition]:
+        lock = self.table.get(name)
+        return [] if lock is None else list(lock.holders.values())
+
+    def _find(self, name: bytes, session: int, sequence: int) -> Acquisition | None:
+        found = self._by_session.get(session, {}).get(sequence)
+        return found if found is not None and name in found.names else None
+
+    def _touch(self, acquisition: Acquisition) -> None:
+        if self.table.views:
+            for name in acquisition.names:
+                self.table.touch(name)
+
+    def _fits(self, name: bytes, lock: Lock, session: int, terms: Terms) -> bool:
+        return lock.has_room(terms.permits, self._find(name, session, terms.beside) if terms.beside else None)
+
+    def _is_due(self, waiter: Acquisition) -> bool:
+        for name in waiter.names:
+            lock = self._lock(name)
+            if lock.waiter is not waiter or not self._fits(name, lock, waiter.session, waiter.terms):
+                return False
+        return True
+
+    def _give_token(self, acquisition: Acquisition) -> None:
+        acquisition.token = self.epoch << GRANTS_BITS | self.grants + 1
+        acquisition.since_ms = self.context.now_ms
+        self.grants += acquisition.terms.tokens
         if self.grants >= 1 << GRANTS_BITS:
             invariant(False, "all tokens are used up: restore with a new epoch")
-        return self.epoch << GRANTS_BITS | self.grants
 
-    def _forget(self, session: int, sequence: int) -> None:
+    def _demand(self, holder: Acquisition, demand: int) -> None:
+        self._touch(holder)
+        holder.demand = demand
+        self.context.effects.append(LockDemanded(holder.session, holder.sequence, holder.token, demand))
+
+    def _recall(self, name: bytes) -> bool:
+        """If a process keeps this lock, ask it to give the lock back. Returns whether that is news."""
+        lock = self.table.get(name)
+        holder = None if lock is None else lock.holder
+        if holder is None or holder.terms.tokens == 1 or holder.demand or holder.until_ms:
+            return False
+        self._demand(holder, Demand.RECALL)
+        return True
+
+    def _remove(self, acquisition: Acquisition) -> None:
+        """End an acquisition. `_pass_on` of its locks must follow."""
+        session, sequence = acquisition.session, acquisition.sequence
+        self._touch(acquisition)
+        for name in acquisition.names:
+            self._lock(name).remove(acquisition)
         mine = self._by_session[session]
         del mine[sequence]
         if not mine:
             del self._by_session[session]
-        self.acquisitions -= 1
+        self.acquisitions -= len(acquisition.names)
+        if acquisition.until_ms:
+            del self._delayed[bisect_left(self._delayed, (acquisition.until_ms, session, sequence))]
 
-    def _pass_on(self, name: bytes, lock: Lock) -> None:
-        """Grant a lock whose holder has left to the first waiter. Without one, the lock ceases to exist."""
-        context = self.context
-        if lock.waiters:
-            self.table.touch(name)
-            while lock.waiters:
-                (session, sequence), _ = lock.waiters.popitem(last=False)
+    def _evict(self, acquisitions: list[Acquisition]) -> None:
+        """End acquisitions that were not released. All of them leave before a lock is granted."""
+        for each in acquisitions:
+            self._remove(each)
+            self.context.effects.append(LockWithdrawn(each.session, each.sequence))
+        self._pass_on(sorted({name for each in acquisitions for name in each.names}))
+
+    def _pass_on(self, names: Iterable[bytes]) -> None:
+        """Grant these locks to the waiters whose turn has come. A lock that nobody wants ceases to exist."""
+        context, todo = self.context, deque(names)
+        while todo:
+            name = todo.popleft()
+            lock = self.table.get(name)
+            waiter = None if lock is None else lock.waiter
+            if waiter is None:
+                if lock is not None and not lock.holders:
+                    self.table.delete(name)
+            elif not context.is_alive(waiter.session):
                 # Waiters leave with their session. This is the second line of defence (etcd #11456).
-                if not context.is_alive(session):
-                    self._forget(session, sequence)
-                    context.effects.append(LockWithdrawn(session, sequence))
-                    continue
-                lock.session = session
-                lock.sequence = sequence
-                lock.token = self._next_token()
-                lock.since_ms = context.now_ms
-                context.effects.append(LockGranted(session, sequence, name, lock.token))
-                return
-        self.table.delete(name)
+                self._evict([waiter])
+            elif self._is_due(waiter):
+                self._touch(waiter)
+                self._give_token(waiter)
+                for granted in map(self._lock, waiter.names):
+                    del granted.waiters[waiter]
+                    granted.add(waiter)
+                context.effects.append(LockGranted(waiter.session, waiter.sequence, name, waiter.token))
+                todo += waiter.names  # the next waiters may fit as well
+            else:
+                self._recall(name)
+
+
+def _check_terms(names: Sequence[bytes], terms: Terms) -> None:
+    if not 1 <= len(set(names)) == len(names) <= NAMES_MAX:
+        raise UsageError(f"an acquisition needs 1 to {NAMES_MAX} different locks")
+    if not (
+        1 <= terms.permits <= SHARED and terms.delay_ms <= DELAY_MS_MAX and 1 <= terms.tokens <= TOKENS_MAX
+    ):
+        raise UsageError("the permits, the delay or the tokens of an acquisition are out of range")
+    if (terms.beside and len(names) > 1) or (terms.tokens > 1 and (terms.permits > 1 or terms.beside)):
+        raise UsageError("only a single lock can be upgraded, and only an exclusive lock can be kept")

@@ -203,5 +203,5 @@ class _Site:
 
 def _break_lock_gen(name: bytes, token: int) -> operations.OpGen[None]:
     # The guard protects a new holder that got the lock while the person was deciding.
-    body = Locks.break_.encode_guarded((name, token), name)
+    body = Locks.revoke.encode_guarded((name, token), name)
     commands.decode_reply((yield operations.Request(RequestKind.COMMAND, body, monotonic_ms() + ANSWER_MS)))

@@ -21,12 +21,14 @@ from coordlib.machine import Machine, commands
 from coordlib.machine.effects import (
     Applied,
     EventsAppended,
+    LockDemanded,
     LockGranted,
     LockWithdrawn,
     MembersChanged,
     SessionEnded,
     SessionOpened,
 )
+from coordlib.machine.locks import Demand, Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.members import Members
 from coordlib.machine.sessions import Sessions
@@ -37,7 +39,7 @@ from coordlib.node.membership import Membership
 from coordlib.node.ordered_log import OrderedLog
 from coordlib.raft.messages import Entry, EntryKind
 from coordlib.storage.base import EventStorage
-from coordlib.wire.messages import Reply, ReplyStatus, RequestKind, WireRequest
+from coordlib.wire.messages import NOTICE_ID, Reply, ReplyStatus, RequestKind, WireRequest
 
 __all__ = ["AppliedListener", "Group", "LogClock", "RequestService"]
 
@@ -287,10 +289,12 @@ class RequestService:
         # Reads.
         self._reads_asked = 0  # leadership is being confirmed for so many
         self._reads: list[tuple[int, _Read]] = []  # confirmed; wait until this index is applied
-        # Acquisition -> requests that wait for it, by id. A client that asks again, on another way, replaces its request.
-        self._waits: dict[tuple[int, int], dict[int, _Read]] = {}
+        # Session -> sequence -> requests that wait, by id. A client that asks again, on another way, replaces its request.
+        self._waits: dict[int, dict[int, dict[int, _Read]]] = {}
         self._waits_count = 0
+        self._waiting_at: dict[Asker, set[int]] = {}  # neighbour -> the sessions that have waited through it
         # Sessions.
+        self._sources: dict[int, Asker] = {}  # where each was heard last: notices go there
         self._deadlines: dict[int, int] = {}
         self.next_expiry = _NEVER
         self._expiring: dict[int, list[_Read]] = {}  # session -> keep-alives that wait for its fate
@@ -322,7 +326,7 @@ class RequestService:
         for keep_alives in (*self._expiring.values(), *(waits for _, waits in self._clearing.values())):
             waiting += keep_alives
         for waits in self._waits.values():
-            waiting += waits.values()
+            waiting += [wait for by_id in waits.values() for wait in by_id.values()]
         for source, request in waiting:
             self._reply(source, request.request_id, ReplyStatus.NOT_LEADER, hint)
         self._machine.close_cursors()
@@ -367,6 +371,8 @@ class RequestService:
             return
         for request in requests:
             kind = request.kind
+            if request.session in self._deadlines:
+                self._sources[request.session] = source
             try:
                 if kind == RequestKind.COMMAND:
                     self._command(source, request, now)
@@ -510,6 +516,10 @@ class RequestService:
             if isinstance(effect, LockGranted | LockWithdrawn):
                 if self._waits:
                     self._wake_waits((effect.session, effect.sequence))
+                if isinstance(effect, LockGranted):
+                    self._notify(effect.session, effect.sequence, effect.token, Demand.NONE)
+            elif isinstance(effect, LockDemanded):
+                self._notify(*effect)
             elif isinstance(effect, SessionOpened):
                 if self.is_ready:
                     self._deadlines[effect.session] = now + effect.ttl_ms
@@ -561,10 +571,18 @@ class RequestService:
         elif session in self._deadlines:
             reply = cbor.encode((0, self._machine.applied_index))
             self._reply(source, request.request_id, ReplyStatus.OK, reply)
+            for demand in self._machine.kind(Locks).demands(session):  # the first notice may be lost
+                self._notify(*demand)
         else:
             self._refuse(
                 source, request, SessionExpired("the session has ended; everything it held is released")
             )
+
+    def _notify(self, session: int, sequence: int, token: int, demand: int) -> None:
+        """Send a notice to the holder of a lock."""
+        if session in self._sources:
+            body = cbor.encode((0, session, sequence, token, demand))
+            self._reply(self._sources[session], NOTICE_ID, ReplyStatus.OK, body)
 
     def _wait(self, source: Asker, request: WireRequest) -> None:
         reply = self._machine.wait_condition(request.body)
@@ -574,17 +592,25 @@ class RequestService:
         if self._waits_count >= self._tuning.lock_waits_max:
             self._refuse(source, request, Overloaded("too many waiters; back off and retry"))
             return
-        waits = self._waits.setdefault((request.session, request.sequence), {})
+        waits = self._waits.setdefault(request.session, {}).setdefault(request.sequence, {})
+        if not isinstance(source, tuple):
+            self._waiting_at.setdefault(source, set()).add(request.session)
         if request.request_id not in waits:
             self.counters["waits"] += 1
             self._waits_count += 1
         waits[request.request_id] = _Read(source, request)
 
     def _wake_waits(self, key: tuple[int, int]) -> None:
-        waits = self._waits.pop(key, {})
-        self._waits_count -= len(waits)
-        for source, request in waits.values():
+        for source, request in self._take_waits(*key):
             self._wait(source, request)
+
+    def _take_waits(self, session: int, sequence: int) -> list[_Read]:
+        of_session = self._waits.get(session, {})
+        waits = of_session.pop(sequence, {})
+        if not of_session:
+            self._waits.pop(session, None)
+        self._waits_count -= len(waits)
+        return list(waits.values())
 
     def _session_ended(self, session: int) -> None:
         self._deadlines.pop(session, None)
@@ -595,8 +621,9 @@ class RequestService:
             self._refuse(
                 source, request, SessionExpired("the session has expired; everything it held is released")
             )
-        for key in [key for key in self._waits if key[0] == session]:
-            self._wake_waits(key)
+        for sequence in list(self._waits.get(session, ())):
+            self._wake_waits((session, sequence))
+        self._waiting_at.get(self._sources.pop(session, ""), set()).discard(session)
 
     def source_gone(self, source: Asker) -> None:
         """
@@ -604,12 +631,11 @@ class RequestService:
 
         Nobody reports the end of clients behind other members: their waits end with the acquisition or the session.
         """
-        for key, waits in list(self._waits.items()):
-            for request_id in [id for id, wait in waits.items() if wait.source == source]:
-                del waits[request_id]
-                self._waits_count -= 1
-            if not waits:
-                del self._waits[key]
+        for session in sorted(self._waiting_at.pop(source, ())):
+            for sequence in list(self._waits.get(session, ())):
+                for wait in self._take_waits(session, sequence):
+                    if wait.source != source:
+                        self._wait(*wait)
 
     # -- sessions ------------------------------------------------------------------------------------------
 
@@ -654,21 +680,23 @@ class RequestService:
         if len(due) > len(batch):
             self.next_expiry = now
 
-    # -- maps ----------------------------------------------------------------------------------------------
+    # -- what is due ---------------------------------------------------------------------------------------
 
     def tidy(self, now: int) -> None:
-        """Have the maps drop what is due: one small command after the other."""
+        """Have the maps and the locks drop what is due: one small command after the other."""
         self.next_tidy = _NEVER
         if not self.is_ready or self._tidy_index:
             return
-        due_ms = self._machine.kind(Maps).due_ms()
-        if due_ms is None:
+        kinds = (self._machine.kind(Maps), self._machine.kind(Locks))
+        due = [(due_ms, kind.tidy.encode()) for kind in kinds if (due_ms := kind.due_ms()) is not None]
+        if not due:
             return
+        due_ms, command = min(due)
         left_ms = due_ms - self.log_clock.read(now)
         if left_ms > 0:
             self.next_tidy = now + left_ms
             return
-        entry = self.propose_internal(Maps.tidy.encode(), now)
+        entry = self.propose_internal(command, now)
         if entry is None:
             self.next_tidy = now + TIDY_EVERY_MS
         else:

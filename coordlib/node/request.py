@@ -31,6 +31,7 @@ __all__ = [
     "Do",
     "Expiry",
     "Failure",
+    "GrantWait",
     "Instrument",
     "Interruption",
     "Join",
@@ -39,6 +40,7 @@ __all__ = [
     "Pause",
     "Request",
     "RequestDriver",
+    "Rider",
     "SessionListener",
     "SessionState",
     "SessionView",
@@ -72,18 +74,19 @@ class SessionView:
     A session, as other threads read it without asking the node. Only the node thread writes it.
 
     `valid_until_ms` is on the node's clock. It only grows while the session lives. `grants` are the grants of locks in
-    this session. They are marked if it is lost.
+    this session, by sequence. They are marked if it is lost. `notices` has the token and the demand of the latest notices
+    of the leader, by sequence: a notice can arrive before its caller has the grant.
     """
 
-    __slots__ = ("grants", "session_id", "state", "ttl_ms", "valid_until_ms")
+    __slots__ = ("grants", "notices", "session_id", "state", "ttl_ms", "valid_until_ms")
 
     def __init__(self, ttl_ms: int) -> None:
         self.session_id = 0
         self.ttl_ms = ttl_ms
         self.valid_until_ms = 0
         self.state = SessionState.OPENING
-        # A dict and no set, whose order would depend on memory addresses. Each use is one step for the interpreter.
-        self.grants: dict[Any, None] = {}
+        self.grants: dict[int, Any] = {}  # all threads change it: each use is one step for the interpreter
+        self.notices: dict[int, tuple[int, int]] = {}
 
     def is_valid(self, now_ms: int) -> bool:
         return self.state in (SessionState.CONNECTED, SessionState.SUSPENDED) and now_ms < self.valid_until_ms
@@ -209,13 +212,33 @@ class Expiry(Withdrawal):
         self.hold_until = hold_until
 
 
+class GrantWait(Request):
+    """A WAIT for a lock. A notice of the leader ends it, too. So it is sent only if that notice is late."""
+
+    __slots__ = ()
+
+
+class Rider(Request):
+    """A command for which nobody waits. It leaves with the next request of this process, or after a millisecond."""
+
+    __slots__ = ()
+
+    def __init__(self, body: bytes, view: SessionView) -> None:
+        super().__init__(RequestKind.COMMAND, body, view=view, is_detached=True)
+
+
 class Interruption(Request):
-    """End a local query of this process, with an empty reply, if it still waits. Nobody waits for the interruption."""
+    """
+    End a query of this process, if it still waits. Nobody waits for the interruption.
+
+    A local query gets an empty reply. A WAIT ends as at its deadline, also if it is submitted later.
+    """
 
     __slots__ = ("query",)
 
     def __init__(self, query: Request) -> None:
-        super().__init__(RequestKind.LOCAL_QUERY, b"", is_detached=True)
+        kind = RequestKind.WAIT if query.kind == RequestKind.WAIT else RequestKind.LOCAL_QUERY
+        super().__init__(kind, b"", is_detached=True)
         self.query = query
 
 

@@ -18,8 +18,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
+from coordlib import cbor
 from coordlib.config import Timing, Tuning
 from coordlib.errors import (
     ClusterClosed,
@@ -33,9 +35,19 @@ from coordlib.errors import (
     SessionExpired,
 )
 from coordlib.machine import commands
+from coordlib.machine.locks import AcquisitionState
 from coordlib.machine.sessions import Sessions
-from coordlib.node.request import Expiry, Request, SessionState, SessionView, Withdrawal
-from coordlib.wire.messages import Reply, ReplyStatus, RequestKind, WireRequest
+from coordlib.node.request import (
+    Expiry,
+    GrantWait,
+    Interruption,
+    Request,
+    Rider,
+    SessionState,
+    SessionView,
+    Withdrawal,
+)
+from coordlib.wire.messages import NOTICE_ID, Reply, ReplyStatus, RequestKind, WireRequest
 
 __all__ = ["BODY_SIZE_BYTES_MAX", "SessionClient"]
 
@@ -47,6 +59,10 @@ RESEND_MS_MAX: Final = 5000
 BACK_OFF_MS: Final = 20
 MARKS_MAX: Final = 16
 """More are not kept while this process is behind."""
+
+RIDER_MS: Final = 1
+NOTICES_MAX: Final = 256
+"""Older notices are forgotten. That only costs time: a WAIT asks for a grant, and the leader repeats demands."""
 
 EXPIRY_LOOK_MS: Final = 20
 """An expiry may be so much late. Many of them then share one look at all."""
@@ -79,6 +95,9 @@ class SessionClient:
         self._keep_alives: dict[int, int] = {}  # request id -> when it was sent
         self._keep_alive_due = False
         self._expiries: list[Expiry] = []
+        self._grant_waits: dict[int, Request] = {}  # by sequence
+        self._gets_notices = False  # this leader has sent one, so its version has them
+        self._flush_at = _NEVER  # a rider leaves alone
         self._opening: Request | None = None
         self._open_error: CoordError | None = None
         self._reopen_at = _NEVER  # try to open a session again
@@ -129,6 +148,9 @@ class SessionClient:
                 return
             request.view = command.view
             request.body = request.undo(command.sequence)
+        elif isinstance(request, Interruption):
+            request.query.deadline_ms = self._next_scan = now
+            return
         if len(request.body) > BODY_SIZE_BYTES_MAX:
             limit = "entry_size_bytes_max"
             text = f"the request has {len(request.body)} bytes, {limit} is {BODY_SIZE_BYTES_MAX}; nothing was sent"
@@ -149,10 +171,31 @@ class SessionClient:
             self.open(now)
         self._request_id = request.request_id = self._request_id + 1
         self._pending[request.request_id] = request
-        request.is_queued = self.has_outgoing = True
-        self._queue.append(request)
         if request.deadline_ms < self._next_scan:
             self._next_scan = request.deadline_ms
+        if type(request) is GrantWait and self._await_notice(request, now):
+            return
+        request.is_queued = True
+        self._queue.append(request)
+        if type(request) is Rider:
+            self._flush_at = min(self._flush_at, now + RIDER_MS)
+        else:
+            self.has_outgoing = True
+
+    def _await_notice(self, wait: Request, now: int) -> bool:
+        """Have the notice of its grant end a wait. Returns False if the wait must be sent now as well."""
+        self._grant_waits[wait.sequence] = wait
+        if wait.sequence in self.view.notices:
+            self._end_wait(wait)
+            return True
+        if self._gets_notices:
+            wait.attempts, wait.resend_ms = 1, now + RESEND_MS
+            self._next_scan = min(self._next_scan, wait.resend_ms)
+        return self._gets_notices
+
+    def _end_wait(self, wait: Request) -> None:
+        token, _ = self.view.notices[wait.sequence]
+        self._finish(wait, cbor.encode((0, AcquisitionState.HELD, token, 0)), None)
 
     def cancel(self, request: Request) -> None:
         """Forget a request. A command that was sent may still take effect."""
@@ -181,6 +224,7 @@ class SessionClient:
         if not self.leader or now < self._hold_until:
             return []
         out: list[WireRequest] = []
+        self._flush_at = _NEVER
         if self._keep_alive_due:
             self._keep_alive_due = False
             self._request_id += 1
@@ -245,6 +289,7 @@ class SessionClient:
     def leader_changed(self, leader: str, now: int) -> None:
         """Send all unanswered requests to this leader. It may be the same one, over a new connection."""
         self.leader = leader
+        self._gets_notices = False
         self._hold_until = 0
         # In the order of their request ids, which is the order in which they were submitted.
         self._queue = deque(self._pending.values())
@@ -271,6 +316,8 @@ class SessionClient:
                 sent_ms = self._keep_alives.pop(request_id, None)
                 if sent_ms is not None:
                     self._keep_alive_answered(status, body, sent_ms, now)
+                elif request_id == NOTICE_ID:
+                    self._take_notice(body)
                 continue
             if status == ReplyStatus.OK and commands.is_success(body):
                 if request is self._opening:
@@ -293,6 +340,29 @@ class SessionClient:
                 self._hold_until = now + BACK_OFF_MS  # or until `leader_changed`, if that is earlier
                 self._queue_again(request)
         return hint
+
+    def _take_notice(self, body: bytes) -> None:
+        """A notice states a committed fact. So it may be late, repeated, or from a deposed leader."""
+        view = self.view
+        try:
+            session, sequence, token, demand = map(int, commands.decode_reply(body)[:4])
+        except (CoordError, ArithmeticError, TypeError, ValueError):
+            return
+        if session != view.session_id:
+            return
+        self._gets_notices = True
+        view.notices[sequence] = max((token, demand), view.notices.get(sequence, (0, 0)))
+        if sequence in self._grant_waits:
+            self._end_wait(self._grant_waits[sequence])
+        grant = view.grants.get(
+            sequence
+        )  # after the note above: a new grant is entered first, and reads the note then
+        if demand and grant is not None:
+            news = Request(RequestKind.WAIT, b"")
+            news.wake = partial(grant._demanded, demand)
+            self.completed.append(news)
+        if len(view.notices) > NOTICES_MAX:
+            del view.notices[next(iter(view.notices))]
 
     def _refused_before_append(self, request: Request, error: CoordError, now: int) -> None:
         """This leader did not append the request. An earlier leader may have, if there was an earlier attempt."""
@@ -401,6 +471,8 @@ class SessionClient:
                 self._lowest = lowest
             elif sequence > self._lowest:
                 self._answered.add(sequence)
+        elif self._grant_waits.get(request.sequence) is request:
+            del self._grant_waits[request.sequence]
 
     # -- time ----------------------------------------------------------------------------------------------
 
@@ -420,12 +492,14 @@ class SessionClient:
             deadline = min(self._next_scan, self._next_keep_alive, view.valid_until_ms)
         else:
             deadline = min(self._next_scan, self._next_keep_alive)
-        return min(deadline, self._hold_until) if self._hold_until else deadline
+        return min(deadline, self._hold_until or _NEVER, self._flush_at)
 
     def tick(self, now: int) -> None:
         view = self.view
         if now >= self._hold_until:
             self._hold_until = 0
+        if now >= self._flush_at:
+            self._flush_at, self.has_outgoing = _NEVER, True
         if view.state in (SessionState.CONNECTED, SessionState.SUSPENDED):
             if now >= view.valid_until_ms:
                 self._lose(now)

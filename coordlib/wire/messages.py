@@ -9,13 +9,14 @@ Wire: the order and meaning of fields is part of the wire format; see docs/forma
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from coordlib.eventual.log import Change, Place
 from coordlib.machine.members import Seat
 from coordlib.raft.messages import SnapshotMeta
 
 __all__ = [
+    "NOTICE_ID",
     "Announce",
     "CallStatus",
     "ClientMessage",
@@ -91,6 +92,13 @@ class WireRequest(NamedTuple):
 class Requests(NamedTuple):
     requests: tuple[WireRequest, ...]
     client: bytes = b""  # the route to the client for which a member passes them on; b"": the sender's own
+
+
+NOTICE_ID: Final = 0
+"""
+Wire: no request has this id. A reply with it is a notice, which the leader sends unasked: [0, session, sequence, token,
+demand] of an acquisition that holds its lock. Older versions drop it.
+"""
 
 
 class Reply(NamedTuple):

@@ -218,27 +218,66 @@ def _is_launching(frame: FrameType) -> bool:
 
 
 def test_an_interrupted_block_releases_its_lock(cluster: coordlib.Cluster) -> None:
-    """A signal handler raises KeyboardInterrupt at one point after the other, from `cluster.lock` to the end of the block."""
-    before = sys.gettrace()
+    """A signal handler raises KeyboardInterrupt at one point after the other, from `with` to the end of the block."""
     for nth in count(1):
-        trace = InterruptAt(nth, _is_locking)
-        sys.settrace(trace)
-        try:
-            with cluster.lock("a"):
-                pass
-        except KeyboardInterrupt:
-            pass
-        finally:
-            sys.settrace(before)
+        is_reached = _interrupt_block(cluster.lock("a"), nth)
         with cluster.lock("a", timeout=5):
             pass
-        if not trace.reached:
+        if not is_reached:
             break
     assert nth > 50
 
 
+@pytest.mark.parametrize("uses_before", [1, 2])
+def test_an_interrupted_block_leaves_a_kept_lock_to_others(
+    cluster: coordlib.Cluster, uses_before: int
+) -> None:
+    """While it gets its tokens, and while it borrows one. The next holder of the process really has the lock."""
+    for nth in count(1):
+        lock = cluster.lock(str(nth), keep=True, timeout=5)
+        for _ in range(uses_before):
+            with lock:
+                pass
+        if not _interrupt_block(lock, nth):
+            break
+        with lock as grant:
+            cluster.map("m").put("k", 1, guard=grant)
+        assert cluster.lock(str(nth)).acquire(timeout=5)
+    assert nth > 20
+
+
+def test_an_interrupted_block_of_a_reentrant_lock_counts_once(cluster: coordlib.Cluster) -> None:
+    """As the inner block, and as the only one."""
+    lock = cluster.rlock("a", timeout=5)
+    for nth in count(1):
+        with lock as grant:
+            _interrupt_block(lock, nth)
+            grant.ensure_held()
+        is_reached = _interrupt_block(lock, nth)
+        with cluster.lock("a", timeout=5):
+            if not is_reached:
+                break
+
+
+def _interrupt_block(lock: coordlib.Lock, nth: int) -> bool:
+    before, trace = sys.gettrace(), InterruptAt(nth, _is_locking)
+    sys.settrace(trace)
+    try:
+        with lock:
+            pass
+    except KeyboardInterrupt:
+        pass
+    finally:
+        sys.settrace(before)
+    trace._last.clear()  # or the garbage collector ends this block during a later one
+    return trace.reached
+
+
 def _is_locking(frame: FrameType) -> bool:
     return frame.f_globals.get("__name__") in (
+        "coordlib.api.grants",
+        "coordlib.api.kept_locks",
+        "coordlib.api.lock_kinds",
         "coordlib.api.locks",
         "coordlib.api.cluster",
         "coordlib.api.cluster_node",

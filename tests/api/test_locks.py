@@ -14,7 +14,8 @@ import pytest
 
 import coordlib
 from coordlib import GrantState
-from coordlib.api.locks import _Limit, _LockBase
+from coordlib.api.grants import _Limit
+from coordlib.api.locks import _LockBase
 from coordlib.machine.sessions import Sessions
 from coordlib.node.driver import MemberDriver, monotonic_ms
 from coordlib.node.kernel import MemberKernel

@@ -193,6 +193,16 @@ def test_locks_lists_holders_and_waiters(environment: Members, capsys: pytest.Ca
         ]
 
 
+def test_locks_shows_and_breaks_a_lock(environment: Members, capsys: pytest.CaptureFixture[str]) -> None:
+    cluster = environment.clusters["b"]
+    grant = cluster.lock("report").acquire()
+    assert main(["locks", "show", "report", "--json"]) == 0
+    assert [(row["owner"], row["state"]) for row in json.loads(capsys.readouterr().out)] == [("b", "holding")]
+    assert main(["locks", "break"]) == 2
+    assert main(["locks", "break", "report"]) == 0
+    assert grant and grant.lost and not cluster.lock("report").locked()
+
+
 def test_locks_without_a_leader_is_an_error(environment: Members, capsys: pytest.CaptureFixture[str]) -> None:
     environment.close("b")
     environment.close("c")

@@ -274,7 +274,8 @@ class InterruptAt:
         if event == "opcode":
             last = self._last.get(frame, "RESUME")
             self._last[frame] = dis.opname[frame.f_code.co_code[frame.f_lasti]]
-            if last.startswith(("RESUME", "CALL", "JUMP_BACKWARD")):
+            # Not after JUMP_BACKWARD_NO_INTERRUPT, which is the loop of `yield from`.
+            if last.startswith(("RESUME", "CALL")) or last == "JUMP_BACKWARD":
                 self._left -= 1
             if self._left == 0:
                 self.reached = True

@@ -45,6 +45,9 @@ COMMANDS: dict[commands.Command[...], bytes] = {
     Locks.begin_epoch: Locks.begin_epoch.encode(7),
     Locks.acquire: Locks.acquire.encode(b"lock"),
     Locks.release: Locks.release.encode(b"lock", 1),
+    Locks.claim: Locks.claim.encode([b"lock", b"other"], permits=3, delay_ms=1000),
+    Locks.revoke: Locks.revoke.encode(b"lock"),
+    Locks.tidy: Locks.tidy.encode(),
     Locks.break_: Locks.break_.encode(b"lock"),
     Maps.put: Maps.put.encode_guarded((b"lock", 1), b"m", b"k", b"v"),
     Maps.insert: Maps.insert.encode(b"m", b"k", b"v"),
@@ -105,6 +108,8 @@ QUERIES: dict[commands.Query[...], bytes] = {
     Maps.past_size: Maps.past_size.encode(b"m", 5),
     Maps.versions: Maps.versions.encode(b"m", b"k", 5),
     Locks.info: Locks.info.encode(b"lock"),
+    Locks.contenders: Locks.contenders.encode(b"lock"),
+    Locks.is_taken: Locks.is_taken.encode([b"lock"], 2),
     Locks.listing: Locks.listing.encode(),
     Locks.acquisition: Locks.acquisition.encode(b"lock", 1, 2),
     Members.roster: Members.roster.encode(),
@@ -199,6 +204,7 @@ def test_only_the_leaders_own_commands_are_internal() -> None:
         Members.record_disk,
         Members.settle,
         Locks.begin_epoch,
+        Locks.tidy,
         Maps.tidy,
     } == internal
     machine = Machine()

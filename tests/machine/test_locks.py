@@ -9,8 +9,8 @@ import pytest
 from coordlib.cbor import encode
 from coordlib.errors import LockLost, QuotaExceeded
 from coordlib.machine import Limits, Machine, StaleRequest, commands
-from coordlib.machine.effects import LockGranted, LockWithdrawn, SessionEnded
-from coordlib.machine.locks import Locks
+from coordlib.machine.effects import LockDemanded, LockGranted, LockWithdrawn, SessionEnded
+from coordlib.machine.locks import Demand, Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
 from tests.machine.driver import Driver, restore, snapshot
@@ -249,7 +249,11 @@ def test_breaking_a_lock_takes_it_from_its_holder() -> None:
     driver.run(waiter, ACQUIRE)
     applied = driver.apply(operator, Locks.break_.encode(LOCK))
     assert commands.decode_reply(applied.reply) == [True, 1]
-    assert (LockWithdrawn(holder, 1), LockGranted(waiter, 1, LOCK, 2)) == applied.effects
+    assert (
+        LockDemanded(holder, 1, 1, Demand.BREAK),
+        LockWithdrawn(holder, 1),
+        LockGranted(waiter, 1, LOCK, 2),
+    ) == applied.effects
     assert driver.run(holder, Locks.release.encode(LOCK, 1)) == ["none"]
     assert driver.run(operator, Locks.break_.encode(b"free")) == [False, 0]
     driver.machine.check_invariants()

@@ -43,6 +43,9 @@ class Stage(Driver):
         for session in (self.waiter, self.holder, self.last_waiter):
             self.run(session, Locks.acquire.encode(b"desk"))
         self.run(self.holder, Locks.acquire.encode(b"gate"))
+        self.run(self.holder, Locks.claim.encode([b"kept"], tokens=16, delay_ms=50))
+        self.run(dead := self.open(), Locks.claim.encode([b"late", b"later"], delay_ms=5))
+        self.run(0, Sessions.expire.encode([dead]))
         for service in ("stock", "billing"):
             self.run(self.holder, Services.register.encode(service, "host-1"))
         self.run(self.holder, Maps.update.encode(b"many", {b"%d" % number: b"v" for number in range(5)}))
@@ -96,6 +99,10 @@ SITUATIONS: dict[str, Situation] = {
     "a lock is free again": lambda s: (s.holder, Locks.release.encode(b"gate", 3)),
     "a waiter gives up": lambda s: (s.waiter, Locks.release.encode(b"door", 1)),
     "a lock is broken": lambda s: (s.quiet, Locks.break_.encode(b"desk")),
+    "a lock is demanded back": lambda s: (s.quiet, Locks.revoke.encode(b"desk")),
+    "a multilock queues": lambda s: (s.quiet, Locks.claim.encode([b"door", b"free"])),
+    "a kept lock is recalled": lambda s: (s.quiet, Locks.acquire.encode(b"kept", False)),
+    "a delay ends": lambda s: (0, Locks.tidy.encode()),
     "a key is put": lambda s: (s.quiet, Maps.put.encode(b"many", b"new", b"v")),
     "a key is put again": lambda s: (s.quiet, Maps.put.encode(b"many", b"0", b"new")),
     "the first key of a map is put": lambda s: (s.quiet, Maps.put.encode(b"new", b"0", b"v")),

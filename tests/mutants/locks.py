@@ -8,23 +8,15 @@ __all__ = ["MUTANTS"]
 
 _LOCKS = "coordlib.machine.locks:Locks."
 _API = "coordlib.api.locks:_LockBase."
-_HELD = "if held.sequence == acquisition and held.session == session:\n"
+_KEPT = "coordlib.api.kept_locks:"
 
 MUTANTS = (
     Mutant(
         "waiter-is-granted-after-its-session-expired",
         "etcd #11456, #9921: an ended session holds the lock, and nobody releases it",
         (
-            replace(
-                _LOCKS + "end_sessions",
-                "                    del held.waiters[session, sequence]\n",
-                "                    _mutant_hit()\n",
-            ),
-            replace(
-                _LOCKS + "_pass_on",
-                "if not context.is_alive(session):",
-                "if False:",
-            ),
+            replace(_LOCKS + "end_sessions", "else:", "elif each.token or not _mutant_hit():"),
+            replace(_LOCKS + "_pass_on", "not context.is_alive(waiter.session)", "False"),
         ),
     ),
     Mutant(
@@ -33,9 +25,8 @@ MUTANTS = (
         (
             replace(
                 _LOCKS + "_release",
-                _HELD,
-                "if (session, acquisition) not in (held.waiters or ()):\n"
-                "                _mutant_hit()\n                session, acquisition = held.session, held.sequence\n",
+                "self._find(lock, self.context.session, acquisition)",
+                "self._find(lock, self.context.session, acquisition) or _mutant_hit(self.table.get(lock) or Lock()).holder",
             ),
         ),
     ),
@@ -45,9 +36,8 @@ MUTANTS = (
         (
             replace(
                 _LOCKS + "_release",
-                _HELD,
-                "if held.session == session:\n                _mutant_hit()\n"
-                "                acquisition = held.sequence\n",
+                "found = ",
+                "found = next((_mutant_hit(h) for h in self._holders(lock) if h.session == self.context.session), 0) or ",
             ),
         ),
     ),
@@ -55,14 +45,21 @@ MUTANTS = (
         "tokens-are-counted-by-lock",
         "Consul (LockIndex of a deleted key): a lock that is deleted and created again repeats its tokens",
         (
-            replace(_LOCKS + "acquire", "token = self._next_token()", "token = _mutant_hit(1)"),
-            replace(_LOCKS + "_pass_on", "lock.token = self._next_token()", "lock.token += 1"),
+            replace(
+                _LOCKS + "_enter",
+                "self._give_token(new)",
+                "self._give_token(new)\n            new.token = new.token if names[0] in self.table else _mutant_hit(1)",
+            ),
         ),
     ),
     Mutant(
         "next-holder-gets-the-same-token",
         "DDIA ch. 8: the resource cannot tell the next holder from the former one",
-        (replace(_LOCKS + "_pass_on", "lock.token = self._next_token()", "_mutant_hit()"),),
+        (
+            replace(
+                _LOCKS + "_pass_on", "self._give_token(waiter)", "waiter.token = _mutant_hit(self.grants)"
+            ),
+        ),
     ),
     Mutant(
         "guard-accepts-any-holder",
@@ -70,8 +67,8 @@ MUTANTS = (
         (
             replace(
                 _LOCKS + "check_guard",
-                "if held is None or held.token != token:",
-                "if held is None or (held.token != token and not _mutant_hit()):",
+                "< holder.terms.tokens:",
+                "< holder.terms.tokens and not _mutant_hit():",
             ),
         ),
     ),
@@ -89,13 +86,7 @@ MUTANTS = (
     Mutant(
         "last-waiter-is-served-first",
         "the first waiter may wait for ever",
-        (
-            replace(
-                _LOCKS + "_pass_on",
-                "waiters.popitem(last=False)",
-                "waiters.popitem(last=_mutant_hit())",
-            ),
-        ),
+        (replace(_LOCKS + "_enter", "last=not terms.beside", "last=_mutant_hit(False)"),),
         tests=("tests/machine",),
     ),
     Mutant(
@@ -114,7 +105,7 @@ MUTANTS = (
         "Jepsen etcd client: an acquisition whose reply is lost holds the lock for ever",
         (
             replace(
-                _API + "_acquire_gen",
+                _API + "_claim_gen",
                 "            yield Withdrawal(ask, self._release_body)\n            raise\n        is_granted",
                 "            _mutant_hit()\n            raise\n        is_granted",
             ),
@@ -125,7 +116,7 @@ MUTANTS = (
         "a lock is released at its first end, although its holder has extended it",
         (
             replace(
-                "coordlib.api.locks:Grant.extend",
+                "coordlib.api.grants:Grant.extend",
                 "        self._limit.ends.append(end)\n",
                 "        _mutant_hit()\n",
             ),
@@ -147,12 +138,12 @@ MUTANTS = (
         "order-of-grants-depends-on-a-hash-table",
         "etcd, CockroachDB: replicas that iterate over a hash table diverge",
         (
+            replace(_LOCKS + "end_sessions", ".items()):", ".items(), key=lambda item: -id(item[1])):"),
             replace(
-                _LOCKS + "end_sessions",
-                "sorted(self._by_session.pop(session, {}).items())",
-                "sorted(self._by_session.pop(session, {}).items(), key=lambda item: -id(item[1]))",
+                _LOCKS + "_evict",
+                "for name in each.names})",
+                "for name in each.names}, key=lambda name: -id(_mutant_hit(name)))",
             ),
-            replace(_LOCKS + "end_sessions", "for lock in sorted(freed):", "for lock in _mutant_hit(freed):"),
         ),
         tests=("tests/machine",),
     ),

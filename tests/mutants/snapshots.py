@@ -25,13 +25,7 @@ MUTANTS = (
     Mutant(
         "snapshot-lacks-the-queue-of-a-lock",
         "RedisRaft (state beside the keys is missing): waiters are forgotten",
-        (
-            replace(
-                "coordlib.machine.locks:_freeze",
-                "[number for waiter in lock.waiters or () for number in waiter]",
-                "_mutant_hit([])",
-            ),
-        ),
+        (replace("coordlib.machine.locks:_freeze", "everyone[1:]", "_mutant_hit([])"),),
     ),
     Mutant(
         "snapshot-lacks-the-token-counter",
@@ -208,9 +202,9 @@ MUTANTS = (
         "fuzzy snapshots: the entry that ends the session comes after the snapshot, and finds no waiter",
         (
             replace(
-                "coordlib.machine.locks:Locks.end_sessions",
-                "                    self.table.touch(lock)\n",
-                "                    _mutant_hit()\n",
+                "coordlib.machine.locks:Locks._remove",
+                "self._touch(acquisition)",
+                "self._touch(acquisition) if self.context.is_alive(session) else _mutant_hit()",
             ),
         ),
         tests=("tests/machine/test_open_snapshots.py",),
@@ -220,23 +214,18 @@ MUTANTS = (
         "fuzzy snapshots: a restored member grants the lock a second time",
         (
             replace(
-                "coordlib.machine.locks:Locks._pass_on",
-                "            self.table.touch(name)\n",
-                "            _mutant_hit()\n",
+                "coordlib.machine.locks:Locks._remove",
+                "self._touch(acquisition)",
+                "_mutant_hit() if acquisition.token else self._touch(acquisition)",
             ),
+            replace("coordlib.machine.locks:Locks._pass_on", "self._touch(waiter)", "pass"),
         ),
         tests=("tests/machine/test_open_snapshots.py",),
     ),
     Mutant(
         "snapshot-shows-a-waiter-that-joins-later",
         "fuzzy snapshots: a restored member has the waiter twice, or in another order",
-        (
-            replace(
-                "coordlib.machine.locks:Locks.acquire",
-                "        self.table.touch(lock)\n",
-                "        _mutant_hit()\n",
-            ),
-        ),
+        (replace("coordlib.machine.locks:Locks._enter", "self.table.touch(name)", "_mutant_hit()"),),
         tests=("tests/machine/test_open_snapshots.py",),
     ),
     Mutant(
@@ -244,9 +233,9 @@ MUTANTS = (
         "fuzzy snapshots: the log entry that withdraws the acquisition follows the snapshot and finds no waiter",
         (
             replace(
-                "coordlib.machine.locks:Locks._release",
-                "                self.table.touch(lock)\n",
-                "                _mutant_hit()\n",
+                "coordlib.machine.locks:Locks._remove",
+                "self._touch(acquisition)",
+                "self._touch(acquisition) if acquisition.token else _mutant_hit()",
             ),
         ),
         tests=("tests/machine/test_open_snapshots.py",),

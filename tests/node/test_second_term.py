@@ -15,7 +15,7 @@ from coordlib.node.group import Group
 from coordlib.node.membership import Membership
 from coordlib.raft.messages import EntryKind
 from coordlib.storage.memory import MemoryEvents
-from coordlib.wire.messages import Reply, ReplyStatus, RequestKind
+from coordlib.wire.messages import NOTICE_ID, Reply, ReplyStatus, RequestKind
 from tests.node.test_service import TIMING, TTL_MS, Leader, put
 
 TUNING = Tuning(requests_held_max=4, lock_waits_max=2, expire_batch_max=1)
@@ -117,7 +117,9 @@ def test_the_second_term_of_a_leader_is_like_a_first_one() -> None:
     for terms in (second, first):
         terms.lead()
         terms.follow()
-        assert sorted(terms.asked) == sorted(request_id for request_id, _ in terms.answers)
+        assert sorted(terms.asked) == sorted(
+            request_id for request_id, _ in terms.answers if request_id != NOTICE_ID
+        )
         terms.asked.clear()
         terms.answers.clear()
     leader = first.leader
@@ -127,7 +129,9 @@ def test_the_second_term_of_a_leader_is_like_a_first_one() -> None:
     leader.service = leader.group.service
     for terms in (second, first):
         terms.lead_again()
-        assert sorted(terms.asked) == sorted(request_id for request_id, _ in terms.answers)
+        assert sorted(terms.asked) == sorted(
+            request_id for request_id, _ in terms.answers if request_id != NOTICE_ID
+        )
     assert second.answers == first.answers
     assert second.leader.log.last_index == first.leader.log.last_index
     assert second.leader.machine.digest() == first.leader.machine.digest()

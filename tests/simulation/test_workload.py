@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Callable, Generator
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Callable, Generator, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import asdict, replace
 from typing import Any
 from unittest.mock import patch
@@ -15,8 +15,9 @@ import pytest
 
 from coordlib.api.counters import _CounterBase
 from coordlib.api.following import Feed
+from coordlib.api.grants import Grant
 from coordlib.api.ids import _IdsBase
-from coordlib.api.locks import Grant, LockInfo, _LockBase
+from coordlib.api.locks import LockInfo, _LockBase
 from coordlib.api.maps import _MapBase
 from coordlib.api.streams import ANY, Appended, _Reading, _StreamBase
 from coordlib.config import Timing
@@ -289,6 +290,16 @@ def patched(
     return patch.object(kind, method, replaced)
 
 
+@contextmanager
+def skipping_releases() -> Iterator[None]:
+    """Only a late write shows that a release was skipped, so each holder makes one."""
+    with (
+        patched(_LockBase, "_release_gen", without_release),
+        patch("coordlib.testing.simulation.workload.locks.LATE_SHARE", 1),
+    ):
+        yield
+
+
 def granting_without_asking() -> Method:
     """Grant every acquisition at once, with rising tokens."""
     tokens = iter(range(1 << 40, 1 << 41))
@@ -546,7 +557,7 @@ BROKEN_PROMISES: dict[str, tuple[str, str, Callable[[], AbstractContextManager[A
         "locks", "locks", lambda: patched(_LockBase, "_release_gen", with_result(lambda _: False)),
     ),
     "an acknowledged release was never sent": (
-        "locks", "guards", lambda: patched(_LockBase, "_release_gen", without_release),
+        "locks", "guards", skipping_releases,
     ),
     "an acquisition that timed out stays": (
         "locks", "rest", lambda: patched(_LockBase, "_acquire_gen", without_withdrawal),

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from coordlib.api.codec import CANONICAL, encode_key, encode_name
-from coordlib.api.locks import Grant
+from coordlib.api.grants import Grant
 from coordlib.errors import CoordError, DefiniteError, IndeterminateError
 from coordlib.machine import commands
 from coordlib.machine.locks import Locks
@@ -366,6 +366,7 @@ class Claims:
 
     def claim_holder(self, lock_name: str, holder: str, **options: str) -> None:
         machine, lock = self._lock(lock_name, options)
+        lock = lock and lock.holder
         operation = self.operations.get(holder)
         if operation is not None:
             grant = self._grant(holder)

@@ -8,7 +8,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
-from coordlib.api.locks import Grant, _LockBase
+from coordlib.api.grants import Grant
+from coordlib.api.locks import _LockBase
 from coordlib.api.maps import ABSENT, _MapBase
 from coordlib.api.sequential import _SequentialBase
 from coordlib.config import Timing

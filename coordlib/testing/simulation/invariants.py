@@ -626,7 +626,7 @@ class Invariants:
             self._marks.hit(during_snapshot(opcode))
         if outcome is None:
             self._outcomes[index] = _Outcome(applied.reply, applied.effects)
-            holders = dict(self._model.holders)  # before the command
+            holders = self._model.holders  # before the command
             expired = self._model.apply(entry, applied)
             self.decisions.apply(entry, applied, holders)
             self._model.check_released_locks(process.machine)

@@ -52,6 +52,7 @@ SOMETIMES: dict[str, str] = {
     "tx_decided_out_of_order": "a transaction was decided after one that had begun later",
     "session_expired": "a session expired",
     "lock_handed_over": "a lock passed from a dead or released holder to a waiter",
+    "lock_delay_ended": "the delay after the death of a holder was over",
     "lock_holder_died": "a session ended while it held a lock",
     **{
         during_snapshot(number): f"{command.name} was applied while a snapshot was being taken"

@@ -11,16 +11,17 @@ from typing import Any, Protocol
 from coordlib.cbor import decode
 from coordlib.errors import CoordError, NotHolder, QuotaExceeded
 from coordlib.machine import Machine, commands
-from coordlib.machine.effects import Applied, LockGranted, LockWithdrawn, SessionEnded, SessionOpened
+from coordlib.machine.effects import Applied, LockGranted, SessionEnded, SessionOpened
 from coordlib.machine.ids import IdWindows
 from coordlib.machine.limits import Limits
-from coordlib.machine.locks import Locks
+from coordlib.machine.locks import Locks, Terms
 from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.node.effects import LogEvent
 from coordlib.raft.messages import Entry
 from coordlib.testing.disk import SimulatedFileSystem
+from coordlib.testing.simulation.lock_model import Claim, LockModel
 from coordlib.testing.simulation.marks import Marks
 
 __all__ = ["LogModel", "Observed", "Violation", "parts_of"]
@@ -79,7 +80,7 @@ class LogModel:
         "_sessions",
         "_token",
         "has_services_changed",
-        "holders",
+        "locks",
         "released_locks",
         "services",
         "windows",
@@ -90,17 +91,23 @@ class LogModel:
         self._replies: dict[tuple[int, int], bytes] = {}
         self._sessions: set[int] = set()
         self._ended: set[int] = set()
-        self.holders: dict[bytes, tuple[int, int, int]] = {}  # lock -> session, sequence, token
+        self.locks = LockModel()
         self.released_locks: tuple[bytes, ...] = ()  # locks that the last command releases if it commits
         self.services: dict[tuple[str, int], None] = {}  # name, session
         self.has_services_changed = False  # by the last command
         self._token = 0
         self.windows = _Windows(limits.id_workers_max)
 
+    @property
+    def holders(self) -> dict[bytes, tuple[int, int, int]]:
+        """lock -> session, sequence and token of a holder."""
+        held = [each for each in self.locks.claims if each.token]
+        return {name: (each.session, each.sequence, each.token) for each in held for name in each.names}
+
     def apply(self, entry: Entry, applied: Applied) -> set[int]:
         """Apply a command, and return the sessions that it expired."""
         log_time_ms, session, sequence, _, operation = commands.unpack_entry(entry.data)
-        self.windows.log_time_ms = max(self.windows.log_time_ms, log_time_ms)
+        now_ms = self.windows.log_time_ms = max(self.windows.log_time_ms, log_time_ms)
         self.released_locks = ()
         self.has_services_changed = False
         if session and not self._must_execute(entry.index, session, sequence, applied):
@@ -117,7 +124,7 @@ class LogModel:
             self.windows.apply(entry.index, args, applied.reply)
             return set()
         if commands.is_success(applied.reply):
-            if opcode == Locks.acquire.number:
+            if opcode in (Locks.acquire.number, Locks.claim.number):
                 results = commands.decode_reply(applied.reply)
                 if len(results) != 3:
                     raise Violation(
@@ -125,12 +132,20 @@ class LogModel:
                         f"entry {entry.index}: command {sequence} of session {session} got the reply to another one: {results}",
                     )
                 is_granted, token, _ = results
+                names = [args[1]] if opcode == Locks.acquire.number else args[1]
+                if is_granted or args[2]:
+                    self.locks.add(Claim(session, sequence, names, Terms(*args[3:])))
                 if is_granted:
-                    self._grant(entry.index, args[1], session, sequence, token)
+                    self._grant(entry.index, names[0], session, sequence, token)
             elif opcode == Locks.release.number:
-                self._release(args[1], session, args[2])
+                self.locks.release(args[1], session, args[2])
             elif opcode == Locks.break_.number:
-                self.holders.pop(args[1], None)
+                self.locks.remove(self.locks.holders(args[1]))
+            elif opcode == Locks.revoke.number:
+                self.locks.remove([each for each in self.locks.holders(args[1]) if each.until_ms])
+            elif opcode == Locks.tidy.number:
+                self._marks.hit("lock_delay_ended")
+                self.locks.remove([each for each in self.locks.claims if 0 < each.until_ms <= now_ms])
             elif opcode == Services.register.number:
                 self.services[args[1], session] = None
                 self.has_services_changed = True
@@ -150,24 +165,14 @@ class LogModel:
             self._marks.hit("service_host_died")
             del self.services[place]
             self.has_services_changed = True
-        for lock in [lock for lock, holder in self.holders.items() if holder[0] in ended]:
-            self._marks.hit("lock_holder_died")
-            del self.holders[lock]
+        if ended:
+            if any(each.token and each.session in ended for each in self.locks.claims):
+                self._marks.hit("lock_holder_died")
+            self.locks.end_sessions(ended, None if session else now_ms)
         for effect in applied.effects:
             if isinstance(effect, LockGranted):
                 self._marks.hit("lock_handed_over")
                 self._grant(entry.index, effect.lock, effect.session, effect.sequence, effect.token)
-            elif isinstance(effect, LockWithdrawn):
-                holder = next(
-                    (
-                        lock
-                        for lock, held in self.holders.items()
-                        if held[:2] == (effect.session, effect.sequence)
-                    ),
-                    None,
-                )
-                if holder is not None:
-                    del self.holders[holder]
         return ended if opcode == Sessions.expire.number else set()
 
     def _must_execute(self, index: int, session: int, sequence: int, applied: Applied) -> bool:
@@ -189,30 +194,29 @@ class LogModel:
         return False
 
     def _grant(self, index: int, lock: bytes, session: int, sequence: int, token: int) -> None:
-        holder = self.holders.get(lock)
-        if holder is not None and holder[:2] != (session, sequence):
-            raise Violation(
-                "one holder", f"entry {index} grants {lock!r} to session {session}, but {holder} holds it"
-            )
-        if holder is not None and holder[2] == token:
-            return
+        claim, what = (
+            self.locks.find(session, sequence),
+            f"entry {index} grants {lock!r} to session {session}",
+        )
         if session not in self._sessions:
-            raise Violation(
-                "one holder", f"entry {index} grants {lock!r} to session {session}, which has ended"
-            )
+            raise Violation("one holder", f"{what}, which has ended")
+        if claim is None or claim.token:
+            raise Violation("one holder", f"{what}, which does not wait for it")
+        if obstacles := self.locks.obstacles(claim):
+            raise Violation("one holder", f"{what}, but {obstacles[0]} holds it or came first")
         if token <= self._token:
             raise Violation(
                 "fencing token", f"entry {index} grants {lock!r} with token {token}, after {self._token}"
             )
-        self._token = token
-        self.holders[lock] = (session, sequence, token)
+        claim.token = token
+        self._token = token + claim.terms.tokens - 1
 
     def _decide(self, index: int, session: int, releases: list[list[Any]], results: list[Any]) -> None:
         self.released_locks = tuple(lock for lock, _ in releases)
         status, _, revision, _, _ = results
         if status == TxStatus.COMMITTED and revision == index:  # otherwise an earlier entry decided it
             for lock, sequence in releases:
-                self._release(lock, session, sequence)
+                self.locks.release(lock, session, sequence)
 
     def check_services(self, machine: Machine) -> None:
         """Check that a member lists the hosts of all services, and no others, right after the last command."""
@@ -231,11 +235,6 @@ class LogModel:
                 raise Violation(
                     "one holder", f"after a decision {lock!r} is held by {found}, expected {held}"
                 )
-
-    def _release(self, lock: bytes, session: int, sequence: int) -> None:
-        holder = self.holders.get(lock)
-        if holder is not None and holder[:2] == (session, sequence):
-            del self.holders[lock]
 
 
 class _Lease:

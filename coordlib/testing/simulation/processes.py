@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from asyncio import CancelledError
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Generator, Sequence
 from contextlib import nullcontext
 from functools import lru_cache, partial
@@ -15,7 +15,7 @@ from hashlib import sha256
 from operator import itemgetter
 from typing import Any, NamedTuple, Protocol
 
-from coordlib.api.locks import GrantCallbacks
+from coordlib.api.grants import GrantCallbacks
 from coordlib.errors import CoordError, NoQuorum
 from coordlib.eventual.clock import HybridClock
 from coordlib.eventual.replica import Replica
@@ -280,6 +280,7 @@ class SimulatedProcess(Driver):
         self.write_slow_ms = 0  # the extra time of each durable write
         self._submitted: deque[Request] = deque()
         self._questions: deque[Callable[[], None]] = deque()
+        self.kept_locks: OrderedDict[Any, Any] = OrderedDict()
         callbacks = GrantCallbacks()
         self.grant_ended = callbacks.ended
         self._listeners: list[SessionListener] = [callbacks.session_changed]

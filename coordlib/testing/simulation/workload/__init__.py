@@ -37,6 +37,7 @@ from coordlib.testing.simulation.workload.meetings import Meetings
 from coordlib.testing.simulation.workload.operators import Operators
 from coordlib.testing.simulation.workload.registers import Registers
 from coordlib.testing.simulation.workload.replicas import Replicas
+from coordlib.testing.simulation.workload.rooms import Rooms
 from coordlib.testing.simulation.workload.shelves import Shelves
 from coordlib.testing.simulation.workload.site import Marks, PromiseBroken, Service, Site, Worker
 from coordlib.testing.simulation.workload.sums import Sums
@@ -48,10 +49,11 @@ __all__ = ["SERVICES", "SOMETIMES", "Load", "Marks", "PromiseBroken", "Service",
 SERVICES: Final[tuple[type[Service], ...]] = (
     Registers, Locks, Counters, Inserts, Groups, Tickets, Ids, Bank, Shelves, Sums, Flags, Followers,
     Archive, Leases, Replicas, Journals,
-    Operators, Meetings,
+    Operators, Meetings, Rooms,
 )  # fmt: skip
 
 SOMETIMES: Final[dict[str, str]] = {
+    "acquire_cancelled": "another thread ended the wait for a lock",
     "acquire_granted_after_waiting": "a waiter got its lock",
     "acquire_refused_at_once": "an acquisition without a timeout was refused because the lock was held",
     "acquire_timed_out": "a waiter timed out, and its request was withdrawn",
@@ -83,6 +85,11 @@ SOMETIMES: Final[dict[str, str]] = {
     "journal_append_repeated": "an append with an unknown outcome was repeated with the same id",
     "journal_conflict": "a stream had another version than an append expected",
     "journal_reader_too_slow": "the next events of a subscription were dropped before it came to them",
+    "kept_lock_lent_again": "a process took a lock that it had kept, and asked nobody",
+    "lock_broken": "a holder confirmed that its lock was broken",
+    "lock_downgraded": "the writer became a reader",
+    "lock_shared": "several readers, or holders of a semaphore, relied on one lock",
+    "lock_upgraded": "a reader became the writer",
     "popitem_of_nothing": "popitem found an empty map",
     "scan_of_several_pages": "a scan needed more than one page",
     "sequential_copy_loaded_anew": "a client had missed changes of its maps, and loaded all anew",

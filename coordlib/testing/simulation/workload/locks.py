@@ -10,7 +10,8 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, Final
 
-from coordlib.api.locks import Grant, GrantState, LockInfo, _LockBase
+from coordlib.api.grants import Grant, GrantState
+from coordlib.api.locks import LockInfo, _LockBase
 from coordlib.api.maps import ABSENT
 from coordlib.errors import LockLost, LockTimeout, SessionExpired
 from coordlib.machine import commands

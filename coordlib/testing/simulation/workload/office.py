@@ -10,7 +10,8 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, NoReturn, Protocol
 
-from coordlib.api.locks import Grant, _LockBase
+from coordlib.api.grants import Grant
+from coordlib.api.locks import _LockBase
 from coordlib.api.overlay import Overlay
 from coordlib.cbor import decode, encode
 from coordlib.errors import (

@@ -1,0 +1,287 @@
+"""Locks that a process keeps between their uses: `cluster.lock(name, keep=True)`.
+
+The cluster grants the lock with a block of tokens: a `_Stock`. The process lends it to one thread or task after the other,
+each time with the next token, and asks nobody. It closes the stock when the cluster recalls it, when its tokens are used up,
+or after a second without use. A closed stock is released as soon as it has no user.
+
+Invariants: a stock has one user at a time. It is released only without a user, or after its user was marked as lost. The
+cluster accepts every token of the block as a guard. So a released grant makes no new guard, and a stock is not lent again
+while a guarded write of its last user may still be applied.
+
+There is no mutex here: the node thread must not block, and a signal handler can raise anywhere. Each race is decided by one
+step of the interpreter, and each clean-up may be repeated. The `_Queue` only gives the order: safety does not rest on it.
+
+Source: lock caching with callbacks, as in Frangipani (Thekkath et al., 1997, §6).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from coordlib.api.base import LockNode
+from coordlib.api.grants import EncodedGuard, Grant, OpenGuard
+from coordlib.api.locks import AsyncLock, Lock, LockInfo, _Attempt, _LockBase, _wait_ms
+from coordlib.errors import LockTimeout, NoQuorum
+from coordlib.machine.locks import TOKENS_MAX, Demand
+from coordlib.node.request import FOREVER_MS, Expiry, Join, OpGen, Request, SessionView, wake_all
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["AsyncKeptLock", "KeptLock"]
+
+IDLE_MS: Final = 1000
+GROWTH: Final = 16
+"""A block that was used up is followed by a larger one. So a use costs at most about so many of the cluster's tokens."""
+
+QUEUES_MAX: Final = 1024  # of a process: a quarter of `Limits.session_acquisitions_max`
+LOOK_MS: Final = 1000
+"""So often a waiter looks by itself: an interrupt may have stopped the thread that was to wake it."""
+
+_USER: Final = 0
+
+
+def _set_timer(node: LockNode, due_ms: Callable[[int], int], ring: Callable[[], None]) -> None:
+    """Have the node thread call `ring`. For `due_ms`, see `Expiry`: this one has no command to undo."""
+    timer = Expiry(Request(RequestKind.COMMAND, b""), bytes, due_ms)
+    timer.wake = ring
+    node.submit(timer)
+
+
+class _Queue:
+    """The threads and tasks of this process that wait for one lock. Only the first one asks the cluster."""
+
+    def __init__(self) -> None:
+        self.stock: _Stock | None = None  # the latest one
+        self.waiters: list[_Attempt] = []
+        self._asleep: dict[_Attempt, Request] = {}
+
+    def next(self) -> _Attempt | None:
+        """The first waiter, unless the lock is in use here."""
+        stock, first = self.stock, self.waiters[:1]
+        return first[0] if first and (stock is None or stock._is_lost or stock._user is None) else None
+
+    def sleep(self, waiter: _Attempt, join: Request) -> None:
+        self._asleep[waiter] = join
+        if waiter.is_cancelled or self.next() is waiter:
+            self.wake(waiter)
+
+    def wake(self, waiter: _Attempt | None) -> None:
+        join = None if waiter is None else self._asleep.pop(waiter, None)
+        if join is not None:
+            join.reply = b""
+            wake_all((join,))
+
+    def leave(self, waiter: _Attempt) -> None:
+        with suppress(ValueError):
+            self.waiters.remove(waiter)
+        self._asleep.pop(waiter, None)
+        self.wake(self.next())
+
+
+class _Stock(Grant):
+    """A grant of the cluster with a block of tokens. The application never sees it."""
+
+    def __init__(
+        self, lock: _Kept, queue: _Queue, granted: tuple[SessionView, int, int], tokens: int
+    ) -> None:
+        super().__init__(lock, *granted)
+        self.queue = queue
+        self.next_token = self._token
+        self.end_token = self._token + tokens
+        self.used_ms = lock._node.clock()
+        self.is_closed = False
+        self.is_wanted = False  # by others
+        self.seat: dict[
+            int, Grant
+        ] = {}  # `setdefault` decides who gets it. In the end the stock takes it itself
+
+    @property
+    def _user(self) -> Grant | None:
+        user = self.seat.get(_USER)
+        return None if user is self else user
+
+    def lend(self, lock: _Kept, attempt: _Attempt) -> Grant | None:
+        """The next grant. None if the stock is in use or closed."""
+        loan = attempt.grant = _Loan(lock, self, attempt)
+        if self.seat.setdefault(_USER, loan) is not loan:
+            return None
+        # After the seat is taken: from now on, the node thread marks the loan if the stock is lost.
+        if self.is_closed or self.next_token == self.end_token:
+            loan._released()
+            return None
+        loan._token = self.next_token
+        self.next_token += 1
+        return loan
+
+    def close(self) -> None:
+        """Lend it no more. Release it, now or when its user leaves."""
+        self.is_closed = True
+        if self.seat.setdefault(_USER, self) is self and not self._is_released:
+            self._send_release()
+            self._released()
+
+    def idle_at(self, now: int) -> int:
+        if self.is_closed:
+            return FOREVER_MS
+        return (now if self.seat else self.used_ms) + IDLE_MS
+
+    def next_size(self, now: int) -> int:
+        """How many tokens to ask for after these."""
+        if self.is_wanted or self.next_token < self.end_token or now >= self.used_ms + IDLE_MS:
+            return 1
+        return min((self.end_token - self._token) * GROWTH, TOKENS_MAX)
+
+    def _lose(self) -> None:
+        self.is_closed = True
+        if (user := self._user) is not None:
+            user._is_broken, user._is_lost = self._is_broken, True
+        super()._lose()
+        self.queue.wake(self.queue.next())
+
+    def _demanded(self, demand: int) -> None:
+        self.is_wanted = True
+        self.close()
+        super()._demanded(demand)
+
+
+class _Loan(Grant):
+    """One use of a stock."""
+
+    def __init__(self, lock: _Kept, stock: _Stock, attempt: _Attempt) -> None:
+        Grant.__init__(self, lock, stock._view, stock._sequence, 0)
+        self._owner = attempt.owner
+        self._stock = stock
+        self._open_guards: list[None] = []  # one item for each write that may still be applied
+
+    def _guard(self) -> EncodedGuard:
+        self._open_guards.append(
+            None
+        )  # before the check: a release in another thread sees it, or the check fails
+        self.ensure_held()
+        guard = OpenGuard((self._lock_name, self._token))
+        guard.resolve = self._open_guards.pop
+        return guard
+
+    def _released(self) -> None:
+        self._is_released = True
+        self._owner = None
+        stock = self._stock
+        if self._open_guards or stock.next_token == stock.end_token:
+            stock.is_closed = True
+        stock.used_ms = self._lock._node.clock()
+        if (
+            _USER in stock.seat and stock.seat[_USER] is self
+        ):  # no call: no other thread runs before the next line
+            del stock.seat[_USER]
+        if stock.is_closed:
+            stock.close()
+        if stock.queue.waiters:
+            stock.queue.wake(stock.queue.next())
+
+    _give_back = _released
+
+
+class _Kept(_LockBase):
+    """What `KeptLock` and `AsyncKeptLock` share."""
+
+    _is_kept = True
+
+    def _queue(self) -> _Queue:
+        queues, key = self._node.kept_locks, (self._lock_name, self._terms.delay_ms)
+        queue: _Queue = queues.get(key) or queues.setdefault(key, _Queue())
+        if len(queues) > QUEUES_MAX and (oldest := queues.popitem(last=False)[1].stock) is not None:
+            oldest.close()
+        return queue
+
+    def _take_at_once(self, attempt: _Attempt) -> Grant | None:
+        queue = self._node.kept_locks.get((self._lock_name, self._terms.delay_ms))
+        return None if queue is None or queue.waiters else self._borrow(queue.stock, attempt)
+
+    def _borrow(self, stock: _Stock | None, attempt: _Attempt) -> Grant | None:
+        if stock is None or stock.is_closed or not stock._view.is_valid(self._node.clock()):
+            return None
+        grant = stock.lend(self, attempt)
+        if grant is not None:
+            self._grant = grant
+        return grant
+
+    def _obtain_gen(self, timeout: float | None, attempt: _Attempt) -> OpGen[Grant]:
+        queue = self._queue()
+        deadline = FOREVER_MS if timeout is None else self._node.clock() + _wait_ms(timeout)
+        attempt.wake = queue.wake
+        try:
+            queue.waiters.append(attempt)
+            while queue.next() is not attempt:
+                yield from self._sleep_gen(queue, attempt, deadline)
+            grant = self._borrow(queue.stock, attempt) or (
+                yield from self._stock_gen(queue, attempt, deadline)
+            )
+            queue.leave(attempt)  # not in a `finally`: an interrupt in it would leave the waiter behind
+        except BaseException:
+            queue.leave(attempt)
+            raise
+        return grant
+
+    def _sleep_gen(self, queue: _Queue, attempt: _Attempt, deadline: int) -> OpGen[None]:
+        """Wait for the other threads and tasks of this process."""
+        self._check_cancelled(attempt)
+        now = self._node.clock()
+        if now >= deadline:
+            text = f"lock {self.name!r} was not granted in time: another thread or task of this process came first"
+            raise LockTimeout(text, lock=self.name)
+        join = Join(partial(queue.sleep, attempt), min(deadline, now + LOOK_MS))
+        if deadline < now + 2 * LOOK_MS:  # a Join ends up to half a second after its deadline
+            _set_timer(
+                self._node,
+                lambda _: deadline if join.reply is None else FOREVER_MS,
+                partial(queue.wake, attempt),
+            )
+        with suppress(NoQuorum):
+            yield join
+
+    def _stock_gen(self, queue: _Queue, attempt: _Attempt, deadline: int) -> OpGen[Grant]:
+        """Get a new stock from the cluster, and be its first user."""
+        now, tokens = self._node.clock(), 1
+        if queue.stock is not None:
+            queue.stock.close()
+            tokens = queue.stock.next_size(now)
+        timeout = None if deadline == FOREVER_MS else max(0, deadline - now) / 1000
+        granted = yield from self._claim_gen(timeout, attempt, self._terms._replace(tokens=tokens))
+        stock = _Stock(self, queue, granted, tokens)
+        stock.is_wanted = attempt.wait is not None
+        grant = stock.lend(self, attempt)
+        assert grant is not None  # no other thread knows the stock yet
+        if tokens > 1:
+            _set_timer(self._node, stock.idle_at, stock.close)
+        if self._register(stock) == Demand.RECALL:
+            stock._demanded(Demand.RECALL)
+        attempt.ask = None  # before others can borrow the stock: an interrupt must not withdraw it then
+        queue.stock = stock
+        return grant
+
+    def _release_gen(self, grant: Grant) -> OpGen[bool]:
+        assert isinstance(grant, _Loan)
+        was_held, stock = not grant.lost, grant._stock
+        stock.close()
+        grant._released()
+        if stock._is_released:
+            yield from super()._release_gen(stock)  # a second time, for the answer
+        return was_held
+
+    def _info_gen(self) -> OpGen[LockInfo]:
+        info = yield from super()._info_gen()
+        stock = self._queue().stock
+        if stock is None or stock._token != info.token:
+            return info
+        user = stock._user  # the cluster cannot know it
+        return LockInfo("", 0, info.waiters) if user is None else info._replace(token=user._token)
+
+
+class KeptLock(_Kept, Lock):
+    """A `Lock` with `keep=True`."""
+
+
+class AsyncKeptLock(_Kept, AsyncLock):
+    """An `AsyncLock` with `keep=True`."""

@@ -1,0 +1,67 @@
+"""CPython's own tests of locks, semaphores and conditions, on ours. docs/locks.md lists those that do not apply."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+import unittest
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+import coordlib
+
+lock_tests = pytest.importorskip("test.lock_tests", reason="this Python was installed without its test suite")
+
+NOT_APPLICABLE = {
+    "test_repr": "repr() does not ask the cluster",
+    "test_locked_repr": "the same",
+    "test_at_fork_reinit": "a forked child must not free the lock of its parent",
+}
+
+
+def semaphore(cluster: coordlib.Cluster, name: str, value: int = 1) -> object:
+    """Two tests compare the results of `acquire` with True and False."""
+    made: Any = cluster.semaphore(name, value)
+    made.acquire = lambda *args, **kwargs: bool(coordlib.Semaphore.acquire(made, *args, **kwargs))
+    return made
+
+
+def condition(cluster: coordlib.Cluster, name: str, lock: Any = None) -> object:
+    lock = lock or cluster.rlock(name)
+    return threading.Condition(lock)
+
+
+# The suite, the name of its factory, and ours.
+KINDS: dict[str, tuple[str, str, Callable[..., object]]] = {
+    "lock": ("LockTests", "locktype", lambda cluster, name: cluster.lock(name)),
+    "kept": ("LockTests", "locktype", lambda cluster, name: cluster.lock(name, keep=True)),
+    "multilock": ("LockTests", "locktype", lambda cluster, name: cluster.multilock([name, name + "+"])),
+    "rlock": ("RLockTests", "locktype", lambda cluster, name: cluster.rlock(name)),
+    "semaphore": (
+        "BoundedSemaphoreTests",
+        "semtype",
+        semaphore,
+    ),
+    "condition": ("ConditionTests", "condtype", condition),
+}
+CASES = [
+    (kind, name)
+    for kind, (suite, _, _) in KINDS.items()
+    for name in unittest.defaultTestLoader.getTestCaseNames(getattr(lock_tests, suite))
+    if name not in NOT_APPLICABLE
+]
+
+
+@pytest.mark.parametrize(("kind", "name"), CASES)
+def test_cpython(cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch, kind: str, name: str) -> None:
+    def start(function: Callable[..., object], args: tuple[Any, ...]) -> None:
+        threading.Thread(target=function, args=args).start()
+
+    # A bare thread would stay in threading.enumerate() for the tests that follow.
+    monkeypatch.setattr(lock_tests, "start_new_thread", start)
+    suite, factory, make = KINDS[kind]
+    case, names = getattr(lock_tests, suite)(name), map(str, itertools.count())
+    setattr(case, factory, lambda *args, **kwargs: make(cluster, next(names), *args, **kwargs))
+    case.debug()
