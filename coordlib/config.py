@@ -203,6 +203,8 @@ class Tuning:
 
     append_entries_max: int = 1024
     """Entries in one AppendEntries message. Others go into the next message."""
+    spare_batch_ms: int = 10
+    """Entries gather so long for a follower that commits do not need. If a needed one stalls, one write is so much later."""
     probe_size_bytes_max: int = 1 << 16
     """Bytes of entries in an AppendEntries message to a follower whose log is not known yet."""
     inflight_messages_max: int = 64

@@ -98,6 +98,7 @@ class RaftLog:
                 reads_by_lease=reads_by_lease,
                 drift_percent=timing.drift_percent,
                 append_entries_max=tuning.append_entries_max,
+                spare_batch_ticks=tuning.spare_batch_ms,
                 probe_size_bytes_max=tuning.probe_size_bytes_max,
                 inflight_messages_max=tuning.inflight_messages_max,
                 uncommitted_size_bytes_max=tuning.uncommitted_size_bytes_max,

@@ -6,6 +6,10 @@ same node leads again.
 Entries leave before the leader's own disk has them, and its copy counts only after (Thesis §10.2.1). They are
 committed in `advance_commit`.
 
+A follower is *spare* while the others commit entries before it acknowledges them. It gets entries in batches, which
+saves most of its rounds. The quorum of the last commit has no spare follower, so writes do not wait for batches. If one
+of that quorum stalls, a write waits for one batch, and the spare follower takes its place.
+
 What must not live here: votes, the end of the term. `RawNode` asks `check_quorum` and `is_removed`, and steps down.
 """
 
@@ -67,6 +71,7 @@ class Leader:
         self._quorum_check_at: int | None = None  # counts from the first tick
         self._notice_at = 0  # followers are told `_notice_index` then; 0: no notice is due
         self._notice_index = 0
+        self._batch_at = 0  # entries that wait for a spare follower leave then; 0: none wait
         self.transfer_target = ""
         self._transfer_ends_at: int | None = None  # counts from the next tick
         self.snapshots_wanted: list[str] = []  # by these followers, as the last `take_messages` found out
@@ -186,6 +191,7 @@ class Leader:
             return
         progress.match = index
         progress.wants_commits = message.wants_commits
+        progress.is_spare = index <= log.commit_index and not message.wants_commits
         if progress.next <= index:
             progress.next = index + 1
         if progress.state is _REPLICATE:
@@ -340,6 +346,9 @@ class Leader:
     ) -> None:
         config = self._config
         log = self._log
+        if progress.is_spare and self._now < progress.batch_at and progress.state is _REPLICATE:
+            self._batch_at = min(progress.batch_at, self._batch_at or progress.batch_at)
+            return
         while True:
             next_index = progress.next
             is_probe = progress.state is _PROBE
@@ -380,6 +389,8 @@ class Leader:
             progress.inflight.append(Inflight(last, size, self.round, self._now))
             progress.inflight_bytes += size
             progress.next = last + 1
+            if last == log.last_index:  # a follower that catches up does not wait
+                progress.batch_at = self._now + config.spare_batch_ticks
 
     def _want_snapshot(self, progress: Progress) -> None:
         if not self._is_recent(progress):
@@ -464,6 +475,9 @@ class Leader:
                     self.is_send_due = True
         if self._notice_at and now >= self._notice_at:
             self._send_notices()
+        if self._batch_at and now >= self._batch_at:
+            self._batch_at = 0
+            self.is_send_due = True
         if self.transfer_target:
             if self._transfer_ends_at is None:
                 self._transfer_ends_at = now + config.election_ticks_min
@@ -489,6 +503,8 @@ class Leader:
             deadline = min(deadline, self._heartbeat_at)
         if self._notice_at:
             deadline = min(deadline, self._notice_at)
+        if self._batch_at:
+            deadline = min(deadline, self._batch_at)
         if self.transfer_target:
             deadline = min(deadline, self._now if self._transfer_ends_at is None else self._transfer_ends_at)
         return deadline

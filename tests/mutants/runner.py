@@ -8,6 +8,8 @@ through these stages until a check fails:
 3. the scenarios;
 4. the tests that the defect names.
 
+A defect that the simulator cannot see gets two seeds, and then its tests.
+
 At the end, each seed that found a defect must pass without the defect.
 
 results.json keeps the results, and the next run uses them to save time: a defect gets a few times the seeds that it

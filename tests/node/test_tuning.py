@@ -22,7 +22,7 @@ from tests.node import test_calls, test_gossip, test_leadership, test_local, tes
 from tests.node.test_calls import Village
 from tests.node.test_driver import NOW, ROUTE, make_kernel
 from tests.node.test_service import TTL_MS, Leader, error_of, put, ready_leader
-from tests.raft import test_rawnode
+from tests.raft import test_rawnode, test_spare_followers
 
 
 def test_one_client_too_many_detaches_another_only_for_a_while() -> None:
@@ -192,6 +192,7 @@ REACHED: dict[str, object] = {
     "entries_retained": test_so_many_entries_stay_behind_a_snapshot,
     "chunk_size_bytes": test_transfer.test_a_snapshot_of_its_own_is_written_one_piece_a_turn,
     "append_entries_max": test_rawnode.test_messages_are_bounded_in_entries_and_bytes,
+    "spare_batch_ms": test_spare_followers.test_a_spare_follower_replaces_one_that_stalls,
     "probe_size_bytes_max": test_rawnode.test_a_probe_is_small_and_alone,
     "inflight_messages_max": test_rawnode.test_the_window_is_bounded_in_messages_and_bytes,
     "uncommitted_size_bytes_max": test_rawnode.test_uncommitted_bytes_are_bounded,

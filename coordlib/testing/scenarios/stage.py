@@ -323,7 +323,12 @@ class Stage(MessageList):
             len(names),
             timing=timing,
             # Only the command `snapshot` takes snapshots and compacts the log.
-            tuning=Tuning(snapshot_entries=1 << 40, entries_retained=0, chunk_size_bytes=chunk_size_bytes),
+            tuning=Tuning(
+                snapshot_entries=1 << 40,
+                entries_retained=0,
+                spare_batch_ms=0,
+                chunk_size_bytes=chunk_size_bytes,
+            ),
             is_sealed=is_sealed,
             reads_by_lease=reads_by_lease,
         )

@@ -1,0 +1,72 @@
+"""A follower that commits do not need gets its entries in batches."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from coordlib.raft.messages import AppendEntries
+from tests.raft.harness import drain, make_node
+
+BATCH_TICKS = 10
+
+
+class Trio:
+    """A leader "a". Its follower "b" always answers before "c"."""
+
+    def __init__(self) -> None:
+        self.nodes = {name: make_node(name, "abc", spare_batch_ticks=BATCH_TICKS) for name in "abc"}
+        self.leader = self.nodes["a"]
+        self.appends: Counter[str] = Counter()
+        while not self.leader.commit_index:
+            self.tick()
+
+    def tick(self) -> None:
+        now = self.leader.now + 1
+        for node in self.nodes.values():
+            if now >= node.deadline or node is self.leader:
+                node.tick(now)
+            self.deliver()
+
+    def deliver(self) -> None:
+        while sent := [(name, *item) for name, node in self.nodes.items() for item in drain(node)]:
+            for sender, receiver, message in sent:
+                self.appends[receiver] += type(message) is AppendEntries
+                if receiver in self.nodes:
+                    self.nodes[receiver].step(sender, message)
+
+    def write(self) -> int:
+        """Propose an entry in the next tick. Returns the ticks until its commit."""
+        self.tick()
+        began, index = self.leader.now, self.leader.propose(b"").index
+        self.deliver()
+        while self.leader.commit_index < index:
+            self.tick()
+        return self.leader.now - began
+
+
+def test_no_write_waits_for_a_batch() -> None:
+    trio = Trio()
+    assert not any(trio.write() for _ in range(100))
+    assert trio.appends["c"] <= 100 // BATCH_TICKS + 2
+    for _ in range(BATCH_TICKS):
+        trio.tick()
+    assert trio.leader.last_index == trio.nodes["c"].last_index
+
+
+def test_a_spare_follower_replaces_one_that_stalls() -> None:
+    """One write waits for one batch."""
+    trio = Trio()
+    trio.write()
+    del trio.nodes["b"]
+    assert 0 < trio.write() <= BATCH_TICKS
+    assert not any(trio.write() for _ in range(20))
+
+
+def test_a_follower_with_watches_gets_every_entry_at_once() -> None:
+    trio = Trio()
+    trio.nodes["c"].wants_commits = True
+    for _ in range(BATCH_TICKS + 2):
+        trio.write()
+    for _ in range(20):
+        trio.write()
+        assert trio.leader.commit_index == trio.nodes["c"].commit_index
