@@ -155,7 +155,8 @@ class ClientKernel:
                     return
                 if message.leader == name and message.term >= self._term:
                     self.wanted_endpoints, self.are_endpoints_current = dict(message.endpoints), True
-                elif not self.are_endpoints_current:
+                elif message.term > self._term or self._leader not in self._up:
+                    # Otherwise the leader tells its list. That of a follower may still have former members.
                     self.wanted_endpoints |= dict(message.endpoints)
                 is_news = (message.term, message.leader) != (self._term, self._leader)
                 if message.term >= self._term and message.leader and is_news:
