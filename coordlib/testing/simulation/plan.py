@@ -60,6 +60,7 @@ SMALL_SIZES: Final = {
     "scan_items_max": (1, 2),
     "scans_max": (1,),
     "snapshot_log_size_bytes": (5000,),
+    "spare_batch_ms": (0, 3),
     "probe_size_bytes_max": (300, 1),
     "uncommitted_size_bytes_max": (1000,),
     "committed_entries_max": (1, 5),
