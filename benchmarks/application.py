@@ -14,9 +14,11 @@ import os
 import resource
 import sys
 import threading
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
+from operator import attrgetter
 from time import monotonic, perf_counter_ns, sleep
 from typing import Any
 
@@ -257,15 +259,28 @@ class _ThreadApplication:
         return [self._cluster.stream(f"order-{number}") for number in range(1000)]
 
     def replay(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Subscribe from the first event on. Return how long `count` events took, and the processor time of this process."""
+        """Read a `field` of the first `count` events. Return how long that took, and the processor time of this process."""
         began, cpu_seconds = perf_counter_ns(), _cpu_seconds()
         with self._cluster.subscribe(after=0) as events:
-            for _ in islice(events, request["count"]):
-                pass
+            deque(map(attrgetter(request["field"]), islice(events, request["count"])), maxlen=0)
         return {
             "seconds": (perf_counter_ns() - began) / 1e9,
             "cpu_seconds": _cpu_seconds() - cpu_seconds,
         }
+
+    def listen(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Subscribe `after` a position. Return when each of the next `count` events came."""
+        with self._cluster.subscribe(after=request["after"]) as events:
+            return {"heard_ns": [perf_counter_ns() for _ in islice(events, request["count"])]}
+
+    def append_slowly(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Append a hundred events a second. Return when each call returned."""
+        returned_ns = []
+        for _ in range(request["count"]):
+            sleep(0.01)
+            self._cluster.stream("order-0").append(_event())
+            returned_ns.append(perf_counter_ns())
+        return {"returned_ns": returned_ns}
 
     def watch(self, request: dict[str, Any]) -> dict[str, Any]:
         """Watch "key-0" in the background."""

@@ -15,7 +15,7 @@ from benchmarks.etcd import Etcd, EtcdMissing
 from benchmarks.figures import Line, Report, quantile, quantiles
 from benchmarks.processes import Application, Fleet
 
-__all__ = ["LINES", "measure", "measure_etcd"]
+__all__ = ["LINES", "lateness", "measure", "measure_etcd"]
 
 LINES: Final = (
     "read_linearizable",
@@ -87,7 +87,7 @@ def _lateness_of_watches(report: Report, writer: Application, watcher: Applicati
         watcher.do("watch", watchers=1)
         returned_ns = writer.do("put_slowly", count=count // 20)["returned_ns"]
         sleep(0.2)
-        late += _lateness(returned_ns, watcher.do("unwatch")["heard_ns"])
+        late += lateness(returned_ns, watcher.do("unwatch")["heard_ns"])
         reads += writer.do("read", count=count // 20)["samples_us"]
     # A read at a follower is a message to the leader and one back. So half of it is a hop.
     _add(report, "watch", late, to=quantile(reads, 0.5) / 2, at_most=1.0)
@@ -108,7 +108,7 @@ def _cost_of_watches(report: Report, writer: Application, client: Application, c
         _add(report, name, own, to=quiet, at_most=1.2)
 
 
-def _lateness(returned_ns: Sequence[int], heard_ns: Sequence[int]) -> list[float]:
+def lateness(returned_ns: Sequence[int], heard_ns: Sequence[int]) -> list[float]:
     """How long after its writer the watcher heard of each change, in microseconds. It may be before."""
     assert len(returned_ns) == len(heard_ns), "a watch returns every change"
     return [(heard - returned) / 1000 for returned, heard in zip(returned_ns, heard_ns, strict=True)]
@@ -130,7 +130,7 @@ def measure_etcd(report: Report, directory: str, *, count: int) -> None:
                     call()
                     samples.append((perf_counter_ns() - start) / 1000)
                 _add(report, name, samples)
-            _add(report, "etcd_watch", _lateness(*_watch_etcd(etcd, count // 4)))
+            _add(report, "etcd_watch", lateness(*_watch_etcd(etcd, count // 4)))
     except EtcdMissing as error:
         print(f"etcd is not measured: {error}", flush=True)
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
+from benchmarks.consistency import lateness
 from benchmarks.figures import Line, Report, quantile, quantiles
 from benchmarks.processes import Fleet
 
 __all__ = ["LINES", "measure"]
 
-LINES: Final = ("append", "append_batches", "replay", "rss_events")
+LINES: Final = ("append", "subscription", "append_batches", "replay", "replay_decoded", "rss_events")
 """What `measure` reports."""
 
 ROUNDS: Final = 5
@@ -17,10 +18,10 @@ MIB: Final = 1 << 20
 
 
 def measure(report: Report, directory: str, *, count: int, events: int) -> None:
-    """Add the lines. `count` is the number of samples in each round, `events` that of events in batches."""
+    """Add the lines. `count` is the number of samples in each round, `events` that of replayed events."""
     with Fleet(directory) as fleet:
         leader = fleet.leader()
-        follower = fleet.followers(leader)[0]
+        follower, other = fleet.followers(leader)
         puts: list[float] = []
         appends: list[float] = []
         for _ in range(ROUNDS):
@@ -31,18 +32,29 @@ def measure(report: Report, directory: str, *, count: int, events: int) -> None:
         shown = f"p50 {figures['p50_us']:.0f}  p99 {figures['p99_us']:.0f} us"
         report.add(Line("append", figures, shown=shown, value=ratio, at_most=1.15, unit="x"))
 
-        leader.do("append_batches", count=events // 5)
+        follower.begin("listen", after=ROUNDS * count, count=count // 4)
+        returned_ns = other.do("append_slowly", count=count // 4)["returned_ns"]
+        figures = quantiles(lateness(returned_ns, follower.reply()["heard_ns"]))
+        # A read at a follower is a message to the leader and one back. So half of it is a hop.
+        hop_us = quantile(other.do("read", count=count)["samples_us"], 0.5) / 2
+        ratio = figures["ratio"] = round(figures["p50_us"] / hop_us, 3)
+        shown = f"p50 {figures['p50_us']:.0f} us after the writer; a hop takes {hop_us:.0f} us"
+        report.add(Line("subscription", figures, shown=shown, value=ratio, at_most=1.0, unit="x"))
+
+        appended = 5 * events
+        leader.do("append_batches", count=events // 2)  # fills the part of the log that stays in memory
         before = follower.do("process")["rss_bytes"] / MIB
-        seconds = leader.do("append_batches", count=events)["seconds"]
+        seconds = leader.do("append_batches", count=appended)["seconds"]
         after = follower.do("process")["rss_bytes"] / MIB
-        rate = events / seconds
-        figures = {"per_s": round(rate), "events": events}
+        rate = appended / seconds
+        figures = {"per_s": round(rate), "events": appended}
         report.add(Line("append_batches", figures, shown=f"{rate:.0f} events/s", value=rate, at_least=50_000))
         figures = {"before_mib": round(before, 1), "after_mib": round(after, 1)}
-        shown = f"{before:.0f} MiB before, {after:.0f} MiB after {events} events"
+        shown = f"{before:.0f} MiB before, {after:.0f} MiB after {appended} events"
         report.add(Line("rss_events", figures, shown=shown, value=after / before, at_most=1.2, unit="x"))
 
-        answer = follower.do("replay", count=events)
-        rate = events / answer["seconds"]
-        figures = {"per_s": round(rate), "cpu_seconds": round(answer["cpu_seconds"], 2)}
-        report.add(Line("replay", figures, shown=f"{rate:.0f} events/s", value=rate, at_least=200_000))
+        for name, field, at_least in (("replay", "position", 200_000), ("replay_decoded", "data", None)):
+            answer = follower.do("replay", count=events, field=field)
+            rate = events / answer["seconds"]
+            figures = {"per_s": round(rate), "cpu_seconds": round(answer["cpu_seconds"], 2)}
+            report.add(Line(name, figures, shown=f"{rate:.0f} events/s", value=rate, at_least=at_least))

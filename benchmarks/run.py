@@ -433,7 +433,7 @@ class Bench:
     def events(self) -> None:
         """Event streams: appends beside those of map keys, batches, a replay, and memory"""
         events.measure(
-            self.report, self.directory, count=self.count(1000, 100), events=self.count(1_000_000, 10_000)
+            self.report, self.directory, count=self.count(1000, 100), events=self.count(1_000_000, 2_000)
         )
 
     def locks(self) -> None:

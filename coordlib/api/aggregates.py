@@ -10,7 +10,7 @@ from __future__ import annotations
 import inspect
 import logging
 import threading
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import MISSING, dataclass, fields
 from functools import cache
@@ -263,27 +263,27 @@ class _AggregatesBase(Generic[A]):
             if len(self._cache) > self._cache_size:
                 del self._cache[next(iter(self._cache))]
 
-    def _save_gen(self, aggregate: A) -> OpGen[None]:
+    def _save_gen(self, aggregate: A, metadata: Mapping[str, Any] | None) -> OpGen[None]:
         if aggregate._refusal:
             raise UsageError(f"nothing was appended to {self._stream(aggregate.id)!r}: {aggregate._refusal}")
         aggregate._refusal = _LOADED
         if aggregate._caused:
-            stream = self._stream(aggregate.id)
-            events = [
-                event._replace(id=uuid7().bytes) for event in (*aggregate._snapshot, *aggregate._caused)
-            ]
+            events = [*aggregate._snapshot, *aggregate._caused]
+            append = self._stream(aggregate.id), aggregate.version, events, uuid7(), metadata or {}
             try:
-                where = yield from streams_of(self._node).append_gen(stream, aggregate.version, events)
+                where = yield from streams_of(self._node).append_gen(*append)
             except LeadershipLost:  # it may have happened: their ids tell whether it has
-                where = yield from streams_of(self._node).append_gen(stream, aggregate.version, events)
+                where = yield from streams_of(self._node).append_gen(*append)
             aggregate.version, aggregate.position = where
 
-    def _update_gen(self, id: str, change: Callable[[A], T], retries: int) -> OpGen[T]:
+    def _update_gen(
+        self, id: str, change: Callable[[A], T], retries: int, metadata: Mapping[str, Any] | None
+    ) -> OpGen[T]:
         while True:
             aggregate = yield from self._load_gen(id)
             result = change(aggregate)
             try:
-                yield from self._save_gen(aggregate)
+                yield from self._save_gen(aggregate, metadata)
             except VersionConflict:
                 if not retries:
                     raise
@@ -310,11 +310,11 @@ class Aggregates(_AggregatesBase[A]):
         return self._node.run(self._load_gen(id, _LOADED))
 
     @contextmanager
-    def edit(self, id: str) -> Iterator[A]:
+    def edit(self, id: str, *, metadata: Mapping[str, Any] | None = None) -> Iterator[A]:
         """
         Load the aggregate for a `with` block, and append the events that the block causes, all or none.
 
-        An exception that leaves the block appends nothing.
+        An exception that leaves the block appends nothing. `metadata` is stored with each event.
 
         Raises:
             VersionConflict: Another event was appended since the block began. Nothing was changed.
@@ -322,9 +322,16 @@ class Aggregates(_AggregatesBase[A]):
         """
         aggregate = self._node.run(self._load_gen(id))
         yield aggregate
-        self._node.run(self._save_gen(aggregate))
+        self._node.run(self._save_gen(aggregate, metadata))
 
-    def update(self, id: str, change: Callable[[A], T], *, retries: int = 10) -> T:
+    def update(
+        self,
+        id: str,
+        change: Callable[[A], T],
+        *,
+        retries: int = 10,
+        metadata: Mapping[str, Any] | None = None,
+    ) -> T:
         """
         Load the aggregate, call `change` with it, and append the events. Returns what `change` returns.
 
@@ -333,7 +340,7 @@ class Aggregates(_AggregatesBase[A]):
         Raises:
             VersionConflict: There were more conflicts than retries. Nothing was changed.
         """
-        return self._node.run(self._update_gen(id, change, retries))
+        return self._node.run(self._update_gen(id, change, retries, metadata))
 
 
 class AsyncAggregates(_AggregatesBase[A]):
@@ -348,12 +355,19 @@ class AsyncAggregates(_AggregatesBase[A]):
         return await self._node.arun(self._load_gen(id, _LOADED))
 
     @asynccontextmanager
-    async def edit(self, id: str) -> AsyncIterator[A]:
+    async def edit(self, id: str, *, metadata: Mapping[str, Any] | None = None) -> AsyncIterator[A]:
         """See `Aggregates.edit`."""
         aggregate = await self._node.arun(self._load_gen(id))
         yield aggregate
-        await self._node.arun(self._save_gen(aggregate))
+        await self._node.arun(self._save_gen(aggregate, metadata))
 
-    async def update(self, id: str, change: Callable[[A], T], *, retries: int = 10) -> T:
+    async def update(
+        self,
+        id: str,
+        change: Callable[[A], T],
+        *,
+        retries: int = 10,
+        metadata: Mapping[str, Any] | None = None,
+    ) -> T:
         """See `Aggregates.update`. `change` is a plain function."""
-        return await self._node.arun(self._update_gen(id, change, retries))
+        return await self._node.arun(self._update_gen(id, change, retries, metadata))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, ParamSpec, Self, TypeVar, Unpack, overload
 
@@ -30,7 +30,7 @@ from coordlib.api.projections import AsyncProjection, Projection
 from coordlib.api.sequential import AsyncSequentialMap
 from coordlib.api.services import AsyncService
 from coordlib.api.signals import stopped_by_signals
-from coordlib.api.streams import AsyncStream, keep_events_gen
+from coordlib.api.streams import AsyncStream, Event, ReadingAll, keep_events_gen
 from coordlib.api.subscriptions import AsyncSubscription
 from coordlib.api.transactions import (
     AsyncTransaction,
@@ -241,6 +241,18 @@ class AsyncCluster(ClusterBase):
     def stream(self, name: str) -> AsyncStream:
         """The event stream `name`. See `Cluster.stream`."""
         return AsyncStream(self._node, name)
+
+    def events(
+        self,
+        *,
+        after: int = 0,
+        backward: bool = False,
+        limit: int | None = None,
+        types: Sequence[Any] = (),
+        category: str | None = None,
+    ) -> AsyncIterator[Event]:
+        """The events that were appended so far, for `async for`. See `Cluster.events`."""
+        return ReadingAll(self._node, category, after, backward, limit, types).iterate_async(self._node)
 
     def subscribe(
         self, *, after: int | None = None, types: Sequence[Any] = (), category: str | None = None

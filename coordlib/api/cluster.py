@@ -8,7 +8,7 @@ This module imports only the code that the first lock needs. It imports the rest
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import (
     TYPE_CHECKING,
@@ -71,7 +71,7 @@ if TYPE_CHECKING:
     from coordlib.api.projections import Projection
     from coordlib.api.sequential import SequentialMap
     from coordlib.api.services import Service
-    from coordlib.api.streams import Stream
+    from coordlib.api.streams import Event, Stream
     from coordlib.api.subscriptions import Subscription
     from coordlib.api.transactions import Transaction, TransactionOptions
     from coordlib.api.values import K, V
@@ -702,6 +702,25 @@ class Cluster(ClusterBase):
             from coordlib.api.streams import Stream
 
         return Stream(self._node, name)
+
+    def events(
+        self,
+        *,
+        after: int = 0,
+        backward: bool = False,
+        limit: int | None = None,
+        types: Sequence[Any] = (),
+        category: str | None = None,
+    ) -> Iterator[Event]:
+        """
+        The events of all streams, or of a category, up to the newest one at the beginning. It takes no part in transactions.
+
+        The arguments are those of `Stream.read` and `subscribe`; `after` is a position. Raises as a subscription does.
+        """
+        with fork.importing:
+            from coordlib.api.streams import ReadingAll
+
+        return ReadingAll(self._node, category, after, backward, limit, types).iterate(self._node)
 
     def subscribe(
         self, *, after: int | None = None, types: Sequence[Any] = (), category: str | None = None

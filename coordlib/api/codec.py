@@ -69,6 +69,9 @@ def _too_large(what: str, limit: str, size: int, maximum: int) -> QuotaExceeded:
 # --- values -----------------------------------------------------------------------------------------------
 
 
+_TOO_DEEP: Final = f"values may be nested {DEPTH_MAX} deep, and this one is deeper or contains itself"
+
+
 class Unfit(Exception):
     """A part of a value does not fit. `path` leads to it, the last step first: ["[3]", ".lines"]."""
 
@@ -88,10 +91,13 @@ class _Walk:
     Checks a value, and puts tags where CBOR needs them.
 
     It ends as soon as the value is certainly too large: lists that share items can stand for more than any memory holds.
+
+    Attributes:
+        is_canonical: Whether cbor2 writes the result canonically without its canonical mode, which is much slower.
     """
 
-    def __init__(self) -> None:
-        self._size = 0  # encoded, at least
+    is_canonical = True
+    _size = 0  # encoded, at least
 
     def convert(self, value: Any, depth: int = 0) -> Any:
         """
@@ -114,29 +120,45 @@ class _Walk:
         elif kind is float:
             if not math.isfinite(value):
                 raise Unfit(f"{value} is not a finite number; use None or a str")
+            self.is_canonical = False
         elif kind is list:
-            return self._convert_all(enumerate(value), depth)
+            return self._convert_all(value, depth)
         elif kind is dict:
-            for key in value:
-                if type(key) is not str:
-                    raise Unfit(f"keys of a dict must be str, and it has {key!r:.50}")
-            keys = self._convert_all(zip(value, value, strict=True), depth)
-            return dict(zip(keys, self._convert_all(value.items(), depth), strict=True))
+            return self._convert_dict(value, depth)
         elif kind is tuple:
-            return cbor2.CBORTag(OBJECT_TAG, ["python/tuple", *self._convert_all(enumerate(value), depth)])
+            return cbor2.CBORTag(OBJECT_TAG, ["python/tuple", *self._convert_all(value, depth)])
         elif value is not None and kind is not bytes and kind is not bool:
             return _tag(value)
         return value
 
-    def _convert_all(self, items: Iterable[tuple[object, Any]], depth: int) -> list[Any]:
+    def _convert_dict(self, value: dict[Any, Any], depth: int) -> dict[str, Any]:
         if depth == DEPTH_MAX:
-            raise Unfit(f"values may be nested {DEPTH_MAX} deep, and this one is deeper or contains itself")
+            raise Unfit(_TOO_DEEP)
+        for key in value:
+            if type(key) is not str:
+                raise Unfit(f"keys of a dict must be str, and it has {key!r:.50}")
+        converted = {}
+        for key in sorted(sorted(value), key=len) if len(value) > 1 else value:
+            self._size += len(key)
+            try:
+                if not key.isascii():
+                    _check_text(key)
+                    self.is_canonical = False  # keys are sorted by their number of bytes
+                converted[key] = self.convert(value[key], depth + 1)
+            except Unfit as unfit:
+                unfit.path.append(f"[{key!r:.50}]")
+                raise
+        return converted
+
+    def _convert_all(self, items: Iterable[Any], depth: int) -> list[Any]:
+        if depth == DEPTH_MAX:
+            raise Unfit(_TOO_DEEP)
         converted = []
-        for place, item in items:
+        for place, item in enumerate(items):
             try:
                 converted.append(self.convert(item, depth + 1))
             except Unfit as unfit:
-                unfit.path.append(f"[{place!r:.50}]")
+                unfit.path.append(f"[{place}]")
                 raise
         return converted
 
@@ -201,10 +223,12 @@ def encode_value(value: Any, root: str = "value") -> bytes:
         UsageError: A part of it cannot be stored.
         QuotaExceeded: Longer than 1 MiB.
     """
+    walk = _Walk()
     try:
-        data = cbor.encode_canonical(_Walk().convert(value))
+        converted = walk.convert(value)
     except Unfit as unfit:
         raise unfit.refusal(root) from None
+    data = cbor.encode(converted) if walk.is_canonical else cbor.encode_canonical(converted)
     if len(data) > VALUE_SIZE_BYTES_MAX:
         raise _too_large("the value", "value_size_bytes_max", len(data), VALUE_SIZE_BYTES_MAX)
     return data

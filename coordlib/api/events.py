@@ -56,8 +56,6 @@ class NewEvent(NamedTuple):
     type: str
     data: bytes
     schema: int = 1  # the version of its fields
-    id: bytes = b""  # b"": a new one
-    metadata: Mapping[str, Any] = {}
 
 
 class RecordedEvent(NamedTuple):

@@ -117,12 +117,13 @@ class FollowerBase(Generic[T]):
 
     def _take(self) -> T:
         """Return the next one. If Ctrl-C comes before that, the next call returns it."""
+        found = self._found
         try:
-            shown = self._show(self._found[0])
+            shown = self._show(found[0])
         except CoordError:  # it cannot be read
-            self._found.popleft()
+            found.popleft()
             raise
-        del self._found[0]  # without a call after it, where Ctrl-C could come
+        del found[0]  # without a call after it, where Ctrl-C could come
         return shown
 
     def _begin_gen(self) -> OpGen[None]:

@@ -5,19 +5,20 @@ is in.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
+from uuid import UUID
 
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.codec import decode_value, encode_name, encode_value
 from coordlib.api.events import NewEvent, RecordedEvent
 from coordlib.api.grants import EncodedGuard
 from coordlib.api.overlay import Enclosing, Overlay, enclosing
-from coordlib.errors import VersionConflict
+from coordlib.errors import UsageError, VersionConflict
 from coordlib.ids.uuid7 import uuid7
 from coordlib.machine import commands
 from coordlib.machine.commands import UINT_MAX, Part
-from coordlib.machine.streams import ANY, EXISTS, StoredEvent, Streams
+from coordlib.machine.streams import ANY, EXISTS, Event, StoredEvent, Streams, fields_of
 from coordlib.node.request import OpGen, Request
 from coordlib.wire.messages import RequestKind
 
@@ -25,6 +26,8 @@ __all__ = ["Page", "ReplicatedStreams", "streams_of", "unpack"]
 
 SCHEMA: Final = "schema"
 """The key in the metadata under which the version of an event's fields is stored."""
+
+_ID_MAX: Final = (1 << 128) - 1
 
 
 class Page(NamedTuple):
@@ -43,27 +46,36 @@ class ReplicatedStreams:
         self._node = node
 
     def append_gen(
-        self, stream: str, expected: int, events: Sequence[NewEvent], guard: EncodedGuard = None
+        self,
+        stream: str,
+        expected: int,
+        events: Sequence[NewEvent],
+        id: UUID | None,
+        metadata: Mapping[str, Any],
+        guard: EncodedGuard = None,
     ) -> OpGen[tuple[int, int]]:
         """
         Append events, and return version and position of the last one.
 
         If these events were appended before, which their ids tell, the first result is returned.
 
+        Args:
+            id: Of the first event. The others have the following numbers. None: a new one.
+
         Raises:
             VersionConflict: The stream is not as expected.
         """
-        packed = [_pack(event) for event in events]
+        packed = _pack(events, id, metadata)
         body = Streams.append.encode_guarded(guard, encode_name(stream, "stream"), expected, packed)
         try:
             version, position, _ = yield from ask_gen(self._node, RequestKind.COMMAND, body)
         except VersionConflict as conflict:
             last = expected + len(events)
-            if expected < 0 or conflict.version <= last or not all(event.id for event in events):
+            if expected < 0 or conflict.version <= last or id is None:
                 raise
-            # Others have gone on from there. Are these the events that follow the expected version?
-            page = yield from self.page_gen(stream, expected, last + 1)
-            if [event.id for event in page.events] != [id for id, *_ in packed]:
+            # Others have gone on from there. Is the last of these events at its place?
+            page = yield from self.page_gen(stream, last - 1, last + 1)
+            if [event.id for event in page.events] != [packed[-1][0]]:
                 raise
             return last, page.events[-1].position
         return version, position
@@ -124,7 +136,13 @@ class TransactionStreams(ReplicatedStreams):
         return [] if written is None else written[2]
 
     def append_gen(
-        self, stream: str, expected: int, events: Sequence[NewEvent], guard: EncodedGuard = None
+        self,
+        stream: str,
+        expected: int,
+        events: Sequence[NewEvent],
+        id: UUID | None,
+        metadata: Mapping[str, Any],
+        guard: EncodedGuard = None,
     ) -> OpGen[tuple[int, int]]:
         """Neither the position is known yet, nor the version if any one was expected: these are 0."""
         name = encode_name(stream, "stream")
@@ -139,7 +157,7 @@ class TransactionStreams(ReplicatedStreams):
                     version=version,
                 )
             version += len(events)
-        new = [_pack(event) for event in events]
+        new = _pack(events, id, metadata)
         self._overlay.write(question, Streams.append_events.part(name, [*waiting, *new]), guard)
         return version, 0
 
@@ -182,20 +200,29 @@ def streams_of(node: Node, within: Enclosing | None = None) -> ReplicatedStreams
     return ReplicatedStreams(node) if found is None else TransactionStreams(node, found.overlay)
 
 
-def _pack(event: NewEvent) -> tuple[bytes, str, bytes, bytes]:
-    metadata = dict(event.metadata) if event.schema == 1 else {**event.metadata, SCHEMA: event.schema}
-    return event.id or uuid7().bytes, event.type, event.data, encode_value(metadata) if metadata else b""
+def _pack(events: Sequence[NewEvent], id: UUID | None, metadata: Mapping[str, Any]) -> list[Event]:
+    """Events as the machine takes them."""
+    if SCHEMA in metadata:
+        raise UsageError(f"{SCHEMA!r} has a meaning already in the metadata: choose another key")
+    plain = encode_value(dict(metadata), "metadata") if metadata else b""
+    return [
+        (
+            (number & _ID_MAX).to_bytes(16),
+            type,
+            data,
+            plain if schema == 1 else encode_value({**metadata, SCHEMA: schema}),
+        )
+        for number, (type, data, schema) in enumerate(events, (id or uuid7()).int)
+    ]
 
 
 def unpack(stored: bytes) -> RecordedEvent:
     """An event as the machine returns it."""
-    return _recorded(StoredEvent.unpack(stored))
+    return _recorded(fields_of(stored))
 
 
-def _recorded(event: StoredEvent) -> RecordedEvent:
+def _recorded(event: tuple[Any, ...]) -> RecordedEvent:
     position, version, time_ms, id, stream, type, metadata, data = event
-    if not metadata:
-        return RecordedEvent(type, data, 1, stream.decode(), version, position, time_ms, id, {})
-    known = decode_value(metadata)
-    schema = known.pop(SCHEMA, 1)
-    return RecordedEvent(type, data, schema, stream.decode(), version, position, time_ms, id, known)
+    known = decode_value(metadata) if metadata else {}
+    fields = type, data, known.pop(SCHEMA, 1), stream.decode(), version, position, time_ms, id, known
+    return tuple.__new__(RecordedEvent, fields)  # twice as fast as the constructor

@@ -18,7 +18,7 @@ from coordlib.api.codec import encode_name, encode_value
 from coordlib.api.events import NewEvent, RecordedEvent, reader_of, type_of
 from coordlib.api.grants import Guard, guard_of
 from coordlib.api.overlay import Enclosing, enclosing
-from coordlib.api.stream_backends import SCHEMA, Page, ReplicatedStreams, streams_of
+from coordlib.api.stream_backends import ReplicatedStreams, streams_of, unpack
 from coordlib.config import milliseconds
 from coordlib.errors import UsageError
 from coordlib.machine import streams as machine
@@ -34,7 +34,9 @@ __all__ = [
     "AsyncStream",
     "Event",
     "Readers",
+    "ReadingAll",
     "Stream",
+    "encode_category",
     "keep_events_gen",
 ]
 
@@ -43,6 +45,7 @@ ANY: Final = machine.ANY
 EXISTS: Final = machine.EXISTS
 
 AGE_MS_MAX: Final = 100 * 366 * 86_400_000
+_PLAIN: Final = dict | tuple | list | str | bytes | int | float | None
 
 
 class Appended(NamedTuple):
@@ -120,6 +123,20 @@ class Event:
         """What was appended beside the data."""
         return self._recorded.metadata
 
+    @property
+    def schema(self) -> int:
+        """The version that its fields had when it was appended: see `coordlib.event`."""
+        return self._recorded.schema
+
+    def as_cause(self) -> dict[str, Any]:
+        """
+        Metadata for the events that this one causes: `stream.append(..., metadata=event.as_cause())`.
+
+        "causation_id" is the id of this event. "correlation_id" is the same for a whole chain of causes: the id of its first
+        event, unless that one had a "correlation_id" of its own.
+        """
+        return {"causation_id": self.id, "correlation_id": self.metadata.get("correlation_id", self.id)}
+
 
 class Readers:
     """
@@ -151,60 +168,95 @@ class Readers:
 
 
 class _Reading:
-    """Reads a stream page by page, up to the version that it had at the beginning."""
+    """Reads page by page, up to the event that was the newest one at the beginning."""
 
-    def __init__(
-        self,
-        backend: ReplicatedStreams,
-        stream: str,
-        after: int,
-        is_backward: bool,
-        limit: int | None,
-        types: Sequence[Any],
-    ) -> None:
+    def __init__(self, after: int, is_backward: bool, limit: int | None, types: Sequence[Any]) -> None:
         for what, number in (("after", after), ("limit", limit)):
             if number is not None and (type(number) is not int or number < 0):
                 raise UsageError(f"{what} is a number of events; got {number!r}")
-        self._backend = backend
-        self._stream = stream
         self._after = after
-        self._before: int | None = None
+        self._before = UINT_MAX
         self._is_backward = is_backward
-        self._left = limit
+        self._left = UINT_MAX if limit is None else min(limit, UINT_MAX)
         self._readers = Readers(types)
-        self._revision = 0
-        self._is_done = limit == 0
+        self._revision = 0  # of the last page. Any member that has reached it can return the next one
+        self._is_more = True
+
+    def _page_gen(self) -> OpGen[list[RecordedEvent]]:
+        """Read a page, and move the bounds past it."""
+        raise NotImplementedError
 
     def next_gen(self) -> OpGen[list[Event]]:
         """The next events. None of them: this is the end."""
+        readers = self._readers
         found: list[Event] = []
-        while not found and not self._is_done:
-            limit = machine.PAGE_EVENTS_MAX
-            if self._left is not None and not self._readers.names:
-                limit = min(limit, self._left)
-            page: Page = yield from self._backend.page_gen(
-                self._stream,
-                self._after,
-                self._before,
-                is_backward=self._is_backward,
-                limit=limit,
-                revision=self._revision,
-            )
-            self._revision = page.revision  # from here on, any member can answer
-            self._is_done = not page.is_more
-            if not page.events:
-                break
-            if self._is_backward:
-                self._before = page.events[-1].version
-            else:
-                self._after = page.events[-1].version
-                self._before = self._before or page.version + 1
-            readers = self._readers
-            found = [readers.read(event) for event in page.events if readers.is_wanted(event)][: self._left]
-            if self._left is not None:
-                self._left -= len(found)
-                self._is_done |= not self._left
+        while not found and self._is_more and self._left:
+            events = yield from self._page_gen()
+            found = [readers.read(event) for event in events if readers.is_wanted(event)][: self._left]
+            self._left -= len(found)
         return found
+
+    def iterate(self, node: Runner) -> Iterator[Event]:
+        return itertools.chain.from_iterable(iter(lambda: node.run(self.next_gen()), []))
+
+    async def iterate_async(self, node: Runner) -> AsyncIterator[Event]:
+        while events := await node.arun(self.next_gen()):
+            for event in events:
+                yield event
+
+
+class _ReadingOne(_Reading):
+    """Reads one stream. The bounds are versions."""
+
+    def __init__(self, backend: ReplicatedStreams, stream: str, *how: Any) -> None:
+        super().__init__(*how)
+        self._backend = backend
+        self._stream = stream
+
+    def _page_gen(self) -> OpGen[list[RecordedEvent]]:
+        version, self._revision, is_more, events = yield from self._backend.page_gen(
+            self._stream,
+            self._after,
+            self._before,
+            is_backward=self._is_backward,
+            limit=machine.PAGE_EVENTS_MAX if self._readers.names else self._left,
+            revision=self._revision,
+        )
+        self._is_more = is_more and bool(events)
+        if events and self._is_backward:
+            self._before = events[-1].version
+        elif events:
+            self._after, self._before = events[-1].version, min(self._before, version + 1)
+        return events
+
+
+class ReadingAll(_Reading):
+    """Reads all streams, or those of a category. The bounds are positions."""
+
+    def __init__(self, node: Node, category: str | None, *how: Any) -> None:
+        super().__init__(*how)
+        self._node = node
+        self._category = encode_category(category)
+        self._count = self._left
+
+    def _page_gen(self) -> OpGen[list[RecordedEvent]]:
+        body = machine.Streams.scan.encode(
+            self._after, self._before, self._is_backward, self._category, self._readers.names, self._count
+        )
+        kind = RequestKind.LOCAL_QUERY if self._revision else RequestKind.QUERY
+        reply = yield from ask_gen(self._node, kind, body, self._revision)
+        self._revision, self._after, self._before, events = reply
+        self._is_more = self._after + 1 < self._before
+        self._count = min(8 * self._count, UINT_MAX)  # if this page is not enough, few events are wanted
+        return [unpack(event) for event in events]
+
+
+def encode_category(category: str | None) -> bytes | None:
+    """Encode the category of streams. None stands for all streams."""
+    name = None if category is None else encode_name(category, "category")
+    if name and b"-" in name:
+        raise UsageError(f"a category is the part of a stream's name before the first '-'; got {category!r}")
+    return name
 
 
 class _StreamBase:
@@ -234,17 +286,14 @@ class _StreamBase:
     ) -> OpGen[Appended]:
         if type(expected) is not int or expected < EXISTS:
             raise UsageError(f"expected is a version, NO_STREAM, EXISTS or ANY; got {expected!r}")
-        if SCHEMA in (metadata or ()):
-            raise UsageError(f"{SCHEMA!r} has a meaning already in the metadata: choose another key")
-        new = [_encode(event, metadata or {}) for event in (events if type(events) is list else [events])]
+        new = [_encode(event) for event in (events if type(events) is list else [events])]
         if not new:
             raise UsageError("there is no event to append")
-        if id is not None:
-            if not isinstance(id, UUID):
-                raise UsageError(f"id is a UUID; got {id!r}")
-            new = [event._replace(id=_following(id, place)) for place, event in enumerate(new)]
+        if id is not None and not isinstance(id, UUID):
+            raise UsageError(f"id is a UUID; got {id!r}")
         guard_data = guard_of(guard, self._node)
-        return Appended(*(yield from self._backend.append_gen(self.name, expected, new, guard_data)))
+        where = yield from self._backend.append_gen(self.name, expected, new, id, metadata or {}, guard_data)
+        return Appended(*where)
 
     def _version_gen(self) -> OpGen[int]:
         page = yield from self._backend.page_gen(self.name, UINT_MAX)
@@ -258,7 +307,7 @@ class _StreamBase:
         return int(version)
 
     def _reading(self, after: int, backward: bool, limit: int | None, types: Sequence[Any]) -> _Reading:
-        return _Reading(self._backend, self.name, after, backward, limit, types)
+        return _ReadingOne(self._backend, self.name, after, backward, limit, types)
 
 
 def keep_events_gen(node: Node, count: int | None, seconds: float | None) -> OpGen[None]:
@@ -269,19 +318,15 @@ def keep_events_gen(node: Node, count: int | None, seconds: float | None) -> OpG
     yield from ask_gen(node, RequestKind.COMMAND, machine.Streams.retain.encode(count or 0, age_ms))
 
 
-def _encode(event: Any, metadata: Mapping[str, Any]) -> NewEvent:
+def _encode(event: Any) -> NewEvent:
     if type(event) is tuple and len(event) == 2 and type(event[0]) is str and type(event[1]) is dict:
         name, fields = event
-        return NewEvent(name, encode_value(fields, "event"), metadata=metadata)
-    if isinstance(event, dict | tuple | list | str | bytes | int | float | None):
+        return NewEvent(name, encode_value(fields, "event"))
+    if isinstance(event, _PLAIN):
         raise UsageError(
             f"an event is an object of a class, such as a dataclass, or a pair of a type's name and a dict; got {event!r:.50}"
         )
-    return type_of(type(event)).encode(event)._replace(metadata=metadata)
-
-
-def _following(id: UUID, place: int) -> bytes:
-    return ((id.int + place) % (1 << 128)).to_bytes(16)
+    return type_of(type(event)).encode(event)
 
 
 class Stream(_StreamBase):
@@ -345,8 +390,7 @@ class Stream(_StreamBase):
             limit: At most so many.
             types: Only events of these types. Give the classes of events to get their objects, or names to get dicts.
         """
-        reading = self._reading(after, backward, limit, types)
-        return itertools.chain.from_iterable(iter(lambda: self._node.run(reading.next_gen()), []))
+        return self._reading(after, backward, limit, types).iterate(self._node)
 
     def version(self) -> int:
         """How many events it has had. 0: there is no such stream."""
@@ -389,12 +433,7 @@ class AsyncStream(_StreamBase):
         self, *, after: int = 0, backward: bool = False, limit: int | None = None, types: Sequence[Any] = ()
     ) -> AsyncIterator[Event]:
         """See `Stream.read`. For `async for`."""
-        return self._iterate(self._reading(after, backward, limit, types))
-
-    async def _iterate(self, reading: _Reading) -> AsyncIterator[Event]:
-        while events := await self._node.arun(reading.next_gen()):
-            for event in events:
-                yield event
+        return self._reading(after, backward, limit, types).iterate_async(self._node)
 
     async def version(self) -> int:
         """See `Stream.version`."""

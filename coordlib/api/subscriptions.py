@@ -7,10 +7,9 @@ from functools import lru_cache, partial
 from typing import Any, Final
 
 from coordlib.api.base import Runner
-from coordlib.api.codec import encode_name
 from coordlib.api.following import AsyncFollower, Follower, FollowerBase
 from coordlib.api.stream_backends import ReplicatedStreams, unpack
-from coordlib.api.streams import Event, Readers
+from coordlib.api.streams import Event, Readers, encode_category
 from coordlib.errors import UsageError
 from coordlib.machine.streams import StoredEvent, Streams
 from coordlib.node.request import OpGen
@@ -32,7 +31,7 @@ class _SubscriptionBase(FollowerBase[Event]):
         if after is not None and (type(after) is not int or after < 0):
             raise UsageError(f"after is a position, as events and subscriptions have it; got {after!r}")
         self._readers = Readers(types)
-        name = None if category is None else encode_name(category, "category")
+        name = encode_category(category)
         super().__init__(node, partial(_question, name, tuple(self._readers.names)), after)
 
     @property

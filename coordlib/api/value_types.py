@@ -32,6 +32,7 @@ __all__ = ["codec_for"]
 
 _NOT_JSON: Final = (bytes, datetime, date, Decimal, UUID)
 _PLAIN: Final = (NoneType, bool, int, float, str, *_NOT_JSON)
+_CONTAINERS: Final = (dict, list, tuple, set, frozenset)
 
 
 def codec_for(value_type: Any) -> Codec:
@@ -67,6 +68,8 @@ def _convert(kind: Any, value: Any, *, is_stored: bool) -> Any:
         return float(value)
     if kind in _PLAIN:
         return _expect(kind, value)
+    if isinstance(kind, type) and kind not in _CONTAINERS:
+        return _restore(kind, value) if is_stored else _take_apart(kind, _expect(kind, value))
     if isinstance(kind, NewType):
         return _convert(kind.__supertype__, value, is_stored=is_stored)
     container, arguments = get_origin(kind) or kind, get_args(kind)
@@ -89,8 +92,6 @@ def _convert(kind: Any, value: Any, *, is_stored: bool) -> Any:
             arguments = (*arguments, Any)[:1] * len(value)
         items = _convert_parts(enumerate(value), arguments.__getitem__, "[{}]", is_stored).values()
         return sorted(items, key=encode_value) if is_set and not is_stored else container(items)
-    if isinstance(kind, type):
-        return _restore(kind, value) if is_stored else _take_apart(kind, _expect(kind, value))
     raise _unknown(kind)
 
 

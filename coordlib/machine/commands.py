@@ -137,7 +137,7 @@ Word: TypeAlias = Annotated[str, _check_word]  # a text that is not empty
 Identity: TypeAlias = Annotated[bytes, _check_identity]
 
 
-def _check_of(hint: Any) -> Check:
+def check_of(hint: Any) -> Check:
     """The check that an annotation stands for."""
     if hint is bool:
         return _check_bool
@@ -150,9 +150,9 @@ def _check_of(hint: Any) -> Check:
     if origin is Sequence:
         return _sized(hint, "")
     if origin is tuple:
-        return _record([_check_of(part) for part in parts])
+        return _record([check_of(part) for part in parts])
     if len(parts) == 2 and parts[1] is type(None):
-        return _optional(_check_of(parts[0]))
+        return _optional(check_of(parts[0]))
     raise TypeError(
         f"{hint!r} does not say which values are accepted. If it is text: modules of kinds have no "
         "`from __future__ import annotations`"
@@ -168,11 +168,13 @@ def _optional(check: Check) -> Check:
 
 
 def _record(checks: list[Check]) -> Check:
+    places = list(enumerate(checks))
+
     def check_record(value: Any, limits: Limits) -> None:
         if type(value) is not list or len(value) != len(checks):
             raise malformed(f"not a list of {len(checks)}")
-        for check, item in zip(checks, value, strict=True):
-            check(item, limits)
+        for place, check in places:
+            check(value[place], limits)
 
     return check_record
 
@@ -190,7 +192,7 @@ def _sized_bytes(limit: str) -> Check:
 def _sized(hint: Any, limit: str) -> Check:
     """A sequence or a mapping. An empty `limit` is none."""
     expected: type[Any] = dict if get_origin(hint) is Mapping else list
-    checks = [_check_of(part) for part in get_args(hint)]
+    checks = [check_of(part) for part in get_args(hint)]
 
     def check_sized(value: Any, limits: Limits) -> None:
         if type(value) is not expected:
@@ -251,7 +253,7 @@ class Declared(Generic[P, R]):
         code = function.__code__
         self._names = code.co_varnames[first : code.co_argcount]
         # The types themselves: modules of kinds have no `from __future__ import annotations`, which makes text of them.
-        self.checks = tuple([_check_of(function.__annotations__[name]) for name in self._names])
+        self.checks = tuple([check_of(function.__annotations__[name]) for name in self._names])
         defaults = function.__defaults__ or ()
         self._defaults = dict(zip(self._names[len(self._names) - len(defaults) :], defaults, strict=True))
 
@@ -394,7 +396,7 @@ QueryPart: TypeAlias = Annotated[Part, lambda value, limits: _declared(value, QU
 
 # --- bytes of commands and queries ------------------------------------------------------------------------
 
-_check_guard = _check_of(tuple[Name, Uint])
+_check_guard = check_of(tuple[Name, Uint])
 
 
 def _read(data: bytes) -> Any:

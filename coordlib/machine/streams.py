@@ -29,6 +29,7 @@ from coordlib.machine.commands import (
     Topics,
     Uint,
     Word,
+    check_of,
     check_uint,
     command,
     condition,
@@ -41,7 +42,7 @@ from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, Limits
 from coordlib.machine.table import BytesTable
 
-__all__ = ["ANY", "EXISTS", "NO_STREAM", "StoredEvent", "Streams"]
+__all__ = ["ANY", "EXISTS", "NO_STREAM", "StoredEvent", "Streams", "fields_of"]
 
 NO_STREAM = 0
 ANY = -1
@@ -50,6 +51,7 @@ EXISTS = -2
 
 STRIDE = 32
 PAGE_EVENTS_MAX = 128  # of one stream: each costs two reads, of 0.2 ms if they are not in the page cache
+SCAN_EVENTS_MAX = 1024
 PAGE_BYTES_MAX = 1024 * 1024
 _TIMES_MAX = 1000
 _EVENT = struct.Struct(">QQQ16sHHIB")
@@ -73,23 +75,18 @@ class StoredEvent(NamedTuple):
 
     @classmethod
     def unpack(cls, stored: bytes) -> Self:
-        position, version, time_ms, id, stream_size, type_size, metadata_size, levels = _EVENT.unpack_from(
-            stored
-        )
-        stream = _EVENT.size + 8 * levels
-        type = stream + stream_size
-        metadata = type + type_size
-        data = metadata + metadata_size
-        return cls(
-            position,
-            version,
-            time_ms,
-            id,
-            stored[stream:type],
-            stored[type:metadata].decode(),
-            stored[metadata:data],
-            stored[data:],
-        )
+        return cls(*fields_of(stored))
+
+
+def fields_of(stored: bytes) -> tuple[int, int, int, bytes, bytes, str, bytes, bytes]:
+    """The fields of a `StoredEvent`. A plain tuple is made much faster."""
+    position, version, time_ms, id, stream_size, type_size, metadata_size, levels = _EVENT.unpack_from(stored)
+    stream = _EVENT.size + 8 * levels
+    type = stream + stream_size
+    metadata = type + type_size
+    data = metadata + metadata_size
+    kind = stored[type:metadata].decode()
+    return position, version, time_ms, id, stored[stream:type], kind, stored[metadata:data], stored[data:]
 
 
 class _Place(NamedTuple):
@@ -111,7 +108,27 @@ def _check_expected(value: Any, limits: Limits) -> None:
 Expected: TypeAlias = Annotated[int, _check_expected]
 Content: TypeAlias = Annotated[bytes, "value_size_bytes_max"]
 Event: TypeAlias = tuple[Identity, Word, Content, Content]  # id, type, data, metadata
-Events: TypeAlias = Annotated[Sequence[Event], "append_events_max"]
+_check_each_event = check_of(Annotated[Sequence[Event], "append_events_max"])
+
+
+def _check_events(value: Any, limits: Limits) -> None:
+    """Accept the usual events without a call for each field. `_check_each_event` judges all others."""
+    if type(value) is list and len(value) <= limits.append_events_max:
+        word_max, size_max = limits.name_size_bytes_max // 4, limits.value_size_bytes_max
+        for event in value:
+            if type(event) is not list or len(event) != 4:
+                break
+            id, word, data, metadata = event
+            if not (type(id) is type(data) is type(metadata) is bytes and type(word) is str):
+                break
+            if len(id) != 16 or not 0 < len(word) <= word_max or len(data) + len(metadata) > size_max:
+                break
+        else:
+            return
+    _check_each_event(value, limits)
+
+
+Events: TypeAlias = Annotated[Sequence[Event], _check_events]
 
 Changes: TypeAlias = dict[bytes, Sequence[Event]]
 """The new events, by stream."""
@@ -228,10 +245,12 @@ class Streams(Kind):
             for id, type, data, metadata in events:
                 version += 1
                 kind = type.encode()
-                sizes = len(name), len(kind), len(metadata), len(trail) // 8
-                head = _EVENT.pack(position, version, now_ms, id, *sizes)
+                head = _EVENT.pack(
+                    position, version, now_ms, id, len(name), len(kind), len(metadata), len(trail) // 8
+                )
                 stored.append(b"".join((head, trail, name, kind, metadata, data)))
-                trail = _extended(trail, version, position)
+                levels = 1 if version % STRIDE else _levels(version)
+                trail = position.to_bytes(8) * levels + trail[8 * levels :]
                 position += 1
             self.streams.put(name, _END.pack(version, id) + trail)
             self.context.effects.append(EventsAppended(self.next, stored))
@@ -315,21 +334,12 @@ class Streams(Kind):
         Raises:
             RevisionCompacted: Events after this position were dropped.
         """
-        first = self._oldest
-        if 0 < after < first - 1:
-            raise RevisionCompacted(
-                f"the events from position {after + 1} to {first - 1} are no longer kept",
-                revision=after,
-                oldest=first,
-            )
-        position = max(after + 1, first)
+        position = self._following(after)
         if position >= self.next:
             return after, []
         events = self.context.events.read(position, self.next - position, min(limit_bytes, PAGE_BYTES_MAX))
         after = position + len(events) - 1
-        if category is not None or types:
-            events = [event for event in events if _is_wanted(event, category, types)]
-        return after, events
+        return after, _wanted(events, category, types)
 
     @feed.waits_for
     def _feed_topics(
@@ -362,6 +372,48 @@ class Streams(Kind):
     def span(self) -> Reply:
         """Reply: position of the oldest event that is kept, of the newest event, and the arguments of `retain`."""
         return self.first, self.next - 1, self.keep_events, self.keep_ms
+
+    @query(92)
+    def scan(
+        self,
+        after: Uint,
+        before: Uint,
+        is_backward: bool,
+        category: Name | None,
+        types: Sequence[Word],
+        count: Uint,
+    ) -> Reply:
+        """
+        One page of all streams: the events between two positions, the oldest or the newest ones first. See `feed`.
+
+        Reply: log index of this moment, `after` and `before` of the next page, [event, ...].
+
+        Args:
+            count: At most so many events are looked at.
+        """
+        first, stop = self._following(after), min(before, self.next)
+        if first >= stop:
+            return self.context.index, after, 0, []
+        count = min(max(1, count), SCAN_EVENTS_MAX, stop - first)
+        position = stop - count if is_backward else first
+        events = self.context.events.read(position, count, PAGE_BYTES_MAX)
+        if not is_backward:
+            return self.context.index, position + len(events) - 1, stop, _wanted(events, category, types)
+        while position + len(events) < stop:  # the page is full, or the file has ended
+            position = max(position + len(events), stop - len(events))
+            events = self.context.events.read(position, stop - position, PAGE_BYTES_MAX)
+        return self.context.index, after, position, _wanted(events[::-1], category, types)
+
+    def _following(self, after: int) -> int:
+        """The position that follows another one. Raises as `feed` does."""
+        first = self._oldest
+        if 0 < after < first - 1:
+            raise RevisionCompacted(
+                f"the events from position {after + 1} to {first - 1} are no longer kept",
+                revision=after,
+                oldest=first,
+            )
+        return max(after + 1, first)
 
     # --- reading a stream ---------------------------------------------------------------------------------
 
@@ -474,12 +526,12 @@ def _check_version(version: int, expected: int) -> None:
         )
 
 
-def _extended(trail: bytes, version: int, position: int) -> bytes:
-    """The trail that begins with the event of this version."""
+def _levels(version: int) -> int:
+    """How many positions of the trail lead to the event of this version."""
     levels = 1
     while version % STRIDE**levels == 0:
         levels += 1
-    return position.to_bytes(8) * levels + trail[8 * levels :]
+    return levels
 
 
 def _before(event: bytes) -> _Place:
@@ -488,11 +540,15 @@ def _before(event: bytes) -> _Place:
     return _Place(version - 1, event[_EVENT.size : _EVENT.size + 8 * levels])
 
 
+def _wanted(events: list[bytes], category: bytes | None, types: Sequence[str]) -> list[bytes]:
+    if category is None and not types:
+        return events
+    return [event for event in events if _is_wanted(event, category, types)]
+
+
 def _is_wanted(event: bytes, category: bytes | None, types: Sequence[str]) -> bool:
-    stored = StoredEvent.unpack(event)
-    if types and stored.type not in types:
-        return False
-    return category is None or category == _category(stored.stream)
+    stream, type = fields_of(event)[4:6]
+    return (not types or type in types) and (category is None or category == _category(stream))
 
 
 def _category(stream: bytes) -> bytes:

@@ -175,20 +175,29 @@ class EventFiles:
         try:
             if position > self.next:
                 self._begin_at(position)
-            for event in events[self.next - position :]:
+            while rest := events[self.next - position :]:
                 last = self._last
                 if last is None or self._end >= self._file_size or self.next - last.first >= last.slots:
                     last = self._last = self._start_file()
-                checksum = crc32(event, (last.seed + self.next) & 0xFFFFFFFF)
-                self._buffer += (_CHECKSUM.pack(checksum), event)
-                self._end += 4 + len(event)
-                self._offsets.append(self._end)
-                self._buffered_size += 4 + len(event)
-                self.next += 1
+                self._fill(last, rest)
             if self._buffered_size >= BUFFER_SIZE:
                 self._flush()
         except OSError as exc:
             self._on_error(exc)
+
+    def _fill(self, last: _OpenFile, events: Sequence[bytes]) -> None:
+        """Put events into the buffer, until the last file is full."""
+        buffer, offsets, pack = self._buffer, self._offsets, _CHECKSUM.pack
+        end, seed = self._end, last.seed + self.next
+        for event in events[: last.first + last.slots - self.next]:
+            buffer += (pack(crc32(event, seed)), event)  # crc32 takes its start mod 2^32
+            seed += 1
+            end += 4 + len(event)
+            offsets.append(end)
+            if end >= self._file_size:
+                break
+        self._buffered_size += end - self._end
+        self._end, self.next = end, seed - last.seed
 
     def sync(self) -> None:
         self._check()
@@ -268,14 +277,16 @@ class EventFiles:
             data = opened.file.pread(offsets[count] - start, start)
         except OSError as exc:
             self._on_error(exc)
-        events = []
-        for place in range(count):
-            begin = offsets[place] - start
-            event = data[begin + 4 : offsets[place + 1] - start]
-            checksum = crc32(event, (opened.seed + position + place) & 0xFFFFFFFF)
+        events: list[bytes] = []
+        begin = 0
+        for seed, end in enumerate(offsets[1 : count + 1], opened.seed + position):
+            end -= start
+            event = data[begin + 4 : end]
+            checksum = crc32(event, seed)
             if data[begin : begin + 4] != _CHECKSUM.pack(checksum):
-                raise self._damaged(position + place, "it fails its checksum")
+                raise self._damaged(position + len(events), "it fails its checksum")
             events.append(event)
+            begin = end
         return events
 
     def _read_offsets(self, opened: _OpenFile, position: int, count: int) -> tuple[int, ...]:

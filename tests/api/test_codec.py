@@ -22,7 +22,7 @@ from coordlib.api.codec import (
     encode_value,
     key_range,
 )
-from coordlib.cbor import CBORError
+from coordlib.cbor import CBORError, encode_canonical
 
 fuzz = settings(derandomize=True, deadline=None, max_examples=300)
 offsets = st.integers(-1439, 1439).map(lambda minutes: timezone(timedelta(minutes=minutes)))
@@ -208,3 +208,9 @@ def test_a_key_has_at_most_4_kib() -> None:
     assert len(encode_key("x" * (KEY_SIZE_BYTES_MAX - 1))) == KEY_SIZE_BYTES_MAX
     with pytest.raises(coordlib.QuotaExceeded, match=str(KEY_SIZE_BYTES_MAX)):
         encode_key("x" * KEY_SIZE_BYTES_MAX)
+
+
+@fuzz
+@given(st.dictionaries(st.text("abé", max_size=30), st.integers(0, 300) | st.just(1.5), max_size=4))
+def test_a_dict_has_the_canonical_bytes(value: dict[str, Any]) -> None:
+    assert encode_canonical([value]) == encode_value([value])

@@ -308,3 +308,52 @@ def test_clients_and_members_read_the_same(make_trio: Callable[..., Any]) -> Non
     for node in (client, *trio.nodes.values()):
         assert len(list(node.stream("order-1").read())) == 600
         assert [event.version for event in islice(node.subscribe(after=0), 600)] == list(range(1, 601))
+
+
+def test_a_long_append_is_repeated_after_others(cluster: coordlib.Cluster) -> None:
+    """It has more events than a page."""
+    order, events = cluster.stream("order-17"), [Paid(1)] * 300
+    first = order.append(events, expected=0, id=UUID(int=1))
+    order.append(Placed("a"))
+    assert first == order.append(events, expected=0, id=UUID(int=1))
+
+
+def test_all_streams_are_read_in_both_directions(cluster: coordlib.Cluster) -> None:
+    """Over pages that end by their number of events, and by their size."""
+
+    def positions(**how: Any) -> list[int]:
+        return [event.position for event in cluster.events(**how)]
+
+    assert positions() == positions(backward=True) == []
+    cluster.stream("user-1").append([Placed("a" * 400_000)] * 5)
+    cluster.stream("order-1").append([Placed("a"), Paid(1)] * 700)
+    assert positions() == positions(backward=True)[::-1] == list(range(1, 1406))
+    assert positions(category="user", backward=True, limit=2) == [5, 4]
+    assert positions(types=[Paid], after=7, limit=2) == [9, 11]
+    assert positions(after=1402, backward=True) == [1405, 1404, 1403]
+    reading = cluster.events()
+    next(reading)
+    cluster.stream("order-1").append(Paid(2))
+    assert len(list(reading)) == 1404
+    cluster.keep_events(count=2)
+    assert positions() == positions(backward=True)[::-1] == [1405, 1406]
+    with pytest.raises(RevisionCompacted):
+        positions(after=7)
+    with pytest.raises(UsageError, match="before the first '-'"):
+        positions(category="order-1")
+
+
+class Parcel(coordlib.Aggregate):
+    @coordlib.event(upcasters=[dict])
+    def sent(self) -> None: ...
+
+
+def test_events_name_their_cause(cluster: coordlib.Cluster) -> None:
+    """The correlation id stays the same along the chain."""
+    order, events = cluster.stream("order-17"), cluster.subscribe()
+    order.append(Placed("a"))
+    order.append(Paid(1), metadata=(placed := next(events)).as_cause())
+    with cluster.aggregates(Parcel).edit("17", metadata=(paid := next(events)).as_cause()) as parcel:
+        parcel.sent()
+    sent = next(events)
+    assert (sent.metadata, sent.schema) == ({"causation_id": paid.id, "correlation_id": placed.id}, 2)

@@ -129,6 +129,7 @@ QUERIES: dict[commands.Query[...], bytes] = {
     Streams.read: Streams.read.encode(b"order-1", 3, is_backward=True),
     Streams.feed: Streams.feed.encode(3, b"order", ["Placed"]),
     Streams.listing: Streams.listing.encode(b"order-1", 10),
+    Streams.scan: Streams.scan.encode(3, 9, True, b"order", ["Placed"], 5),
     Streams.span: Streams.span.encode(),
 }
 LIMITS = Limits()

@@ -7,7 +7,7 @@ from uuid import UUID
 
 from coordlib.api.base import Runner
 from coordlib.api.stream_backends import ReplicatedStreams
-from coordlib.api.streams import ANY, EXISTS, Event, _StreamBase, keep_events_gen
+from coordlib.api.streams import ANY, EXISTS, Event, ReadingAll, _Reading, _StreamBase, keep_events_gen
 from coordlib.api.subscriptions import _SubscriptionBase
 from coordlib.errors import RevisionCompacted, VersionConflict
 from coordlib.node.request import OpGen
@@ -50,6 +50,13 @@ def _subscribe(worker: Worker, after: int, category: str | None) -> _Subscriptio
     return _SubscriptionBase(cast(Runner, worker.process), after, (), category)
 
 
+def _read_gen(reading: _Reading) -> OpGen[list[Event]]:
+    found: list[Event] = []
+    while events := (yield from reading.next_gen()):
+        found += events
+    return found
+
+
 class Journals(Service):
     """
     Checked: an event has one position, version and content for ever, whoever reads it, and wherever. Positions and versions
@@ -79,6 +86,8 @@ class Journals(Service):
             self._append(worker, stream)
         elif chance < 0.55:
             self._forget(worker, stream)
+        elif chance < 0.59:
+            self._scan(worker, stream)
         elif chance < 0.7:
             self._read(worker, stream)
         elif chance < 0.95 or self.site.world.now < DROP_MS:
@@ -176,12 +185,6 @@ class Journals(Service):
         after = max(0, self._versions[name] - stream.choice((3, 20, 1000)))
         reading = _StreamBase(worker.process, name)._reading(after, is_backward, None, [])
 
-        def read_gen() -> OpGen[list[Event]]:
-            found: list[Event] = []
-            while events := (yield from reading.next_gen()):
-                found += events
-            return found
-
         def ended(task: Task) -> None:
             if task.outcome is not Outcome.DONE:
                 return
@@ -198,7 +201,25 @@ class Journals(Service):
                     "events", f"{task} found versions {versions} after {after}, but {least} was there"
                 )
 
-        site.begin(worker, self.name, f"read {name} after {after}", read_gen(), ended)
+        site.begin(worker, self.name, f"read {name} after {after}", _read_gen(reading), ended)
+
+    def _scan(self, worker: Worker, stream: Stream) -> None:
+        """Read the newest events of all streams."""
+        site = self.site
+        least = max(self._events, default=0) if site.are_reads_current else 0
+        reading = ReadingAll(worker.process, None, 0, True, stream.choice((1, 30)), [])
+
+        def ended(task: Task) -> None:
+            if task.outcome is Outcome.DONE:
+                newest = task.result[0].position if task.result else 0
+                for place, event in enumerate(task.result):
+                    self._saw_event(event, task)
+                    if event.position != newest - place:
+                        site.broken("events", f"{task} has a gap before {event}")
+                if newest < least:
+                    site.broken("events", f"{task} ends at position {newest}, but {least} was there")
+
+        site.begin(worker, self.name, "read all streams", _read_gen(reading), ended)
 
     # -- following ---------------------------------------------------------------------------------------------------
 
