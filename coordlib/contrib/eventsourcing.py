@@ -1,0 +1,288 @@
+"""
+A persistence module for the `eventsourcing` library. It needs two settings::
+
+    PERSISTENCE_MODULE=coordlib.contrib.eventsourcing
+    CLUSTER_TOPIC=shop.settings:cluster
+
+Disk: an aggregate is the stream "<application>.events-<id>", and has its snapshots in "<application>.snapshots-<id>". The type
+of an event is its topic, and its position is its notification id. Tracking records are in the map "coordlib.tracking".
+
+Invariant: the library's versions rise within a stream. They may begin with any number, and may have gaps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from itertools import islice, pairwise, takewhile
+from typing import Any, Final
+from urllib.parse import quote
+from uuid import UUID
+
+from eventsourcing import persistence
+from eventsourcing.persistence import IntegrityError, Notification, StoredEvent, Tracking
+from eventsourcing.utils import Environment, EnvType, resolve_topic
+
+import coordlib
+
+__all__ = ["AggregateRecorder", "ApplicationRecorder", "Factory", "ProcessRecorder", "TrackingRecorder"]
+
+RETRIES: Final = 10
+
+
+@contextmanager
+def _translated() -> Iterator[None]:
+    """Raise the library's errors. After an OperationalError a write may have happened: its `__cause__` tells."""
+    try:
+        yield
+    except coordlib.VersionConflict as error:
+        raise IntegrityError(str(error)) from error
+    except coordlib.TransactionConflict:
+        raise  # the caller's own transaction needs it to run again
+    except coordlib.UsageError as error:
+        raise persistence.ProgrammingError(str(error)) from error
+    except coordlib.CoordError as error:
+        raise persistence.OperationalError(str(error)) from error
+
+
+def _version(event: coordlib.Event) -> int:
+    return int(event.data["originator_version"])
+
+
+def _notification(event: coordlib.Event) -> Notification:
+    return Notification(id=event.position, topic=event.type, **event.data)
+
+
+def _newest(stream: coordlib.Stream) -> coordlib.Event | None:
+    return next(stream.read(backward=True, limit=1), None)
+
+
+class _Recorder:
+    """
+    Args:
+        name: Recorders with the same name have the same records.
+    """
+
+    def __init__(self, cluster: coordlib.Cluster, name: str) -> None:
+        self.cluster = cluster
+        self._name = quote(name, safe="").replace("-", "%2D")  # a "-" would end the category
+
+
+class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
+    """
+    Keeps the events or the snapshots of aggregates.
+
+    Args:
+        skips_older: Leave out a record that is older than the newest one, instead of refusing it. For snapshots.
+    """
+
+    def __init__(self, cluster: coordlib.Cluster, name: str, *, skips_older: bool = False) -> None:
+        super().__init__(cluster, name)
+        self._skips_older = skips_older
+
+    def _stream(self, id: UUID | str) -> coordlib.Stream:
+        return self.cluster.stream(f"{self._name}-{id}")
+
+    def insert_events(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> Sequence[int] | None:
+        self._insert(stored_events, None)
+        return None
+
+    @_translated()
+    def _insert(self, events: Sequence[StoredEvent], tracking: Tracking | None) -> dict[str, range]:
+        """Store all or nothing. Returns the versions that each aggregate's events have in its stream."""
+        by_id: dict[str, list[StoredEvent]] = {}
+        for event in events:
+            by_id.setdefault(str(event.originator_id), []).append(event)
+
+        @self.cluster.transactional(retries=RETRIES)
+        def insert() -> dict[str, range]:
+            # Check everything before the first write: the caller's transaction may go on after an error.
+            ends = {id: self._check(id, own) for id, own in by_id.items()}
+            if tracking is not None and isinstance(self, TrackingRecorder):
+                self.insert_tracking(tracking)
+            return {id: self._append(id, end, by_id[id]) for id, end in ends.items() if end is not None}
+
+        return insert()
+
+    def _check(self, id: str, events: list[StoredEvent]) -> int | None:
+        """The version of the stream, if these events can follow it. None: leave them out."""
+        newest = _newest(self._stream(id))
+        versions = [event.originator_version for event in events]
+        if newest is not None:
+            if self._skips_older and max(versions) < _version(newest):
+                return None
+            versions.insert(0, _version(newest))
+        for before, after in pairwise(versions):
+            if after <= before:
+                raise IntegrityError(
+                    f"{id} has version {before}, so version {after} cannot follow. Nothing was stored"
+                )
+        return 0 if newest is None else newest.version
+
+    def _append(self, id: str, end: int, events: list[StoredEvent]) -> range:
+        fields = ("originator_id", "originator_version", "state")
+        new = [(event.topic, {name: getattr(event, name) for name in fields}) for event in events]
+        return range(end + 1, self._stream(id).append(new, expected=end).version + 1)
+
+    @_translated()
+    def select_events(
+        self,
+        originator_id: UUID | str,
+        *,
+        gt: int | None = None,
+        lte: int | None = None,
+        desc: bool = False,
+        limit: int | None = None,
+    ) -> Sequence[StoredEvent]:
+        stream, after = self._stream(originator_id), 0
+        if gt is not None:
+            newest = _newest(stream)
+            if newest is None or _version(newest) <= gt:
+                return []
+            after = max(
+                0, newest.version - (_version(newest) - gt)
+            )  # no more events can have a greater version
+        events = stream.read(after=after, backward=desc, limit=limit if gt is lte is None else None)
+        if not desc:
+            events = takewhile(lambda event: lte is None or _version(event) <= lte, _complete(events, after))
+        wanted = (
+            e for e in events if (gt is None or _version(e) > gt) and (lte is None or _version(e) <= lte)
+        )
+        return [StoredEvent(topic=event.type, **event.data) for event in islice(wanted, limit)]
+
+
+def _complete(events: Iterator[coordlib.Event], after: int) -> Iterator[coordlib.Event]:
+    for version, event in enumerate(events, after + 1):
+        if event.version != version:
+            raise persistence.DataError(
+                f"keep_events has dropped the events before {event}: let the cluster keep all"
+            )
+        yield event
+
+
+class ApplicationRecorder(AggregateRecorder, persistence.ApplicationRecorder):
+    """Also returns the events of all aggregates of an application, in order."""
+
+    def insert_events(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> Sequence[int] | None:
+        """Returns the notification ids. None: they are not known, as in a transaction before its commit."""
+        positions = {}
+        for id, versions in self._insert(stored_events, kwargs.get("tracking")).items():
+            try:
+                first = next(self._stream(id).read(after=versions[0] - 1, limit=1), None)
+            except (coordlib.NoQuorum, coordlib.Overloaded):
+                return None  # the events are stored, and an error would deny that
+            if first is None or not first.position:
+                return None
+            positions[id] = iter(range(first.position, first.position + len(versions)))
+        return [next(positions[str(event.originator_id)]) for event in stored_events]
+
+    @_translated()
+    def select_notifications(
+        self,
+        start: int | None,
+        limit: int,
+        stop: int | None = None,
+        topics: Sequence[str] = (),
+        *,
+        inclusive_of_start: bool = True,
+    ) -> Sequence[Notification]:
+        after = max(0, (start or 0) - inclusive_of_start)
+        events = self.cluster.events(after=after, limit=limit, types=topics, category=self._name)
+        return list(
+            map(_notification, takewhile(lambda event: stop is None or event.position <= stop, events))
+        )
+
+    @_translated()
+    def max_notification_id(self) -> int | None:
+        events = self.cluster.events(backward=True, limit=1, category=self._name)
+        return next((event.position for event in events), None)
+
+    @_translated()
+    def subscribe(self, gt: int | None = None, topics: Sequence[str] = ()) -> _Subscription:
+        return _Subscription(self, gt, topics)
+
+
+class _Subscription(persistence.Subscription[ApplicationRecorder]):
+    def __init__(self, recorder: ApplicationRecorder, gt: int | None, topics: Sequence[str]) -> None:
+        super().__init__(recorder, gt, topics)
+        self._events = recorder.cluster.subscribe(after=gt or 0, types=topics, category=recorder._name)
+
+    def stop(self) -> None:
+        super().stop()
+        self._events.close()
+
+    @_translated()
+    def __next__(self) -> Notification:
+        return _notification(next(self._events))
+
+
+class TrackingRecorder(_Recorder, persistence.TrackingRecorder):
+    """
+    Keeps how far the notifications of other applications were processed.
+
+    A subclass can keep a view in maps: change them, and call `insert_tracking`, in one `self.cluster.transaction()`.
+    """
+
+    @property
+    def _tracked(self) -> coordlib.Map[str, int]:
+        return self.cluster.map("coordlib.tracking")
+
+    @_translated()
+    def insert_tracking(self, tracking: Tracking) -> None:
+        name, id = tracking.application_name, tracking.notification_id
+
+        @self.cluster.transactional(retries=RETRIES)
+        def insert() -> None:
+            if self.has_tracking_id(name, id):
+                raise IntegrityError(
+                    f"notification {id} of {name!r} was processed already. Nothing was stored"
+                )
+            self._tracked[f"{self._name}/{name}"] = id
+
+        insert()
+
+    @_translated()
+    def max_tracking_id(self, application_name: str) -> int | None:
+        return self._tracked.get(f"{self._name}/{application_name}")
+
+
+class ProcessRecorder(TrackingRecorder, ApplicationRecorder, persistence.ProcessRecorder):
+    """Stores events together with a tracking record."""
+
+
+class Factory(persistence.InfrastructureFactory[TrackingRecorder]):
+    """
+    Makes the recorders of an application. It neither starts nor closes the cluster.
+
+    .. versionadded:: 0.1
+    """
+
+    CLUSTER_TOPIC = "CLUSTER_TOPIC"
+
+    def __init__(self, env: Environment | EnvType | None) -> None:
+        super().__init__(env)
+        topic = self.env.get(self.CLUSTER_TOPIC)
+        cluster = resolve_topic(topic) if topic else None
+        if not isinstance(cluster, coordlib.Cluster):
+            raise persistence.InfrastructureFactoryError(
+                f"set {self.CLUSTER_TOPIC} to a coordlib.Cluster, for example to 'shop.settings:cluster'; got {topic!r}"
+            )
+        self.cluster = cluster
+
+    def aggregate_recorder(self, purpose: str = "events") -> AggregateRecorder:
+        return AggregateRecorder(
+            self.cluster, f"{self.env.name}.{purpose}", skips_older=purpose == "snapshots"
+        )
+
+    def application_recorder(self) -> ApplicationRecorder:
+        return ApplicationRecorder(self.cluster, f"{self.env.name}.events")
+
+    def process_recorder(self) -> ProcessRecorder:
+        return ProcessRecorder(self.cluster, f"{self.env.name}.events")
+
+    def tracking_recorder(
+        self, tracking_recorder_class: type[TrackingRecorder] | None = None
+    ) -> TrackingRecorder:
+        topic = self.env.get(self.TRACKING_RECORDER_TOPIC)
+        kind = tracking_recorder_class or (resolve_topic(topic) if topic else TrackingRecorder)
+        return kind(self.cluster, f"{self.env.name}.view")
