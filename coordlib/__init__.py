@@ -66,6 +66,7 @@ if TYPE_CHECKING:
     from coordlib.api.batches import AsyncBatch, Batch, BatchResult, Delete, Equals, Put, Unchanged
     from coordlib.api.cluster import Cluster, connect, local
     from coordlib.api.codec import Codec
+    from coordlib.api.consumers import AsyncConsumerGroup, ConsumerGroup, ParkedEvent
     from coordlib.api.counters import AsyncCounter, Counter
     from coordlib.api.elections import AsyncElection, Election, Leader
     from coordlib.api.events import event
@@ -109,6 +110,7 @@ __all__ = [
     "AsyncBarrier",
     "AsyncBatch",
     "AsyncCluster",
+    "AsyncConsumerGroup",
     "AsyncCounter",
     "AsyncElection",
     "AsyncEventualMap",
@@ -143,6 +145,7 @@ __all__ = [
     "CommitTimeout",
     "ConditionFailed",
     "ConfigError",
+    "ConsumerGroup",
     "Contender",
     "CoordError",
     "Counter",
@@ -186,6 +189,7 @@ __all__ = [
     "NotStarted",
     "Observer",
     "Overloaded",
+    "ParkedEvent",
     "PastMap",
     "Projection",
     "ProtocolError",
@@ -242,6 +246,7 @@ _MODULES = {
     "batches": "AsyncBatch Batch BatchResult Delete Equals Put Unchanged",
     "cluster": "Cluster connect local",
     "codec": "Codec",
+    "consumers": "AsyncConsumerGroup ConsumerGroup ParkedEvent",
     "counters": "AsyncCounter Counter",
     "folders": "AsyncObserver Observer",
     "groups": "AsyncGroup Group Roster",

@@ -63,7 +63,7 @@ def test_all_proofs_hold_and_nothing_is_left_behind(tmp_path: Path) -> None:
     """
     code, out = run_demo(tmp_path)
     assert code == 0, out
-    assert out.count("proved: ") == 6
+    assert out.count("proved: ") == 8
     for words in (
         "kill -9",
         "the leader, is dead",
@@ -74,7 +74,7 @@ def test_all_proofs_hold_and_nothing_is_left_behind(tmp_path: Path) -> None:
     ):
         assert words in out
     pids = processes_of(out)
-    assert len(pids) == 4 + 3 + 1 + 2 + 1 + 1
+    assert len(pids) == 4 + 3 + 1 + 2 + 1 + 1 + 2
     assert not any(map(is_alive, pids))
     assert list(tmp_path.iterdir()) == []
 

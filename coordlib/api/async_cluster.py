@@ -14,6 +14,7 @@ from coordlib.api.barriers import AsyncBarrier, AsyncLatch
 from coordlib.api.batches import AsyncBatch, Equals, Unchanged
 from coordlib.api.cluster import ClusterBase
 from coordlib.api.codec import Codec
+from coordlib.api.consumers import AsyncConsumerGroup
 from coordlib.api.counters import AsyncCounter
 from coordlib.api.elections import AsyncElection, LeaderOnly, once_per_gen
 from coordlib.api.eventual import AsyncEventualMap
@@ -269,6 +270,19 @@ class AsyncCluster(ClusterBase):
     ) -> AsyncAggregates[A]:
         """The aggregates of a class. See `Cluster.aggregates`."""
         return AsyncAggregates(self._node, kind, snapshot_every, cache_size)
+
+    def consumer_group(
+        self,
+        name: str,
+        handlers: Mapping[Any, Callable[..., object]],
+        *,
+        category: str | None = None,
+        after: int = 0,
+        attempts: int = 10,
+        retry_delay: float = 0.1,
+    ) -> AsyncConsumerGroup:
+        """See `Cluster.consumer_group`. The functions may be `async def`."""
+        return AsyncConsumerGroup(self._node, name, handlers, category, after, attempts, retry_delay)
 
     def projection(
         self,

@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from coordlib.api.barriers import Barrier, Latch
     from coordlib.api.batches import Batch, Equals, Unchanged
     from coordlib.api.codec import Codec
+    from coordlib.api.consumers import ConsumerGroup
     from coordlib.api.coordinator import Coordinator
     from coordlib.api.counters import Counter
     from coordlib.api.elections import Election, LeaderOnly
@@ -769,6 +770,30 @@ class Cluster(ClusterBase):
             from coordlib.api.aggregates import Aggregates
 
         return Aggregates(self._node, kind, snapshot_every, cache_size)
+
+    def consumer_group(
+        self,
+        name: str,
+        handlers: Mapping[Any, Callable[..., object]],
+        *,
+        category: str | None = None,
+        after: int = 0,
+        attempts: int = 10,
+        retry_delay: float = 0.1,
+    ) -> ConsumerGroup:
+        """
+        Workers that share out the streams, and handle each event at least once. A `with` block runs one worker.
+
+        Args:
+            handlers: As for `projection`. All workers of the group must have the same types, and the same `category`.
+            after: The group skips the events up to this position.
+            attempts: An event is parked when its function has raised so often in one worker.
+            retry_delay: Seconds before the second attempt. The delay doubles, up to 30 seconds.
+        """
+        with fork.importing:
+            from coordlib.api.consumers import ConsumerGroup
+
+        return ConsumerGroup(self._node, name, handlers, category, after, attempts, retry_delay)
 
     def projection(
         self,

@@ -11,17 +11,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol, Self, TypeAlias
+from typing import Any, Final, NamedTuple, Protocol, Self
 
 from coordlib.api.base import Runner
-from coordlib.api.events import reader_of
 from coordlib.api.grants import Grant
-from coordlib.api.locks import Lock
+from coordlib.api.handlers import Background, Handler, Handlers
+from coordlib.api.locks import Grant, Lock
 from coordlib.api.maps import AsyncMap, Map, _MapBase
 from coordlib.api.stream_backends import ReplicatedStreams
 from coordlib.api.streams import Event
@@ -30,8 +29,6 @@ from coordlib.api.transactions import Options, Transaction
 from coordlib.errors import ClusterClosed, ConditionFailed, UsageError
 
 __all__ = ["AsyncProjection", "Projection"]
-
-Handler: TypeAlias = Callable[..., object]
 
 log = logging.getLogger("coordlib")
 
@@ -196,7 +193,7 @@ class NoView(MapView):
         self._marks.put(self._name, list(after), guard=grant)
 
 
-class Projection:
+class Projection(Background):
     """
     Calls functions for the events of the cluster, in order: see `Cluster.projection`.
 
@@ -219,19 +216,14 @@ class Projection:
     ) -> None:
         if not re.fullmatch(r"[\w.-]{1,200}", name):
             raise UsageError(f"the name of a projection has letters, digits, '_', '-' and '.'; got {name!r}")
+        super().__init__()
         self.name = name
         self.error: Exception | None = None
         self._node = node
-        self._subscription: Subscription | None = None  # while it runs
-        self._handlers = {
-            stored: handler for kind, handler in handlers.items() for stored in reader_of(kind)[0]
-        }
-        self._types = list(handlers)
+        self._handlers = Handlers(handlers)
         # A map of an AsyncCluster, too: the functions run on a thread.
         self._into = Map(node, into.name, into._codec) if isinstance(into, _MapBase) else into
         self._on_live = on_live
-        self._is_closed = threading.Event()
-        self._thread: threading.Thread | None = None
         self._pause_seconds = PAUSE_SECONDS
 
     def __repr__(self) -> str:
@@ -274,29 +266,6 @@ class Projection:
         return True
 
     # -- running
-
-    def start(self) -> None:
-        """Run it on a thread of its own, until `close`. If it runs already, do nothing."""
-        if self._thread is not None and self._thread.is_alive():
-            return
-        self._is_closed.clear()
-        self._thread = threading.Thread(target=self.run, name=f"coordlib-projection-{self.name}", daemon=True)
-        self._thread.start()
-
-    def close(self) -> None:
-        """Stop it after the events that it is just applying, and wait for that."""
-        self._is_closed.set()
-        if self._subscription is not None:
-            self._subscription.close()
-        if self._thread is not None:
-            self._thread.join()
-
-    def __enter__(self) -> Self:
-        self.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def run(self) -> None:
         """Run it on this thread, until another thread or a signal handler calls `close`."""
@@ -343,7 +312,8 @@ class Projection:
                 mark = after
                 self.error, self._pause_seconds = None, PAUSE_SECONDS
 
-            subscription = self._subscription = Subscription(self._node, mark.position, self._types, None)
+            subscription = Subscription(self._node, mark.position, self._handlers.types, None)
+            self._interrupt = subscription.close
             noted = time.monotonic()
             while not grant.lost:
                 events = self._node.run(subscription._batch_gen())
@@ -366,7 +336,7 @@ class Projection:
     def _apply(self, events: Sequence[Event], *view: Any) -> None:
         for event in events:
             try:
-                self._handlers[event.type](event, *view)
+                self._handlers.call(event, *view)
             except Exception as error:
                 error.add_note(f"It was raised for {event!r}.")
                 raise

@@ -12,7 +12,7 @@ from coordlib.api.stream_backends import ReplicatedStreams, unpack
 from coordlib.api.streams import Event, Readers, encode_category
 from coordlib.errors import UsageError
 from coordlib.machine.streams import StoredEvent, Streams
-from coordlib.node.request import OpGen
+from coordlib.node.request import FOREVER_MS, OpGen
 
 __all__ = ["AsyncSubscription", "Subscription"]
 
@@ -49,9 +49,9 @@ class _SubscriptionBase(FollowerBase[Event]):
     def _show(self, found: Any) -> Event:
         return self._readers.read(unpack(found))
 
-    def _batch_gen(self) -> OpGen[list[Event]]:
+    def _batch_gen(self, until_ms: int = FOREVER_MS) -> OpGen[list[Event]]:
         """The next events, as they come together. Waits until there are some, but not for ever: then there are none."""
-        found = yield from self._feed.fetch_gen()
+        found = yield from self._feed.fetch_gen(until_ms)
         return [self._readers.read(unpack(stored)) for stored in found]
 
 

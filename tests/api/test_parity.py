@@ -42,6 +42,7 @@ def operations(cls: type[Any]) -> dict[str, Any]:
         (coordlib.Counter, coordlib.AsyncCounter, set()),
         (coordlib.Stream, coordlib.AsyncStream, set()),
         (coordlib.Subscription, coordlib.AsyncSubscription, set()),
+        (coordlib.ConsumerGroup, coordlib.AsyncConsumerGroup, set()),
         (coordlib.Aggregates, coordlib.AsyncAggregates, set()),
         (coordlib.Projection, coordlib.AsyncProjection, set()),
     ],

@@ -39,7 +39,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[coordlib.Cluster]:
         monkeypatch.setenv(name, value)
     with coordlib.local() as cluster:
         others = set(threading.enumerate())
-        register_topic("tests:cluster", cluster)
+        register_topic("tests:cluster", cluster)  # type: ignore[arg-type]  # it takes any object
         yield cluster
         for thread in set(threading.enumerate()) - others:
             if "read_continuously" in thread.name:  # the library's test does not wait for it

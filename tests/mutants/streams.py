@@ -8,6 +8,8 @@ __all__ = ["MUTANTS"]
 
 _STREAMS = "coordlib.machine.streams:Streams."
 _FILES = "coordlib.storage.events:EventFiles."
+_WORKER = "coordlib.api.consumers:Worker."
+_CONSUMERS = ("tests/api/test_consumers.py",)
 _ON_DISK = ("tests/storage/test_events.py", "tests/storage/test_contract.py")
 
 MUTANTS = (
@@ -96,5 +98,75 @@ MUTANTS = (
         ),
         tests=_ON_DISK,
         unseen="few events are read after their file was damaged",
+    ),
+    Mutant(
+        "versions-have-a-gap",
+        "the end of a stream is ahead of its last event",
+        (
+            replace(
+                _STREAMS + "change",
+                "_END.pack(version, id)",
+                "_END.pack(version + _mutant_hit(version == 7), id)",
+            ),
+        ),
+        tests=("tests/machine/test_streams.py",),
+    ),
+    Mutant(
+        "positions-have-a-gap",
+        "as with a sequence of a database, a refused append uses up a position",
+        (
+            replace(
+                _STREAMS + "append",
+                "_check_version(version, expected)",
+                "self.next += _mutant_hit(not _fits(version, expected))\n        _check_version(version, expected)",
+            ),
+        ),
+        tests=("tests/machine/test_streams.py",),
+    ),
+    Mutant(
+        "late-worker-acknowledges",
+        "a worker that has lost its share writes over the claim of the next one",
+        (
+            replace(
+                _WORKER + "_write_gen",
+                "write_gen(changes, conditions)",
+                "write_gen(changes, _mutant_hit(()))",
+            ),
+        ),
+        tests=_CONSUMERS,
+    ),
+    Mutant(
+        "partition-is-taken-from-its-worker",
+        "two workers handle the events of one stream at the same time",
+        (replace(_WORKER + "_share_gen", "owner not in roster", "_mutant_hit()"),),
+        tests=_CONSUMERS,
+    ),
+    Mutant(
+        "failed-event-is-acknowledged",
+        "the position of a later event covers one that waits for its next attempt",
+        (replace(_WORKER + "_work_gen", "ready.remove(partition)", "_mutant_hit()"),),
+        tests=_CONSUMERS,
+    ),
+    Mutant(
+        "unhandled-events-are-acknowledged",
+        "a round ends in the middle of a page, and acknowledges all of it",
+        (
+            replace(
+                _WORKER + "_work_gen", "position, end_ms = event.position - 1, 0", "end_ms = _mutant_hit(0)"
+            ),
+        ),
+        tests=_CONSUMERS,
+    ),
+    Mutant(
+        "new-worker-forgets-the-position",
+        "the position of a partition goes back when it moves",
+        (
+            replace(
+                _WORKER + "_share_gen",
+                "max(self._done[partition], position)",
+                "_mutant_hit(self._done[partition])",
+            ),
+        ),
+        tests=_CONSUMERS,
     ),
 )

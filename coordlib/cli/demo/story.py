@@ -19,6 +19,7 @@ from types import FrameType, TracebackType
 from typing import Any, Final, TextIO
 
 from coordlib.cli.demo import records
+from coordlib.cli.demo.deposits import make_deposits
 from coordlib.cli.demo.placing import SERVICES, Orders
 from coordlib.cli.demo.processes import Application, free_endpoints, program_path
 from coordlib.cli.demo.stores import Store, open_store
@@ -354,6 +355,7 @@ class _Demo:
         view.event("the work has stopped. The proofs follow, from records that coordlib did not write")
         # Skip the orders if another guarantee is broken on purpose.
         orders = self._place_orders() if self._sabotage in ("", "order") else []
+        deposits = [] if self._sabotage else make_deposits(view, self._client_environment(), self._directory)
         left_over = self._end_applications(LEAVE_SECONDS)
 
         findings = [
@@ -378,7 +380,7 @@ class _Demo:
                 [f"{name} had to be killed" for name in left_over],
             ),
         ]
-        findings[-1:-1] = orders
+        findings[-1:-1] = orders + deposits
         view.line()
         view.show_curve()
         view.line(f"longest gap without an acknowledged write after kill -9 of the leader: {gap_ms:.0f} ms")
@@ -399,14 +401,17 @@ class _Demo:
                 view.line(f"    ... and {len(violations) - FINDINGS_SHOWN_MAX:,} more")
         return 1 if any(violations for _, _, violations in findings) else 0
 
-    def _place_orders(self) -> list[tuple[str, str, list[str]]]:
-        """Run the transactions in the same cluster. Return a claim, its figures and its violations for each proof."""
-        environment = {
+    def _client_environment(self) -> dict[str, str]:
+        return {
             "COORDLIB_CLUSTER": CLUSTER,
             "COORDLIB_ENDPOINTS": ",".join(self._endpoints.values()),
             "COORDLIB_SECRET": self._secret,
             "COORDLIB_SESSION_TTL": str(SESSION_TTL_SECONDS),
         }
+
+    def _place_orders(self) -> list[tuple[str, str, list[str]]]:
+        """Run the transactions in the same cluster. Return a claim, its figures and its violations for each proof."""
+        environment = self._client_environment()
         if self._sabotage:
             environment["ORDERS_SABOTAGE"] = self._sabotage
         directory = self._directory / "placing"

@@ -12,6 +12,7 @@ from coordlib.api.subscriptions import _SubscriptionBase
 from coordlib.errors import RevisionCompacted, VersionConflict
 from coordlib.node.request import OpGen
 from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.workload.consumers import Consumers
 from coordlib.testing.simulation.workload.site import Outcome, Service, Site, Task, Worker
 
 __all__ = ["Journals"]
@@ -78,9 +79,15 @@ class Journals(Service):
         self._followers: dict[str, _Follower] = {}  # by the application
         self._following: set[str] = set()
         self._final: list[Event] = []
+        self._consumers = Consumers(
+            site, TYPE, lambda: ((at, place.stream) for at, place in self._events.items())
+        )
 
     def begin(self, worker: Worker) -> None:
         stream = worker.stream(self.site, self.name)
+        if stream.random() < 0.08:
+            self._consumers.begin(worker, stream)
+            return
         chance = stream.random()
         if chance < 0.5:
             self._append(worker, stream)
@@ -271,6 +278,9 @@ class Journals(Service):
             while subscription._found:
                 found.append(subscription._take())
         self._final = found
+        for event in found:
+            self._saw_event(event, "the final read")
+        yield from self._consumers.finish_gen(worker, found[0].position if found else 1, newest)
 
     def judge(self) -> None:
         broken = self.site.broken
@@ -282,7 +292,6 @@ class Journals(Service):
             broken("events", f"the events before position {first} of {newest} are gone")
         versions: dict[str, int] = {}
         for event in self._final:
-            self._saw_event(event, "the final read")
             if event.version != versions.setdefault(event.stream, event.version):
                 broken("events", f"{event} has another version than the event before it lets expect")
             versions[event.stream] += 1
