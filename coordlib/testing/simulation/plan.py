@@ -86,6 +86,7 @@ SMALL_LIMITS: Final = {
 }
 
 FOCUS_SHARES: Final = {"bank": 0.2, "shelves": 0.15, "flags": 0.1, "replicas": 0.1, "meetings": 0.05}
+FOCUS_SHARES: Final = {"bank": 0.2, "shelves": 0.15, "flags": 0.1, "replicas": 0.1, "journals": 0.08}
 """The share of the plans in which this service does almost all operations."""
 FOCUS_WEIGHT = 4.0  # relative to all other services together
 

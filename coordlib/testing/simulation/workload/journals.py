@@ -85,7 +85,7 @@ class Journals(Service):
 
     def begin(self, worker: Worker) -> None:
         stream = worker.stream(self.site, self.name)
-        if stream.random() < 0.08:
+        if stream.random() < 0.2:
             self._consumers.begin(worker, stream)
             return
         chance = stream.random()
