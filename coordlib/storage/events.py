@@ -43,7 +43,7 @@ SYNC_SIZE = 1 << 20
 """Bytes between two fdatasyncs, so that `sync` never takes long."""
 
 READ_EVENTS_MAX = 4096
-OPEN_FILES_MAX = 8
+OPEN_FILES_MAX = 4
 REMOVALS_MAX = 1
 """Files removed by one call of `drop`. Removing 64 MiB takes ext4 several ms."""
 
