@@ -82,6 +82,8 @@ nav:
           - databases.md
       - Events:
           - events.md
+          - consumers.md
+          - eventsourcing.md
       - In your application:
           - frameworks.md
           - adapters.md

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, Protocol, Self
 from coordlib.api.base import Runner
 from coordlib.api.grants import Grant
 from coordlib.api.handlers import Background, Handler, Handlers
-from coordlib.api.locks import Grant, Lock
+from coordlib.api.locks import Lock
 from coordlib.api.maps import AsyncMap, Map, _MapBase
 from coordlib.api.stream_backends import ReplicatedStreams
 from coordlib.api.streams import Event

@@ -1,8 +1,8 @@
 """
-A persistence module for the `eventsourcing` library. It needs two settings::
+A persistence module for the `eventsourcing` library. Its settings are::
 
     PERSISTENCE_MODULE=coordlib.contrib.eventsourcing
-    CLUSTER_TOPIC=shop.settings:cluster
+    CLUSTER_TOPIC=shop.settings:cluster  # optional: see `cluster_of`
 
 Disk: an aggregate is the stream "<application>.events-<id>", and has its snapshots in "<application>.snapshots-<id>". The type
 of an event is its topic, and its position is its notification id. Tracking records are in the map "coordlib.tracking".
@@ -24,6 +24,7 @@ from eventsourcing.persistence import IntegrityError, Notification, StoredEvent,
 from eventsourcing.utils import Environment, EnvType, resolve_topic
 
 import coordlib
+from coordlib.contrib.common import cluster_of
 
 __all__ = ["AggregateRecorder", "ApplicationRecorder", "Factory", "ProcessRecorder", "TrackingRecorder"]
 
@@ -261,13 +262,7 @@ class Factory(persistence.InfrastructureFactory[TrackingRecorder]):
 
     def __init__(self, env: Environment | EnvType | None) -> None:
         super().__init__(env)
-        topic = self.env.get(self.CLUSTER_TOPIC)
-        cluster = resolve_topic(topic) if topic else None
-        if not isinstance(cluster, coordlib.Cluster):
-            raise persistence.InfrastructureFactoryError(
-                f"set {self.CLUSTER_TOPIC} to a coordlib.Cluster, for example to 'shop.settings:cluster'; got {topic!r}"
-            )
-        self.cluster = cluster
+        self.cluster = cluster_of(self.env.get(self.CLUSTER_TOPIC))
 
     def aggregate_recorder(self, purpose: str = "events") -> AggregateRecorder:
         return AggregateRecorder(

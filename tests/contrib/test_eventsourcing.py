@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -12,14 +14,13 @@ from eventsourcing.application import Application
 from eventsourcing.domain import Aggregate
 from eventsourcing.persistence import (
     DataError,
-    InfrastructureFactoryError,
     IntegrityError,
     ProgrammingError,
     StoredEvent,
     Tracking,
 )
 from eventsourcing.tests import application, persistence, projection
-from eventsourcing.utils import Environment, clear_topic_cache, register_topic
+from eventsourcing.utils import Environment
 
 import coordlib
 from coordlib.contrib.eventsourcing import (
@@ -30,7 +31,7 @@ from coordlib.contrib.eventsourcing import (
     TrackingRecorder,
 )
 
-SETTINGS = {"PERSISTENCE_MODULE": "coordlib.contrib.eventsourcing", "CLUSTER_TOPIC": "tests:cluster"}
+SETTINGS = {"PERSISTENCE_MODULE": "coordlib.contrib.eventsourcing", "CLUSTER_TOPIC": "shop_settings:cluster"}
 
 
 @pytest.fixture(autouse=True)
@@ -39,12 +40,11 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[coordlib.Cluster]:
         monkeypatch.setenv(name, value)
     with coordlib.local() as cluster:
         others = set(threading.enumerate())
-        register_topic("tests:cluster", cluster)  # type: ignore[arg-type]  # it takes any object
+        monkeypatch.setitem(sys.modules, "shop_settings", SimpleNamespace(cluster=cluster))
         yield cluster
         for thread in set(threading.enumerate()) - others:
             if "read_continuously" in thread.name:  # the library's test does not wait for it
                 thread.join()
-    clear_topic_cache()
 
 
 class TestAggregateRecorder(persistence.AggregateRecorderTestCase):
@@ -183,8 +183,6 @@ def test_a_late_snapshot_is_left_out() -> None:
 
 
 def test_errors_are_those_of_the_library(cluster: coordlib.Cluster) -> None:
-    with pytest.raises(InfrastructureFactoryError, match="set CLUSTER_TOPIC"):
-        Factory({})
     recorder = AggregateRecorder(cluster, "shop")
     recorder.insert_events(stored("a", 1, 2))
     cluster.keep_events(count=1)

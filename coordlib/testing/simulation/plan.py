@@ -85,8 +85,14 @@ SMALL_LIMITS: Final = {
     "history_changes_max": (2, 10),
 }
 
-FOCUS_SHARES: Final = {"bank": 0.2, "shelves": 0.15, "flags": 0.1, "replicas": 0.1, "meetings": 0.05}
-FOCUS_SHARES: Final = {"bank": 0.2, "shelves": 0.15, "flags": 0.1, "replicas": 0.1, "journals": 0.08}
+FOCUS_SHARES: Final = {
+    "bank": 0.2,
+    "shelves": 0.15,
+    "flags": 0.1,
+    "replicas": 0.1,
+    "meetings": 0.05,
+    "journals": 0.05,
+}
 """The share of the plans in which this service does almost all operations."""
 FOCUS_WEIGHT = 4.0  # relative to all other services together
 
