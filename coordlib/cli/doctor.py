@@ -58,7 +58,7 @@ def run(arguments: argparse.Namespace) -> int:
         count = len(values["members"])
         findings.append((OK, f"settings: member {values['node']!r} of {count} in cluster {values['name']!r}"))
         survey = _survey(cluster, values)
-        findings += _members(values)
+        findings += _members(values, survey)
         if values["node"] not in survey.statuses:  # a running member has taken its port
             findings += _listening(values)
         findings += [*_peers(values, survey), *_disk(values), *_cluster(survey, values)]
@@ -102,14 +102,15 @@ def _cluster(survey: Survey, values: dict[str, Any]) -> list[Finding]:
         refusals = [text for text in survey.problems() if not text.startswith("nobody answers")]
         return [(WARN, "cluster: no member answers"), *((FAIL, f"cluster: {text}") for text in refusals)]
     texts = [*survey.problems(), *survey.incidents()]
-    if survey.leader and set(survey.endpoints) != set(values["members"]):
-        texts.append(f"its members are {', '.join(survey.endpoints)}, but the settings name others")
+    if survey.leader and values["node"] not in survey.endpoints:
+        texts.append(f"{values['node']!r} is not a member yet: see `coordlib members add`")
     level = OK if survey.leader else FAIL if survey.newest["is_formed"] else WARN
     return [(level, f"cluster: {survey.headline}"), *((WARN, f"cluster: {text}") for text in texts)]
 
 
-def _members(values: dict[str, Any]) -> list[Finding]:
-    count = len(values["members"])
+def _members(values: dict[str, Any], survey: Survey) -> list[Finding]:
+    voters = [entry for entry in survey.newest.get("members", {}).values() if entry["role"] != "learner"]
+    count = len(voters or values["members"])
     findings = []
     if count % 2 == 0:
         findings.append((WARN, f"members: {count} members tolerate no more failures than {count - 1}"))

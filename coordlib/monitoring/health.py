@@ -85,7 +85,9 @@ class Survey:
     def role(self, name: str) -> str:
         if name not in self.statuses:
             return "no answer"
-        return str(self.statuses[name].get("members", {}).get(name, {}).get("role", "not formed"))
+        role: str = self.statuses[name].get("role", "not formed")
+        state = self.newest.get("members", {}).get(name, {}).get("state")
+        return f"{role}, {state}" if state in ("joining", "leaving", "replaced") else role
 
     def lag(self, name: str) -> int:
         """The committed entries that an answering member has not applied."""

@@ -39,6 +39,12 @@ def test_a_problem_is_named(changes: dict[str, Any], words: str) -> None:
     assert words in problem
 
 
+def test_a_change_of_members_shows_in_the_role() -> None:
+    members = {**MEMBERS, "b": {**MEMBERS["b"], "state": "joining"}}
+    survey = Survey("shop", {"a": WELL | {"members": members, "role": "leader"}, "b": {"role": "learner"}})
+    assert [survey.role(name) for name in "ab"] == ["leader", "learner, joining"]
+
+
 def test_a_late_answer_is_no_wrong_clock() -> None:
     assert Survey("shop", {"a": WELL | {"wall_ms": 2900}, "b": WELL}, duration_ms=3000).problems() == []
 

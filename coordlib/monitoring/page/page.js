@@ -41,7 +41,7 @@ function facts(values) {
 
 function memberCard(member) {
   const percent = Math.round(100 * member.disk_used);
-  return element("article", { class: `card member ${member.role.replace(/[ _]/g, "-")}` },
+  return element("article", { class: `card member ${member.role.split(",")[0].replace(/[ _]/g, "-")}` },
     element("h3", {}, member.name, element("span", { class: "badge" }, member.role)),
     element("code", {}, member.endpoint),
     element("dl", {}, facts(member.facts)),
