@@ -104,6 +104,9 @@ def _cluster(survey: Survey, values: dict[str, Any]) -> list[Finding]:
     texts = [*survey.problems(), *survey.incidents()]
     if survey.leader and values["node"] not in survey.endpoints:
         texts.append(f"{values['node']!r} is not a member yet: see `coordlib members add`")
+    lists = [status.get("members", {}) for status in survey.statuses.values()]
+    if older := {name for members in lists for name, entry in members.items() if entry.get("is_older")}:
+        texts.append(f"new features are refused until you upgrade coordlib on {', '.join(sorted(older))}")
     level = OK if survey.leader else FAIL if survey.newest["is_formed"] else WARN
     return [(level, f"cluster: {survey.headline}"), *((WARN, f"cluster: {text}") for text in texts)]
 

@@ -129,6 +129,8 @@ class Survey:
         for other, entry in status.get("members", {}).items():
             if other in self.statuses and not entry.get("is_up", True):
                 yield f"cannot reach {other} at {entry['endpoint']}, although {other} runs: check the address and firewalls"
+        if not status.get("members", {}).get(name, {}).get("is_fit", True):
+            yield "lets others lead, because it keeps stalling or is closing. Look at its disk and its CPU"
         if self.lag(name) > LAG_MAX:
             yield f"{self.lag(name):,} entries behind. If this number does not fall, its disk or network is too slow"
         free_bytes = status.get("disk", {}).get("free_bytes")

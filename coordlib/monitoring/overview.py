@@ -6,11 +6,13 @@ Both draw any table that they get. So a new kind of state needs one method of `_
 
 from __future__ import annotations
 
+import re
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from coordlib.errors import CoordError
+from coordlib.errors import CoordError, RemoteProtocolError
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.services import Services
@@ -24,7 +26,8 @@ __all__ = ["Member", "Overview", "Table", "take_overview"]
 
 ROWS_MAX: Final = 50
 RECENT_MAX: Final = 20
-WAITERS_NAMED: Final = 3
+OWNERS_NAMED: Final = 3
+_FOLDERS: Final = {"group": "joined", "barrier": "waiting", "latch": "done"}  # what their items stand for
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,6 +134,13 @@ def _text(name: bytes) -> str:
     return name.decode("utf-8", "backslashreplace")
 
 
+def _owners(first: list[str], count: int) -> str:
+    if not first:
+        return str(count or "-")
+    others = f" and {count - OWNERS_NAMED:,} more" if count > OWNERS_NAMED else ""
+    return ", ".join(first[:OWNERS_NAMED]) + others
+
+
 class _Tables:
     """Reads the replicated state. The number of queries and the size of their replies are bounded."""
 
@@ -148,6 +158,7 @@ class _Tables:
             self._events(),
             self._transactions(),
             self._services(),
+            self._groups(),
         ]
 
     def _ask(self, body: bytes) -> Any:
@@ -166,18 +177,23 @@ class _Tables:
 
     def _locks(self) -> Table:
         locks, has_more = self._named(Locks.listing)
-        awaited = list({name for name, _, _, _, _, count, *_ in locks if count})
-        infos = self._observer.query(
-            [Locks.info.encode(name) for name in awaited], may_be_stale=self._may_be_stale
-        )
-        waiters = {}
-        for name, (_, first, count, *_) in zip(awaited, infos, strict=True):
-            others = f" and {count - WAITERS_NAMED:,} more" if count > WAITERS_NAMED else ""
-            waiters[name] = ", ".join(owner for _, owner, *_ in first[:WAITERS_NAMED]) + others
-        rows = [
-            (_text(name), owner, waiters.get(name, "-"), str(token), self._age(since_ms))
-            for name, _, owner, token, since_ms, *_ in locks
-        ]
+        bodies = [Locks.contenders.encode(name) for name, *_ in locks]
+        try:
+            replies = self._observer.query(bodies, may_be_stale=self._may_be_stale)
+        except RemoteProtocolError:  # an older member does not know this query
+            replies = [[[]]] * len(locks)
+        rows = []
+        for (name, _, oldest, token, since_ms, waiting), (found,) in zip(locks, replies, strict=True):
+            if not found or found[0][2] != token:  # the lock may have passed on meanwhile
+                found = [(oldest, "holding")]
+            holders = [
+                who if state == "holding" else f"{who} ({state})"
+                for who, state, *_ in found
+                if state != "waiting"
+            ]
+            waiters = [who for who, state, *_ in found if state == "waiting"]
+            owners = _owners(holders, len(holders)), _owners(waiters, waiting)
+            rows.append((_text(name), *owners, str(token), self._age(since_ms)))
         return Table(
             "Locks", ("Name", "Holder", "Waiters", ">Token", ">Held"), rows, "No lock is held.", has_more
         )
@@ -228,3 +244,24 @@ class _Tables:
         services, has_more = self._ask(Services.listing.encode(None, None, ROWS_MAX))
         rows = [(name, owner, self._age(since_ms)) for name, _, owner, _, since_ms in services]
         return Table("Services", ("Name", "Host", ">Age"), rows, has_more=has_more)
+
+    def _groups(self) -> Table:
+        """`api.folders.Folder` describes the keys. An election is among the locks."""
+        rows = []
+        has_more = False
+        for kind, meaning in _FOLDERS.items():
+            _, is_cut, keys = self._ask(Maps.scan.encode(f"coordlib.{kind}".encode(), is_keys_only=True))
+            counts: Counter[str] = Counter()
+            for key in keys:
+                if found := re.match(r".([0-9]+):(.*)", _text(key), re.S):
+                    name, item = found[2][: int(found[1])], found[2][int(found[1]) :]
+                    counts[name] += kind != "barrier" or item not in ("/passed", "/broken")
+            for place, (name, count) in enumerate(counts.items(), start=1):
+                if name.encode().startswith(self._prefix):
+                    rows.append(
+                        (name, kind, f"{count:,}{'+' if is_cut and place == len(counts) else ''} {meaning}")
+                    )
+            has_more |= is_cut or len(rows) > ROWS_MAX
+        return Table(
+            "Groups, barriers and latches", ("Name", "Kind", ">State"), rows[:ROWS_MAX], has_more=has_more
+        )

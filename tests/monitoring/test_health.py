@@ -23,6 +23,7 @@ WELL = {
     ("changes", "words"),
     [
         ({"applied_index": 1}, "a: 49,999 entries behind"),
+        ({"members": {**MEMBERS, "a": {**MEMBERS["a"], "is_fit": False}}}, "a: lets others lead"),
         ({"wall_ms": 300_000}, "the clock of a is 5 min ahead of the clock of b"),
         ({"disk": {"free_bytes": 1 << 20}}, "a: only 1.0 MiB of the disk are free"),
         ({"state": {"state_bytes": 95, "state_bytes_max": 100}}, "the state takes 95 B of 100 B"),

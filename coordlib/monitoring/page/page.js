@@ -152,7 +152,7 @@ $("login").addEventListener("submit", (event) => {
 $("tables").addEventListener("click", async (event) => {
   const { name, holder, token } = event.target.dataset;
   if (!token) return;
-  if (!confirm(`Take the lock "${name}" from ${holder}?\n\nThe holder may still be at work. Only guards and fencing tokens stop its writes.`)) return;
+  if (!confirm(`Take the lock "${name}" from ${holder}?\n\nThe lock passes on when its holders have been told, or their sessions have ended.`)) return;
   const { status, text } = await ask("POST", "break-lock", { name, token });
   if (status !== 200) alert(text);
   refresh();
