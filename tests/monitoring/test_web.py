@@ -74,15 +74,18 @@ def test_the_overview_has_the_state_but_no_values(cluster: coordlib.Cluster, sit
 def test_the_overview_has_shared_locks_groups_and_latches(cluster: coordlib.Cluster, site: Site) -> None:
     for member in ("a", "b"):
         cluster.group("wörk/ers").join(None, member=member)
-    cluster.barrier("start", 1).wait()
     cluster.latch("import", 3).count_down()
     with cluster.semaphore("pool", 3), cluster.semaphore("pool", 3):
         assert site.table("Locks")["rows"][0][:3] == ["pool", "local, local", "-"]
-    assert site.table("Groups, barriers and latches")["rows"] == [
+    expected = [
         ["wörk/ers", "group", "2 joined"],
-        ["start", "barrier", "0 waiting"],
+        ["start", "barrier", "1 waiting"],
         ["import", "latch", "1 done"],
     ]
+    with ThreadPoolExecutor() as pool:
+        pool.submit(cluster.barrier("start", 2).wait, timeout=30)
+        until(lambda: site.table("Groups, barriers and latches")["rows"] == expected)
+        cluster.barrier("start", 2).wait()
 
 
 def test_the_overview_has_unfinished_transactions(cluster: coordlib.Cluster, site: Site) -> None:
