@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from inspect import isawaitable, iscoroutinefunction
@@ -53,7 +53,7 @@ def _checked(number: int, what: str, low: int, high: int) -> int:
     return number
 
 
-def _parties_of(items: Items) -> list[str]:
+def _parties_of(items: Iterable[str]) -> list[str]:
     """The waiting parties, in the order of their arrival."""
     return [item for item in items if item not in (_BROKEN, _PASSED)]
 
@@ -129,23 +129,24 @@ class _BarrierBase:
         """Follow the folder, revision by revision, until it shows what has become of this party."""
         node, folder = self._node, self._folder
         give_up_ms = until_ms + node.request_timeout_ms
-        waiting: list[str] = []
+        items = mirror.items
         tried: list[str] = []
         while True:
-            changes = yield from mirror.step_gen(until_ms if party in waiting else give_up_ms)
-            if party in changes and changes[party] is None:
+            changes = yield from mirror.step_gen(until_ms if party in items else give_up_ms)
+            if party in changes and party not in items:
                 if _PASSED in changes:
-                    return waiting.index(party)
+                    return sorted(_parties_of(changes)).index(party)
                 raise self._error(f"barrier {self.name!r} was reset, or this process has lost its session")
-            waiting = _parties_of(mirror.items)
-            if party in waiting:
-                self._check(mirror.items, party)
-                if mirror.feed.found:
-                    continue
+            if party in items and (party in changes or _BROKEN in changes):
+                self._check(items, party)
+            if mirror.feed.found:
+                continue  # decide only by the latest revision
+            if party in items:
+                waiting = _parties_of(items)
                 if waiting.index(party) == self.parties - 1 and tried != waiting[: self.parties]:
                     tried = waiting[: self.parties]
                     if (yield from self._open_gen(tried)):
-                        return self.parties - 1
+                        return sorted(tried).index(party)
                 elif node.clock() >= until_ms:
                     if (yield from folder.write_gen({_BROKEN: _MARK}, [folder.has(party, self._value)])):
                         raise self._error(
