@@ -66,6 +66,7 @@ nav:
       - Overview: index.md
       - tutorial.md
       - guarantees.md
+      - questions.md
       - Comparison: comparison.md
   - How to:
       - Coordinate:

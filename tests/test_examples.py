@@ -54,6 +54,7 @@ def test_every_example_has_a_test() -> None:
         "placing_orders.py",
         "presence.py",
         "quickstart.py",
+        "scheduler.py",
         "test_orders_under_faults.py",
         "transfer.py",
         "worker_pool.py",
@@ -95,6 +96,15 @@ def test_presence_merges_what_both_sides_of_a_cut_have_written() -> None:
     assert "n1: online: ada, alan; in the lobby: ada, alan, grace\n" in cut
     assert "n2: online: grace, linus; in the lobby: ada, grace, linus\n" in cut
     assert back.count("online: ada, alan, grace, linus; in the lobby: ada, alan, grace, linus\n") == 2
+
+
+@pytest.mark.slow
+def test_the_scheduler_outlives_its_leader(solo: Members) -> None:
+    assert run("scheduler.py", **solo.environment).splitlines() == [
+        "the daily report is sent",
+        "the leader is killed",
+        "8 of 8 jobs are done",
+    ]
 
 
 def test_asyncio_service_loses_no_update() -> None:

@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Final, NamedTuple, ParamSpec, TypeVar, overloa
 from coordlib.api.base import Node, Runner, Token, ask_gen
 from coordlib.api.codec import decode_value, encode_key, encode_name, encode_value
 from coordlib.api.folders import AsyncObserver, Folder, Items, Observer, Presence
-from coordlib.api.grants import Grant, GrantCallback, GrantState, guard_of
+from coordlib.api.grants import Grant, GrantCallback, GrantState, cancel_task, guard_of
 from coordlib.api.locks import AsyncLock, Lock
 from coordlib.api.map_backends import Ending, ReplicatedMap
 from coordlib.config import milliseconds
@@ -59,6 +59,8 @@ class _ElectionBase:
         on_suspended: GrantCallback | None = None,
     ) -> None:
         encode_value(payload)  # raises if it cannot be stored
+        if on_lost is cancel_task and self._lock_type is Lock:
+            raise FlavourError("a thread cannot be cancelled: on_lost=cancel_task needs an AsyncCluster")
         self.name = name
         self._node = node
         self._folder = Folder(node, "election", name)
@@ -176,11 +178,12 @@ class Election(_ElectionBase):
 
     def resign(self) -> None:
         """
-        Let the next candidate lead, if this one leads. Any thread may call it.
+        Let the next candidate lead, if this one leads. A waiting campaign ends as after `Lock.cancel`. Any thread may call it.
 
         Raises:
             LockLost: The leadership had been lost before; another process may have led meanwhile.
         """
+        self._lock.cancel()
         try:
             with suppress(NotHolder):
                 self._lock.release()
@@ -242,6 +245,7 @@ class AsyncElection(_ElectionBase):
 
     async def resign(self) -> None:
         """See `Election.resign`."""
+        self._lock.cancel()
         try:
             with suppress(NotHolder):
                 await self._lock.release()

@@ -59,6 +59,30 @@ def test_a_cancelled_campaign_leaves_nothing(steps: int) -> None:
     asyncio.run(main())
 
 
+def test_a_deposed_leader_is_cancelled_and_a_candidate_can_give_up() -> None:
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+
+            async def lead() -> None:
+                async with cluster.election("e", on_lost=coordlib.cancel_task):
+                    elected.set()
+                    await asyncio.Event().wait()
+
+            elected, other = asyncio.Event(), cluster.election("e")
+            leading = asyncio.create_task(lead())
+            await elected.wait()
+            campaign, leaders = asyncio.create_task(other.campaign()), other.watch()
+            assert await anext(leaders) is not None
+            await other.resign()
+            assert await campaign is None
+            await cluster.lock("coordlib.election.e").break_()
+            with pytest.raises(coordlib.LockLost):
+                await leading
+            assert await anext(leaders) is None
+
+    asyncio.run(main())
+
+
 def test_a_leader_that_is_cut_off_is_told_before_the_next_one_leads() -> None:
     events: list[str] = []
 

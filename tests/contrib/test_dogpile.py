@@ -11,28 +11,29 @@ from dogpile.testing import fixtures
 import coordlib
 from coordlib.contrib.dogpile import MutexProxy
 
-CLUSTER = coordlib.local()
+ARGUMENTS: dict[str, object] = {"ttl": 600}
 
 
 @pytest.fixture(autouse=True, scope="module")
 def _running() -> Iterator[None]:
-    with CLUSTER:
+    with coordlib.local() as cluster:
+        ARGUMENTS["cluster"] = cluster
         yield
 
 
 @pytest.mark.slow
 class TestBackend(fixtures._GenericBackendTestSuite):
     backend = "coordlib"
-    config_args = {"arguments": {"cluster": CLUSTER, "ttl": 600}}
+    config_args = {"arguments": ARGUMENTS}
 
 
 class TestMutexAndSerializer(fixtures._GenericSerializerTestSuite, fixtures._GenericMutexTestSuite):
     backend = "coordlib"
-    config_args = {"arguments": {"cluster": CLUSTER}}
+    config_args = {"arguments": ARGUMENTS}
 
 
-def test_another_backend_gets_the_mutex_also_for_a_long_key() -> None:
-    one, other = [make_region().configure("dogpile.cache.memory", wrap=[MutexProxy(CLUSTER)]) for _ in "ab"]
+def test_another_backend_gets_the_mutex_also_for_a_long_key(cluster: coordlib.Cluster) -> None:
+    one, other = [make_region().configure("dogpile.cache.memory", wrap=[MutexProxy(cluster)]) for _ in "ab"]
     key = "k" * 10_000
     locked = one.get_or_create(key, lambda: (other.key_is_locked(key), other.key_is_locked(key + "2")))
     assert locked == (True, False)

@@ -1,0 +1,272 @@
+"""
+A tooz driver: `get_coordinator("coordlib://10.0.0.1:7400,10.0.0.2:7400/shop", b"worker-1")`.
+
+A group of tooz is a `Group`, an `Election`, and a key that says that it was created. A lock orders its joins and its deletion.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
+from functools import wraps
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+from tooz import ToozError, coordination, locking, utils
+from tooz.coordination import Capabilities, Characteristics, CoordAsyncResult
+
+import coordlib
+from coordlib.contrib.common import short
+
+__all__ = ["Driver", "Lock"]
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+@contextmanager
+def _translated() -> Iterator[None]:
+    """Raise the errors of tooz instead of ours."""
+    try:
+        yield
+    except (coordlib.StartError, coordlib.NoQuorum, coordlib.SessionExpired) as error:
+        raise coordination.ToozConnectionError(str(error), cause=error) from error
+    except coordlib.CoordError as error:
+        kind = coordination.OperationTimedOut if isinstance(error, TimeoutError) else ToozError
+        raise kind(str(error), cause=error) from error
+
+
+def _in_background(
+    method: Callable[Concatenate[Driver, P], T],
+) -> Callable[Concatenate[Driver, P], CoordAsyncResult[T]]:
+    """Run a method on the driver's one thread, in the order of the calls."""
+
+    @wraps(method)
+    def submit(driver: Driver, /, *args: P.args, **kwargs: P.kwargs) -> CoordAsyncResult[T]:
+        future = driver._executor.submit(method, driver, *args, **kwargs)
+        return coordination.CoordinatorResult(future, _translated)
+
+    return submit
+
+
+def _text(name: bytes | str) -> str:
+    """A name of tooz as a str. `_bytes` is the inverse."""
+    return utils.to_binary(name, "utf-8").decode("latin-1")
+
+
+def _bytes(text: str) -> bytes:
+    return text.encode("latin-1")
+
+
+def _name(kind: str, name: bytes) -> str:
+    return short(f"tooz.{kind}/{_text(name)}")
+
+
+class Lock(locking.Lock):
+    """An exclusive or shared lock. `break_()` passes it on at once, and the old holder learns of that at its `release()`."""
+
+    def __init__(self, driver: Driver, name: bytes) -> None:
+        super().__init__(name)
+        self._driver = driver
+        self._held: list[coordlib.Lock] = []  # oldest first
+
+    def _handle(self, shared: bool = False) -> coordlib.Lock:
+        both = self._driver.cluster.rwlock(_name("lock", self.name))
+        return both.read() if shared else both.write()
+
+    @property
+    def grant(self) -> coordlib.Grant | None:
+        """The latest grant, with its fencing token."""
+        return next((handle.grant for handle in self._held[-1:]), None)
+
+    @_translated()
+    def acquire(
+        self, blocking: bool | float = True, shared: bool = False, timeout: float | None = None
+    ) -> bool:
+        blocking, timeout = utils.convert_blocking(blocking, timeout)
+        handle = self._handle(shared)
+        if handle.acquire(blocking, timeout if blocking and timeout is not None else -1) is None:
+            return False
+        self._held.append(handle)
+        return True
+
+    @_translated()
+    def release(self) -> bool:
+        try:
+            self._held.pop(0).release()
+        except (IndexError, coordlib.LockLost, coordlib.ClusterClosed):
+            return False
+        return True
+
+    def is_still_owner(self) -> bool:
+        grant = self.grant
+        return grant is not None and not grant.lost
+
+    @_translated()
+    def break_(self) -> bool:
+        return self._handle().break_(force=True)
+
+
+class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.CoordinationDriverWithExecutor):
+    """
+    A client of the cluster in the URL. The environment has what the URL lacks, as for `coordlib.connect`.
+
+    Options: `timeout` is the session's TTL in seconds, and `secret` the cluster's. It needs no calls of `heartbeat()`.
+    """
+
+    CHARACTERISTICS = (
+        Characteristics.DISTRIBUTED_ACROSS_THREADS,
+        Characteristics.DISTRIBUTED_ACROSS_PROCESSES,
+        Characteristics.DISTRIBUTED_ACROSS_HOSTS,
+        Characteristics.NON_TIMEOUT_BASED,  # like ZooKeeper: the session is kept alive without the application
+        Characteristics.LINEARIZABLE,
+        Characteristics.SEQUENTIAL,
+        Characteristics.CAUSAL,
+    )
+
+    def __init__(self, member_id: bytes, parsed_url: Any, options: dict[str, Any]) -> None:
+        super().__init__(member_id, parsed_url, options)
+        self._url = parsed_url
+        self._cluster: coordlib.Cluster | None = None
+        self._joined: dict[str, coordlib.Group] = {}
+        self._elections: dict[str, coordlib.Election] = {}
+
+    @property
+    def cluster(self) -> coordlib.Cluster:
+        """The client, for everything that tooz does not have."""
+        if self._cluster is None:
+            raise ToozError("the coordinator is not started: call start() first")
+        return self._cluster
+
+    @_translated()
+    def _start(self) -> None:
+        cluster = coordlib.connect(
+            [f"tcp://{address}" for address in self._url.netloc.split(",") if address] or None,
+            cluster=self._url.path.strip("/") or None,
+            secret=self._options.get("secret"),
+            session_ttl=float(self._options.get("timeout", 10)),
+        )
+        cluster.start()
+        self._cluster, self._joined, self._elections = cluster, {}, {}
+
+    def _stop(self) -> None:
+        self.cluster.close()
+        self._cluster = None
+
+    def get_lock(self, name: bytes) -> Lock:
+        return Lock(self, name)
+
+    # -- groups
+
+    @property
+    def _created(self) -> coordlib.Map[str, None]:
+        return self.cluster.map("tooz.groups")
+
+    def _group(self, group_id: bytes) -> coordlib.Group:
+        return self._joined.get(_text(group_id)) or self.cluster.group(_name("group", group_id))
+
+    def _roster(self, group_id: bytes) -> coordlib.Roster:
+        roster = self._group(group_id).members()
+        if not roster and _text(group_id) not in self._created:
+            raise coordination.GroupNotCreated(group_id)
+        return roster
+
+    def _info(self, group_id: bytes, member_id: bytes) -> dict[str, Any]:
+        info = self._roster(group_id).get(_text(member_id))
+        if info is None:
+            raise coordination.MemberNotJoined(group_id, member_id)
+        return {**info, "capabilities": utils.loads(info["capabilities"])}
+
+    def _join(self, group_id: bytes, capabilities: Capabilities | None, created_at: datetime | None) -> None:
+        now = datetime.now(UTC)
+        info = {"capabilities": utils.dumps(capabilities), "created_at": created_at or now, "updated_at": now}
+        group = self._joined[_text(group_id)] = self._group(group_id)
+        group.join(info, member=_text(self._member_id))
+        self._joined_groups.add(group_id)
+
+    @_in_background
+    def create_group(self, group_id: bytes) -> None:
+        try:
+            self._created.insert(_text(group_id), None)
+        except coordlib.KeyExists:
+            raise coordination.GroupAlreadyExist(group_id) from None
+
+    @_in_background
+    def get_groups(self) -> list[bytes]:
+        return [_bytes(name) for name in self._created]
+
+    @_in_background
+    def delete_group(self, group_id: bytes) -> None:
+        with self.cluster.lock(_name("group", group_id)) as grant:
+            if self._roster(group_id):
+                raise coordination.GroupNotEmpty(group_id)
+            self._created.delete(_text(group_id), guard=grant)
+
+    @_in_background
+    def join_group(self, group_id: bytes, capabilities: Capabilities | None = None) -> None:
+        with self.cluster.lock(_name("group", group_id)):
+            if _text(self._member_id) in self._roster(group_id):
+                raise coordination.MemberAlreadyExist(group_id, self._member_id)
+            self._join(group_id, capabilities, None)
+
+    @_in_background
+    def update_capabilities(self, group_id: bytes, capabilities: Capabilities) -> None:
+        self._join(group_id, capabilities, self._info(group_id, self._member_id)["created_at"])
+
+    @_in_background
+    def leave_group(self, group_id: bytes) -> None:
+        group = self._group(group_id)
+        self._joined.pop(_text(group_id), None)
+        self._joined_groups.discard(group_id)
+        if group.member is not None:
+            group.leave()
+        elif not group.remove(_text(self._member_id)):  # an earlier process with the same id
+            raise coordination.MemberNotJoined(group_id, self._member_id)
+
+    @_in_background
+    def get_members(self, group_id: bytes) -> set[bytes]:
+        return set(map(_bytes, self._roster(group_id)))
+
+    @_in_background
+    def get_member_info(self, group_id: bytes, member_id: bytes) -> dict[str, Any]:
+        return self._info(group_id, member_id)
+
+    @_in_background
+    def get_member_capabilities(self, group_id: bytes, member_id: bytes) -> Any:
+        return self._info(group_id, member_id)["capabilities"]
+
+    @_in_background
+    def get_members_with_capabilities(self, group_id: bytes) -> dict[bytes, Capabilities | None]:
+        roster = self._roster(group_id)
+        return {_bytes(member): utils.loads(info["capabilities"]) for member, info in roster.items()}
+
+    # -- leaders
+
+    def _election(self, group_id: bytes) -> coordlib.Election:
+        name = _name("group", group_id)
+        return self._elections.setdefault(name, self.cluster.election(name, payload=self._member_id))
+
+    @_in_background
+    def get_leader(self, group_id: bytes) -> Any:
+        leader = self._election(group_id).leader()
+        return None if leader is None else leader.payload
+
+    @_translated()
+    def run_elect_coordinator(self) -> None:
+        for group_id, hooks in list(self._hooks_elected_leader.items()):
+            election = self._election(group_id)
+            if hooks and not election.is_leader and election.campaign(blocking=False):
+                hooks.run(coordination.LeaderElected(group_id, self._member_id))
+
+    @_translated()
+    def stand_down_group_leader(self, group_id: bytes) -> bool:
+        election = self._election(group_id)
+        was_leader = election.is_leader
+        with suppress(coordlib.LockLost):
+            election.resign()
+        return was_leader
+
+    def run_watchers(self, timeout: float | None = None) -> list[Any]:
+        results = super().run_watchers(timeout)
+        self.run_elect_coordinator()
+        return results
