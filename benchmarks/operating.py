@@ -11,7 +11,7 @@ import sys
 from dataclasses import replace
 from itertools import pairwise
 from time import perf_counter, sleep, thread_time
-from typing import Any, cast
+from typing import Any, Final, cast
 
 import coordlib
 from benchmarks.application import _ThreadApplication, serve_requests
@@ -19,6 +19,9 @@ from benchmarks.figures import Line, Report
 from benchmarks.processes import Application, Fleet
 
 __all__ = ["rolling_restart", "snapshot_rounds"]
+
+DOWN_SECONDS: Final = 2.0
+"""So long that the others try to connect only now and then."""
 
 
 def rolling_restart(report: Report, directory: str, *, rounds: int) -> None:
@@ -31,6 +34,7 @@ def rolling_restart(report: Report, directory: str, *, rounds: int) -> None:
         for name in [*fleet.members] * rounds:
             answers.append(fleet.members[name].do("write", on=False))
             fleet.members[name].end()
+            sleep(DOWN_SECONDS)
             fleet.restart(name)
             fleet.members[name].do("write", on=True)
         answers += [writer.do("write", on=False) for writer in (client, *fleet.members.values())]
@@ -44,10 +48,10 @@ def rolling_restart(report: Report, directory: str, *, rounds: int) -> None:
 def snapshot_rounds(report: Report, directory: str, *, keys: int) -> None:
     """Add the longest round, and the processor time of the most expensive one, for each use of a snapshot."""
     phases: dict[str, dict[str, float]] = {}
-    with Fleet(directory, program=__name__) as fleet:
+    with Fleet(directory, program=__name__, election_timeout=(2, 4)) as fleet:
         fleet.leader().do("fill", count=keys)
         leader = fleet.leader()
-        away = fleet.followers(leader)[0]
+        away, other = fleet.followers(leader)
         away.do("snapshot")
         away.end()
         leader.do("snapshot")
@@ -61,7 +65,7 @@ def snapshot_rounds(report: Report, directory: str, *, keys: int) -> None:
         _await_snapshot(back, leader.do("stats")["snapshot_index"])
         sleep(1)  # it frees the old state
         phases["send"], phases["install"] = leader.do("rounds"), back.do("rounds")
-        back.do("backup")
+        other.do("backup")
         phases["backup"] = leader.do("rounds")
     shown = ", ".join(f"{name} {one['ms']:.0f} ({one['cpu_ms']:.0f})" for name, one in phases.items())
     longest = max(one["ms"] for one in phases.values())
@@ -72,7 +76,7 @@ def snapshot_rounds(report: Report, directory: str, *, keys: int) -> None:
 
 
 def _await_snapshot(member: Application, index: int) -> None:
-    for _ in range(3000):
+    for _ in range(1200):
         stats = member.do("stats")
         if stats["snapshot_index"] >= index and stats["counters"].get("raft_snapshots_installed"):
             return

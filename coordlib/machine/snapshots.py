@@ -73,13 +73,12 @@ class SnapshotSource:
     It holds what the state no longer has, at most as much again as the state. So close it.
     """
 
-    __slots__ = ("_blocks", "_buffer", "_close", "_is_closed", "_offset")
+    __slots__ = ("_blocks", "_buffer", "_close", "_is_closed")
 
     def __init__(self, blocks: Iterator[bytes], close: Callable[[], None]) -> None:
         self._blocks = blocks
         self._close = close
         self._buffer = bytearray(PREAMBLE)
-        self._offset = 0
         self._is_closed = False
 
     def next(self, size_bytes_max: int) -> bytes | None:
@@ -95,22 +94,15 @@ class SnapshotSource:
             raise LocalProtocolError("the snapshot was closed")
         buffer = self._buffer
         for _ in range(_BLOCKS_MAX):
-            if len(buffer) - self._offset >= size_bytes_max:
+            if len(buffer) >= size_bytes_max:
                 break
             block = next(self._blocks, None)
             if block is None:
                 break
             buffer += block
-        if self._offset == len(buffer):
-            return None
-        end = min(len(buffer), self._offset + size_bytes_max)
-        result = bytes(memoryview(buffer)[self._offset : end])
-        if end == len(buffer):
-            self._buffer = bytearray()
-            self._offset = 0
-        else:
-            self._offset = end
-        return result
+        result = bytes(buffer[:size_bytes_max])
+        del buffer[:size_bytes_max]
+        return result or None
 
     def close(self) -> None:
         """Let go of everything that was remembered for this snapshot. Idempotent."""

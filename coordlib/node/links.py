@@ -161,6 +161,12 @@ class Links:
         if redirect.endpoint:
             self.connect(redirect.endpoint, name, (Lane.CONTROL, Lane.BULK))
 
+    def _call_back(self, name: str) -> None:
+        """A member has restarted: connect at once. The transport may wait for seconds, and the next member may stop."""
+        for connection in [c for c in self._connections.values() if c.name == name and not c.is_up]:
+            self._disconnect(connection)
+            self.connect(connection.endpoint, name, (connection.lane,))
+
     def _disconnect(self, connection: _Connection) -> None:
         del self._connections[connection.id]
         self._transport.disconnect(connection.id)
@@ -268,6 +274,8 @@ class Links:
             if result.is_first and (newest == peer.incarnation or result.hello_number > hello_number):
                 self._incarnations[peer.node] = peer.incarnation, max(hello_number, result.hello_number)
                 kernel.peer_incarnation(peer.node, peer.incarnation)
+                if newest != peer.incarnation:
+                    self._call_back(peer.node)
             elif newest != peer.incarnation:
                 # An earlier run of the member sent it.
                 self.counters["stale-incarnation"] += 1

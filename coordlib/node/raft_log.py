@@ -25,7 +25,7 @@ from coordlib.machine.snapshots import SnapshotSink, SnapshotSource
 from coordlib.node.effects import OWN, CompactLog, Effects
 from coordlib.node.peers import Peers
 from coordlib.node.reconfiguration import ConfigurationEntry
-from coordlib.node.transfer import SnapshotReceiver, SnapshotSaver, SnapshotSenders
+from coordlib.node.transfer import CHUNKS_IN_FLIGHT_MAX, SnapshotReceiver, SnapshotSaver, SnapshotSenders
 from coordlib.raft import RaftConfig, RawNode, Ready
 from coordlib.raft.messages import (
     AppendReply,
@@ -132,6 +132,8 @@ class RaftLog:
         self._saver = SnapshotSaver(out, tuning.chunk_size_bytes)
         # One piece of the snapshot is saved in each turn, so that input is not kept waiting.
         self._is_piece_due = False
+        # One chunk of a received snapshot is loaded in each turn, too. The leader sends a dropped one again.
+        self._chunks: deque[tuple[str, SnapshotChunk]] = deque(maxlen=4 * CHUNKS_IN_FLIGHT_MAX)
         self._senders = SnapshotSenders(raft, out, tuning.chunk_size_bytes)
         self._receiver = SnapshotReceiver(raft, out, begin_restore, events)
         if meta.index:
@@ -195,10 +197,15 @@ class RaftLog:
         deadline = self.raft.deadline
         if self._senders.transfers:
             deadline = min(deadline, self._senders.deadline)
-        return 0 if self._saver.source is not None else deadline
+        return 0 if self._saver.source is not None or self._chunks else deadline
 
     def tick(self, now: int) -> None:
         self._is_piece_due = self._saver.source is not None
+        if self._chunks:
+            name, chunk = self._chunks.popleft()
+            ack = self._receiver.receive(name, chunk)
+            if ack is not None:
+                self._out.send(name, ack)
         if now >= self.raft.deadline:
             self.raft.tick(now)
 
@@ -325,9 +332,7 @@ class RaftLog:
         elif not peer.is_trusted:
             return False
         elif kind is SnapshotChunk:
-            ack = self._receiver.receive(name, message)
-            if ack is not None:
-                self._out.send(name, ack)
+            self._chunks.append((name, message))
         elif kind is EventsChunk:
             ack = self._receiver.receive_events(name, message)
             if ack is not None:

@@ -11,6 +11,7 @@ import fcntl
 import os
 import stat
 import sys
+import threading
 from typing import Protocol, TypeAlias
 
 from coordlib.descriptors import with_reserve
@@ -27,6 +28,9 @@ __all__ = [
 ]
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
+
+LARGE_FILE_BYTES = 32 << 20
+"""Freeing a file takes ext4 a millisecond for every 4 MiB."""
 
 
 class DirectoryLocked(Exception):
@@ -312,7 +316,18 @@ class PosixFileSystem:
         os.replace(old, new)
 
     def unlink(self, path: str) -> None:
-        os.unlink(path)
+        if os.lstat(path).st_size < LARGE_FILE_BYTES:
+            os.unlink(path)
+            return
+        # The last close frees the file. Another thread does it, so that the node need not wait.
+        file = with_reserve(lambda: os.open(path, os.O_RDONLY | os.O_CLOEXEC))
+        try:
+            os.unlink(path)
+        finally:
+            try:
+                threading.Thread(target=os.close, args=(file,), name="coordlib-freeing", daemon=True).start()
+            except RuntimeError:  # there is no free thread
+                os.close(file)
 
     def sync_directory(self, path: str) -> None:
         fd = with_reserve(lambda: os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))

@@ -197,7 +197,7 @@ class StageTransport(SimulatedTransport):
         return endpoint
 
     def connect(self, endpoint: str, lane: str = Lane.CONTROL) -> int:
-        id = len(self.wires) + 1
+        id = self.stage.next_serial()
         self.wires[id] = _Wire(self, id, endpoint)
         return id
 
