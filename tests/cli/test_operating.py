@@ -87,6 +87,15 @@ def test_a_restore_has_all_data_and_repeats_no_number(
         ] * 3
 
 
+def test_a_backup_of_the_first_format_is_restored(command: Command, tmp_path: Path) -> None:
+    """Disk: the fixture has the data of `fill`, and is never written again."""
+    members = Members(["a"], tmp_path)
+    file = Path(__file__).parent / "fixtures" / "format-1.backup"
+    command(members, "a", "restore", file, "--original-is-stopped", *QUICK)
+    with members.make("a") as cluster:
+        check(cluster)
+
+
 def test_no_member_starts_from_an_unfinished_restore(tmp_path: Path) -> None:
     async def back_up() -> None:
         async with coordlib.AsyncCluster.local() as cluster:

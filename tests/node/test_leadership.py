@@ -124,6 +124,20 @@ def test_a_transfer_that_cannot_succeed_says_why(world: World) -> None:
     write(world, leader, 1)
 
 
+def test_members_connect_at_once_to_one_that_has_restarted(world: World) -> None:
+    """Their transports wait longer after each failed attempt: here for ever."""
+    start(world)
+    away = follower_of(world)
+    away.kill()
+    world.run(500)
+    for member in world.up_members:
+        for link in member.transport.links.values():
+            link.is_wanted = link.wire is not None
+    others = world.up_members
+    world.start_member(away.name)
+    assert world.run(100, lambda: all(other.kernel.can_reach(away.name) for other in others))
+
+
 def test_the_settings_come_from_the_environment_and_are_checked() -> None:
     given = {"CLUSTER": "c", "NODE": "a", "MEMBERS": "a=tcp://a:1", "PRIORITY": "0", "FOLLOWER_READS": "1"}
     values = load_environment({f"COORDLIB_{name}": value for name, value in given.items()})

@@ -1,0 +1,23 @@
+"""What a member must know to apply a command."""
+
+from __future__ import annotations
+
+from coordlib.machine import Limits
+from coordlib.machine.commands import CONDITIONS, WRITES
+from coordlib.machine.counters import Counters
+from coordlib.machine.transactions import Transactions
+from coordlib.machine.versions import FIRST_FEATURES, known_features, needed_features
+
+
+def test_nothing_of_the_first_version_is_forgotten() -> None:
+    assert known_features() >= FIRST_FEATURES
+
+
+def test_a_transaction_needs_its_conditions_and_the_writes_of_both_branches() -> None:
+    (condition,) = (declared for declared in CONDITIONS.values() if declared.kind is Counters)
+    one, other = (declared for declared in WRITES.values() if declared.kind is Counters)
+    command = Transactions.decide.encode(
+        b"", conditions=[condition.part(b"n", 1)], writes=[one.part(b"n", 1)], otherwise=[other.part(b"n", 1)]
+    )
+    expected = {(0, Transactions.decide.number), (1, condition.number), (2, one.number), (2, other.number)}
+    assert needed_features(command, Limits()) == expected
