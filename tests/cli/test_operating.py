@@ -143,6 +143,8 @@ def test_a_repair_is_refused_until_a_majority_is_lost(three: Members, command: C
     output = command(three, "a", *arguments, *QUICK)
     assert "LOSES" in output
     three.start(["a"])
+    with pytest.raises(coordlib.StartError):  # a survivor with its old directory is not let in
+        three.make("b", start_timeout=0.5).start()
     for name in "bc":
         shutil.rmtree(three.directory / name)
         three.clusters[name] = three.make(name)

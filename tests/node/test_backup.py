@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import count
+from pathlib import Path
 from random import Random
 
 import pytest
 
 from coordlib import cbor
 from coordlib.api.base import ask_gen
-from coordlib.api.operating import transfer_gen
+from coordlib.api.operating import backup_gen, transfer_gen
 from coordlib.config import Tuning
 from coordlib.errors import ConditionFailed, FatalError
 from coordlib.machine.locks import Locks
@@ -18,6 +19,7 @@ from coordlib.machine.streams import StoredEvent, Streams
 from coordlib.node.backup import IDLE_MS_MAX, OPEN_MAX
 from coordlib.node.lineage import replaces, successor_of
 from coordlib.node.restore import load_backup, load_directory, needs_repair, repair
+from coordlib.storage.backups import read_backup
 from coordlib.storage.memory import MemoryEvents
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow
@@ -84,6 +86,23 @@ def test_the_next_leader_does_not_continue_a_backup(world: World) -> None:
     piece(leader)
     with pytest.raises(ConditionFailed, match="leader has changed"):
         piece(leader, 1, name)
+
+
+def test_a_backup_begins_again_after_the_death_of_the_leader(world: World, tmp_path: Path) -> None:
+    """A cancelled one leaves no file."""
+    leader, client, path = leader_of(world), world.start_client("c"), tmp_path / "backup"
+    append(world, leader, 50)
+    world.run(500)
+    backup, cancelled = (
+        client.start_operation(backup_gen(client, each)) for each in (path, tmp_path / "other")
+    )
+    assert world.run(1000, lambda: any(each.number == 3 for each in leader.kernel._backups._open.values()))
+    cancelled.cancel()
+    leader.kill()
+    assert world.run(PATIENCE_MS, lambda: backup.is_done)
+    assert list(tmp_path.iterdir()) == [path]
+    machine, _ = load_backup(read_backup(str(path)), MemoryEvents())
+    assert machine.applied_index == backup.result > leader.machine.applied_index
 
 
 def test_a_repair_can_be_interrupted_anywhere(world: World) -> None:

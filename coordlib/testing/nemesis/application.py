@@ -126,7 +126,9 @@ class _Application:
     def operate(self, request: dict[str, Any]) -> dict[str, Any]:
         """Write, transfer the leadership, and take a backup."""
         written = self._cluster.map("filler").put("before the backup", True)
-        leader = self._cluster.transfer_leadership()
+        leader = ""
+        with suppress(coordlib.ConditionFailed):  # the others are cut off, or still unfit after slow disks
+            leader = self._cluster.transfer_leadership()
         self._cluster.backup(request["path"])
         return {"written": written, "leader": leader}
 

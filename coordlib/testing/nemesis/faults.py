@@ -185,7 +185,7 @@ async def _operate(nemesis: Nemesis) -> Effect:
         fleet.violations.append(
             f"a backup has revision {machine.applied_index}, but began after {answer['written']}"
         )
-    return Effect(True, {"transfers": 1, "backups": 1}, f"{answer['leader']} took over")
+    return Effect(True, {"transfers" if answer["leader"] else "transfers refused": 1, "backups": 1})
 
 
 # -- disks -------------------------------------------------------------------------------------------------
