@@ -153,7 +153,7 @@ def test_a_damaged_event_is_never_read() -> None:
         try:
             survivor.start()
         except StorageCorrupt as error:
-            assert "Do not empty the directory" in error.message
+            assert "coordlib members replace" in error.message
             found += 1
     assert found > 100
 
