@@ -31,6 +31,18 @@ class _Group(consumers._GroupBase):
         return self._call(event)
 
 
+class _Evicted(consumers.Worker):
+    """Loses its presence before its first acknowledgement, as if its session had ended unnoticed."""
+
+    _was_evicted = False
+
+    def _work_gen(self, mine: list[str]) -> OpGen[None]:
+        yield from super()._work_gen(mine)
+        if mine and not self._was_evicted:
+            self._was_evicted = True
+            yield from self._group._folder.write_gen({self._name: None})
+
+
 class Consumers:
     """
     Checked: no event is handled or acknowledged before the earlier ones of its partition are handled or parked. Only a present
@@ -59,7 +71,9 @@ class Consumers:
 
     def _worker(self, worker: Worker) -> consumers.Worker:
         self._workers += 1
-        return consumers.Worker(self._group(worker), str(self._workers))
+        return (_Evicted if self._workers % 3 == 1 else consumers.Worker)(
+            self._group(worker), str(self._workers)
+        )
 
     def begin(self, worker: Worker, stream: Stream) -> None:
         """Be a worker for some rounds, or replay a parked event."""
