@@ -40,7 +40,9 @@ def with_threads(cluster: coordlib.Cluster) -> None:
     with cluster.aggregates(Account).edit("ada") as account:
         account.deposited(5)
     assert cluster.aggregates(Account).get("ada").balance == 5
-    time.sleep(0.01)
+    with cluster.election("indexer") as grant:
+        time.sleep(0.01)
+        grant.ensure_held()
 
 
 async def with_tasks(cluster: coordlib.AsyncCluster) -> None:

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import functools
 import logging
+import opcode
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable
@@ -554,6 +556,8 @@ class _Entering(threading.local):
 
 
 _entering: Final = _Entering()
+_WITH_OPCODE: Final = opcode.opmap.get("BEFORE_WITH") or opcode.opmap.get("LOAD_SPECIAL")
+"""The instruction with which a `with` statement gets `__exit__`. Python 3.14 has replaced it."""
 
 
 class _Exit:
@@ -563,11 +567,16 @@ class _Exit:
     Python can raise the exception of a signal handler where `__exit__` begins, before its first line. So no code of ours
     would release the lock. But a `with` statement gets this attribute before it calls `__enter__`, and drops it after the
     block. So it refers to a `_Block`, which then releases the lock.
+
+    Other callers get a plain method, because they may drop it and keep the lock: `ExitStack.pop_all()` since Python 3.15.
     """
 
     def __get__(self, lock: Lock | None, kind: type[Lock]) -> Callable[..., None]:
         if lock is None:
             return Lock._exit
+        caller = sys._getframe(1)
+        if caller.f_code.co_code[caller.f_lasti] != _WITH_OPCODE:
+            return functools.partial(Lock._exit, lock)
         block = _Block(lock)
         _entering.block = weakref.ref(block)
         return functools.partial(Lock._exit, lock, block=block)

@@ -717,3 +717,14 @@ def test_a_grant_is_extended_or_released_but_not_both(start: int, moment: int) -
 def test_only_a_lock_with_a_ttl_can_be_extended(cluster: coordlib.Cluster) -> None:
     with cluster.lock("a") as grant, pytest.raises(coordlib.UsageError, match="no ttl"):
         grant.extend()
+
+
+def test_dropping_the_exit_method_does_not_release_the_lock(cluster: coordlib.Cluster) -> None:
+    """`ExitStack.pop_all()` does this since Python 3.15, and elections use it."""
+    lock = cluster.lock("x")
+    leave = lock.__exit__
+    grant = lock.__enter__()
+    del leave
+    grant.ensure_held()
+    lock.__exit__(None, None, None)
+    assert not lock.locked()
