@@ -71,7 +71,7 @@ nav:
   - How to:
       - Coordinate:
           - locks.md
-          - elections.md
+          - Elections: elections.md
           - groups.md
       - Share state:
           - maps.md

@@ -22,6 +22,7 @@ TITLES = {
     "base": "Revisions and tokens",
     "eventual": "Eventual maps",
     "sequential": "Sequential maps",
+    "lock_kinds": "Locks of other kinds",
     "folders": "Observers",
 }
 """For the modules of `coordlib.api` whose name is not a good title."""

@@ -74,10 +74,14 @@ class Coordlib:
         await self._async_map.put(key, VALUE)
 
     def lock(self, name: str) -> None:
+        with self._cluster.lock(name):
+            pass
+
+    def lock_kept(self, name: str) -> None:
         with self._cluster.lock(name, keep=True):
             pass
 
-    lock_again = lock
+    lock_again = lock_kept
     put_in_outage = put
 
     def watch(self, key: str, heard: Callable[..., None]) -> None:
@@ -131,7 +135,7 @@ class Etcd:
         assert is_taken
         self._etcd.delete(name)
 
-    lock_again = lock
+    lock_kept = lock_again = lock
 
     @contextmanager
     def held(self, name: str) -> Iterator[None]:
@@ -174,7 +178,7 @@ class ZooKeeper:
         self._zk.create(name, ephemeral=True)
         self._zk.delete(name)
 
-    lock_again = lock
+    lock_kept = lock_again = lock
 
     def held(self, name: str) -> Any:
         if name not in self._locks:
@@ -205,7 +209,7 @@ class Redis:
         with self.held(name):
             pass
 
-    lock_again = lock
+    lock_kept = lock_again = lock
 
     def held(self, name: str) -> Any:
         return self._redis.lock(name, timeout=10, sleep=POLL_SECONDS)
@@ -251,7 +255,7 @@ class PySyncObj:
         with self.held(name):
             pass
 
-    lock_again = lock
+    lock_kept = lock_again = lock
 
     @contextmanager
     def held(self, name: str) -> Iterator[None]:

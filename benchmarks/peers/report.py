@@ -24,6 +24,7 @@ RATIO_GOALS: Final = (
     ("coordlib", "put_follower", 0.8),
     ("client", "put_follower", 0.8),
     ("coordlib", "lock", 0.5),
+    ("coordlib", "lock_kept", 0.5),
     ("coordlib", "tasks", 0.35),
     ("coordlib", "threads", 0.4),
 )
@@ -169,8 +170,9 @@ class Report:
 
     def _plot_rows(self, pyplot: Any) -> Any:
         lines = (len(self._rows) + 1) // 2
-        figure, grid = pyplot.subplots(lines, 2, figsize=(8, 1.5 * lines), layout="constrained")
-        for row, axes in zip(self._rows, grid.flat, strict=False):
+        figure = pyplot.figure(figsize=(8, 1.5 * lines), layout="constrained")
+        for number, row in enumerate(self._rows, 1):
+            axes = figure.add_subplot(lines, 2, number)
             bars = axes.barh(
                 [SYSTEMS[system].title for system in self._systems],
                 [self._values.get((system, row), 0) for system in self._systems],

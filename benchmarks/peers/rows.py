@@ -32,8 +32,9 @@ class Row:
 ROWS: Final = {
     "put_leader": Row("Put at the leader"),
     "put_follower": Row("Put at a follower"),
-    "lock": Row("Lock and unlock, a new name"),
-    "lock_again": Row("Lock and unlock again"),
+    "lock": Row("Lock and unlock"),
+    "lock_kept": Row("A new lock each time, keep=True"),
+    "lock_again": Row("The same lock again, keep=True"),
     "tasks": Row("64 puts in flight, asyncio", "/s"),
     "threads": Row("64 puts in flight, threads", "/s"),
     "read_leader": Row("Read the latest value at the leader"),
@@ -105,6 +106,9 @@ class Measurement:
 
     def lock(self) -> list[float]:
         return self._at_leader("lock")
+
+    def lock_kept(self) -> list[float]:
+        return self._at_leader("lock_kept")
 
     def lock_again(self) -> list[float]:
         return self._at_leader("lock_again")
