@@ -69,12 +69,14 @@ def test_all_proofs_hold_and_nothing_is_left_behind(tmp_path: Path) -> None:
         "the leader, is dead",
         "without an acknowledged write",
         "caught up with index",
+        "its disk is gone",
+        "votes again",
         "the order is undecided",
         "both services have committed the order",
     ):
         assert words in out
     pids = processes_of(out)
-    assert len(pids) == 4 + 3 + 1 + 2 + 1 + 1 + 2
+    assert len(pids) == 5 + 3 + 1 + 2 + 1 + 1 + 2
     assert not any(map(is_alive, pids))
     assert list(tmp_path.iterdir()) == []
 

@@ -43,8 +43,11 @@ def run(arguments: argparse.Namespace) -> int:
         print(json.dumps(answer, sort_keys=True))
     else:
         print(render(survey))
-    is_well = survey.leader and all(names.get(named) in survey.statuses for named in settings.endpoints)
-    return 0 if is_well else 1
+    are_named_up = all(names.get(named) in survey.statuses for named in settings.endpoints)
+    are_all_up = all(
+        name in survey.statuses for name in survey.endpoints
+    )  # the settings may name former members
+    return 0 if survey.leader and (are_named_up or are_all_up) else 1
 
 
 def render(survey: Survey) -> str:

@@ -85,6 +85,8 @@ class ClientKernel:
         self.copies = Copies(self.out, self.local, tuning.requests_pending_max)
         self._wants_session = wants_session
         self._up: dict[str, None] = {}  # connected members, oldest connection first
+        self._clusters: dict[str, bytes] = {}  # member -> its cluster, as told on the present connection
+        self._foreign: set[str] = set()  # connected, but ignored: see `_check_cluster`
         self._leader = ""
         self._term = 0
         self.wanted_endpoints: dict[str, str] = {}
@@ -125,11 +127,28 @@ class ClientKernel:
 
     def peer_down(self, name: str) -> None:
         self._up.pop(name, None)
+        self._clusters.pop(name, None)
+        self._foreign.discard(name)
         self.calls.source_gone(name)
         self.local.choose(self._up, self._leader, self._now)
         self.gossip.source_gone(name, self._now)
         if name == self.session.leader:
             self.session.leader_changed(next(iter(self._up), ""), self._now)
+
+    def _check_cluster(self, name: str, cluster_uuid: bytes) -> None:
+        """
+        Ignore a node of another cluster, if a member of the present one is connected.
+
+        A wiped member whose settings name only itself forms such a cluster. A restored cluster comes after the old one is gone.
+        """
+        own = self.cluster_uuid
+        if own and cluster_uuid not in (b"", own) and own in self._clusters.values():
+            self.peer_down(name)
+            self._foreign.add(name)
+            text = f"member {name!r} belongs to another cluster than the others, and is not used: check its data_dir"
+            self.out.say(logging.ERROR, "cluster.differs", text, peer=name)
+        else:
+            self._clusters[name] = cluster_uuid
 
     def _refused(self, name: str, leader: str, now: int) -> None:
         """A member has not taken requests. It names the leader, or knows none; or it cannot reach the leader itself."""
@@ -145,6 +164,10 @@ class ClientKernel:
     def peer_messages(self, name: str, messages: Sequence[tuple[int, Any]], now: int) -> None:
         self._now = now
         for _, message in messages:
+            if isinstance(message, LeaderInfo) and name not in self._foreign:
+                self._check_cluster(name, message.cluster_uuid)
+            if name in self._foreign:
+                return
             if isinstance(message, Replies):
                 hint = self.session.receive(message.replies, now)
                 self._is_leaderless = hint == ""

@@ -190,6 +190,7 @@ class MemberKernel:
             self.group,
             self.out,
             lambda name: self._answers(name) and self.gossip.has_read_all(name),
+            self._leadership.leave,
         )
         self.peers.check_seat()
         self._follow_members()
@@ -378,7 +379,7 @@ class MemberKernel:
                 if name in self.membership.voters:
                     self.group.service.observe_clock(name, message.wall_ms, now)
             elif kind is Roster:
-                if self.peers.take_roster(message):
+                if self.peers.check_cluster(name, message.cluster_uuid) and self.peers.take_roster(message):
                     self.out.send(name, self.membership.roster)
                 self._follow_members()
                 if self.peers.known.get(name) is not peer:
@@ -475,7 +476,9 @@ class MemberKernel:
         return cbor.encode((0, *results))
 
     def _leader_info(self) -> LeaderInfo:
-        endpoints = tuple(self.membership.endpoints.items())
+        # Without newcomers that have not joined yet: anything may listen at their endpoints.
+        seats = [seat for seat in self.membership.seats.values() if seat.disk_id or not seat.since]
+        endpoints = tuple((seat.name, self.membership.endpoints[seat.name]) for seat in seats)
         return LeaderInfo(self.log.term, self.log.leader, endpoints, self.cluster_uuid)
 
     # -- input from the application ------------------------------------------------------------------------

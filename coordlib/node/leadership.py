@@ -83,9 +83,9 @@ class Leadership:
         self._committed = raft.commit_index
 
     def leave(self, raft: RawNode) -> None:
-        """This member is closing. If it leads, hand over to the best successor."""
+        """This member is closing, or being removed. If it leads, hand over to the best successor."""
         if not raft.is_transferring and (successors := self._successors(raft)):
-            self._begin(raft, successors[0], "this member is closing")
+            self._begin(raft, successors[0], "this member is leaving")
 
     def transfer(self, raft: RawNode, term: int, target: str) -> Reply:
         """

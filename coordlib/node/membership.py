@@ -59,8 +59,7 @@ class Membership:
 
         The settings may be older than a replacement. Or they know of a proxy, or of a move.
         """
-        logged = "" if seat.name == self.node_id else seat.endpoint
-        places = [place for place in dict.fromkeys((logged, self.configured.get(seat.name))) if place]
+        places = [place for place in dict.fromkeys((self.configured.get(seat.name), seat.endpoint)) if place]
         return places or [self._hints.get(seat.name, "")]
 
     @property

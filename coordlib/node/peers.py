@@ -248,13 +248,8 @@ class Peers:
         peer, identity = self.known[name], self.disk.identity
         announce = peer.announce
         assert announce is not None
-        if announce.cluster_uuid not in (b"", identity.cluster_uuid):
+        if not self.check_cluster(name, announce.cluster_uuid):
             # Another cluster's knowledge of disks says nothing about this one's: it must not stop a healthy member.
-            peer.problem = (
-                f"member {name!r} belongs to another cluster ({announce.cluster_uuid.hex()[:12]}) than this node "
-                f"({identity.cluster_uuid.hex()[:12]}): one of them runs with the wrong data_dir"
-            )
-            self._out.say(logging.ERROR, "cluster.differs", peer.problem, peer=name)
             return None
         if announce.cluster_uuid and not self.membership.version:
             self.check_own_disk(announce.known_disks)
@@ -274,6 +269,20 @@ class Peers:
         return (
             self.membership.roster if self.membership.version else Form(identity.cluster_uuid, identity.disks)
         )
+
+    def check_cluster(self, name: str, cluster_uuid: bytes) -> bool:
+        """Returns False, and tells people, if a peer and this node belong to different clusters."""
+        peer, own = self.known[name], self.disk.identity.cluster_uuid
+        if not own or cluster_uuid in (b"", own):
+            return True
+        problem = (
+            f"member {name!r} belongs to another cluster ({cluster_uuid.hex()[:12]}) than this node "
+            f"({own.hex()[:12]}): one of them runs with the wrong data_dir"
+        )
+        if peer.problem != problem:
+            peer.problem = problem
+            self._out.say(logging.ERROR, "cluster.differs", problem, peer=name)
+        return False
 
     def check_own_disk(self, disks: Iterable[tuple[str, bytes]]) -> None:
         """

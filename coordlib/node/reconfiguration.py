@@ -91,13 +91,22 @@ class Reconfiguration:
 
     Args:
         is_ready: Whether another member answers, and has all that does not come with the log.
+        hand_over: Begins a transfer of the leadership to a voter that stays, if there is one.
     """
 
-    def __init__(self, raft: RawNode, group: Group, out: Effects, is_ready: Callable[[str], bool]) -> None:
+    def __init__(
+        self,
+        raft: RawNode,
+        group: Group,
+        out: Effects,
+        is_ready: Callable[[str], bool],
+        hand_over: Callable[[RawNode], None],
+    ) -> None:
         self._raft = raft
         self._group = group
         self._out = out
         self._is_ready = is_ready
+        self._hand_over = hand_over
         self._term = 0
         self._next_ms = 0
 
@@ -144,7 +153,8 @@ class Reconfiguration:
         if raft.node_id not in (*wanted.voters, *wanted.outgoing) and not self._has_offered:
             # This saves an election timeout. If it fails, this leader commits its own removal and then steps down.
             self._has_offered = True
-            if any(raft.transfer_leadership(name) for name in wanted.voters if name in current):
+            self._hand_over(raft)
+            if raft.is_transferring:
                 return
         data = cbor.encode(ConfigurationEntry(wanted, members.version, list(seats.values())))
         with suppress(Overloaded):  # the next step tries again

@@ -43,6 +43,7 @@ def test_an_operator_changes_the_members(
         next(iter(three.clusters["a"].map("m").watch("never written")))
     assert members("remove", "b") == dict.fromkeys("cd", "voter")
     assert three.clusters["d"].map("m", consistency="sequential")["k"] == 1
+    assert main(["status", "--timeout", "15"]) == 0  # although the settings name a and b
     assert main(["members", "add", "e"]) == 2
     assert "NAME=ENDPOINT" in capsys.readouterr().err
 

@@ -12,6 +12,7 @@ from tests.mutants import (
     log,
     maps,
     meetings,
+    members,
     operating,
     reads,
     replication,
@@ -31,6 +32,7 @@ __all__ = ["AREAS", "INVARIANTS", "KINDS", "MUTANTS", "kind_of"]
 AREAS: dict[str, tuple[Mutant, ...]] = {
     "elections": elections.MUTANTS,
     "replication": replication.MUTANTS,
+    "members": members.MUTANTS,
     "log": log.MUTANTS,
     "snapshots": snapshots.MUTANTS,
     "sessions": sessions.MUTANTS,

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, cast
 
 import pytest
 
@@ -12,6 +13,7 @@ from coordlib.api.members import _MembersBase
 from coordlib.config import Tuning
 from coordlib.errors import CommitTimeout, ConditionFailed, MemberRemoved, StartError, UsageError
 from coordlib.machine.members import LEAVING, Members, Seat
+from coordlib.node.membership import Membership
 from coordlib.node.reconfiguration import next_configuration
 from coordlib.node.request import OpGen
 from coordlib.raft.messages import Configuration
@@ -19,7 +21,8 @@ from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.invariants import Invariants
 from coordlib.testing.simulation.marks import Marks
 from coordlib.testing.simulation.processes import MemberProcess
-from coordlib.testing.simulation.world import World
+from coordlib.testing.simulation.workload.replicas import _Map
+from coordlib.testing.simulation.world import NetworkProfile, World
 
 PATIENCE_MS = 20_000
 
@@ -146,6 +149,40 @@ def test_no_single_death_during_a_change_costs_the_quorum(victim: str) -> None:
             assert (operation.error, site.voters(), site.fatal) == (None, "n3 n4 n5", [])
 
 
+def test_the_last_old_member_stays_until_a_new_one_has_the_eventual_maps() -> None:
+    """They do not come with the log, and take many messages."""
+    with Site(members=1, network=NetworkProfile(delay_ms_min=20, delay_ms_mean=21, delay_ms_max=22)) as site:
+
+        def notes(process: MemberProcess) -> _Map:
+            return _Map(cast(Any, SimpleNamespace(driver=process)), "notes", None)
+
+        notes(site.member("n1")).update({str(number): bytes(130_000) for number in range(60)})
+        newcomer = site.start("n2", at("n1"))
+        site.change("n2", "n1")
+        assert len(notes(newcomer)) == 60
+
+
+def test_a_newcomer_that_has_formed_its_own_cluster_is_reported(site: Site) -> None:
+    """Its settings named only itself."""
+    site.observer = None  # it allows only one cluster
+    site.start("n4", {})
+    site.change("n4", timeout=0)
+    site.run(2000)
+    assert "'n4' belongs to another cluster" in site.member("n1").kernel.log.problems()[0]
+    assert site.states()["n4"] == "joining"
+
+
+def test_clients_ignore_a_wiped_member_that_has_formed_its_own_cluster(site: Site) -> None:
+    """It leads the same term as the true leader."""
+    name = next(process.name for process in site.up_members if not process.is_leader)
+    site.member(name).kill()
+    site.observer = None
+    site.start(name, {})
+    site.run(3000)
+    assert name not in site.client.kernel.connected
+    assert site.do(site.map._get_gen("first", None)) == 1
+
+
 def test_a_learner_counts_only_after_its_promotion(site: Site) -> None:
     """Before it is added, its status names the command."""
     newcomer = site.start("n4", at("n2"))
@@ -179,7 +216,7 @@ def test_the_leader_removes_itself(site: Site, can_hand_over: bool) -> None:
     site.lead("n1")
     leader = site.member("n1")
     if not can_hand_over:
-        leader.raft.transfer_leadership = lambda _: False
+        leader.kernel._reconfiguration._hand_over = lambda _: None
     site.do(_MembersBase(leader)._change_gen(None, ["n1"], False, 10), leader)
     site.until(lambda: isinstance(leader.fatal, MemberRemoved))
     assert site.voters() == "n2 n3"
@@ -247,7 +284,7 @@ def test_a_configuration_brings_its_list_of_members(site: Site) -> None:
     """A member that has neither applied nor heard of a replacement stops trusting the old disk."""
     site.lead("n1")
     kernel, old_disk = site.member("n2").kernel, site.member("n3").kernel.peers.disk.identity.disk_id
-    kernel.group._learn_members = lambda: None  # type: ignore[method-assign]
+    kernel.group._membership = Membership("n2", {})
     kernel.peers.take_roster = lambda roster: False  # type: ignore[method-assign]
     site.member("n3").kill()
     site.do(site.api._replace_gen("n3", None, 10))
@@ -278,7 +315,7 @@ def test_the_settings_only_say_where_to_look(site: Site) -> None:
 
 
 def test_the_settings_know_where_an_added_member_has_moved(site: Site) -> None:
-    """The endpoint in the log is tried first."""
+    """The endpoint in the log is out of date."""
     site.start("n4", at("n1"))
     site.change("n4", "n2 n3")
     for name in ("n1", "n4"):

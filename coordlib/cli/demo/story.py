@@ -1,4 +1,4 @@
-"""The course of the demo: start three applications, kill the leader, restart it, and prove the guarantees.
+"""The course of the demo: start three applications, kill the leader, restart it, replace a lost disk, and prove the guarantees.
 
 The results come from the applications' own records, not from coordlib's counters. Only the displayed roles
 and indexes come from the members.
@@ -18,6 +18,7 @@ from pathlib import Path
 from types import FrameType, TracebackType
 from typing import Any, Final, TextIO
 
+from coordlib.api.cluster import Cluster
 from coordlib.cli.demo import records
 from coordlib.cli.demo.deposits import make_deposits
 from coordlib.cli.demo.placing import SERVICES, Orders
@@ -279,13 +280,8 @@ class _Demo:
         self._watch(seconds / 3)
         victim = self._leader()
         died_at = self._last_index
-        application = self._applications.pop(victim)
         killed_ns = time.monotonic_ns()
-        self._view.curve.add_kill(time.monotonic_ns())
-        application.kill()
-        # Write this line only when the process is certainly dead.
-        os.write(self._journal, f"killed {time.monotonic_ns()} {application.pid}\n".encode())
-        view.event(f"kill -9 {application.pid}: {victim}, the leader, is dead", is_bad=True)
+        view.event(f"kill -9 {self._kill(victim)}: {victim}, the leader, is dead", is_bad=True)
         gap_ms = self._await_writes(killed_ns)
         leader = self._leader()
         view.event(
@@ -294,8 +290,36 @@ class _Demo:
         )
         self._watch(max(seconds / 3, SESSION_TTL_SECONDS / 2))
         self._restart(victim, died_at)
-        self._watch(seconds / 3)
+        self._watch(seconds / 6)
+        self._replace(next(name for name in NAMES if name not in (victim, leader)))
+        self._watch(seconds / 6)
         return self._prove(gap_ms)
+
+    def _kill(self, name: str) -> int:
+        """Kill an application. Return its process id."""
+        application = self._applications.pop(name)
+        self._view.curve.add_kill(time.monotonic_ns())
+        application.kill()
+        # Write this line only when the process is certainly dead.
+        os.write(self._journal, f"killed {time.monotonic_ns()} {application.pid}\n".encode())
+        return application.pid
+
+    def _replace(self, name: str) -> None:
+        """Destroy a member with its disk, and bring it back as an operator would."""
+        view = self._view
+        pid = self._kill(name)
+        shutil.rmtree(self._directory / name)
+        view.event(f"kill -9 {pid}, rm -r: {name} is dead, and its disk is gone", is_bad=True)
+        begun = time.monotonic()
+        with Cluster.connect(list(self._endpoints.values()), cluster=CLUSTER, secret=self._secret) as client:
+            client.members.replace(name, timeout=RECOVER_SECONDS)
+            view.event(f"coordlib members replace {name}: the cluster has given up the old disk")
+            self._launch(name).expect("open", START_SECONDS)
+            client.members.wait(timeout=RECOVER_SECONDS)
+        view.event(
+            f"{name} has copied everything to an empty directory, and votes again after {time.monotonic() - begun:.2f} s",
+            is_good=True,
+        )
 
     def _await_writes(self, killed_ns: int) -> float:
         """Return the longest time around the kill without an acknowledged write, in ms."""

@@ -132,6 +132,14 @@ class _Application:
         self._cluster.backup(request["path"])
         return {"written": written, "leader": leader}
 
+    def members(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Call a method of `cluster.members`. Return the states of the members, or None if a fault came in between."""
+        members = self._cluster.members
+        with suppress(DefiniteError, IndeterminateError):
+            getattr(members, request["method"])(**request["arguments"])
+            return {"states": {member.name: member.state for member in members.list()}}
+        return {"states": None}
+
     def fill_log(self, _: dict[str, Any]) -> dict[str, Any]:
         """Write until the log needs a new file, which it cannot create: the disk is full. Then the process ends."""
         filler = self._cluster.map("filler")

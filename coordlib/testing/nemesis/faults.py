@@ -10,6 +10,7 @@ import asyncio
 import errno
 import math
 import random
+import shutil
 import signal
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
@@ -39,6 +40,7 @@ HOLD_SECONDS: Final = (0.3, 2.0)
 SLOW_SECONDS: Final = (1.0, 2.5)
 SLOW_BITS_PER_SECOND: Final = (150_000, 300_000, 600_000)
 SLOW_SYNC_SECONDS: Final = (0.05, 0.4)
+CHANGE_SECONDS: Final = 0.1  # about the time of all steps of a change of members
 JUMP_SECONDS: Final = 3600
 JUMP_ERROR_SECONDS: Final = 5.0
 END_SECONDS_MAX: Final = 30.0
@@ -79,12 +81,13 @@ class Nemesis:
 
     async def network(self, begin: Callable[[], Awaitable[None]], seconds: tuple[float, float]) -> Effect:
         """Begin a fault of the network, and heal it after a while."""
-        leaders = self.fleet.leaders_seen
-        await begin()
-        try:
-            await asyncio.sleep(self.rng.uniform(*seconds))
-        finally:
-            seen = await self.fleet.network.heal()
+        async with self.fleet.network_turn:
+            leaders = self.fleet.leaders_seen
+            await begin()
+            try:
+                await asyncio.sleep(self.rng.uniform(*seconds))
+            finally:
+                seen = await self.fleet.network.heal()
         return Effect(
             seen.number > 0,
             {seen.unit: seen.number, "leader changes": self.fleet.leaders_seen - leaders},
@@ -192,7 +195,7 @@ async def _operate(nemesis: Nemesis) -> Effect:
 
 
 async def _stops(nemesis: Nemesis, name: str, error: str) -> tuple[bool, str]:
-    """Wait until a member ends after its disk failed. Return whether it ended correctly, and its last error."""
+    """Wait until a member ends with an error. Return whether it ended correctly, and its last error."""
     process = nemesis.fleet.processes[name]
     try:
         code = await process.wait_for_end(END_SECONDS_MAX)
@@ -283,6 +286,56 @@ async def _power_cut(nemesis: Nemesis) -> Effect:
 
 async def _power_cut_all(nemesis: Nemesis) -> Effect:
     return await _cut_power(nemesis, list(nemesis.fleet.members))
+
+
+# -- members -----------------------------------------------------------------------------------------------
+
+
+async def _kill_soon(nemesis: Nemesis, spared: str) -> Effect:
+    """Kill a member at some point of a change, and restart it."""
+    await asyncio.sleep(nemesis.rng.uniform(0.0, CHANGE_SECONDS))
+    return await _kill(
+        nemesis, [nemesis.rng.choice([name for name in nemesis.fleet.members if name != spared])]
+    )
+
+
+async def _join_empty(nemesis: Nemesis, name: str) -> None:
+    """Start a member on an empty directory, kill any member while it joins, and wait until it votes."""
+    fleet = nemesis.fleet
+    shutil.rmtree(fleet.disks[name].data_dir)
+    await fleet.restart(name)
+    await _kill_soon(nemesis, "")
+    await fleet.change_members(lambda states: states.get(name) == "voter")
+
+
+async def _lose_disk(nemesis: Nemesis) -> Effect:
+    fleet, name = nemesis.fleet, await nemesis.member()
+    old_disk = (await fleet.processes[name].do("stats"))["disk_id"]
+    async with fleet.network_turn:
+        await fleet.share_visits(name)
+        await fleet.processes[name].kill()
+        await fleet.change_members(lambda states: states[name] != "voter", "replace", name=name, timeout=0)
+        await _kill_soon(nemesis, name)
+        await fleet.change_members(lambda states: states[name] == "joining")
+    await _join_empty(nemesis, name)
+    is_new = (await fleet.processes[name].do("stats"))["disk_id"] != old_disk
+    return Effect(is_new, {"disks replaced": int(is_new)}, f"{name} votes again")
+
+
+async def _remove_member(nemesis: Nemesis) -> Effect:
+    fleet, name = nemesis.fleet, await nemesis.member()
+    fleet.processes[name].is_expected_to_end = True
+    async with fleet.network_turn:
+        await fleet.share_visits(name)
+        await fleet.change_members(lambda states: states.get(name) != "voter", "remove", name=name, timeout=0)
+        await _kill_soon(nemesis, name)
+        is_told, words = await _stops(nemesis, name, "MemberRemoved")
+    if not is_told:
+        fleet.violations.append(f"a removed member was not told: {words}")
+    endpoint = fleet.network.endpoints(fleet.clients[0])[name]
+    await fleet.change_members(lambda states: name in states, "add", name=name, endpoint=endpoint, timeout=0)
+    await _join_empty(nemesis, name)
+    return Effect(is_told, {"exits with MemberRemoved": int(is_told)}, f"{name} votes again")
 
 
 # -- clocks ------------------------------------------------------------------------------------------------
@@ -412,6 +465,8 @@ FAULTS: Final = {
         Fault("disk-full", NODES, "a member's filesystem has no free block", _disk_full, DISKS),
         Fault("power-cut", NODES, "a member's filesystem loses unsynced data", _power_cut, DISKS),
         Fault("power-cut-all", NODES, "the same for all members at once", _power_cut_all, DISKS),
+        Fault("lose-disk", NODES, "a member loses its directory, and is replaced", _lose_disk),
+        Fault("remove-member", NODES, "a running member is removed, and added again", _remove_member),
         Fault("clock", NODES, "wall clocks jump by an hour", _clock, SHIM),
         Fault("cut-one-way", NETWORK, "cut one direction between two members", _cut_one_way),
         Fault("cut-two-way", NETWORK, "cut off a minority, with some clients", _cut_two_way),

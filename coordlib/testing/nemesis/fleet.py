@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Final
 
@@ -53,6 +54,7 @@ class Fleet:
     ) -> None:
         self.directory = directory
         self.network = network
+        self.network_turn = asyncio.Lock()  # held by a fault of the network, or to keep such faults away
         self.disks = disks
         self.shims = shims
         self.members = list(disks)
@@ -149,6 +151,45 @@ class Fleet:
         for name in names:
             await self.begin(name)
         await asyncio.gather(*(self.settle(name) for name in names))
+
+    async def change_members(
+        self, is_done: Callable[[dict[str, str]], bool], method: str = "list", **arguments: Any
+    ) -> None:
+        """
+        Let a client call a method of `cluster.members`, until the states of the members are as wanted.
+
+        Raises:
+            LivenessError: They are not, in time.
+        """
+        client, loop = self.processes[self.clients[0]], asyncio.get_running_loop()
+        deadline = loop.time() + CATCH_UP_SECONDS_MAX
+        while True:
+            states = (await client.do("members", method="list", arguments={}))["states"]
+            if states is not None and is_done(states):
+                return
+            if loop.time() > deadline:
+                raise LivenessError(f"the change of members does not end ({method} {arguments}): {states}")
+            if (
+                states is None
+                or (await client.do("members", method=method, arguments=arguments))["states"] == states
+            ):
+                await asyncio.sleep(0.05)
+
+    async def share_visits(self, name: str) -> None:
+        """
+        Wait until all members have the eventual counts of this one. An eventual map may lose what only one disk has.
+
+        Raises:
+            LivenessError: They do not get them in time.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + CATCH_UP_SECONDS_MAX
+        own = (await self.processes[name].do("visits"))["visits"]
+        for other in self.members:
+            while Counter(own) - Counter((await self.processes[other].do("visits"))["visits"]):
+                if loop.time() > deadline:
+                    raise LivenessError(f"{other} does not get the eventual counts of {name}")
+                await asyncio.sleep(0.05)
 
     # -- work ----------------------------------------------------------------------------------------------
 
