@@ -85,8 +85,6 @@ class ClientKernel:
         self.copies = Copies(self.out, self.local, tuning.requests_pending_max)
         self._wants_session = wants_session
         self._up: dict[str, None] = {}  # connected members, oldest connection first
-        self._clusters: dict[str, bytes] = {}  # member -> its cluster, as told on the present connection
-        self._foreign: set[str] = set()  # connected, but ignored: see `_check_cluster`
         self._leader = ""
         self._term = 0
         self.wanted_endpoints: dict[str, str] = {}
@@ -127,28 +125,12 @@ class ClientKernel:
 
     def peer_down(self, name: str) -> None:
         self._up.pop(name, None)
-        self._clusters.pop(name, None)
-        self._foreign.discard(name)
+        self._cluster_of.pop(name, None)
         self.calls.source_gone(name)
         self.local.choose(self._up, self._leader, self._now)
         self.gossip.source_gone(name, self._now)
         if name == self.session.leader:
             self.session.leader_changed(next(iter(self._up), ""), self._now)
-
-    def _check_cluster(self, name: str, cluster_uuid: bytes) -> None:
-        """
-        Ignore a node of another cluster, if a member of the present one is connected.
-
-        A wiped member whose settings name only itself forms such a cluster. A restored cluster comes after the old one is gone.
-        """
-        own = self.cluster_uuid
-        if own and cluster_uuid not in (b"", own) and own in self._clusters.values():
-            self.peer_down(name)
-            self._foreign.add(name)
-            text = f"member {name!r} belongs to another cluster than the others, and is not used: check its data_dir"
-            self.out.say(logging.ERROR, "cluster.differs", text, peer=name)
-        else:
-            self._clusters[name] = cluster_uuid
 
     def _refused(self, name: str, leader: str, now: int) -> None:
         """A member has not taken requests. It names the leader, or knows none; or it cannot reach the leader itself."""
@@ -164,10 +146,6 @@ class ClientKernel:
     def peer_messages(self, name: str, messages: Sequence[tuple[int, Any]], now: int) -> None:
         self._now = now
         for _, message in messages:
-            if isinstance(message, LeaderInfo) and name not in self._foreign:
-                self._check_cluster(name, message.cluster_uuid)
-            if name in self._foreign:
-                return
             if isinstance(message, Replies):
                 hint = self.session.receive(message.replies, now)
                 self._is_leaderless = hint == ""
@@ -212,6 +190,9 @@ class ClientKernel:
         """
         Note the cluster of a member, and stop using members from before a restore. Returns False for such a member.
 
+        The same goes for a node of an unrelated cluster, while a member of the present one is connected. A wiped member whose
+        settings name only itself forms such a cluster.
+
         Raises:
             FatalError: This client has used the cluster before the restore.
         """
@@ -220,6 +201,13 @@ class ClientKernel:
                 "the cluster was restored or repaired. This process may remember data that is lost, so its node stops. "
                 "Restart the process"
             )
+        own = self.cluster_uuid
+        is_other = bool(own) and cluster_uuid not in (b"", own) and not replaces(cluster_uuid, own)
+        if is_other and any(self._cluster_of.get(other) == own for other in self._up if other != name):
+            text = f"member {name!r} belongs to another cluster than the others, and is not used: check its data_dir"
+            self.out.say(logging.ERROR, "cluster.differs", text, peer=name)
+            self.peer_down(name)
+            return False
         self._cluster_of[name] = cluster_uuid
         if cluster_uuid and not replaces(self.cluster_uuid, cluster_uuid):
             self.cluster_uuid = cluster_uuid
@@ -227,7 +215,6 @@ class ClientKernel:
             other for other, theirs in self._cluster_of.items() if replaces(self.cluster_uuid, theirs)
         ]
         for other in outdated:
-            del self._cluster_of[other]
             self.peer_down(other)
         return name not in outdated
 
