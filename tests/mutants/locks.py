@@ -148,6 +148,115 @@ MUTANTS = (
         tests=("tests/machine",),
     ),
     Mutant(
+        "semaphore-admits-one-too-many",
+        "an error by one: a semaphore has more holders than permits",
+        (
+            replace(
+                "coordlib.machine.locks:Lock.has_room",
+                "count < permits",
+                "count < permits or (count == permits > 1 and _mutant_hit())",
+            ),
+        ),
+    ),
+    Mutant(
+        "reader-ignores-the-permits-of-holders",
+        "a reader joins a writer",
+        (
+            replace(
+                "coordlib.machine.locks:Lock.has_room", "permits = min(permits, permitted)", "_mutant_hit()"
+            ),
+        ),
+    ),
+    Mutant(
+        "reader-overtakes-a-waiting-writer",
+        "a stream of readers starves the writer",
+        (
+            replace(
+                _LOCKS + "_admit",
+                "(lock.waiters and not terms.beside)",
+                "(lock.waiters and _mutant_hit(False))",
+            ),
+        ),
+    ),
+    Mutant(
+        "multilock-waits-only-for-its-first-lock",
+        "a multilock is granted while another process holds one of its locks",
+        (replace(_LOCKS + "_is_due", "in waiter.names:", "in _mutant_hit(waiter.names[:1]):"),),
+    ),
+    Mutant(
+        "upgrade-does-not-wait-for-other-readers",
+        "a reader becomes the writer while others still read",
+        (replace(_LOCKS + "_fits", "return ", "return (terms.beside and _mutant_hit()) or "),),
+    ),
+    Mutant(
+        "break-does-not-wait-for-the-holder",
+        "the lock passes on while its holder still relies on it",
+        (replace(_LOCKS + "revoke", "if holder.until_ms]", "if _mutant_hit()]"),),
+    ),
+    Mutant(
+        "holder-confirms-a-break-and-goes-on",
+        "the process releases a broken lock, but `ensure_held` still returns",
+        (replace("coordlib.api.grants:Grant._demanded", "self._node.grant_ended(self)", "_mutant_hit()"),),
+    ),
+    Mutant(
+        "delay-of-a-lock-is-ignored",
+        "Chubby §2.4: late writes of a dead holder meet the next holder",
+        (
+            replace(
+                _LOCKS + "end_sessions",
+                "and each.terms.delay_ms:",
+                "and each.terms.delay_ms and not _mutant_hit():",
+            ),
+        ),
+    ),
+    Mutant(
+        "block-of-tokens-is-not-reserved",
+        "the next holder gets a token that a process with a kept lock has used",
+        (replace(_LOCKS + "_give_token", "+= acquisition.terms.tokens", "+= _mutant_hit(1)"),),
+    ),
+    Mutant(
+        "kept-lock-repeats-its-token",
+        "a store cannot tell two holders of one process apart",
+        (
+            replace(
+                _KEPT + "_Stock.lend",
+                "loan._token = self.next_token",
+                "loan._token = _mutant_hit(self._token)",
+            ),
+        ),
+    ),
+    Mutant(
+        "kept-lock-is-lent-twice",
+        "two threads of one process hold a kept lock at once",
+        (replace(_KEPT + "_Stock.lend", "is not loan:", "is not loan and not _mutant_hit():"),),
+    ),
+    Mutant(
+        "recall-does-not-wait-for-the-user",
+        "a kept lock is given back while a thread holds it",
+        (replace(_KEPT + "_Stock.close", "self.seat.setdefault(_USER, self) is self", "_mutant_hit()"),),
+    ),
+    Mutant(
+        "kept-lock-is-lent-with-a-write-under-way",
+        "a guarded write of the last holder is applied while the next one holds the lock",
+        (
+            replace(
+                _KEPT + "_Loan._released",
+                "self._open_guards or",
+                "(self._open_guards and not _mutant_hit()) or",
+            ),
+        ),
+    ),
+    Mutant(
+        "released-loan-still-guards",
+        "the cluster accepts all tokens of a block, so a former holder writes",
+        (replace(_KEPT + "_Loan._guard", "self.ensure_held()", "_mutant_hit()"),),
+    ),
+    Mutant(
+        "idle-lock-is-kept-for-ever",
+        "a process that is killed long after its last use blocks others",
+        (replace(_KEPT + "_Stock.idle_at", "if self.is_closed:", "if _mutant_hit():"),),
+    ),
+    Mutant(
         "state-depends-on-the-wall-clock",
         "Thesis §3.8: members that read their own clocks diverge",
         (
