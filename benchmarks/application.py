@@ -471,6 +471,11 @@ class _AsyncApplication:
         seconds = (perf_counter_ns() - began) / 1e9
         return {"samples_us": samples if len(samples) <= 100_000 else samples[::20], "seconds": seconds}
 
+    async def stand_in_queue(self, request: dict[str, Any]) -> dict[str, Any]:
+        from benchmarks.locks import stand_in_queue
+
+        return await stand_in_queue(self._cluster, request["tasks"], request["waiters"])
+
     async def serve(self) -> None:
         while line := await asyncio.to_thread(sys.stdin.readline):
             request = json.loads(line)

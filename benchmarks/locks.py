@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import cache
 from time import monotonic, process_time, sleep
@@ -18,12 +19,13 @@ from coordlib.machine import Machine, decode_reply, pack_entry
 from coordlib.machine.locks import SHARED, Locks
 from coordlib.machine.sessions import Sessions
 
-__all__ = ["LINES", "SCALE_LINES", "cycle", "measure", "measure_scale"]
+__all__ = ["LINES", "SCALE_LINES", "cycle", "measure", "measure_queue", "measure_scale", "stand_in_queue"]
 
-LINES: Final = ("lock_new", "lock_again", "lock_contended", "lock_fairness")
+LINES: Final = ("lock_new", "lock_again", "lock_contended", "lock_contended_kept", "lock_fairness")
 SCALE_LINES: Final = ("scale_waiters", "scale_readers", "scale_sessions", "scale_known", "scale_held")
 CONTENDERS: Final = 8
 
+_tasks: list[asyncio.Task[None]] = []
 _etcd_locks = cache(EtcdLocks)
 
 
@@ -95,21 +97,52 @@ def measure(report: Report, directory: str, *, seconds: float, rounds: int) -> N
     again = 1e6 / median(rates["again"])
     report.add(Line("lock_again", {"us": round(again, 2)}, shown="keep", value=again, at_most=5, unit="us"))
     per_s = {way: round(median(rates[f"contended {way}"])) for way in us}
-    ratio = per_s["keep"] / per_s["etcd"]
-    report.add(
-        Line(
-            "lock_contended",
-            {"per_s": per_s},
-            shown=shown.format(**per_s) + " /s",
-            value=ratio,
-            at_least=3,
-            unit="x",
-        )
-    )
+    # A plain lock changes its process with every cycle, as that on etcd does. A kept one changes it after a turn.
+    for name, way in (("lock_contended", "plain"), ("lock_contended_kept", "keep")):
+        shown, ratio = f"{per_s[way]}/s, etcd {per_s['etcd']}/s", per_s[way] / per_s["etcd"]
+        report.add(Line(name, {"per_s": per_s}, shown=shown, value=ratio, at_least=3, unit="x"))
     figures = {"jain": round(fairness, 3)}
     report.add(
         Line("lock_fairness", figures, shown="Jain's index, worst round", value=fairness, at_least=0.95)
     )
+
+
+async def stand_in_queue(cluster: coordlib.AsyncCluster, tasks: int, waiters: int) -> dict[str, Any]:
+    """In an application: add tasks that take one lock for ever. Returns its grants a second, once it has these waiters."""
+
+    async def work() -> None:
+        while True:
+            async with lock:
+                pass
+
+    lock = cluster.lock("queue")
+    _tasks.extend(asyncio.create_task(work()) for _ in range(tasks))
+    async with asyncio.timeout(30):
+        while (before := await lock.info()).waiters < waiters:
+            await asyncio.sleep(0.1)
+    began = monotonic()
+    await asyncio.sleep(5)  # each waiter asks once in this time, or more often
+    return {"per_s": ((await lock.info()).token - before.token) / (monotonic() - began)}
+
+
+def measure_queue(report: Report, directory: str) -> None:
+    """The time of a hand-over with 10,000 waiting tasks in three members, beside that with 100."""
+    us, count = {}, 0
+    with Fleet(directory, api="asyncio") as fleet:
+        for tasks in (33, 3300):
+            count += 3 * tasks
+            for member in fleet.members.values():
+                member.begin("stand_in_queue", tasks=tasks, waiters=count - 10)
+            us[count] = round(1e6 / median([member.reply()["per_s"] for member in fleet.members.values()]))
+        for member in fleet.members.values():
+            member.kill()
+    report.add(_growth("lock_queue", us))
+
+
+def _growth(name: str, us: Mapping[int, float]) -> Line:
+    small, large = us.values()
+    shown = ", ".join(f"{each} us at {count:,}" for count, each in us.items())
+    return Line(name, {"us": us}, shown=shown, value=large / small, at_most=2, unit="x")
 
 
 class _Log:
@@ -167,6 +200,4 @@ def measure_scale(report: Report, *, divisor: int) -> None:
             log, count, began = _Log(1000 // share), size // share, process_time()
             work(log, count)
             us[count] = round(1e6 * (process_time() - began) / count, 1)
-        small, large = us.values()
-        shown = ", ".join(f"{each} us at {count:,}" for count, each in us.items())
-        report.add(Line(name, {"us": us}, shown=shown, value=large / small, at_most=2, unit="x"))
+        report.add(_growth(name, us))

@@ -440,6 +440,10 @@ class Bench:
         """New, repeated and contended locks, beside etcd"""
         locks.measure(self.report, self.directory, seconds=self.count(10, 4) / 10, rounds=self.rounds)
 
+    def lock_queue(self) -> None:
+        """One lock with 10,000 waiting tasks"""
+        locks.measure_queue(self.report, self.directory)
+
     def lock_scale(self) -> None:
         """Many waiters, locks and sessions"""
         locks.measure_scale(self.report, divisor=self.count(1, 10))
@@ -474,6 +478,7 @@ PARTS: Final[dict[str, tuple[str, ...]]] = {
     "snapshot_rounds": (),
     "events": events.LINES,
     "locks": locks.LINES,
+    "lock_queue": (),
     "lock_scale": locks.SCALE_LINES,
     "ids_mint": ("ids_mint_many", "ids_cap"),
     "tx_map": (),

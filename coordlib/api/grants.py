@@ -112,8 +112,7 @@ class Grant:
         """One of GrantState."""
         if self._is_released:
             return GrantState.RELEASED
-        now = self._lock._node.clock()
-        if self._is_lost or now >= self._until_ms or not self._view.is_valid(now):
+        if self._has_ended():
             return GrantState.LOST
         if self._view.state is SessionState.SUSPENDED:
             return GrantState.SUSPENDED
@@ -122,7 +121,11 @@ class Grant:
     @property
     def lost(self) -> bool:
         """Whether the lock was lost: another process may hold it now."""
-        return self.state == GrantState.LOST
+        return not self._is_released and self._has_ended()
+
+    def _has_ended(self) -> bool:
+        now = self._lock._node.clock()
+        return self._is_lost or now >= self._until_ms or not self._view.is_valid(now)
 
     def remaining(self) -> float:
         """For how many seconds the lock is held at least, without any contact to the cluster."""

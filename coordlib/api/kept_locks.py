@@ -4,6 +4,9 @@ The cluster grants the lock with a block of tokens: a `_Stock`. The process lend
 each time with the next token, and asks nobody. It closes the stock when the cluster recalls it, when its tokens are used up,
 or after a second without use. A closed stock is released as soon as it has no user.
 
+A hand-over between processes costs a round of the cluster. So a process in a tight loop gets a short *turn* after it has
+waited: a stock that ignores recalls, and is closed after `TURN_MS`.
+
 Invariants: a stock has one user at a time. It is released only without a user, or after its user was marked as lost. The
 cluster accepts every token of the block as a guard. So a released grant makes no new guard, and a stock is not lent again
 while a guarded write of its last user may still be applied.
@@ -32,6 +35,7 @@ from coordlib.wire.messages import RequestKind
 __all__ = ["AsyncKeptLock", "KeptLock"]
 
 IDLE_MS: Final = 1000
+TURN_MS: Final = 2  # about the time of a hand-over
 GROWTH: Final = 16
 """A block that was used up is followed by a larger one. So a use costs at most about so many of the cluster's tokens."""
 
@@ -91,6 +95,7 @@ class _Stock(Grant):
         self.next_token = self._token
         self.end_token = self._token + tokens
         self.used_ms = lock._node.clock()
+        self.turn_until_ms = FOREVER_MS
         self.is_closed = False
         self.is_wanted = False  # by others
         self.seat: dict[
@@ -125,11 +130,13 @@ class _Stock(Grant):
     def idle_at(self, now: int) -> int:
         if self.is_closed:
             return FOREVER_MS
-        return (now if self.seat else self.used_ms) + IDLE_MS
+        return min((now if self.seat else self.used_ms) + IDLE_MS, self.turn_until_ms)
 
     def next_size(self, now: int) -> int:
         """How many tokens to ask for after these."""
-        if self.is_wanted or self.next_token < self.end_token or now >= self.used_ms + IDLE_MS:
+        if self.is_wanted:
+            return GROWTH if now < self.used_ms + TURN_MS else 1
+        if self.next_token < self.end_token or now >= self.used_ms + IDLE_MS:
             return 1
         return min((self.end_token - self._token) * GROWTH, TOKENS_MAX)
 
@@ -142,7 +149,8 @@ class _Stock(Grant):
 
     def _demanded(self, demand: int) -> None:
         self.is_wanted = True
-        self.close()
+        if self.turn_until_ms == FOREVER_MS:
+            self.close()
         super()._demanded(demand)
 
 
@@ -156,9 +164,8 @@ class _Loan(Grant):
         self._open_guards: list[None] = []  # one item for each write that may still be applied
 
     def _guard(self) -> EncodedGuard:
-        self._open_guards.append(
-            None
-        )  # before the check: a release in another thread sees it, or the check fails
+        # Before the check: a release in another thread sees it, or the check fails.
+        self._open_guards.append(None)
         self.ensure_held()
         guard = OpenGuard((self._lock_name, self._token))
         guard.resolve = self._open_guards.pop
@@ -168,12 +175,11 @@ class _Loan(Grant):
         self._is_released = True
         self._owner = None
         stock = self._stock
-        if self._open_guards or stock.next_token == stock.end_token:
+        now = stock.used_ms = self._lock._node.clock()
+        if self._open_guards or stock.next_token == stock.end_token or now >= stock.turn_until_ms:
             stock.is_closed = True
-        stock.used_ms = self._lock._node.clock()
-        if (
-            _USER in stock.seat and stock.seat[_USER] is self
-        ):  # no call: no other thread runs before the next line
+        # No call in these two lines: so no other thread runs between them.
+        if _USER in stock.seat and stock.seat[_USER] is self:
             del stock.seat[_USER]
         if stock.is_closed:
             stock.close()
@@ -250,7 +256,8 @@ class _Kept(_LockBase):
         timeout = None if deadline == FOREVER_MS else max(0, deadline - now) / 1000
         granted = yield from self._claim_gen(timeout, attempt, self._terms._replace(tokens=tokens))
         stock = _Stock(self, queue, granted, tokens)
-        stock.is_wanted = attempt.wait is not None
+        if attempt.wait is not None:
+            stock.is_wanted, stock.turn_until_ms = True, stock.used_ms + TURN_MS
         grant = stock.lend(self, attempt)
         assert grant is not None  # no other thread knows the stock yet
         if tokens > 1:

@@ -407,7 +407,7 @@ class _LockBase:
         """Do a release that needs no answer. Returns False if it needs one. Raises as `Lock.release` does."""
         if not grant._depth and (not self._is_kept if wait is None else wait):
             return False
-        was_lost = grant.lost
+        was_lost = grant._has_ended()
         if was_lost and grant._view.state is SessionState.INHERITED:
             raise ForkedError(grant._whose())
         if not grant._depth:

@@ -69,6 +69,9 @@ class SessionState(IntEnum):
     INHERITED = 5  # this is a forked child, and the session is its parent's
 
 
+_ALIVE: Final = (SessionState.CONNECTED, SessionState.SUSPENDED)  # looking them up each time is slow
+
+
 class SessionView:
     """
     A session, as other threads read it without asking the node. Only the node thread writes it.
@@ -89,7 +92,7 @@ class SessionView:
         self.notices: dict[int, tuple[int, int]] = {}
 
     def is_valid(self, now_ms: int) -> bool:
-        return self.state in (SessionState.CONNECTED, SessionState.SUSPENDED) and now_ms < self.valid_until_ms
+        return self.state in _ALIVE and now_ms < self.valid_until_ms
 
 
 SessionListener: TypeAlias = Callable[[SessionView, SessionState], None]

@@ -354,9 +354,8 @@ class SessionClient:
         view.notices[sequence] = max((token, demand), view.notices.get(sequence, (0, 0)))
         if sequence in self._grant_waits:
             self._end_wait(self._grant_waits[sequence])
-        grant = view.grants.get(
-            sequence
-        )  # after the note above: a new grant is entered first, and reads the note then
+        # After the notice is stored: a caller enters its new grant first, and reads the notices then.
+        grant = view.grants.get(sequence)
         if demand and grant is not None:
             news = Request(RequestKind.WAIT, b"")
             news.wake = partial(grant._demanded, demand)

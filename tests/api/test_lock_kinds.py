@@ -7,6 +7,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from itertools import groupby
 from typing import Any
 
 import pytest
@@ -308,6 +309,22 @@ def test_waiters_for_a_kept_lock_time_out_are_cancelled_and_outlive_its_holder()
         assert grant and time.monotonic() - began < 0.4
 
     run_simulated(main)
+
+
+def test_processes_in_a_tight_loop_take_short_turns() -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        lock = cluster.lock("a", keep=True)
+        with lock:
+            time.sleep(2)  # until the other one waits
+        for _ in range(100):
+            with lock:
+                holders.append(cluster)
+
+    holders: list[coordlib.Cluster] = []
+    with Simulation(1, members=1) as sim:
+        applications = [sim.start(name, main) for name in ("one", "two")]
+        sim.run_until(lambda: all(each.is_done for each in applications), seconds=30)
+    assert max(len(list(turn)) for _, turn in groupby(holders[:150])) == 16
 
 
 def test_closing_ends_the_wait_for_a_kept_lock(cluster: coordlib.Cluster) -> None:

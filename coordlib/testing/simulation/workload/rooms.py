@@ -69,19 +69,22 @@ class Rooms(Service):
             )
         elif kind in ("read", "semaphore"):
             lock._permitting(SHARED if kind == "read" else stream.choice((2, 2, 3)))
-        operations = [self._break_gen(lock) if kind == "break" else self._visit_gen(worker, stream, lock)]
-        if kind == "kept":
-            operations = [
-                self._repeat_gen(worker, stream, _Kept(node, name)) for _ in range(stream.randint(1, 2))
-            ]
-        for operation in operations:
-            self.site.begin(worker, self.name, f"{kind} of {lock.name}", operation, self._ended)
+        elif kind == "kept":
+            lock = _Kept(node, name)
+        visit_gen = self._repeat_gen if kind == "kept" else self._visit_gen
+        # Several threads at once, which count as one operation: at a low rate, holders would hardly ever meet.
+        for thread in range(1 if kind in ("write", "break") else stream.randint(1, 3)):
+            operation = self._break_gen(lock) if kind == "break" else visit_gen(worker, stream, lock)
+            self.site.begin(
+                worker, self.name, f"{kind} of {lock.name}", operation, self._ended, cost=int(not thread)
+            )
 
     def _ended(self, task: Task) -> None:
         if isinstance(task.error, LockCancelled):
             self.site.marks.hit("acquire_cancelled")
 
-    def _repeat_gen(self, worker: Worker, stream: Stream, lock: _Kept) -> OpGen[None]:
+    def _repeat_gen(self, worker: Worker, stream: Stream, lock: _LockBase) -> OpGen[None]:
+        yield Pause(stream.randint(1, 60) / 1000)  # so that it may find the lock in use
         for _ in range(stream.choice((3, 6, 20))):
             if not self.site.is_stopped:
                 yield from self._visit_gen(worker, stream, lock)
@@ -105,10 +108,8 @@ class Rooms(Service):
         finally:
             if not grant._is_released:
                 grant._give_back()
-        if stream.random() < 0.1:
-            site.world.after(
-                stream.randint(0, 50), lambda: self._write(stay, stream)
-            )  # a careless one, too late
+        if stream.random() < 0.1:  # a careless write, too late
+            site.world.after(stream.randint(0, 50), lambda: self._write(stay, stream))
 
     def _use_gen(self, stay: _Stay, stream: Stream) -> OpGen[None]:
         worker, lock, grant = stay
@@ -118,6 +119,8 @@ class Rooms(Service):
         if chance > 0.5 or not lock._is_kept:
             is_long = stream.random() < (0.1 if lock._is_kept else 0.6)
             yield Pause(stream.randint(1, self.site.load.hold_ms_max if is_long else 20) / 1000)
+        if 0.5 < chance < 0.55 and not self.site.is_stopped:
+            yield from self._break_gen(lock)
         if chance > 0.9:
             self._write(stay, stream)  # another thread, which the release does not wait for
         if permits in (1, SHARED) and len(lock._names) == 1 and not lock._is_kept and stream.random() < 0.3:
