@@ -117,6 +117,9 @@ class _Shared(_LockBase):
         self._loose: dict[Grant, Owner] = {}  # the grants of no `with` block, oldest first
 
     def _acquired(self, owner: Owner, grant: Grant) -> Grant:
+        for old in list(self._loose):
+            if old._is_released:  # by a transaction
+                self._loose.pop(old, None)
         grants = self._blocks.get(owner)
         if grants and grants[-1]._is_released:
             grants[-1] = grant

@@ -518,7 +518,8 @@ class _LockBase:
                 if node.clock() >= deadline:
                     raise CommitTimeout(
                         f"lock {self.name!r} is broken, but a holder has not confirmed it within {timeout:g} s. The lock "
-                        "passes on when that holder confirms, or when its session and its delay have ended",
+                        "passes on when that holder confirms, or when its session and its delay have ended. force=True "
+                        "passes it on at once",
                         lock=self.name,
                     )
                 yield Pause(BREAK_LOOK_SECONDS)

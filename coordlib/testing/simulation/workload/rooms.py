@@ -20,6 +20,7 @@ __all__ = ["Rooms"]
 MAP: Final = "rooms"
 NAMES: Final = ("room-a", "room-b", "room-c")
 QUIET_NAME: Final = "room-d"  # mostly for kept locks: they are kept only while nobody else wants them
+KINDS: Final = ("read", "read", "write", "semaphore", "multi", "kept", "kept")
 DELAY_SECONDS: Final = 1.5
 
 
@@ -54,40 +55,34 @@ class Rooms(Service):
         self._seen: defaultdict[bytes, dict[int, int]] = defaultdict(dict)
 
     def begin(self, worker: Worker) -> None:
-        stream, node = worker.stream(self.site, self.name), worker.process
-        kind = stream.choice(("read", "read", "write", "semaphore", "multi", "kept", "kept", "break"))
-        name = (
-            QUIET_NAME
-            if stream.random() < {"kept": 0.8, "break": 0.4}.get(kind, 0.1)
-            else stream.choice(NAMES)
+        """Several threads go to one lock, and count as one operation. Single ones would hardly ever meet."""
+        stream = worker.stream(self.site, self.name)
+        usual = stream.choice(KINDS)
+        name = QUIET_NAME if stream.random() < (0.8 if usual == "kept" else 0.1) else stream.choice(NAMES)
+        kinds = [usual] * stream.randint(1, 3) + [stream.choice((*KINDS, "write", "break"))] * stream.randint(
+            0, 1
         )
-        delay = stream.choice((0, DELAY_SECONDS))
-        lock = _LockBase(node, name, delay=delay)
-        if kind == "multi":
-            lock = _LockBase._of_all(
-                node, [name, stream.choice(NAMES), stream.choice(NAMES)], {"delay": delay}
-            )
-        elif kind in ("read", "semaphore"):
-            lock._permitting(SHARED if kind == "read" else stream.choice((2, 2, 3)))
-        elif kind == "kept":
-            lock = _Kept(node, name)
-        visit_gen = self._repeat_gen if kind == "kept" else self._visit_gen
-        # Several threads at once, which count as one operation: at a low rate, holders would hardly ever meet.
-        for thread in range(1 if kind in ("write", "break") else stream.randint(1, 3)):
-            operation = self._break_gen(lock) if kind == "break" else visit_gen(worker, stream, lock)
+        for thread, kind in enumerate(kinds):
+            operation = self._thread_gen(worker, stream, kind, name)
             self.site.begin(
-                worker, self.name, f"{kind} of {lock.name}", operation, self._ended, cost=int(not thread)
+                worker, self.name, f"{kind} of {name}", operation, self._ended, cost=int(not thread)
             )
 
     def _ended(self, task: Task) -> None:
         if isinstance(task.error, LockCancelled):
             self.site.marks.hit("acquire_cancelled")
 
-    def _repeat_gen(self, worker: Worker, stream: Stream, lock: _LockBase) -> OpGen[None]:
-        yield Pause(stream.randint(1, 60) / 1000)  # so that it may find the lock in use
-        for _ in range(stream.choice((3, 6, 20))):
+    def _thread_gen(self, worker: Worker, stream: Stream, kind: str, name: str) -> OpGen[None]:
+        names = [name, stream.choice(NAMES)] if kind == "multi" else [name]
+        lock = _LockBase._of_all(worker.process, names, {"delay": stream.choice((0, DELAY_SECONDS))})
+        if kind in ("read", "semaphore"):
+            lock._permitting(SHARED if kind == "read" else stream.choice((2, 2, 3)))
+        elif kind == "kept":
+            lock = _Kept(worker.process, name)
+        yield Pause(stream.randint(1, 100) / 1000)
+        for _ in range(stream.choice((3, 6, 20)) if kind == "kept" else 1):
             if not self.site.is_stopped:
-                yield from self._visit_gen(worker, stream, lock)
+                yield from self._break_gen(lock) if kind == "break" else self._visit_gen(worker, stream, lock)
 
     def _visit_gen(self, worker: Worker, stream: Stream, lock: _LockBase) -> OpGen[None]:
         site, process = self.site, worker.process
