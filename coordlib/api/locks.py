@@ -21,6 +21,7 @@ from coordlib.api.grants import Grant, GrantCallback, GrantState, _Limit, cancel
 from coordlib.config import milliseconds
 from coordlib.errors import (
     CommitTimeout,
+    ConfigError,
     CoordError,
     DefiniteError,
     FlavourError,
@@ -105,7 +106,7 @@ class Contender(NamedTuple):
     held_seconds: float
 
 
-class _TimeoutTooLarge(UsageError, OverflowError):
+class _TimeoutTooLarge(ConfigError, OverflowError):
     """threading.Lock raises an OverflowError."""
 
 

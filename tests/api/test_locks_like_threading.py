@@ -57,11 +57,15 @@ CASES = [
 @pytest.mark.parametrize(("kind", "name"), CASES)
 def test_cpython(cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch, kind: str, name: str) -> None:
     def start(function: Callable[..., object], args: tuple[Any, ...]) -> None:
-        threading.Thread(target=function, args=args).start()
+        threads.append(thread := threading.Thread(target=function, args=args))
+        thread.start()
 
+    threads: list[threading.Thread] = []
     # A bare thread would stay in threading.enumerate() for the tests that follow.
     monkeypatch.setattr(lock_tests, "start_new_thread", start)
     suite, factory, make = KINDS[kind]
     case, names = getattr(lock_tests, suite)(name), map(str, itertools.count())
     setattr(case, factory, lambda *args, **kwargs: make(cluster, next(names), *args, **kwargs))
-    case.debug()
+    getattr(case, name)()  # without its tearDown, which waits a second if a grant still refers to a thread
+    for thread in threads:
+        thread.join(10)

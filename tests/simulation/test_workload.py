@@ -140,7 +140,8 @@ def run_with_faults(seed: int, duration_ms: int = 20_000) -> Run:
         world.after(4000, crash_leader)
         world.after(6000, lambda: pause("c1", 4500))
         world.after(9000, lambda: run.end(world.processes["c0"], lambda: world.start_client("c2")))
-        world.after(12_000, crash_leader)
+        if duration_ms > 12_000:  # later it would kill the process that reads the final state
+            world.after(12_000, crash_leader)
         run.run_for(duration_ms)
         run.finish()
     return run
