@@ -187,9 +187,9 @@ class Report:
         titles, _, _, ratios, goals = zip(*self._ratio_goals(), strict=True)
         figure, axes = pyplot.subplots(figsize=(8, 2.6), layout="constrained")
         colours = [_TEAL if ratio <= goal else _ORANGE for ratio, goal in zip(ratios, goals, strict=True)]
-        bars = axes.barh(titles, ratios, color=colours)
-        axes.bar_label(bars, fmt="%.2f x", label_type="center", color="white")
-        axes.scatter(goals, titles, marker="|", s=350, color="black", label="goal")
+        labels = [f"{title}: {ratio:.2f} x" for title, ratio in zip(titles, ratios, strict=True)]
+        axes.barh(labels, ratios, color=colours)
+        axes.scatter(goals, labels, marker="|", s=350, color="black", label="goal")
         axes.axvline(1, color=_GREY, linestyle="--", label="etcd")
         axes.set_title("coordlib's time against etcd's (less is better)", loc="left", fontweight="bold")
         axes.legend(frameon=False, markerscale=0.5, loc="lower right")
