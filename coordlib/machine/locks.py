@@ -219,6 +219,8 @@ class Locks(Kind):
         # Derived from the table: session -> sequence -> acquisition. Sorted before a command iterates it.
         self._by_session: dict[int, dict[int, Acquisition]] = {}
         self._delayed: list[tuple[int, int, int]] = []  # derived, and sorted: until ms, session, sequence
+        # Session -> sequence -> token: taken by force, and not released yet. Only for `demands`, and in no snapshot.
+        self._forced: dict[int, dict[int, int]] = {}
         self.acquisitions = 0  # each counts once for each of its locks
         self.grants = 0  # tokens so far
         self.epoch = 0  # number of the last restore from a backup
@@ -340,6 +342,8 @@ class Locks(Kind):
                 self.context.effects.append(LockWithdrawn(found.session, found.sequence))
             self._remove(found)
             self._pass_on(found.names)
+        else:
+            self._forced.get(self.context.session, {}).pop(acquisition, None)
         if acquisition < self.context.sequence:
             self.context.withdraw(acquisition)
         return state
@@ -350,6 +354,8 @@ class Locks(Kind):
         holders = self._holders(lock)
         for holder in holders:
             self._demand(holder, Demand.BREAK)
+            if not holder.until_ms:
+                self._forced.setdefault(holder.session, {})[holder.sequence] = holder.token
         self._evict(holders)
         return (True, holders[0].token) if holders else (False, 0)
 
@@ -388,6 +394,7 @@ class Locks(Kind):
     def end_sessions(self, sessions: list[int]) -> None:
         ended: list[Acquisition] = []
         for session in sessions:
+            self._forced.pop(session, None)
             has_expired = session != self.context.session  # otherwise its own command ends it
             for sequence, each in sorted(self._by_session.get(session, {}).items()):
                 if has_expired and each.token and each.terms.delay_ms:
@@ -493,7 +500,9 @@ class Locks(Kind):
     def demands(self, session: int) -> list[LockDemanded]:
         """For the leader, which repeats them: the demands that a session has not met yet."""
         mine = self._by_session.get(session, {}).values()
-        return [LockDemanded(session, each.sequence, each.token, each.demand) for each in mine if each.demand]
+        held = [LockDemanded(session, each.sequence, each.token, each.demand) for each in mine if each.demand]
+        forced = self._forced.get(session, {}).items()
+        return held + [LockDemanded(session, sequence, token, Demand.BREAK) for sequence, token in forced]
 
     def _row(self, each: Acquisition) -> tuple[int, str, int, int]:
         return each.session, self.context.owner_of(each.session), each.token, each.since_ms

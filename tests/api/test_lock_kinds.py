@@ -178,6 +178,26 @@ def test_lost_notices_only_cost_time(monkeypatch: pytest.MonkeyPatch) -> None:
     run_simulated(main)
 
 
+@every_kind
+def test_a_holder_that_missed_a_forced_break_is_told_later(
+    monkeypatch: pytest.MonkeyPatch, make: Make
+) -> None:
+    """Its session lives on, so nothing else would end its grant."""
+
+    def main(cluster: coordlib.Cluster) -> None:
+        grant = make(cluster).acquire()
+        with monkeypatch.context() as patch:
+            patch.setattr(RequestService, "_notify", lambda *_: None)
+            cluster.lock("a").break_(force=True)
+        time.sleep(grant.remaining())  # a keep-alive is due within this time
+        assert grant.lost and grant._is_broken
+        grant._view.notices.clear()
+        time.sleep(grant._view.ttl_ms / 1000)
+        assert not grant._view.notices
+
+    run_simulated(main)
+
+
 def test_the_next_holder_does_not_ask_for_its_grant() -> None:
     """Only the first waiter asks: it does not know yet that this leader sends notices."""
 
