@@ -353,7 +353,7 @@ class ConsumerGroup(_GroupBase, Background):
         self._interrupt = worker.stop
         with suppress(ClusterClosed):
             try:
-                while not self._is_closed.is_set():
+                while not (self._is_closed.is_set() or worker.is_stopped):
                     self._node.run(worker.patient_round_gen())
             finally:
                 self._node.run(worker.leave_gen())
@@ -391,6 +391,10 @@ class ConsumerGroup(_GroupBase, Background):
         self._node.run(self._discard_gen(position))
 
 
+_working: Final = contextvars.ContextVar[Worker]("coordlib.worker")
+"""The worker that has called the present function. Each call runs in a task of its own."""
+
+
 class AsyncConsumerGroup(_GroupBase):
     """
     `ConsumerGroup` for tasks. Its functions may be `async def`. They run in the event loop, one at a time.
@@ -409,6 +413,7 @@ class AsyncConsumerGroup(_GroupBase):
         return self._running[1]
 
     async def _work(self, worker: Worker) -> None:
+        _working.set(worker)
         with suppress(ClusterClosed):
             try:
                 while not worker.is_stopped:
@@ -429,7 +434,7 @@ class AsyncConsumerGroup(_GroupBase):
         if self._running is not None:
             worker, task = self._running
             worker.stop()
-            if task is not asyncio.current_task() and not task.cancelled():
+            if _working.get(None) is not worker and not task.cancelled():
                 await task
 
     async def __aenter__(self) -> Self:

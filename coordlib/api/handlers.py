@@ -46,9 +46,17 @@ class Handlers:
             raise _not_awaited(self._by_name[event.type])
 
     async def call_async(self, event: Event) -> None:
-        result = self._by_name[event.type](event)
-        if inspect.isawaitable(result):
-            await result
+        from asyncio import CancelledError, current_task  # a program without tasks does not load it
+
+        try:
+            result = self._by_name[event.type](event)
+            if inspect.isawaitable(result):
+                await result
+        except CancelledError as error:
+            if (task := current_task()) is None or task.cancelling():
+                raise
+            # Nobody has cancelled the worker, so it must not end.
+            raise RuntimeError("the function has awaited something that was cancelled") from error
 
 
 class Background:

@@ -166,6 +166,53 @@ def test_the_event_of_a_cancelled_task_comes_again() -> None:
     asyncio.run(main())
 
 
+def test_an_async_function_may_close_its_worker() -> None:
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            await cluster.stream("order-1").append([("Paid", {})] * 2)
+            group: Any = cluster.consumer_group("mails", {"Paid": lambda event: group.close()})
+            task = asyncio.create_task(group.run())
+            assert await group.wait(1)
+            await task
+            assert await group.position() == 1
+
+    asyncio.run(main())
+
+
+def test_a_function_that_awaits_something_cancelled_has_failed() -> None:
+    """Nobody has cancelled the worker, so it goes on."""
+
+    async def main() -> None:
+        cancelled = asyncio.Future[None]()
+        cancelled.cancel()
+        async with coordlib.AsyncCluster.local() as cluster:
+            await cluster.stream("order-1").append(("Paid", {}))
+            async with cluster.consumer_group(
+                "mails", {"Paid": lambda event: cancelled}, attempts=1
+            ) as group:
+                assert await group.wait(1)
+                assert [parked.position for parked in await group.parked()] == [1]
+
+    asyncio.run(main())
+
+
+def test_a_closed_worker_ends_although_its_handle_starts_again(cluster: coordlib.Cluster) -> None:
+    """Otherwise it would keep its partitions, and handle nothing."""
+
+    def restart(event: coordlib.Event) -> None:
+        if event.position == 1:
+            group.close()
+            group.start()
+
+    group = cluster.consumer_group("mails", {"Paid": restart})
+    last = pay(cluster, *range(20))
+    first = threading.Thread(target=group.run)
+    first.start()
+    assert group.wait(last)
+    first.join()
+    group.close()
+
+
 @pytest.mark.parametrize(
     ("how", "text"),
     [
