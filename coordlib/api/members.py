@@ -80,7 +80,8 @@ class _MembersBase:
         try:
             yield from self._request_gen(machine.Members.request.encode(added, list(remove), (), ()))
             if timeout:
-                yield from self._await_gen(names, _UNDER_WAY, deadline_ms)
+                members = yield from self._await_gen(names, _UNDER_WAY, deadline_ms)
+                _check_outcome(members, add, remove)
         except MemberRemoved as removed:
             if removed.details.get("node") not in remove:
                 raise
@@ -101,7 +102,8 @@ class _MembersBase:
         deadline_ms = self._deadline_ms(timeout)
         yield from self._request_gen(machine.Members.request.encode((), (), (), [name]))
         if timeout:
-            yield from self._await_gen([name], _UNDER_WAY, deadline_ms)
+            members = yield from self._await_gen([name], _UNDER_WAY, deadline_ms)
+            _check_outcome(members, [name], ())
 
     def _wait_gen(self, timeout: float) -> OpGen[None]:
         yield from self._await_gen(None, _UNDER_WAY, self._deadline_ms(timeout))
@@ -114,8 +116,8 @@ class _MembersBase:
 
     def _await_gen(
         self, names: Collection[str] | None, states: Collection[str], deadline_ms: int
-    ) -> OpGen[None]:
-        """Wait while one of these members is in one of these states. None: any member."""
+    ) -> OpGen[list[MemberInfo]]:
+        """Wait while one of these members is in one of these states. None: any member. Returns all members."""
         while True:
             try:
                 members = yield from self._list_gen()
@@ -123,7 +125,7 @@ class _MembersBase:
                 why = f"its progress is unknown ({error})"  # the change itself has not failed
             else:
                 if not any(m.state in states and (names is None or m.name in names) for m in members):
-                    return
+                    return members
                 why = "; ".join(filter(None, map(_describe, members)))
             if self._node.clock() >= deadline_ms:
                 raise CommitTimeout(f"the change of members is not complete, and goes on by itself: {why}")
@@ -136,6 +138,15 @@ def _describe(member: MemberInfo) -> str:
     if not member.is_up:
         return f"{member.name!r} does not answer at {member.endpoint}: start it, or remove it"
     return "" if member.state in (VOTER, LEARNER) else f"{member.name!r} is catching up"
+
+
+def _check_outcome(members: Sequence[MemberInfo], added: Collection[str], removed: Collection[str]) -> None:
+    """A wait also ends if somebody takes the change back. That is no success."""
+    names = {member.name for member in members}
+    if undone := sorted((set(added) - names) | (set(removed) & names)):
+        raise ConditionFailed(
+            f"another caller has taken back the change of {', '.join(undone)}: see `coordlib members list`"
+        )
 
 
 def _check_endpoints(members: Sequence[MemberInfo], wanted: Mapping[str, str]) -> None:
@@ -167,7 +178,8 @@ class Members(_MembersBase):
     `timeout` is how long a method waits for that, in seconds. With 0 it returns as soon as the change is in the log.
 
     Every method may raise NoQuorum and Overloaded: nothing happened. After CommitTimeout and LeadershipLost the change may
-    be under way: `list` shows it.
+    be under way: `list` shows it. A method that waits for an addition or a removal raises ConditionFailed if another
+    caller takes that back.
 
     .. versionadded:: 0.1
     """

@@ -210,6 +210,19 @@ def test_a_change_waits_for_its_newcomer_and_can_be_taken_back(site: Site) -> No
     assert site.voters() == "n1 n2 n3"
 
 
+def test_a_caller_learns_that_its_change_was_taken_back(site: Site) -> None:
+    """After a success it might destroy the machine of a member that still votes."""
+    adding = site.client.start_operation(site.api._change_gen(at("n4"), (), False, 10))
+    site.run(500)
+    removing = site.client.start_operation(site.api._change_gen(None, ["n3"], False, 10))
+    promoting = site.client.start_operation(site.api._promote_gen("n4", 10))
+    site.run(500)
+    site.do(site.api._promote_gen("n3", 10))
+    site.change(remove="n4")
+    site.until(lambda: adding.is_done and removing.is_done and promoting.is_done)
+    assert [type(each.error) for each in (adding, removing, promoting)] == [ConditionFailed] * 3
+
+
 @pytest.mark.parametrize("can_hand_over", [True, False])
 def test_the_leader_removes_itself(site: Site, can_hand_over: bool) -> None:
     """Its own call returns. It remembers its removal, and does not start again."""
