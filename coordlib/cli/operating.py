@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import os
 import time
+from collections.abc import Iterable
 from contextlib import closing
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -18,7 +19,14 @@ from coordlib.machine import Machine
 from coordlib.machine.locks import Locks
 from coordlib.node.client_driver import ClientDriver
 from coordlib.node.driver import wall_ms
-from coordlib.node.restore import load_directory, needs_repair, open_directory, repair, restore
+from coordlib.node.restore import (
+    known_endpoints,
+    load_directory,
+    needs_repair,
+    open_directory,
+    repair,
+    restore,
+)
 from coordlib.storage.backups import read_backup
 from coordlib.storage.identity import IDENTITY_NAME
 
@@ -57,7 +65,7 @@ def _restore(arguments: argparse.Namespace) -> None:
             "original cluster still runs, both will grant the same locks. Stop its members and applications for good, then "
             "repeat this with --original-is-stopped"
         )
-    _refuse_leader(_ask(values, values["members"], arguments.timeout))
+    _refuse_leader(_ask(values, (), arguments.timeout))
     machine = restore(pieces, values["data_dir"], values["name"], values["node"], wall_ms(), not_before_ms)
     print(f"restored {arguments.file} into {values['data_dir']}")
     _print_next_steps(values, machine)
@@ -71,14 +79,12 @@ def _repair(arguments: argparse.Namespace) -> None:
     with closing(open_directory(directory, values["name"], node)) as storage:
         found = storage.open()
         machine = load_directory(storage, found)
-        endpoints = {
-            name: endpoint or values["members"].get(name, "") for name, endpoint, _ in machine.members()
-        }
-        statuses = _ask(values, {**values["members"], **endpoints}, arguments.timeout)
+        names = {name for name, _, _ in machine.members()}
+        statuses = _ask(values, known_endpoints(found.identity, machine), arguments.timeout)
         _refuse_leader(statuses)
         cluster_id = found.identity.cluster_uuid.hex()
         alive = {name: status for name, status in statuses.items() if status["cluster_uuid"] == cluster_id}
-        lost = sorted(endpoints.keys() - alive.keys() - {node})
+        lost = sorted(names - alive.keys() - {node})
         if not needs_repair(found, [node, *alive]):
             raise UsageError(
                 f"no repair is needed: {', '.join([node, *alive])} can elect a leader. Nothing was changed. Start {node}, and "
@@ -93,7 +99,7 @@ def _repair(arguments: argparse.Namespace) -> None:
                     f"{name} has a newer log than {node}. Nothing was changed. Stop {name}, and repair there"
                 )
         print(
-            f"WARNING: {len(lost)} of {len(endpoints)} members are missing: {', '.join(lost)}. The log of {node} ends with "
+            f"WARNING: {len(lost)} of {len(names)} members are missing: {', '.join(lost)}. The log of {node} ends with "
             f"entry {end.index} of term {end.term}, at {_time(machine.log_time_ms)}.\n"
             "A repair LOSES all acknowledged writes that only the missing members have. It cannot be undone.\n"
             "If these members still run behind a broken network, there will be two clusters that grant the same locks.",
@@ -119,17 +125,20 @@ def _settings(arguments: argparse.Namespace) -> tuple[dict[str, Any], int]:
     return values, time_ms(arguments.not_before or "0")
 
 
-def _ask(values: dict[str, Any], members: dict[str, str], seconds: float) -> dict[str, dict[str, Any]]:
-    """The status of each member that answers within this time."""
+def _ask(
+    values: dict[str, Any], more: Iterable[tuple[str, str]], seconds: float
+) -> dict[str, dict[str, Any]]:
+    """The status of each member that answers within this time. `more`: names and endpoints beyond the settings."""
+    places = [*values["members"].items(), *more]
     timeout_ms = milliseconds(seconds, "--timeout", low=100, high=600_000)
     settings = ClientSettings(
         cluster=values["name"],
-        endpoints=tuple(filter(None, members.values())),
+        endpoints=tuple(sorted({endpoint for _, endpoint in places})),
         secrets=check_secrets(values.get("secret")),
         transport=values.get("transport", "zmq"),
     )
     driver = ClientDriver(settings, wants_session=False)
-    others = members.keys() - {values["node"]}
+    others = {name for name, _ in places} - {values["node"]}
     deadline = time.monotonic() + timeout_ms / 1000
     try:
         while time.monotonic() < deadline and not (others and others <= set(driver.stats()["connected"])):

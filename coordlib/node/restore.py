@@ -22,7 +22,7 @@ from coordlib.machine import Machine, commands
 from coordlib.machine.effects import EventsAppended
 from coordlib.machine.ids import DEFAULT_EPOCH_MS, SKIP_MS_MAX, IdWindows
 from coordlib.machine.locks import Locks
-from coordlib.machine.members import Members
+from coordlib.machine.members import Members, Seat
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.streams import Streams
 from coordlib.machine.transactions import Transactions
@@ -40,6 +40,7 @@ from coordlib.storage.identity import IDENTITY_NAME, write_identity
 from coordlib.storage.segments import SegmentStorage
 
 __all__ = [
+    "known_endpoints",
     "load_backup",
     "load_directory",
     "needs_repair",
@@ -171,6 +172,13 @@ def load_directory(storage: LogStorage, found: Recovered) -> Machine:
     return machine
 
 
+def known_endpoints(identity: DiskIdentity, machine: Machine) -> set[tuple[str, str]]:
+    """Each (member, endpoint) that a directory knows. The log lacks those of founders, and may lack the latest members."""
+    _, rows, hints = cbor.decode(identity.roster) if identity.roster else (0, (), ())
+    seats = (*machine.kind(Members).seats().values(), *map(Seat._make, rows))
+    return {(name, endpoint) for name, endpoint, *_ in (*seats, *hints) if endpoint}
+
+
 def needs_repair(found: Recovered, alive: Iterable[str]) -> bool:
     """Whether these members are no quorum by the newest configuration in this log, or a repair was interrupted."""
     identity, group = found.identity, found.groups[_GROUP]
@@ -204,8 +212,11 @@ def skip_ahead(machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
 
     Args:
         now_ms: The time of day. The original has stopped before it.
-        not_before_ms: The time of the original's newest id, if that may be later.
+        not_before_ms: The time of the original's newest id, if that may be later. If `now_ms` is before the last write,
+            all numbers follow from this time.
     """
+    if now_ms < machine.log_time_ms:
+        now_ms = not_before_ms  # this clock does not tell when the original has stopped
     now_ms = max(now_ms, machine.log_time_ms + 1)
     age_ms = now_ms - DEFAULT_EPOCH_MS
     expire = Sessions.expire.encode([live.session for live in machine.sessions.live()])

@@ -155,6 +155,20 @@ def test_a_repair_is_refused_until_a_majority_is_lost(three: Members, command: C
     assert [new > old for new, old in zip(numbers(three.clusters["c"]), before, strict=True)] == [True] * 3
 
 
+def test_a_repair_asks_members_that_the_settings_do_not_name(three: Members, command: Command) -> None:
+    """The settings of a newcomer need only one other member, and that one is gone."""
+    newcomer = Members(["d"], three.directory)
+    newcomer.endpoints["a"] = three.endpoints["a"]
+    with closing(newcomer.make("d")) as cluster:
+        cluster.start(wait=False)
+        three.clusters["a"].members.add("d", newcomer.endpoints["d"], learner=True)
+        cluster.start()
+        cluster.map("m", consistency="sequential")["k"] = 1  # it has the log now
+    three.close("a")
+    three.clusters["b"].counter("n").add()
+    assert "is running" in command(newcomer, "d", "repair", "--majority-is-lost", "--timeout", 1, code=2)
+
+
 @pytest.mark.parametrize("stuck", ["write", "apply"])
 def test_a_leader_that_hangs_is_replaced(three: Members, monkeypatch: pytest.MonkeyPatch, stuck: str) -> None:
     """Its connections stay open. The write that met the hanging leader is executed once."""

@@ -14,11 +14,13 @@ from coordlib.api.base import ask_gen
 from coordlib.api.operating import backup_gen, transfer_gen
 from coordlib.config import Tuning
 from coordlib.errors import ConditionFailed, FatalError
+from coordlib.machine import Machine
 from coordlib.machine.locks import Locks
 from coordlib.machine.streams import StoredEvent, Streams
+from coordlib.machine.transactions import Transactions
 from coordlib.node.backup import IDLE_MS_MAX, OPEN_MAX
 from coordlib.node.lineage import replaces, successor_of
-from coordlib.node.restore import load_backup, load_directory, needs_repair, repair
+from coordlib.node.restore import load_backup, load_directory, needs_repair, repair, skip_ahead
 from coordlib.storage.backups import read_backup
 from coordlib.storage.memory import MemoryEvents
 from coordlib.storage.segments import SegmentStorage
@@ -135,6 +137,17 @@ def test_a_repair_can_be_interrupted_anywhere(world: World) -> None:
         except CrashNow:
             fs.crash(Random(effects))
     assert effects > 10
+
+
+def test_a_clock_that_is_behind_gives_way_to_the_time_of_the_operator() -> None:
+    """The original was itself restored, and ran for a day after this state."""
+    machine, day_ms = Machine(), 86_400_000
+    skip_ahead(machine, WALL_MS)
+    index, epoch = machine.applied_index, machine.kind(Locks).epoch
+    skip_ahead(machine, WALL_MS - day_ms, not_before_ms=WALL_MS + day_ms)
+    assert machine.applied_index > index + day_ms
+    assert machine.kind(Locks).epoch > epoch
+    assert machine.kind(Transactions).horizon_ms > WALL_MS + day_ms
 
 
 def test_a_client_does_not_mix_the_clusters_before_and_after_a_restore(world: World) -> None:
