@@ -161,7 +161,7 @@ MUTANTS = (
         (
             replace(
                 "coordlib.node.request:SessionView.is_valid",
-                "return self.state in (SessionState.CONNECTED, SessionState.SUSPENDED) and now_ms < self.valid_until_ms",
+                "return self.state in _ALIVE and now_ms < self.valid_until_ms",
                 "return _mutant_hit(self.state in (SessionState.CONNECTED, SessionState.SUSPENDED))",
             ),
         ),
@@ -177,7 +177,7 @@ MUTANTS = (
             ),
             replace(
                 "coordlib.node.request:SessionView.is_valid",
-                "return self.state in (SessionState.CONNECTED, SessionState.SUSPENDED) and now_ms < self.valid_until_ms",
+                "return self.state in _ALIVE and now_ms < self.valid_until_ms",
                 "return self.state in (SessionState.CONNECTED, SessionState.SUSPENDED)",
             ),
         ),
