@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Final, NamedTuple, ParamSpec, TypeVar, overloa
 from coordlib.api.base import Node, Runner, Token, ask_gen
 from coordlib.api.codec import decode_value, encode_key, encode_name, encode_value
 from coordlib.api.folders import AsyncObserver, Folder, Items, Observer, Presence
-from coordlib.api.grants import Grant, GrantCallback, GrantState, cancel_task, guard_of
+from coordlib.api.grants import Grant, GrantCallback, GrantState, cancel_task, check_callback, guard_of
 from coordlib.api.locks import AsyncLock, Lock
 from coordlib.api.map_backends import Ending, ReplicatedMap
 from coordlib.config import milliseconds
@@ -59,6 +59,8 @@ class _ElectionBase:
         on_suspended: GrantCallback | None = None,
     ) -> None:
         encode_value(payload)  # raises if it cannot be stored
+        if on_lost is not None:
+            check_callback("on_lost", on_lost)
         if on_lost is cancel_task and self._lock_type is Lock:
             raise FlavourError("a thread cannot be cancelled: on_lost=cancel_task needs an AsyncCluster")
         self.name = name

@@ -17,7 +17,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
 from coordlib.api.base import LockNode, Node, Token, ask_gen
-from coordlib.errors import ClusterClosed, LockLost, UsageError, invariant
+from coordlib.errors import ClusterClosed, FlavourError, LockLost, UsageError, invariant
 from coordlib.machine import commands
 from coordlib.machine.locks import AcquisitionState, Demand, Locks
 from coordlib.node.request import FOREVER_MS, OpGen, Request, Rider, SessionState, SessionView
@@ -381,6 +381,19 @@ def _call_back(waiting: SimpleQueue[tuple[GrantCallback, Grant] | None]) -> None
         except BaseException:
             # Also sys.exit(): other callbacks need this thread.
             log.exception("lock %r: the callback failed", grant.name, extra={"event": "lock.callback-failed"})
+
+
+def check_callback(name: str, callback: object) -> None:
+    """Refuse a callback that would do nothing. Otherwise the mistake shows only when a lock is lost."""
+    import inspect  # slow to import, and few locks have callbacks
+
+    if not callable(callback):
+        raise UsageError(f"{name} is a function that takes the grant; got {callback!r}")
+    if inspect.iscoroutinefunction(callback):
+        raise FlavourError(
+            f"{name} is async, and nothing would await it: it is called on a thread. Use a plain function. To stop the "
+            "holding task, use on_lost=coordlib.cancel_task"
+        )
 
 
 def cancel_task(grant: Grant) -> None:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, Self, Typed
 
 from coordlib.api.base import LockNode, Runner, ask_gen
 from coordlib.api.codec import encode_name
-from coordlib.api.grants import Grant, GrantCallback, GrantState, _Limit, cancel_task
+from coordlib.api.grants import Grant, GrantCallback, GrantState, _Limit, cancel_task, check_callback
 from coordlib.config import milliseconds
 from coordlib.errors import (
     CommitTimeout,
@@ -167,6 +167,10 @@ class _LockBase:
         self._ttl_ms = _ttl_ms(ttl)
         if ttl is not None and self._is_kept:
             raise UsageError("a lock with keep=True cannot have a ttl: leave out one of them")
+        if on_lost is not None:
+            check_callback("on_lost", on_lost)
+        if on_suspended is not None:
+            check_callback("on_suspended", on_suspended)
         if on_lost is cancel_task and isinstance(self, Lock):
             raise FlavourError(
                 "a thread cannot be cancelled: on_lost=cancel_task needs a lock of an AsyncCluster"
