@@ -23,6 +23,7 @@ from coordlib.api.stream_backends import streams_of
 from coordlib.api.value_types import codec_for
 from coordlib.errors import (
     CoordError,
+    FlavourError,
     LeadershipLost,
     RevisionCompacted,
     UsageError,
@@ -282,6 +283,11 @@ class _AggregatesBase(Generic[A]):
         while True:
             aggregate = yield from self._load_gen(id)
             result = change(aggregate)
+            if inspect.iscoroutine(result):
+                result.close()
+                raise FlavourError(
+                    "change is async, and nothing would await it. Nothing was appended. Use a plain function, or `edit`"
+                )
             try:
                 yield from self._save_gen(aggregate, metadata)
             except VersionConflict:

@@ -9,6 +9,7 @@ another position than it expects, and changes nothing.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import re
 import time
@@ -26,7 +27,7 @@ from coordlib.api.stream_backends import ReplicatedStreams
 from coordlib.api.streams import Event
 from coordlib.api.subscriptions import Subscription
 from coordlib.api.transactions import Options, Transaction
-from coordlib.errors import ClusterClosed, ConditionFailed, UsageError
+from coordlib.errors import ClusterClosed, ConditionFailed, FlavourError, UsageError
 
 __all__ = ["AsyncProjection", "Projection"]
 
@@ -52,7 +53,7 @@ POLL_SECONDS: Final = 0.01
 class Mark(NamedTuple):
     """How far a projection is."""
 
-    position: int = 0
+    position: int = 0  # negated if the cluster has lost events that the view has
     is_live: bool = False  # whether `on_live` was called
 
 
@@ -80,6 +81,14 @@ class View(Protocol):
 
 def _overtaken(name: str) -> ConditionFailed:
     return ConditionFailed(f"another process goes on with the projection {name!r}; nothing was changed")
+
+
+def _ahead(name: str, position: int) -> UsageError:
+    return UsageError(
+        f"the projection {name!r} was at position {position}, ahead of its cluster. The cluster was restored, or is "
+        "another one. The view would skip events, so it stays as it is. To rebuild it, empty its tables and delete its "
+        f"row in coordlib_projections. If it only ran with a wrong cluster, set the row's position to {position}"
+    )
 
 
 class DatabaseView:
@@ -216,6 +225,14 @@ class Projection(Background):
     ) -> None:
         if not re.fullmatch(r"[\w.-]{1,200}", name):
             raise UsageError(f"the name of a projection has letters, digits, '_', '-' and '.'; got {name!r}")
+        is_factory = callable(into) and not hasattr(type(into), "cursor")  # sqlite3 has callable connections
+        if not (into is None or isinstance(into, _MapBase) or is_factory):
+            raise UsageError(
+                "into is a replicated map, or a function that opens a new connection, such as "
+                f"`lambda: sqlite3.connect(path)`; got {type(into).__name__}"
+            )
+        if inspect.iscoroutinefunction(on_live):
+            raise FlavourError("on_live is async, and nothing would await it. Use a plain function")
         super().__init__()
         self.name = name
         self.error: Exception | None = None
@@ -241,7 +258,7 @@ class Projection(Background):
     def position(self) -> int:
         """The position up to which the view has all events. Any process may ask."""
         with closing(self._view()) as view:
-            return view.read().position
+            return max(0, view.read().position)
 
     def lag(self) -> int:
         """The number of events, of all types, that were appended since then. Any process may ask."""
@@ -312,6 +329,11 @@ class Projection(Background):
                 mark = after
                 self.error, self._pause_seconds = None, PAUSE_SECONDS
 
+            if mark.position > self._newest():
+                # New events will fill these positions and hide the loss. So the view must remember it.
+                advance(-mark.position, lambda *_: None)
+            if mark.position < 0:
+                raise _ahead(self.name, -mark.position)
             subscription = Subscription(self._node, mark.position, self._handlers.types, None)
             self._interrupt = subscription.close
             noted = time.monotonic()

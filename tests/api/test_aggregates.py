@@ -548,3 +548,11 @@ def test_a_transaction_conflicts_with_other_writers(
     with pytest.raises(VersionConflict), cluster.transaction(), accounts.edit("alice") as account:
         account.deposited(1)
         accounts.update("alice", lambda a: a.deposited(1))
+
+
+def test_update_refuses_an_async_function(cluster: coordlib.Cluster) -> None:
+    async def deposit(account: Account) -> None:
+        account.deposited(1)
+
+    with pytest.raises(coordlib.FlavourError, match="Nothing was appended"):
+        _ = cluster.aggregates(Account).update("alice", deposit)

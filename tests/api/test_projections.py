@@ -280,3 +280,33 @@ def until(is_true: Callable[[], bool]) -> None:
     while not is_true():
         assert time.monotonic() < end
         time.sleep(0.01)
+
+
+def test_a_view_that_is_ahead_of_its_cluster_waits_for_a_rebuild(
+    cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
+) -> None:
+    """As after a restore. It also waits when new events have passed its position."""
+    handlers = {Account.deposited: deposited}
+    with coordlib.local() as original, original.projection("balances", handlers, into=connect) as projection:
+        assert projection.wait(deposit(original.aggregates(Account), 1, 2))
+    for amounts in ([10], [20, 30]):
+        position = deposit(accounts, *amounts)
+        with cluster.projection("balances", handlers, into=connect) as projection:
+            until(lambda: "ahead of its cluster" in str(projection.error))
+            assert not projection.wait(position, timeout=0)
+            assert projection.lag() == position
+    assert balances(connect) == {"Account-alice": 3}
+    with closing(connect()) as connection:
+        connection.executescript("DELETE FROM balances; DELETE FROM coordlib_projections")
+    with projection:
+        assert projection.wait(position)
+    assert balances(connect) == {"Account-alice": 60}
+
+
+def test_a_wrong_view_or_hook_is_refused_at_once(cluster: coordlib.Cluster, connect: Any) -> None:
+    with closing(connect()) as connection:
+        for into in (connection, "views.db"):
+            with pytest.raises(UsageError, match="opens a new connection"):
+                cluster.projection("balances", {"Paid": print}, into=into)  # type: ignore[arg-type]
+    with pytest.raises(coordlib.FlavourError, match="on_live"):
+        cluster.projection("balances", {"Paid": print}, on_live=asyncio.sleep)
