@@ -215,6 +215,9 @@ class Peers:
         is_forming = not announce.cluster_uuid and not self.membership.cluster_uuid
         if not is_forming or announce.members_digest == self.membership.digest:
             return True
+        if any(disk for _, disk in announce.known_disks):  # then its digest is not from its settings
+            peer.problem = f"member {name!r} has found a cluster, and waits to join it"
+            return False
         peer.problem = (
             f"member {name!r} was given another list of members than this node "
             f"({', '.join(self.membership.endpoints)}): give every member the same list, then restart"

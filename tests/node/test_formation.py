@@ -307,6 +307,15 @@ def test_members_with_different_lists_do_not_form(world: World) -> None:
     assert "another list of members" in world.member("n1").kernel.log.problems()[-1]
 
 
+def test_a_newcomer_that_has_found_its_cluster_is_not_blamed_for_its_list(world: World) -> None:
+    """It announces the founders of that cluster. After a restore, these differ from all settings."""
+    world.start_member("n1")
+    peers = world.member("n1").kernel.peers
+    announce = peers.announcement("n2")._replace(members_digest=bytes(16), known_disks=(("n3", b"d" * 16),))
+    assert not peers.heard("n2", announce)
+    assert "waits to join" in peers.known["n2"].problem
+
+
 def test_a_disk_that_is_behind_its_word_does_not_elect_a_leader(world: World) -> None:
     """
     An old copy of a disk has lost acknowledged entries, so its member must not vote for their loss.
