@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from coordlib.api.cluster import Cluster
-from coordlib.cli.settings import member_arguments
+from coordlib.cli.settings import client_settings, member_arguments
 from coordlib.config import Timing
 from coordlib.errors import CoordError
 from coordlib.monitoring.health import Survey, disk_problem
@@ -50,21 +50,45 @@ def run(arguments: argparse.Namespace) -> int:
     """Return 1 if a check failed, else 0."""
     findings: list[Finding] = [_curve(), *_open_files()]
     try:
-        values = member_arguments(arguments)
-        cluster = Cluster(**values)  # checks all settings and starts nothing
+        findings += _client() if _is_client(arguments) else _member(member_arguments(arguments))
     except CoordError as error:
         findings.append((FAIL, f"settings: {error}"))
-    else:
-        count = len(values["members"])
-        findings.append((OK, f"settings: member {values['node']!r} of {count} in cluster {values['name']!r}"))
-        survey = _survey(cluster, values)
-        findings += _members(values, survey)
-        if values["node"] not in survey.statuses:  # a running member has taken its port
-            findings += _listening(values)
-        findings += [*_peers(values, survey), *_disk(values), *_cluster(survey, values)]
     for level, text in findings:
         print(f"{level:<5}{text}")
     return 1 if any(level == FAIL for level, _ in findings) else 0
+
+
+def _is_client(arguments: argparse.Namespace) -> bool:
+    """Whether the environment names a cluster, and nothing names a member of this host."""
+    options = ("config", "cluster", "node", "members", "data_dir", "secret_file")
+    return (
+        not any(getattr(arguments, name, None) for name in options)
+        and not os.environ.keys() & {"COORDLIB_NODE", "COORDLIB_DATA_DIR"}
+        and bool(os.environ.keys() & {"COORDLIB_ENDPOINTS", "COORDLIB_MEMBERS"})
+    )
+
+
+def _client() -> list[Finding]:
+    arguments = argparse.Namespace(
+        endpoint=None, config=None, cluster=None, secret_file=None, timeout=CONNECT_SECONDS
+    )
+    settings = client_settings(arguments, f"doctor-{os.getpid()}")
+    with closing(Observer(settings)) as observer:
+        survey = observer.survey()
+    head = (OK, f"settings: a client of cluster {settings.cluster!r}, because COORDLIB_NODE is not set")
+    if not survey.statuses:
+        return [head, *((FAIL, f"cluster: {text}") for text in (survey.headline, *survey.problems()))]
+    return [head, *_cluster(survey)]
+
+
+def _member(values: dict[str, Any]) -> list[Finding]:
+    cluster = Cluster(**values)  # checks all settings and starts nothing
+    node, survey = values["node"], _survey(cluster, values)
+    findings = [(OK, f"settings: member {node!r} of {len(values['members'])} in cluster {values['name']!r}")]
+    findings += _members(values, survey)
+    if node not in survey.statuses:  # a running member has taken its port
+        findings += _listening(values)
+    return [*findings, *_peers(values, survey), *_disk(values, survey), *_cluster(survey, node)]
 
 
 def _curve() -> Finding:
@@ -96,14 +120,14 @@ def _survey(cluster: Cluster, values: dict[str, Any]) -> Survey:
         return observer.survey()
 
 
-def _cluster(survey: Survey, values: dict[str, Any]) -> list[Finding]:
+def _cluster(survey: Survey, node: str = "") -> list[Finding]:
     if not survey.statuses:
         # `_peers` has named the endpoints at which nobody listens.
         refusals = [text for text in survey.problems() if not text.startswith("nobody answers")]
         return [(WARN, "cluster: no member answers"), *((FAIL, f"cluster: {text}") for text in refusals)]
     texts = [*survey.problems(), *survey.incidents()]
-    if survey.leader and values["node"] not in survey.endpoints:
-        texts.append(f"{values['node']!r} is not a member yet: see `coordlib members add`")
+    if node and survey.leader and node not in survey.endpoints:
+        texts.append(f"{node!r} is not a member yet: see `coordlib members add`")
     lists = [status.get("members", {}) for status in survey.statuses.values()]
     if older := {name for members in lists for name, entry in members.items() if entry.get("is_older")}:
         texts.append(f"new features are refused until you upgrade coordlib on {', '.join(sorted(older))}")
@@ -180,7 +204,7 @@ def _peers(values: dict[str, Any], survey: Survey) -> list[Finding]:
     return findings
 
 
-def _disk(values: dict[str, Any]) -> list[Finding]:
+def _disk(values: dict[str, Any], survey: Survey) -> list[Finding]:
     directory = values.get("data_dir")
     if directory is None:
         return [(WARN, "data_dir: missing, so this member loses its data when it stops")]
@@ -189,13 +213,14 @@ def _disk(values: dict[str, Any]) -> list[Finding]:
     while not os.path.isdir(existing):
         existing = os.path.dirname(existing)
     times_ms: list[float] = []
+    has_joined = False
     try:
         if existing == os.path.abspath(directory):
             check_mode(existing)
             if IDENTITY_NAME in os.listdir(existing):
-                check_identity(
-                    read_identity(PosixFileSystem(), existing), existing, values["node"], values["name"]
-                )
+                identity = read_identity(PosixFileSystem(), existing)
+                check_identity(identity, existing, values["node"], values["name"])
+                has_joined = bool(identity.cluster_uuid)
         with tempfile.NamedTemporaryFile(dir=existing, prefix=".coordlib-doctor-") as file:
             for _ in range(SYNCS):
                 start = time.perf_counter()
@@ -214,7 +239,13 @@ def _disk(values: dict[str, Any]) -> list[Finding]:
     speed = (OK, text)
     if worst > SLOW_SYNC_MS:
         speed = (WARN, f"{text}: a leader loses its office if a write takes longer than an election timeout")
-    problems = (disk_problem(shutil.disk_usage(existing).free), _file_system_problem(existing))
+    problems = [disk_problem(shutil.disk_usage(existing).free), _file_system_problem(existing)]
+    seat = survey.newest.get("members", {}).get(values["node"])
+    if seat and seat.get("state") not in ("joining", "replaced") and not has_joined:
+        problems.append(
+            "it has no data of the cluster. If this member has run before, the others refuse it. Give it its own "
+            f"directory back, or run `coordlib members replace {values['node']}`"
+        )
     return [speed, *((WARN, f"data_dir {directory}: {problem}") for problem in problems if problem)]
 
 

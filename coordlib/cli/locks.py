@@ -22,6 +22,9 @@ def run(arguments: argparse.Namespace) -> int:
         if action == "break":
             was_held = client.cluster.lock(name).break_(force=arguments.force)
             text = f"lock {name!r} was taken from its holders" if was_held else f"lock {name!r} was not held"
+            election = f"coordlib.election.{name}"
+            if not was_held and any(row["lock"] == election for row in _list(client)):
+                text += f". To depose the leader of the election {name!r}, break {election!r}"
             print(json.dumps({"lock": name, "was_held": was_held}) if arguments.json else text)
             return 0
         rows = (

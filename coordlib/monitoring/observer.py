@@ -57,7 +57,8 @@ class Observer:
             own = driver.stats()
             problems = [*own["problems"][1:], *own["wire_problems"].values()]
             survey = Survey(self._cluster, statuses, problems, driver.clock() - begin_ms)
-            if (statuses and not survey.silent) or begin_ms >= self._settled_ms:
+            # Only a member of a formed cluster knows whose answers are missing.
+            if (survey.newest.get("is_formed") and not survey.silent) or begin_ms >= self._settled_ms:
                 return survey
             time.sleep(0.05)
 

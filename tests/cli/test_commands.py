@@ -118,6 +118,30 @@ def test_doctor_examines_a_running_member(
         assert words in out
 
 
+def test_doctor_examines_a_client(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], solo: Members
+) -> None:
+    for name, value in solo.environment.items():
+        monkeypatch.setenv(name, value)
+    assert main(["doctor"]) == 0
+    assert "solo leads" in capsys.readouterr().out
+    monkeypatch.setenv("COORDLIB_ENDPOINTS", free_endpoint())
+    assert main(["doctor"]) == 1
+    assert "FAIL cluster: nobody answers" in capsys.readouterr().out
+
+
+def test_doctor_notices_a_lost_directory(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], three: Members
+) -> None:
+    three.close("c")
+    for name, value in {**three.environment, "COORDLIB_NODE": "c"}.items():
+        monkeypatch.setenv(name, value)
+    for directory in ("c", "empty"):
+        monkeypatch.setenv("COORDLIB_DATA_DIR", str(three.directory / directory))
+        main(["doctor"])
+        assert ("members replace c" in capsys.readouterr().out) == (directory == "empty")
+
+
 @pytest.mark.skipif(not Path("/dev/shm").is_dir(), reason="needs a file system in memory")
 def test_doctor_warns_of_a_directory_in_memory() -> None:
     assert "tmpfs" in _file_system_problem("/dev/shm")

@@ -16,6 +16,7 @@ from coordlib import StartError
 from coordlib.cli import main
 from coordlib.cli.status import render
 from coordlib.monitoring.health import Survey
+from coordlib.node.client_driver import ClientDriver
 from coordlib.wire.keys import generate_secret
 from tests.cli.conftest import Members, free_endpoint
 from tests.monitoring.conftest import TOKEN, Site
@@ -148,6 +149,15 @@ def test_missing_settings_are_named(capsys: pytest.CaptureFixture[str]) -> None:
     assert "secret is missing" in capsys.readouterr().err
 
 
+def test_status_waits_for_members_if_a_newcomer_answers_first(
+    environment: Members, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, ask = [{"d": {"is_formed": False}}], ClientDriver.ask_status
+    monkeypatch.setattr(ClientDriver, "ask_status", lambda *args: first.pop() if first else ask(*args))
+    main(["status"])
+    assert "not formed" not in capsys.readouterr().out
+
+
 def test_a_follower_names_the_leader() -> None:
     """The command may be unable to reach the leader. A member that still knows only an older term does not count."""
     numbers = {"is_formed": True, "commit_index": 9, "applied_index": 9, "sessions": 3, "clients": 0}
@@ -201,6 +211,14 @@ def test_locks_shows_and_breaks_a_lock(environment: Members, capsys: pytest.Capt
     assert main(["locks", "break"]) == 2
     assert main(["locks", "break", "report"]) == 0
     assert grant and grant.lost and not cluster.lock("report").locked()
+
+
+def test_break_names_the_lock_of_an_election(
+    environment: Members, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with environment.clusters["b"].election("indexer"):
+        assert main(["locks", "break", "indexer"]) == 0
+    assert "break 'coordlib.election.indexer'" in capsys.readouterr().out
 
 
 def test_locks_without_a_leader_is_an_error(environment: Members, capsys: pytest.CaptureFixture[str]) -> None:
