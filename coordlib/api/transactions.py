@@ -281,7 +281,7 @@ class _TransactionBase:
         """
         Release the lock by the commit itself, and commit only if the lock is still held then.
 
-        After an abort the lock is held as before.
+        After an abort the lock is held as before. If the outcome is unknown, the lock is released.
         """
         self.guard(grant)
         self._open_overlay.release(grant._lock_name, grant._sequence)
@@ -542,9 +542,11 @@ class _TransactionBase:
                 coordinator.doubt_time()
             raise
         finally:
-            if record.outcome is State.COMMITTED:
-                for grant in self._grants:
+            for grant in self._grants:
+                if record.outcome is State.COMMITTED:
                     grant._released()
+                elif record.state in (State.DECIDING, State.UNKNOWN):
+                    grant._give_back()  # the lock may have passed on, so nobody may rely on the grant
 
     def _finish_gen(self, record: Record) -> OpGen[None]:
         try:

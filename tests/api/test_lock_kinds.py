@@ -139,6 +139,27 @@ def test_a_transaction_is_guarded_by_a_grant_and_releases_it(cluster: coordlib.C
             assert not cluster.lock("a").locked()
 
 
+@every_kind
+def test_a_grant_ends_if_a_transaction_may_have_released_it(
+    monkeypatch: pytest.MonkeyPatch, make: Make
+) -> None:
+    """The commit is applied, and its reply is lost. So the lock has a new holder."""
+
+    def main(cluster: coordlib.Cluster) -> None:
+        with make(cluster) as grant:
+            with (
+                monkeypatch.context() as patch,
+                pytest.raises(coordlib.TransactionOutcomeUnknown),
+                cluster.transaction(timeout=2) as tx,
+            ):
+                tx.release(grant)
+                patch.setattr(RequestService, "_reply", lambda *_: None)
+            assert cluster.lock("a").acquire(False)
+            assert grant.state == "released"
+
+    run_simulated(main)
+
+
 # --- loss and control ---------------------------------------------------------------------------------------
 
 
