@@ -109,13 +109,17 @@ class Acquisition:
     def __init__(self, session: int, sequence: int, names: list[bytes], terms: Terms, is_plain: bool) -> None:
         self.session = session
         self.sequence = sequence
-        self.names = names  # sorted
+        self.names = tuple(names)  # sorted. The garbage collector does not track a tuple of bytes
         self.terms = terms
         self.is_plain = is_plain  # made by `acquire`
         self.token = 0  # the first one; 0: it waits
         self.since_ms = 0
         self.demand = Demand.NONE
         self.until_ms = 0  # the end of its delay; 0: its session is alive
+
+
+# Stays empty. Most locks never have a waiter, and each object makes a garbage collection longer.
+_NO_WAITERS: Final[OrderedDict[Acquisition, None]] = OrderedDict()
 
 
 class Lock:
@@ -126,7 +130,7 @@ class Lock:
     def __init__(self) -> None:
         # No plain dicts: finding their first item takes longer with every item that was removed before it.
         self.holders: OrderedDict[int, Acquisition] = OrderedDict()  # by token, oldest first
-        self.waiters: OrderedDict[Acquisition, None] = OrderedDict()  # first come first
+        self.waiters = _NO_WAITERS  # first come first
         self.permits: dict[int, int] = {}  # derived: permits -> number of holders with them
 
     @property
@@ -153,6 +157,7 @@ class Lock:
             self.holders[acquisition.token] = acquisition
             self.permits[permits] = self.permits.get(permits, 0) + 1
         else:
+            self.waiters = self.waiters or OrderedDict()
             self.waiters[acquisition] = None
 
     def remove(self, acquisition: Acquisition) -> None:
@@ -164,6 +169,12 @@ class Lock:
                 del self.permits[permits]
         else:
             del self.waiters[acquisition]
+
+
+class _LockTable(Table[Lock]):
+    __slots__ = ()
+
+    KEYS_MAX = 128  # a split copies the list of all leaves: with smaller ones, that shows at 200,000 locks
 
 
 def _freeze(lock: Lock) -> bytes:
@@ -215,7 +226,7 @@ class Locks(Kind):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.table: Table[Lock] = Table(context, _freeze)
+        self.table = _LockTable(context, _freeze)
         # Derived from the table: session -> sequence -> acquisition. Sorted before a command iterates it.
         self._by_session: dict[int, dict[int, Acquisition]] = {}
         self._delayed: list[tuple[int, int, int]] = []  # derived, and sorted: until ms, session, sequence
@@ -519,7 +530,7 @@ class Locks(Kind):
                 each.token, each.since_ms, each.demand, each.until_ms = token, since_ms, demand, until_ms
                 if until_ms:
                     insort(self._delayed, (until_ms, session, sequence))
-            each.names.append(key)  # records come in the order of their keys
+            each.names += (key,)  # records come in the order of their keys
             lock.add(each)
             self.acquisitions += 1
         self.table.put(key, lock)
@@ -543,7 +554,7 @@ class Locks(Kind):
             invariant(
                 is_alive != bool(each.until_ms), "session %d has ended, its acquisition has not", each.session
             )
-        indexed = {each: each.names for mine in self._by_session.values() for each in mine.values()}
+        indexed = {each: list(each.names) for mine in self._by_session.values() for each in mine.values()}
         invariant(seen == indexed, "index by session differs from the table")
         invariant(self.acquisitions == sum(map(len, seen.values())), "count of acquisitions is wrong")
         delayed = sorted([(each.until_ms, each.session, each.sequence) for each in seen if each.until_ms])

@@ -10,9 +10,8 @@ import pytest
 from coordlib.cbor import decode
 from coordlib.errors import LockLost, UpgradeConflict, UsageError
 from coordlib.machine.effects import Applied, LockDemanded, LockGranted
-from coordlib.machine.locks import SHARED, TOKENS_MAX, Demand, Lock, Locks, _freeze
+from coordlib.machine.locks import SHARED, TOKENS_MAX, Demand, Lock, Locks, _freeze, _LockTable
 from coordlib.machine.sessions import Sessions
-from coordlib.machine.table import Table
 from coordlib.raft.messages import Entry, EntryKind
 from coordlib.testing.simulation.marks import Marks
 from coordlib.testing.simulation.model import LogModel
@@ -43,7 +42,7 @@ def test_random_commands_agree_with_the_model_and_with_snapshots(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An open snapshot stays as it was. A machine that is restored from it comes to the same state."""
-    monkeypatch.setattr(Table, "KEYS_MAX", 2)  # so that the locks of a multilock are in different leaves
+    monkeypatch.setattr(_LockTable, "KEYS_MAX", 2)  # so that the locks of a multilock are in different leaves
     chance, driver, names = random.Random(seed), Modelled(), [b"a", b"b", b"c", b"d"]
     sessions = [driver.open() for _ in range(4)]
 
