@@ -7,7 +7,13 @@ STAMP := $(VENV)/.installed
 # Tests and benchmarks start many processes, which should share the compiled modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test test-slow lint docs bench bench-peers simulate mutants kill9 bank duplicates nemesis powercuts clean
+# CORE=compiled runs tests, simulator or benchmarks on the compiled core. Benchmarks use it if there is a C compiler.
+CORE ?= $(if $(and $(filter bench%,$(MAKECMDGOALS)),$(shell command -v cc)),compiled,pure)
+RUN_pure := $(PY)
+RUN_compiled := cd build/compiled && PYTHONPATH="$$PWD:$$PWD/transports" "$(CURDIR)/$(PY)"
+RUN := $(RUN_$(CORE))
+
+.PHONY: pure compiled wheels demo test test-slow lint docs bench bench-peers simulate mutants kill9 bank duplicates nemesis powercuts clean
 
 # DB=postgres or DB=mariadb: the demo also starts database servers, from installed binaries.
 DB ?=
@@ -15,12 +21,12 @@ demo: $(STAMP)
 	@$(PY) -m coordlib.cli demo $(if $(DB),--db $(DB))
 
 # Uses all processors. `.venv/bin/pytest` runs the same tests one after another.
-test: $(STAMP)
-	$(PY) -m pytest --numprocesses auto --dist worksteal -m "not slow"
+test: $(CORE)
+	$(RUN) -m pytest --numprocesses auto --dist worksteal -m "not slow" $(ARGS)
 
 # The tests that take many seconds each: real servers, browsers and upgrades.
-test-slow: $(STAMP)
-	$(PY) -m pytest --numprocesses auto --dist worksteal -m slow
+test-slow: $(CORE)
+	$(RUN) -m pytest --numprocesses auto --dist worksteal -m slow
 
 lint: $(STAMP)
 	$(PY) -m ruff check .
@@ -33,23 +39,23 @@ docs: $(STAMP)
 	NO_MKDOCS_2_WARNING=1 $(PY) -m mkdocs build --strict
 	@echo "Open build/site/index.html"
 
-bench: $(STAMP)
+bench: $(CORE)
 	$(PY) -m pip install --quiet --disable-pip-version-check -e '.[bench]'
-	$(PY) benchmarks/run.py
+	$(RUN) benchmarks/run.py
 
 # Compares with installed etcd, ZooKeeper and Redis, and with PySyncObj. Updates the figures in README.md and docs/.
 # For a part of it: ARGS="--quick --systems coordlib etcd --rows lock".
-bench-peers: $(STAMP)
+bench-peers: $(CORE)
 	$(PY) -m pip install --quiet --disable-pip-version-check -e '.[bench-peers]'
-	$(PY) -m benchmarks.peers $(ARGS)
+	$(RUN) -m benchmarks.peers $(ARGS)
 
 # SEEDS: a number of seeds or a range (100-200). TWICE: how many seeds run again, in another process, to compare the traces.
 SEEDS ?= 1000
 TWICE ?= 40
-simulate: $(STAMP)
-	$(PY) -m coordlib.testing.simulation --seeds $(SEEDS) --twice $(TWICE)
+simulate: $(CORE)
+	$(RUN) -m coordlib.testing.simulation --seeds $(SEEDS) --twice $(TWICE)
 
-# Do the tests find planted bugs? Takes half an hour on two cores. See docs/planted-bugs.md.
+# Do the tests find planted bugs? Takes an hour on two cores. See docs/planted-bugs.md.
 mutants: $(STAMP)
 	$(PY) -m tests.mutants
 
@@ -72,9 +78,27 @@ powercuts: $(STAMP)
 	$(PY) benchmarks/powercuts.py --cuts $(CUTS)
 
 # Real faults on real processes. Some of them need root. See docs/nemesis.md.
-nemesis: $(STAMP)
-	$(PY) -m coordlib.testing.nemesis --members 3
-	$(PY) -m coordlib.testing.nemesis --members 5
+nemesis: $(CORE)
+	$(RUN) -m coordlib.testing.nemesis --members 3
+	$(RUN) -m coordlib.testing.nemesis --members 5
+
+# Two wheels in dist/: the pure one, and one with the compiled core for this Python. Needs a C compiler.
+wheels: dist/.built
+dist/.built: $(STAMP) hatch_build.py $(shell find coordlib transports examples -type f ! -name '*.pyc')
+	rm -rf dist
+	$(PY) -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir dist .
+	HATCH_BUILD_HOOKS_ENABLE=1 $(PY) -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir dist .
+	@touch $@
+
+pure: $(STAMP)
+
+# A copy of this directory with the compiled files of the wheel. The source itself never has compiled files.
+compiled: wheels
+	rm -rf build/compiled build/wheel && mkdir -p build/compiled
+	$(PY) -m zipfile --extract dist/*-cp3*.whl build/wheel
+	cp -R coordlib transports tests benchmarks examples pyproject.toml build/compiled
+	cp -R build/wheel/coordlib build/compiled
+	cd build/compiled && ln -s ../../docs ../../*.md ../../mkdocs.yml ../../Makefile .
 
 # The stamp is written last, so that an interrupted installation starts again.
 $(STAMP): pyproject.toml

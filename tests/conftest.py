@@ -7,6 +7,13 @@ from collections.abc import Iterator
 
 import pytest
 
+from coordlib.compiled import is_compiled
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("patches_core") and is_compiled():
+        pytest.skip("compiled code cannot be patched or traced; this test runs on the pure core")
+
 
 @pytest.fixture(scope="session", autouse=True)
 def interrupts() -> Iterator[None]:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import coordlib
 from coordlib.cli.demo.processes import free_endpoints, program_path
+from coordlib.compiled import is_compiled
 from coordlib.testing import Simulation
 
 
@@ -87,7 +88,8 @@ def main() -> None:
         with_threads(cluster)
     in_a_real_cluster()
     in_a_simulation()
-    print(f"Python {platform.python_version()}: coordlib {coordlib.__version__} works")
+    core = "compiled" if is_compiled() else "pure"
+    print(f"Python {platform.python_version()}: coordlib {coordlib.__version__} works ({core} core)")
 
 
 if __name__ == "__main__":

@@ -16,10 +16,11 @@ ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "coordlib"
 
 # Every layer may import itself and what its entry names. What is not listed here fails the test.
-BASE = {"errors", "cbor"}
+BASE = {"errors", "cbor", "compiled"}
 ARROWS: dict[str, set[str]] = {
     "errors": set(),
     "descriptors": set(),
+    "compiled": set(),
     "cbor": {"errors"},
     "config": {"errors"},
     "ids": {"errors"},

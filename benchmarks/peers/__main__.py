@@ -19,7 +19,7 @@ from benchmarks.peers.report import PAGES, Report
 from benchmarks.peers.rows import ROWS, Measurement
 from benchmarks.peers.systems import SYSTEMS, Running, System
 from benchmarks.processes import ROOT
-from coordlib.raft import rawnode
+from coordlib.compiled import is_compiled
 
 
 def _busy_percent() -> int:
@@ -45,7 +45,7 @@ def _machine() -> dict[str, Any]:
         else "built with PGO"
         if has_pgo
         else "built without PGO",
-        "core": "pure Python" if rawnode.__file__.endswith(".py") else "compiled",
+        "core": "compiled" if is_compiled() else "pure Python",
         "busy_percent": _busy_percent(),
     }
 

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from coordlib.api.cluster import Cluster
 from coordlib.cli.settings import client_settings, member_arguments
+from coordlib.compiled import is_compiled
 from coordlib.config import Timing
 from coordlib.errors import CoordError
 from coordlib.monitoring.health import Survey, disk_problem
@@ -48,7 +49,7 @@ Finding = tuple[str, str]
 
 def run(arguments: argparse.Namespace) -> int:
     """Return 1 if a check failed, else 0."""
-    findings: list[Finding] = [_curve(), *_open_files()]
+    findings: list[Finding] = [_core(), _curve(), *_open_files()]
     try:
         findings += _client() if _is_client(arguments) else _member(member_arguments(arguments))
     except CoordError as error:
@@ -89,6 +90,8 @@ def _member(values: dict[str, Any]) -> list[Finding]:
     if node not in survey.statuses:  # a running member has taken its port
         findings += _listening(values)
     return [*findings, *_peers(values, survey), *_disk(values, survey), *_cluster(survey, node)]
+def _core() -> Finding:
+    return OK, "core: compiled" if is_compiled() else "core: pure Python. A compiled wheel needs less CPU"
 
 
 def _curve() -> Finding:

@@ -424,8 +424,8 @@ def decode_command(data: bytes, limits: Limits) -> tuple[Command[...], list[Any]
     items = _read(data)
     guard = None
     if type(items) is list and items and type(items[0]) is list:
-        guard = items.pop(0)
-        _check_guard(guard, limits)
+        _check_guard(items[0], limits)
+        guard = tuple(items.pop(0))
     declared = _declared(items, COMMANDS, limits)
     return declared, items[1:], guard
 

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from sys import getsizeof
 from typing import Any, ClassVar, Generic, TypeVar
 
+from coordlib.compiled import mypyc_attr
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES
 
 __all__ = ["BytesTable", "Reclaimer", "Space", "Table", "View"]
@@ -52,6 +53,7 @@ class Reclaimer:
         return len(self._leaves)
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class Space:
     """
     What the tables of one state share.

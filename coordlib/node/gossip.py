@@ -459,6 +459,8 @@ class Gossip:
     @property
     def deadline(self) -> int:
         """When `tick` must be called at the latest."""
+        if not (self.replica.maps or self._timers or self._due or self._must_save):
+            return _NEVER  # nobody uses eventual maps
         expiry = self.replica.next_ms
         return min(
             self._timers[0][0] if self._timers else _NEVER,
