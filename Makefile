@@ -97,8 +97,8 @@ compiled: wheels
 	rm -rf build/compiled build/wheel && mkdir -p build/compiled
 	$(PY) -m zipfile --extract dist/*-cp3*.whl build/wheel
 	cp -R coordlib transports tests benchmarks examples pyproject.toml build/compiled
-	cp -R build/wheel/coordlib build/compiled
-	cd build/compiled && ln -s ../../docs ../../*.md ../../mkdocs.yml ../../Makefile .
+	cp -R build/wheel/coordlib build/wheel/*.so build/compiled
+	cd build/compiled && ln -s ../../docs ../../*.md ../../mkdocs.yml ../../Makefile ../../.ci .
 
 # The stamp is written last, so that an interrupted installation starts again.
 $(STAMP): pyproject.toml

@@ -16,7 +16,7 @@ import sys
 from setuptools import setup
 from mypyc.build import mypycify
 
-modules = mypycify(sys.argv[1:], group_name="coordlib._core", opt_level="2", debug_level="0")
+modules = mypycify(sys.argv[1:], group_name="coordlib", opt_level="2", debug_level="0")
 setup(packages=[], ext_modules=modules, script_args=["--quiet", "build_ext", "--inplace"])
 """
 
@@ -31,7 +31,7 @@ class CompileCore(BuildHookInterface):
         files = [f"coordlib/{name}.py" for name in self.config["modules"]]
         options = ["--follow-imports=silent", "--ignore-missing-imports"]  # extras need not be installed
         subprocess.run([sys.executable, "-c", SETUP, *options, *files], cwd=copy, check=True)
-        for path in (copy / "coordlib").rglob("*.so"):
+        for path in [*copy.glob("*.so"), *copy.glob("coordlib/**/*.so")]:
             build_data["force_include"][str(path)] = str(path.relative_to(copy))
         build_data.update(infer_tag=True, pure_python=False)
 

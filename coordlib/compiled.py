@@ -18,4 +18,4 @@ else:
 
 def is_compiled() -> bool:
     """Whether this installation has the compiled core."""
-    return find_spec("coordlib._core__mypyc") is not None
+    return find_spec("coordlib__mypyc") is not None

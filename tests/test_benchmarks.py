@@ -31,6 +31,7 @@ def _last(lines: list[str]) -> dict[str, Any]:
     return parsed
 
 
+@pytest.mark.slow
 def test_a_quick_run_prints_each_line_and_ends_with_one_json_object(tmp_path: Path) -> None:
     """It starts three secured processes. The JSON object has the figures, the limits and the machine."""
     code, lines = _run("run.py", "--quick", "--only", "stop_graceful", "--dir", str(tmp_path))
@@ -44,6 +45,7 @@ def test_a_quick_run_prints_each_line_and_ends_with_one_json_object(tmp_path: Pa
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_kills_lose_no_data_and_leave_no_files(tmp_path: Path) -> None:
     """Members are killed and restarted under load. There are acknowledged writes and lock sections to check."""
     code, lines = _run("kill9.py", "--kills", "2", "--seed", "7", "--dir", str(tmp_path))

@@ -56,6 +56,7 @@ def is_alive(pid: int) -> bool:
     return True
 
 
+@pytest.mark.slow
 def test_all_proofs_hold_and_nothing_is_left_behind(tmp_path: Path) -> None:
     """
     The leader is killed, writes continue, and the member catches up. Orders over two services are atomic. No

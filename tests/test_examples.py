@@ -55,6 +55,7 @@ def test_every_example_has_a_test() -> None:
         "presence.py",
         "quickstart.py",
         "scheduler.py",
+        "teller.py",  # the demo runs it
         "test_orders_under_faults.py",
         "transfer.py",
         "worker_pool.py",

@@ -49,6 +49,7 @@ def open_orders(solo: Members, kind: str = "", sabotage: str = "") -> Iterator[t
             yield desk, output
 
 
+@pytest.mark.slow
 def test_an_order_over_services_with_databases_is_atomic(solo: Members) -> None:
     """
     Each service has a PostgreSQL server. The second order survives the death of both servers, with their

@@ -138,6 +138,7 @@ def test_a_node_that_has_stopped_is_not_alive(cluster: coordlib.Cluster, site: S
     assert [site.ask("livez")[0], site.ask("readyz")[0], site.metrics()["up"]] == [503, 503, 0]
 
 
+@pytest.mark.patches_core
 def test_a_member_that_is_behind_is_not_ready(cluster: coordlib.Cluster, site: Site) -> None:
     driver: Any = cluster._node.driver
     driver.ask(lambda: vars(driver._kernel.session).update(fresh_ms=None, caught_up=lambda _: None), 5)

@@ -16,6 +16,7 @@ ALL = [mutant for mutants in AREAS.values() for mutant in mutants]
 QUICK = ("acknowledges-before-it-is-durable", "next-holder-gets-the-same-token")
 
 
+@pytest.mark.patches_core
 def test_every_defect_fits_the_present_code() -> None:
     """Each old text occurs exactly once, and the changed function compiles."""
     for mutant in ALL:
@@ -29,6 +30,7 @@ def test_defects_have_unique_names_and_a_source() -> None:
     assert all(mutant.tests for mutant in ALL if mutant.unseen)
 
 
+@pytest.mark.patches_core
 def test_a_defect_whose_code_has_changed_is_refused() -> None:
     """If its old text is missing or occurs twice, the defect must not count as one that no check finds."""
     target = "coordlib.raft.quorum:value_reached"
@@ -45,6 +47,7 @@ def test_a_defect_without_a_counter_is_refused() -> None:
         prepare(mutant)
 
 
+@pytest.mark.patches_core
 def test_a_method_that_calls_super_can_be_changed() -> None:
     """The method is compiled with its whole module, so it keeps the cell of its class."""
     target = "coordlib.machine.table:BytesTable.delete"
@@ -69,6 +72,7 @@ def test_every_global_invariant_is_in_the_table() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", QUICK)
+@pytest.mark.patches_core
 def test_a_defect_is_found_from_outside(name: str) -> None:
     """A few seeds are enough, although `invariant()` is switched off."""
     workers = runner.Workers()

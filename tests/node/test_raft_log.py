@@ -46,6 +46,7 @@ def test_a_snapshot_replaces_the_entries_that_wait_to_be_applied() -> None:
     assert data is not None
     meta = SnapshotMeta(9, 1, Configuration(MEMBERS))
     assert log.receive("n2", SnapshotChunk(1, meta, len(data), 0, data), NOW)
+    log.tick(NOW)
     log.snapshot_stored(RECEIVED, meta)
     assert log.advance(NOW)
     log.persisted()

@@ -109,6 +109,7 @@ def test_a_follower_that_was_away_catches_up_by_a_snapshot(world: World) -> None
     assert world.fatal == []
 
 
+@pytest.mark.patches_core
 def test_a_received_snapshot_replaces_one_that_is_being_written(world: World) -> None:
     """The member gives up its own one, and goes on."""
 

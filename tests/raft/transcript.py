@@ -109,6 +109,7 @@ class Player:
         outsiders = tuple(name for name in learners.split(",") if name)
         self.configuration = Configuration(names, outsiders)
         numbers: dict[str, Any] = {name: int(value) for name, value in settings.items()}
+        numbers["reads_by_lease"] = bool(numbers.get("reads_by_lease"))
         numbers.setdefault("commit_notice_ticks", 0)
         for name in (*names, *outsiders):
             self.members[name] = Member(name, self.configuration, **numbers)

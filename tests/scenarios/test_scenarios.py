@@ -111,6 +111,7 @@ def test_a_cluster_without_progress_is_an_error() -> None:
     assert "did not happen within" in _play(body)
 
 
+@pytest.mark.patches_core
 def test_invariants_find_defects_that_no_assertion_covers() -> None:
     """The two defects: a quorum with one copy too few, and a log that is not synced."""
     body = "nodes n1 n2 n3 leader=n1\nappend n1\nassert leader n1\nsettle"

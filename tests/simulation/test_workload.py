@@ -603,6 +603,7 @@ BROKEN_PROMISES: dict[str, tuple[str, str, Callable[[], AbstractContextManager[A
 
 
 @pytest.mark.parametrize("broken", BROKEN_PROMISES)
+@pytest.mark.patches_core
 def test_a_broken_promise_is_found(broken: str) -> None:
     """The same run passes without the wrong replies. With them, it fails with the name of the broken promise."""
     service, check, patch_promise = BROKEN_PROMISES[broken]

@@ -47,7 +47,7 @@ def reopen(fs: SimulatedFileSystem) -> None:
 
 def assert_corrupt_and_untouched(fs: SimulatedFileSystem) -> None:
     before = {path: fs.content(path) for path in fs.paths()}
-    with pytest.raises(StorageCorrupt, match="Do not empty the directory"):
+    with pytest.raises(StorageCorrupt, match="coordlib members replace"):
         reopen(fs)
     assert before == {path: fs.content(path) for path in fs.paths()}
 
