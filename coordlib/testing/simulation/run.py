@@ -287,7 +287,9 @@ class _Run:
             # The sessions of ended processes have expired, and with them their locks and waiters.
             and len(members[0].machine.sessions) <= sum(p.is_up for p in world.processes.values())
             # Background work, such as a release after a timeout, has ended.
-            and not any(p._kernel.session.pending_count for p in world.processes.values() if p.is_up)
+            and not any(
+                p._submitted or p._kernel.session.pending_count for p in world.processes.values() if p.is_up
+            )
             # The last reply to a snapshot may be lost, and is requested again after some time.
             and not any(process.transfers for process in members)
         )
