@@ -36,6 +36,7 @@ class MemberInfo:
         endpoint: Where the leader looks for it.
         state: "voter" or "learner"; during a change "joining", "leaving" or "replaced".
         is_up: Whether it answers the leader.
+        since: The revision at which it was added or last replaced. 0: it is a founding member.
 
     .. versionadded:: 0.1
     """
@@ -44,6 +45,7 @@ class MemberInfo:
     endpoint: str
     state: str
     is_up: bool
+    since: int = 0
 
 
 class _MembersBase:
@@ -60,7 +62,7 @@ class _MembersBase:
         members = []
         for seat in map(Seat._make, rows):
             endpoint, is_up = contacts.get(seat.name, (seat.endpoint, False))
-            members.append(MemberInfo(seat.name, endpoint, seat.state, is_up))
+            members.append(MemberInfo(seat.name, endpoint, seat.state, is_up, seat.since))
         return members
 
     def _change_gen(
@@ -95,7 +97,9 @@ class _MembersBase:
         _check_majority(members, [name], 0)
         yield from self._request_gen(machine.Members.request.encode((), (), [(name, place)], ()))
         if timeout:
-            yield from self._await_gen([name], [REPLACED], deadline_ms)
+            after = yield from self._await_gen([name], [REPLACED], deadline_ms)
+            known = {member.since for member in members if member.name == name}
+            _check_outcome([member for member in after if member.since not in known], [name], ())
 
     def _promote_gen(self, name: str, timeout: float) -> OpGen[None]:
         check_name(name, "a member's name")

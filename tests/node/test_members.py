@@ -223,6 +223,17 @@ def test_a_caller_learns_that_its_change_was_taken_back(site: Site) -> None:
     assert [type(each.error) for each in (adding, removing, promoting)] == [ConditionFailed] * 3
 
 
+def test_a_replacement_that_is_taken_back_is_no_success(site: Site) -> None:
+    """After a success its caller would erase the disk of a voter."""
+    assert site.leader is not None
+    site.leader.kernel._reconfiguration._next_ms = 1 << 60  # it takes no step
+    replacing = site.client.start_operation(site.api._replace_gen("n3", None, 10))
+    site.run(500)
+    site.do(site.api._promote_gen("n3", 10))
+    site.until(lambda: replacing.is_done)
+    assert isinstance(replacing.error, ConditionFailed)
+
+
 @pytest.mark.parametrize("can_hand_over", [True, False])
 def test_the_leader_removes_itself(site: Site, can_hand_over: bool) -> None:
     """Its own call returns. It remembers its removal, and does not start again."""
