@@ -123,6 +123,7 @@ nav:
   - Internals:
       - architecture.md
       - divergence.md
+      - speed.md
       - transaction-protocol.md
       - Formats:
           - formats.md

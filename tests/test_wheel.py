@@ -53,7 +53,7 @@ def test_the_wheel_has_what_applications_test_with() -> None:
         simulation simulation.application simulation.choices simulation.contents simulation.decisions
         simulation.fault_kinds simulation.faults simulation.invariants simulation.loop simulation.marks
         simulation.model simulation.network simulation.plain simulation.processes simulation.standard
-        simulation.surroundings simulation.threads simulation.world
+        simulation.surroundings simulation.threads simulation.world simulation.configurations simulation.lock_model
     """
     testing = [module for module in WHEEL if module.startswith("coordlib.testing.")]
     assert sorted(f"coordlib.testing.{name}" for name in expected.split()) == sorted(testing)

@@ -90,6 +90,8 @@ def _member(values: dict[str, Any]) -> list[Finding]:
     if node not in survey.statuses:  # a running member has taken its port
         findings += _listening(values)
     return [*findings, *_peers(values, survey), *_disk(values, survey), *_cluster(survey, node)]
+
+
 def _core() -> Finding:
     return OK, "core: compiled" if is_compiled() else "core: pure Python. A compiled wheel needs less CPU"
 

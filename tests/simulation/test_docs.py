@@ -69,8 +69,8 @@ def test_the_numbers_agree_with_the_code() -> None:
     seeds = (ROOT / "tests/simulation/test_seeds.py").read_text(encoding="utf-8")
     assert re.findall(r"^(?:SEEDS|TWICE) = (\d+)$", seeds, re.MULTILINE) == ["40", "10"]
     assert "`make test` runs the first 40 seeds and ten of them twice" in text
-    assert "make simulate SEEDS=300 TWICE=40" in (ROOT / ".ci/run").read_text(encoding="utf-8")
-    assert "`.ci/run` the first 300 and 40 of them twice" in text
+    assert "make simulate SEEDS=300 TWICE=10 CORE=compiled" in (ROOT / ".ci/run").read_text(encoding="utf-8")
+    assert "`.ci/run` the first 300 on the compiled core" in text
 
 
 def test_every_target_that_a_page_names_exists() -> None:
