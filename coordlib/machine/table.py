@@ -68,6 +68,7 @@ class Space:
         self.size_bytes = 0
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class _Leaves(Generic[V]):
     """What tables and views have in common: the leaves, the bounds between them, and reading."""
 
@@ -98,6 +99,7 @@ class _Leaves(Generic[V]):
                 yield key, leaf[key]
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class Table(_Leaves[V]):
     """
     An ordered map. A value may be changed in place after a call of `touch`.
