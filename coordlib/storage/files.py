@@ -12,6 +12,8 @@ import os
 import stat
 import sys
 import threading
+import time
+from contextlib import suppress
 from typing import Protocol, TypeAlias
 
 from coordlib.descriptors import with_reserve
@@ -31,6 +33,9 @@ Buffer: TypeAlias = bytes | bytearray | memoryview
 
 LARGE_FILE_BYTES = 32 << 20
 """Freeing a file takes ext4 a millisecond for every 4 MiB."""
+
+FREE_STEP_BYTES = 4 << 20
+FREE_PAUSE_SECONDS = 0.01
 
 
 class DirectoryLocked(Exception):
@@ -270,6 +275,20 @@ class PosixLock:
             self.after_fork_in_child()
 
 
+def _free(file: int) -> None:
+    """Close a deleted file. Shorten it in steps first: a disk that discards it at once stalls the log meanwhile."""
+    with suppress(OSError):
+        status = os.fstat(file)
+        if sys.platform == "linux" and not status.st_nlink:
+            # The lease is refused if somebody still reads the file. Then it must stay whole.
+            fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+            fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+            for size in range(status.st_size, 0, -FREE_STEP_BYTES):
+                os.ftruncate(file, size)
+                time.sleep(FREE_PAUSE_SECONDS)
+    os.close(file)
+
+
 class PosixFileSystem:
     """
     The file system of the operating system.
@@ -320,12 +339,12 @@ class PosixFileSystem:
             os.unlink(path)
             return
         # The last close frees the file. Another thread does it, so that the node need not wait.
-        file = with_reserve(lambda: os.open(path, os.O_RDONLY | os.O_CLOEXEC))
+        file = with_reserve(lambda: os.open(path, os.O_RDWR | os.O_CLOEXEC))
         try:
             os.unlink(path)
         finally:
             try:
-                threading.Thread(target=os.close, args=(file,), name="coordlib-freeing", daemon=True).start()
+                threading.Thread(target=_free, args=(file,), name="coordlib-freeing", daemon=True).start()
             except RuntimeError:  # there is no free thread
                 os.close(file)
 

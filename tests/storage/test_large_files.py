@@ -1,18 +1,47 @@
-"""A large file is freed by another thread."""
+"""A large file is freed in steps, unless somebody can still read it."""
 
 from __future__ import annotations
 
+import threading
 from pathlib import Path
+
+import pytest
 
 from coordlib.storage.files import LARGE_FILE_BYTES, PosixFileSystem
 from tests.programs import until
 
 
-def test_a_large_file_loses_its_name_at_once_and_is_not_kept_open(tmp_path: Path) -> None:
-    path, descriptors = tmp_path / "large", Path("/proc/self/fd")
-    with path.open("wb") as file:
+@pytest.fixture
+def large(tmp_path: Path) -> Path:
+    with (tmp_path / "large").open("wb") as file:
         file.truncate(LARGE_FILE_BYTES)
-    before = len(list(descriptors.iterdir()))
+    return tmp_path / "large"
+
+
+def delete(path: Path) -> None:
     PosixFileSystem().unlink(str(path))
-    assert not path.exists()
+    for thread in threading.enumerate():
+        if thread.name == "coordlib-freeing":
+            thread.join()
+
+
+def test_a_file_that_is_being_read_stays_whole(large: Path) -> None:
+    """For example a snapshot on its way to a follower."""
+    with large.open("rb") as reader:
+        delete(large)
+        assert len(reader.read()) == LARGE_FILE_BYTES
+
+
+def test_a_file_with_another_name_stays_whole(large: Path) -> None:
+    copy = large.with_name("copy")
+    copy.hardlink_to(large)
+    delete(large)
+    assert copy.stat().st_size == LARGE_FILE_BYTES
+
+
+def test_a_large_file_loses_its_name_at_once_and_is_not_kept_open(large: Path) -> None:
+    descriptors = Path("/proc/self/fd")
+    before = len(list(descriptors.iterdir()))
+    PosixFileSystem().unlink(str(large))
+    assert not large.exists()
     until(lambda: len(list(descriptors.iterdir())) <= before)
