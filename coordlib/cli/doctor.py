@@ -93,7 +93,7 @@ def _member(values: dict[str, Any]) -> list[Finding]:
 
 
 def _core() -> Finding:
-    return OK, "core: compiled" if is_compiled() else "core: pure Python. A compiled wheel needs less CPU"
+    return OK, "core: compiled" if is_compiled() else "core: pure Python"
 
 
 def _curve() -> Finding:
