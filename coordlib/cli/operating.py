@@ -138,10 +138,10 @@ def _ask(
         transport=values.get("transport", "zmq"),
     )
     driver = ClientDriver(settings, wants_session=False)
-    others = {name for name, _ in places} - {values["node"]}
+    awaited = ({name for name, _ in places} - {values["node"]}) or {values["node"]}
     deadline = time.monotonic() + timeout_ms / 1000
     try:
-        while time.monotonic() < deadline and not (others and others <= set(driver.stats()["connected"])):
+        while time.monotonic() < deadline and not awaited <= set(driver.stats()["connected"]):
             time.sleep(LOOK_SECONDS)
         for problem in driver.stats()["wire_problems"].values():
             print(f"WARNING: a member may be running: {problem}")

@@ -72,6 +72,7 @@ def test_a_restore_has_all_data_and_repeats_no_number(
     command(solo, "solo", "backup", file)
     assert file.stat().st_mode & 0o777 == 0o600
     assert "--original-is-stopped" in command(solo, "solo", "restore", file, code=2)
+    assert "is running" in command(solo, "solo", "restore", file, "--original-is-stopped", code=2)
     arguments = ("restore", file, "--original-is-stopped", *QUICK)
     for _ in range(2):
         before = numbers(solo.clusters["solo"])
