@@ -82,6 +82,7 @@ def test_all_proofs_hold_and_nothing_is_left_behind(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_work_without_the_lock_fails_the_proof(tmp_path: Path) -> None:
     code, out = run_demo(tmp_path, "--sabotage=lock")
     assert code == 1, out
@@ -90,6 +91,7 @@ def test_work_without_the_lock_fails_the_proof(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_a_lost_write_fails_the_proof(tmp_path: Path) -> None:
     """Only this proof fails, and it names the writes."""
     code, out = run_demo(tmp_path, "--sabotage=ack")
@@ -100,6 +102,7 @@ def test_a_lost_write_fails_the_proof(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.slow
 def test_an_interrupted_demo_leaves_no_process(tmp_path: Path, number: int) -> None:
     """
     Ctrl-C and SIGTERM end it within seconds and leave no file. After SIGKILL the applications end, too,
@@ -138,6 +141,7 @@ def _await_end(pid: int) -> None:
         os.close(file)
 
 
+@pytest.mark.slow
 def test_an_interrupted_demo_leaves_no_database(tmp_path: Path) -> None:
     """One server runs, and the other one is being created."""
     process = start(tmp_path, "--db", "postgres")

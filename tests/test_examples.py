@@ -115,6 +115,7 @@ def test_asyncio_service_loses_no_update() -> None:
     assert "as expected" in out
 
 
+@pytest.mark.slow
 def test_faults_break_only_the_shop_without_tokens() -> None:
     """The test runs as in a project that has coordlib installed: pytest finds the plugin by its entry point."""
     done = subprocess.run(
@@ -158,6 +159,7 @@ def test_worker_pool_mints_no_duplicate_ids(solo: Members) -> None:
     assert "160000 ids, 0 of them minted twice" in out
 
 
+@pytest.mark.slow
 def test_a_table_follows_the_accounts_in_spite_of_kill_9(solo: Members) -> None:
     """Five workers are killed, one after the other."""
     out = run(

@@ -81,6 +81,7 @@ def test_a_close_that_was_interrupted_can_be_called_again(
 @pytest.mark.filterwarnings(
     "ignore::pytest.PytestUnraisableExceptionWarning"
 )  # an exit in a weak reference's callback
+@pytest.mark.slow
 def test_a_signal_handler_may_close_the_cluster_at_every_moment() -> None:
     """It interrupts the start, a transaction or a lock, and exits or returns. Each time the node has stopped soon."""
     moments = random.Random(1)
@@ -113,6 +114,7 @@ def test_a_signal_handler_may_close_the_cluster_at_every_moment() -> None:
 
 
 @pytest.mark.timeout(100, method="thread")
+@pytest.mark.slow
 def test_a_signal_handler_may_use_a_cluster_that_starts() -> None:
     """It interrupts the first use of the handle. The interrupted code goes on with the same node."""
     moments = random.Random(2)

@@ -203,6 +203,7 @@ def test_a_process_stays_attached_when_the_directory_is_removed(
             cluster.map("m")["k"] = 1
 
 
+@pytest.mark.slow
 def test_the_members_process_keeps_the_lock_while_the_disk_is_full(
     environment: dict[str, str], tmp_path: Path
 ) -> None:
@@ -318,6 +319,7 @@ class Shelf:
     def abort(self, reserved: bytes) -> None: ...
 
 
+@pytest.mark.slow
 def test_another_process_takes_over_a_service_with_a_journal(environment: dict[str, str]) -> None:
     """All have the same journal, so one of them hosts the service."""
     first, second = coordlib.Cluster.from_env(environment), coordlib.Cluster.from_env(environment)

@@ -73,7 +73,7 @@ from coordlib.wire.messages import RequestKind
 from tests.txn.failing import shares
 from tests.txn.stage import EVERYWHERE, NOWHERE, SEARCH_EVERY_MS, Bounds, Stage
 
-pytestmark = pytest.mark.timeout(170)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(170)]
 
 WITH_MARIADB = ["first", "third", "vault", "map"]
 BOTH = [pytest.param(EVERYWHERE, id="postgresql"), pytest.param(WITH_MARIADB, id="mariadb")]

@@ -16,7 +16,7 @@ from coordlib.api import coordinator
 from coordlib.testing.databases import PostgreSQLServer
 from tests.txn.stage import EVERYWHERE, NOWHERE, SEARCH_EVERY_MS, Bounds, Process, Stage
 
-pytestmark = pytest.mark.timeout(170)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(170)]
 
 MEMBERS = ("n1", "n2", "n3")
 DATABASES = ("first", "second")

@@ -225,6 +225,7 @@ def run_scenario(world: Services, names: list[str]) -> CommitResult | CoordError
 
 
 @pytest.mark.parametrize("names", [["shelf", "till"], ["shelf"]])
+@pytest.mark.slow
 def test_services_do_their_work_once_or_not_at_all(names: list[str]) -> None:
     """T2, T3, T7: calls, votes and outcomes are lost, late or repeated; services restart; the initiator crashes."""
     seen: dict[str, int] = {}
