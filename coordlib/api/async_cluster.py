@@ -12,7 +12,7 @@ from typing import Any, Literal, ParamSpec, Self, TypeVar, Unpack, overload
 from coordlib.api.aggregates import A, AsyncAggregates
 from coordlib.api.barriers import AsyncBarrier, AsyncLatch
 from coordlib.api.batches import AsyncBatch, Equals, Unchanged
-from coordlib.api.cluster import ClusterBase
+from coordlib.api.cluster_base import ClusterBase
 from coordlib.api.codec import Codec
 from coordlib.api.consumers import AsyncConsumerGroup
 from coordlib.api.counters import AsyncCounter

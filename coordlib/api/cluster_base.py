@@ -1,0 +1,394 @@
+"""
+What `Cluster` and `AsyncCluster` share: the constructors, registrations, and monitoring.
+
+This module imports only the code that the first lock needs. It imports the rest where it is used.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping, Sequence
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Self,
+    TypeVar,
+    cast,
+)
+
+from coordlib.api.base import NodeDriver
+from coordlib.api.cluster_node import ClusterNode
+from coordlib.config import (
+    ClientSettings,
+    MemberSettings,
+    Timing,
+    Tuning,
+    check_secrets,
+    client_environment,
+    drift_percent,
+    load_environment,
+    load_file,
+    milliseconds,
+)
+from coordlib.errors import (
+    ConfigError,
+    UsageError,
+)
+from coordlib.node import fork
+from coordlib.node.driver import MemberDriver
+from coordlib.storage.base import LogStorage
+from coordlib.transport.registry import find_transport
+from coordlib.wire.keys import ClusterKeys, generate_secret
+
+if TYPE_CHECKING:
+    from opentelemetry.trace import TracerProvider
+    from prometheus_client.registry import Collector
+    from starlette.types import ASGIApp
+
+    from coordlib.api.coordinator import Coordinator
+    from coordlib.txn.branches import Resource
+
+__all__ = ["ClusterBase"]
+
+R = TypeVar("R", bound="Resource")
+R2 = TypeVar("R2")
+
+
+class ClusterBase:
+    """What `Cluster` and `AsyncCluster` share."""
+
+    _node: ClusterNode
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        node: str,
+        members: Mapping[str, str],
+        secret: str | bytes | Sequence[str | bytes] | None = None,
+        data_dir: str | os.PathLike[str] | None = None,
+        bind: str | None = None,
+        transport: str = "zmq",
+        isolation: str = "thread",
+        bootstrap: bool = False,
+        reads: str = "lease",
+        follower_reads: bool = False,
+        priority: int = 1,
+        heartbeat: float = 0.05,
+        election_timeout: tuple[float, float] = (0.3, 0.6),
+        session_ttl: float = 10.0,
+        drift_bound: float = 0.01,
+        request_timeout: float = 10.0,
+        start_timeout: float = 30.0,
+    ) -> None:
+        """
+        Describe a member of a cluster. Nothing is started: no thread, no socket, no file.
+
+        Args:
+            name: The cluster's name; the same for all members and clients.
+            node: This member's name in `members`. A name belongs to a disk: only `Members.replace` gives it to another.
+            members: Name and endpoint of every member, including this one. For a new cluster, the names are the same on every
+                member. Later this only says where to look: this member and one that runs are enough.
+            secret: From `coordlib keys new`, the same everywhere. While it is being changed: a list, the newest first.
+            data_dir: A directory on a local disk that no other node uses. All processes of this host that name it share
+                this member: the first one runs it, and the others attach to it.
+            bind: Where to listen, if that differs from this member's endpoint (behind NAT): "tcp://0.0.0.0:7400".
+            isolation: "thread" runs the member on a thread of the first process that needs it. "process" runs it in a
+                process of its own, for applications with CPU-bound threads.
+            bootstrap: Form a new cluster as soon as a quorum of empty members is connected, not only when all are.
+                Several members may have it, and form one cluster. Use it only for a new cluster, never to replace lost
+                directories of an old one: the missing members must be empty, too.
+            reads: With "lease" the leader alone answers linearizable reads while its lease lasts. This needs clocks whose
+                rates differ by less than `drift_bound`. With "quorum" it asks a majority for each batch of reads, and
+                needs no clocks.
+            follower_reads: Let a follower answer this process's reads of keys and counters. They stay linearizable.
+                It relieves the leader of many or large reads; a single read takes longer.
+            priority: 0 to 100. The healthy member with the highest one leads. With 0, a member leads only while no other
+                one can.
+            session_ttl: Locks and ephemeral keys of a process that crashed or was cut off are free after so many seconds.
+            request_timeout: So many seconds a call waits for the cluster, for example while there is no leader.
+            start_timeout: So many seconds `start()` waits for a leader.
+            heartbeat, election_timeout: In seconds. How soon members notice that their leader is gone.
+
+        Raises:
+            ConfigError: A setting is wrong or contradicts another.
+        """
+        if isolation not in ("thread", "process"):
+            raise ConfigError(f"isolation is 'thread' or 'process'; got {isolation!r}")
+        timing = Timing.from_seconds(
+            heartbeat=heartbeat,
+            election_timeout=election_timeout,
+            session_ttl=session_ttl,
+            drift_bound=drift_bound,
+            request_timeout=request_timeout,
+            start_timeout=start_timeout,
+        )
+        settings = MemberSettings(
+            cluster=name,
+            node=node,
+            members=dict(members) if isinstance(members, Mapping) else members,
+            secrets=check_secrets(secret),
+            data_dir=None if data_dir is None else os.path.abspath(os.fspath(data_dir)),
+            bind=bind,
+            transport=transport,
+            bootstrap=bool(bootstrap),
+            reads=reads,
+            tuning=Tuning(priority=priority, follower_reads=follower_reads),
+            timing=timing,
+        )
+        _check_secrets_and_transport(settings)
+        is_shared = settings.data_dir is not None and transport == "zmq"
+
+        def make_driver() -> NodeDriver:
+            if not is_shared:
+                return MemberDriver(settings, lambda: _storage_of(settings))
+            from coordlib.node.shared import member_driver
+
+            return member_driver(settings, in_own_process=isolation == "process")
+
+        if isolation == "process" and not is_shared:
+            raise ConfigError("isolation='process' needs a data_dir and transport='zmq'")
+        self._node = ClusterNode(
+            make_driver,
+            timing.request_timeout_ms,
+            name=f"{name!r}, member {node!r}",
+            journal_directory=settings.data_dir or "",
+            is_local=not is_shared,
+            observer_settings=settings.for_client(),
+        )
+
+    def __repr__(self) -> str:
+        return f"<coordlib.{type(self).__name__} {self._node.name}>"
+
+    @classmethod
+    def _of(cls, node: ClusterNode) -> Self:
+        self = cls.__new__(cls)
+        self._node = node
+        return self
+
+    @classmethod
+    def from_env(cls, environment: Mapping[str, str] | None = None) -> Self:
+        """
+        A member as described by COORDLIB_CLUSTER, _NODE, _MEMBERS, _SECRET, _DATA_DIR and so on.
+
+        Raises:
+            ConfigError: A variable is missing, unknown or wrong.
+        """
+        return cls(**load_environment(environment))
+
+    @classmethod
+    def from_file(cls, path: str | os.PathLike[str]) -> Self:
+        """
+        A member as described by a TOML file whose keys are this class's arguments.
+
+        Raises:
+            ConfigError: It cannot be read, or a key is missing, unknown or wrong.
+        """
+        return cls(**load_file(path))
+
+    @classmethod
+    def connect(
+        cls,
+        endpoints: str | Sequence[str] | None = None,
+        *,
+        cluster: str | None = None,
+        secret: str | bytes | Sequence[str | bytes] | None = None,
+        transport: str = "zmq",
+        session_ttl: float = 10.0,
+        request_timeout: float = 10.0,
+        start_timeout: float = 10.0,
+        drift_bound: float = 0.01,
+        follower_reads: bool = False,
+        name: str = "",
+    ) -> Self:
+        """
+        A client, without a vote and a disk: for hosts that have no member. Nothing is started.
+
+        Endpoints, cluster and secret that are not given come from the environment: COORDLIB_ENDPOINTS (or _MEMBERS), _CLUSTER,
+        and _SECRET (or _SECRET_FILE).
+
+        Args:
+            endpoints: Of some members ("tcp://10.0.0.1:7400,tcp://10.0.0.2:7400"). They tell it the others.
+            drift_bound, follower_reads: The same as for the members.
+            name: For `coordlib status` and the owners of locks; by default made from the process id.
+        """
+        known = client_environment() if None in (endpoints, cluster, secret) else {}
+        endpoints = endpoints or known.get("endpoints", ())
+        addresses = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
+        timing = Timing(
+            drift_percent=drift_percent(drift_bound),
+            session_ttl_ms=milliseconds(session_ttl, "session_ttl"),
+            request_timeout_ms=milliseconds(request_timeout, "request_timeout"),
+            start_timeout_ms=milliseconds(start_timeout, "start_timeout"),
+        )
+        settings = ClientSettings(
+            cluster=cluster or known.get("cluster", ""),
+            endpoints=tuple(address.strip() for address in addresses if address.strip()),
+            secrets=check_secrets(secret or known.get("secret")),
+            transport=transport,
+            name=name,
+            timing=timing,
+            tuning=Tuning(follower_reads=follower_reads),
+        )
+        _check_secrets_and_transport(settings)
+        return cls._client(settings)
+
+    @classmethod
+    def _client(cls, settings: ClientSettings) -> Self:
+        from coordlib.node.client_driver import ClientDriver
+
+        node = ClusterNode(
+            lambda: ClientDriver(settings),
+            settings.timing.request_timeout_ms,
+            name=f"{settings.cluster!r}, client",
+            observer_settings=settings,
+        )
+        return cls._of(node)
+
+    @classmethod
+    def local(cls) -> Self:
+        """
+        A cluster with one member in this process, without configuration and files: for a laptop and for unit tests.
+
+        It runs the code of a real member, with storage and transport in memory.
+        """
+        settings = MemberSettings(
+            cluster="local",
+            node="local",
+            members={"local": f"memory://local-{os.urandom(8).hex()}"},
+            secrets=(generate_secret(os.urandom),),
+            data_dir=None,
+            transport="memory",
+            timing=Timing(start_timeout_ms=10_000),
+        )
+        node = ClusterNode(
+            lambda: MemberDriver(settings, lambda: _storage_of(settings)),
+            settings.timing.request_timeout_ms,
+            name="'local'",
+            journal_directory=None,
+            is_local=True,
+            observer_settings=settings.for_client(),
+        )
+        return cls._of(node)
+
+    @property
+    def _coordinator(self) -> Coordinator:
+        from coordlib.api.coordinator import Coordinator
+
+        return self._node.part(Coordinator)
+
+    def _register(self, resource: R) -> R:
+        if not all(hasattr(resource, name) for name in ("name", "tag", "prepared", "finish")):
+            raise UsageError(
+                f"a {type(resource).__name__} is no resource: give one of coordlib.txn.resources, for example "
+                "PostgreSQL(name, conninfo)"
+            )
+
+        def register() -> None:
+            from coordlib.api.hosting import Host
+            from coordlib.txn.branches import DecidingResource
+            from coordlib.txn.gtid import cluster_tag
+
+            if hasattr(resource, "open"):
+                resource.open(cluster_tag(self._node.cluster_uuid))
+            self._coordinator.register(cast("Resource", resource))
+            if isinstance(resource, DecidingResource):
+                self._node.part(Host).answer_for(resource)
+
+        self._node.register(resource, register)
+        return resource
+
+    def is_ready(self) -> bool:
+        """
+        Whether this process has contact to a cluster with a leader. For the probes of a load balancer: neither waits nor
+        raises. Starts the handle if necessary.
+        """
+        return self._node.is_ready()
+
+    def asgi(self, *, token: str | None = None, read_only: bool = True) -> ASGIApp:
+        """
+        An ASGI application with /livez, /readyz, /metrics and a status page. Mount it in your own application.
+
+        From now on, this handle measures its operations. Nothing is started. See docs/monitoring.md.
+
+        Args:
+            token: The page and /metrics ask for it. By default COORDLIB_HTTP_TOKEN. Without one, only the probes work.
+            read_only: False lets the users of the page break locks.
+
+        Raises:
+            ConfigError: The token is too short, or `coordlib[http]` is not installed.
+        """
+        with fork.importing_extra("http"):
+            from coordlib.monitoring.web import make_application
+
+        return make_application(self._node, self._stats, self.metrics(), token=token, read_only=read_only)
+
+    def metrics(self) -> Collector:
+        """
+        The collector behind /metrics, for an application with its own Prometheus registry.
+
+        From now on, this handle measures its operations. Nothing is started.
+
+        Raises:
+            ConfigError: `coordlib[http]` is not installed.
+        """
+        with fork.importing_extra("http"):
+            from coordlib.monitoring.metrics import Metrics
+
+        return cast(Metrics, self._node.instruments.setdefault(Metrics, Metrics(self._stats)))
+
+    def trace(self, *, tracer_provider: TracerProvider | None = None) -> None:
+        """
+        From now on, make an OpenTelemetry span for each operation that runs within a span of the application.
+
+        Args:
+            tracer_provider: By default the global one.
+
+        Raises:
+            ConfigError: `coordlib[opentelemetry]` is not installed.
+        """
+        with fork.importing_extra("opentelemetry"):
+            from coordlib.monitoring.tracing import Spans
+
+        self._node.instruments[Spans] = Spans(tracer_provider)
+
+    def _participant(
+        self, name: str, directory: str | os.PathLike[str] | None, *, is_async: bool
+    ) -> Callable[[R2], R2]:
+        from coordlib.api.hosting import Host, operations_of
+        from coordlib.api.services import check_service_name
+
+        check_service_name(name)
+        where = self._node.journal_directory
+        if where is not None and directory is not None:
+            where = os.fspath(directory)
+
+        def host(target: R2) -> R2:
+            handler = target() if isinstance(target, type) else target
+            operations_of(name, handler, is_async=is_async)  # raises if it cannot be hosted
+            self._node.register(
+                f"service {name!r}",
+                lambda: self._node.part(Host).add(name, handler, where, is_async=is_async),
+            )
+            return target
+
+        return host
+
+    def _stats(self) -> dict[str, Any]:
+        return {**self._node.driver.stats(), "transactions_here": self._coordinator.stats()}
+
+
+def _check_secrets_and_transport(settings: MemberSettings | ClientSettings) -> None:
+    # Only for the errors. The start derives the keys again: a handle that never starts must not keep them.
+    ClusterKeys.from_secrets(settings.secrets, settings.cluster).wipe()
+    find_transport(settings.transport)
+
+
+def _storage_of(settings: MemberSettings) -> LogStorage:
+    if settings.data_dir is None:
+        from coordlib.storage.memory import MemoryStorage
+
+        return MemoryStorage(node_id=settings.node, cluster_name=settings.cluster, new_disk_id=os.urandom(16))
+    from coordlib.node.shared import storage_of
+
+    return storage_of(settings)
