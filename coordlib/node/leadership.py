@@ -1,5 +1,5 @@
 """
-Which member should lead: priorities, members that stall, and transfers that an operator asks for. Sans-I/O.
+Which member should lead: priorities, members that stall, shards, and transfers that an operator asks for. Sans-I/O.
 
 Raft elects any member with a complete log. That leader then hands over to a better member (Thesis §3.10). So nothing here
 affects safety, and a cluster has a leader as long as it has a quorum.
@@ -11,7 +11,7 @@ others elect a new leader. Shorter stalls let heartbeats through: then the membe
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from coordlib.config import Timing
@@ -22,7 +22,7 @@ from coordlib.node.profiles import Profiles
 from coordlib.raft import RawNode
 from coordlib.raft.progress import ProgressState
 
-__all__ = ["Leadership"]
+__all__ = ["Leadership", "succession"]
 
 STALLS_MAX: Final = 3
 STALLS_MS: Final = 30_000
@@ -32,21 +32,49 @@ RETRY_MS: Final = 10_000
 """A leader waits so long before it tries the same successor again. Writes wait during each attempt."""
 
 
+def succession(voters: Iterable[str], shard: int, shards: int) -> list[str]:
+    """
+    The voters in the order in which they should lead a shard.
+
+    The shards are dealt to the voters like cards. The deal then goes on with the shards of a missing voter. So the shares
+    differ by one at most, also without any one voter, and a failure moves no other leader.
+
+    Invariant: the order does not depend on who is reachable. Members may disagree on that, and would hand over in a circle.
+    """
+    names = sorted(voters)
+    turn, place = divmod(shard, len(names))
+    others = [name for name in _rotated(names, shards) if name != names[place]]
+    return [names[place], *_rotated(others, turn)]
+
+
+def _rotated(names: list[str], steps: int) -> list[str]:
+    return [names[(place + steps) % len(names)] for place in range(len(names))]
+
+
 class Leadership:
     """
     See the module's docstring.
 
     Args:
         is_staying: Whether another member is connected, and is not being removed.
+        shard, shards: The number of this shard, and how many the cluster has.
     """
 
     def __init__(
-        self, profiles: Profiles, is_staying: Callable[[str], bool], timing: Timing, out: Effects
+        self,
+        profiles: Profiles,
+        is_staying: Callable[[str], bool],
+        timing: Timing,
+        out: Effects,
+        shard: int,
+        shards: int,
     ) -> None:
         self._profiles = profiles
         self._is_staying = is_staying
         self._stall_ms = timing.election_ms_min
         self._out = out
+        self._shard = shard
+        self._shards = shards
         self._stalls: list[int] = []  # when the latest ones ended
         self._retry_ms: dict[str, int] = {}  # by successor
         self._committed = 0  # at the last review. A successor must have this much
@@ -76,7 +104,8 @@ class Leadership:
             self._out.say(logging.WARNING, "leader.unfit", text)
         profiles.set_fit(is_fit)
         for name in () if raft.is_transferring else self._successors(raft):
-            if profiles.of(name).rank > profiles.own.rank and now >= self._retry_ms.get(name, 0):
+            is_better = self._rank(raft, name) > self._rank(raft, raft.node_id)
+            if is_better and now >= self._retry_ms.get(name, 0):
                 self._retry_ms[name] = now + RETRY_MS
                 self._begin(raft, name, "it is the better leader")
                 break
@@ -96,6 +125,11 @@ class Leadership:
         Raises:
             ConditionFailed: The target cannot lead now, or would hand the leadership back.
         """
+        if self._shards > 1:
+            raise ConditionFailed(
+                "a cluster with shards spreads its leaders by itself, and would undo a transfer. Nothing was changed. "
+                "Close a member to let it hand over all its shards, or start it with priority=0"
+            )
         if term == raft.term and target != raft.node_id:
             profiles, successors = self._profiles, self._successors(raft)
             target = target or next(iter(successors), "")
@@ -115,7 +149,7 @@ class Leadership:
     def _successors(self, raft: RawNode) -> list[str]:
         """The other voters that could take over from this leader at once, the best one first."""
         ranks = {
-            name: (self._profiles.of(name).rank, progress.match)
+            name: (self._rank(raft, name), progress.match)
             for name, progress in raft.progress.items()
             if name in raft.configuration.voters
             and self._is_staying(name)
@@ -124,6 +158,12 @@ class Leadership:
             and progress.match >= self._committed
         }
         return sorted(ranks, key=ranks.__getitem__, reverse=True)
+
+    def _rank(self, raft: RawNode, name: str) -> tuple[tuple[bool, bool, int], int]:
+        """A member with a higher rank is the better leader. Between equal profiles, the shard's `succession` decides."""
+        profile = self._profiles.own if name == raft.node_id else self._profiles.of(name)
+        order = succession(raft.configuration.voters, self._shard, self._shards) if self._shards > 1 else []
+        return profile.rank, len(order) - order.index(name) if name in order else 0
 
     def _begin(self, raft: RawNode, name: str, reason: str) -> None:
         raft.transfer_leadership(name)

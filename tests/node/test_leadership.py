@@ -17,7 +17,7 @@ from coordlib.machine.counters import Counters
 from coordlib.machine.versions import FIRST_FEATURES
 from coordlib.node import profiles
 from coordlib.node.follower_reads import PATIENCE_MS as FOLLOWER_MS
-from coordlib.node.leadership import STALLS_MAX, STALLS_MS
+from coordlib.node.leadership import STALLS_MAX, STALLS_MS, succession
 from coordlib.node.request import OpGen
 from coordlib.testing.simulation.processes import Process
 from coordlib.testing.simulation.world import World
@@ -59,6 +59,32 @@ def test_the_preferred_member_leads_whenever_it_is_there(world: World) -> None:
     term = leader_of(world).raft.term
     world.run(15_000)
     assert (leader_of(world).name, leader_of(world).raft.term) == ("n3", term)
+
+
+def test_the_shares_of_shards_are_even_also_without_any_one_member() -> None:
+    for count in range(2, 8):
+        names = [f"n{number}" for number in range(count)]
+        for shards in range(1, 33):
+            orders = [succession(names, shard, shards) for shard in range(shards)]
+            assert all(sorted(order) == names for order in orders)
+            for gone in ("", *names):
+                leaders = [next(name for name in order if name != gone) for order in orders]
+                shares = [leaders.count(name) for name in names if name != gone]
+                assert max(shares) - min(shares) <= 1
+
+
+def test_a_shard_follows_its_succession_but_priorities_come_first() -> None:
+    with World(5, shard=2, shards=4) as world:
+        start(world)
+        for priority, expected in ((1, "n3"), (0, "n2")):
+            assert leader_of(world).name == "n3"
+            leader_of(world).kill()
+            world.run(10_000)
+            assert leader_of(world).name == "n2"
+            start(world, n3=priority)
+            assert leader_of(world).name == expected
+        with pytest.raises(ConditionFailed, match="spreads its leaders"):
+            run(leader_of(world), transfer_gen(leader_of(world), "n1"))
 
 
 def test_a_member_with_priority_0_lets_the_others_win(world: World) -> None:

@@ -354,7 +354,10 @@ class Network:
         is_sealed: bool = False,
         reads_by_lease: bool = False,
         segment_size_bytes: int = 64 * 1024,
+        shard: int = 0,
+        shards: int = 1,
     ) -> None:
+        self.shard, self.shards = shard, shards
         self.seed = seed
         self.choices = Choices(seed)
         self.network_chance = self.choices.stream("network")

@@ -629,6 +629,8 @@ class MemberProcess(SimulatedProcess, MemberDriver):
             random_ticks=chance.randint,
             now=self.clock(),
             reads_by_lease=self.reads_by_lease,
+            shard=world.shard,
+            shards=world.shards,
             wants_bootstrap=bootstrap,
             on_applied=self._applied,
             core_type=RawNode if self.observer is None else partial(WatchedCore, self.observer),
