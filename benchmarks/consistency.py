@@ -11,9 +11,10 @@ from collections.abc import Callable, Sequence
 from time import perf_counter_ns, sleep
 from typing import Final
 
-from benchmarks.etcd import Etcd, EtcdMissing
+from benchmarks.etcd import Etcd
 from benchmarks.figures import Line, Report, quantile, quantiles
 from benchmarks.processes import Application, Fleet
+from coordlib.testing.databases import ServerMissing
 
 __all__ = ["LINES", "lateness", "measure", "measure_etcd"]
 
@@ -131,7 +132,7 @@ def measure_etcd(report: Report, directory: str, *, count: int) -> None:
                     samples.append((perf_counter_ns() - start) / 1000)
                 _add(report, name, samples)
             _add(report, "etcd_watch", lateness(*_watch_etcd(etcd, count // 4)))
-    except EtcdMissing as error:
+    except ServerMissing as error:
         print(f"etcd is not measured: {error}", flush=True)
 
 

@@ -9,42 +9,16 @@ from __future__ import annotations
 
 import importlib
 import io
-import shutil
-import subprocess
-import tempfile
 import threading
 from collections.abc import Iterator
 from itertools import chain
 from queue import SimpleQueue
-from time import monotonic, sleep
-from types import TracebackType
-from typing import Any, Final, Self
+from typing import Any, Final
 
-from benchmarks.processes import free_ports
+from coordlib.testing.databases import ServerMissing
+from coordlib.testing.etcd import EtcdCluster
 
-__all__ = ["Etcd", "EtcdLocks", "EtcdMissing", "etcd_command"]
-
-MEMBERS: Final = 3
-
-
-class EtcdMissing(Exception):
-    """etcd or its client is not installed. The message says how to get it."""
-
-
-def etcd_command(number: int, directory: str, peer_ports: list[int], client_port: int) -> list[str]:
-    """Return the command that starts one member."""
-    peers = [f"http://127.0.0.1:{port}" for port in peer_ports]
-    return [
-        "etcd",
-        f"--name=e{number}",
-        f"--data-dir={directory}",
-        "--log-level=error",
-        "--initial-cluster=" + ",".join(f"e{other}={url}" for other, url in enumerate(peers)),
-        f"--initial-advertise-peer-urls={peers[number]}",
-        f"--listen-peer-urls={peers[number]}",
-        f"--advertise-client-urls=http://127.0.0.1:{client_port}",
-        f"--listen-client-urls=http://127.0.0.1:{client_port}",
-    ]
+__all__ = ["Etcd", "EtcdLocks"]
 
 
 def _field(number: int, data: bytes) -> bytes:
@@ -82,69 +56,23 @@ def _parse(message: bytes) -> dict[int, Any]:
 _IS_SERIALIZABLE: Final = bytes([7 << 3, 1])
 
 
-class Etcd:
-    """
-    Three members with their own data directories, and a connection to one of them, which may be the leader.
-
-    The end of the `with` block ends the processes and removes their files.
-    """
+class Etcd(EtcdCluster):
+    """Three servers with their files in `directory`, and a connection to one of them, which may be the leader."""
 
     def __init__(self, directory: str) -> None:
         try:
-            self._grpc: Any = importlib.import_module("grpc")
+            grpc = importlib.import_module("grpc")
         except ImportError:
-            raise EtcdMissing("its client is not installed (pip install grpcio)") from None
-        if shutil.which("etcd") is None:
-            raise EtcdMissing("it is not installed (apt-get install etcd-server)")
-        self._directory = tempfile.mkdtemp(prefix="etcd-bench-", dir=directory)
-        ports = free_ports(2 * MEMBERS)
-        self._processes = [
-            subprocess.Popen(
-                etcd_command(number, f"{self._directory}/{number}", ports[:MEMBERS], port),
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
-            )
-            for number, port in enumerate(ports[MEMBERS:])
-        ]
-        self.addresses = [f"127.0.0.1:{port}" for port in ports[MEMBERS:]]
-        self._channel = self._grpc.insecure_channel(self.addresses[0])
+            raise ServerMissing("its client is not installed: pip install grpcio") from None
+        super().__init__(directory=directory)
+        self._channel = grpc.insecure_channel(self.servers[0].address)
         self._put = self._channel.unary_unary("/etcdserverpb.KV/Put")
         self._range = self._channel.unary_unary("/etcdserverpb.KV/Range")
         self._watch = self._channel.stream_stream("/etcdserverpb.Watch/Watch")
 
-    def __enter__(self) -> Self:
-        deadline = monotonic() + 20
-        while True:
-            try:
-                self.put("ready", b"")
-                return self
-            except self._grpc.RpcError:
-                if monotonic() > deadline:
-                    self.close()
-                    raise
-                sleep(0.1)
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
-
     def close(self) -> None:
         self._channel.close()
-        for process in self._processes:
-            process.kill()
-            process.wait()
-        shutil.rmtree(self._directory, ignore_errors=True)
-
-    def leader(self) -> str:
-        """Its address."""
-        for address in self.addresses:
-            with self._grpc.insecure_channel(address) as channel:
-                ask = channel.unary_unary("/etcdserverpb.Maintenance/Status")
-                status = _parse(ask(b"", timeout=10, wait_for_ready=True))
-            if _parse(status[1])[2] == status.get(4):  # its own id, and that of the leader
-                return address
-        raise RuntimeError("etcd has no leader")
+        super().close()
 
     def put(self, key: str, value: bytes) -> None:
         self._put(_field(1, key.encode()) + _field(2, value), timeout=10)

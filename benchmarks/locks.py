@@ -12,12 +12,13 @@ from time import monotonic, process_time, sleep
 from typing import Any, Final
 
 import coordlib
-from benchmarks.etcd import Etcd, EtcdLocks, EtcdMissing
+from benchmarks.etcd import Etcd, EtcdLocks
 from benchmarks.figures import Line, Report, median
 from benchmarks.processes import Application, Fleet
 from coordlib.machine import Machine, decode_reply, pack_entry
 from coordlib.machine.locks import SHARED, Locks
 from coordlib.machine.sessions import Sessions
+from coordlib.testing.databases import ServerMissing
 
 __all__ = ["LINES", "SCALE_LINES", "cycle", "measure", "measure_queue", "measure_scale", "stand_in_queue"]
 
@@ -53,8 +54,8 @@ def measure(report: Report, directory: str, *, seconds: float, rounds: int) -> N
     fairness = 1.0
     with Fleet(directory) as fleet, ExitStack() as stack:
         try:
-            address = stack.enter_context(Etcd(directory)).leader()
-        except EtcdMissing as error:
+            address = stack.enter_context(Etcd(directory)).leader().address
+        except ServerMissing as error:
             print(f"locks are not measured, because they need etcd: {error}")
             return
         leader, clients = [fleet.leader()], [fleet.client() for _ in range(CONTENDERS)]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
@@ -16,23 +15,12 @@ from types import TracebackType
 from typing import Any, Self
 
 from benchmarks.links import Links
+from coordlib.testing.etcd import free_ports
 from coordlib.wire.keys import generate_secret
 
 __all__ = ["Application", "Fleet", "free_ports"]
 
 ROOT = Path(__file__).resolve().parent.parent
-
-
-def free_ports(count: int) -> list[int]:
-    """Return ports that were free a moment ago."""
-    sockets = [socket.socket() for _ in range(count)]
-    try:
-        for one in sockets:
-            one.bind(("127.0.0.1", 0))
-        return [one.getsockname()[1] for one in sockets]
-    finally:
-        for one in sockets:
-            one.close()
 
 
 class Application:

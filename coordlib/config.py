@@ -16,10 +16,24 @@ from typing import Any
 
 from coordlib.errors import ConfigError
 
-__all__ = ["ClientSettings", "MemberSettings", "Timing", "Tuning", "load_environment", "load_file"]
+__all__ = [
+    "ClientSettings",
+    "EtcdAddress",
+    "MemberSettings",
+    "Timing",
+    "Tuning",
+    "load_environment",
+    "load_file",
+]
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z")
 _ENDPOINT = re.compile(r"(tcp://(\[[0-9A-Fa-f:.]+\]|[^:/\s\[\]]+):(\d{1,5})|ipc://.+|memory://.+)\Z")
+_SERVER = r"(\[[0-9A-Fa-f:.]+\]|[\w.-]+)(?::(\d{1,5}))?"
+_ETCD_URL = (
+    r"etcd(?P<tls>s?)://((?P<user>[^:@/?]+)(:(?P<password>[^@/?]*))?@)?"
+    rf"(?P<servers>{_SERVER}(, ?{_SERVER})*)(?P<path>/[^@?:,\s]*)?(\?(?P<options>[^@]*))?"
+)
+_ETCD_FILES = ("ca_file", "cert_file", "key_file", "password_file")
 MEMBERS_MAX = 15
 
 
@@ -219,6 +233,71 @@ class Tuning:
             raise ConfigError(f"priority is a whole number from 0 to 100; got {self.priority!r}")
         if type(self.follower_reads) is not bool:
             raise ConfigError(f"follower_reads is True or False; got {self.follower_reads!r}")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EtcdAddress:
+    """The setting `log`, taken apart. Its `str` and its `repr` have no password."""
+
+    servers: tuple[tuple[str, int], ...]
+    prefix: bytes
+    """Of all keys: the path, or else /coordlib; then the name of the cluster, and a slash."""
+    has_tls: bool = False
+    user: str = ""
+    password: str = field(default="", repr=False)
+    password_file: str = ""
+    ca_file: str = ""
+    cert_file: str = ""
+    key_file: str = ""
+
+    @classmethod
+    def parse(cls, url: object, cluster: str) -> EtcdAddress:
+        """
+        Raises:
+            ConfigError: It is malformed. The message repeats no part of it, since that may be a password.
+        """
+        from urllib.parse import unquote  # only members with a log in etcd need it
+
+        match = re.fullmatch(_ETCD_URL, url) if isinstance(url, str) else None
+        if match is None:
+            raise ConfigError(
+                "log must look like etcd://10.0.0.1:2379,10.0.0.2:2379 or etcds://user:password@host/path?ca_file=ca.pem. "
+                "In a password, write @ / ? % as %40 %2F %3F %25"
+            )
+        servers = [
+            (host.strip("[]"), int(port or 2379)) for host, port in re.findall(_SERVER, match["servers"])
+        ]
+        if not all(0 < port < 65536 for _, port in servers):
+            raise ConfigError("log: a port must be between 1 and 65535")
+        options = [option.partition("=") for option in (match["options"] or "").split("&") if option]
+        if not all(name in _ETCD_FILES and path for name, _, path in options):
+            raise ConfigError(f"log: the options are {', '.join(_ETCD_FILES)}, and each needs a path")
+        files = {name: unquote(path) for name, _, path in options}
+        user, password = unquote(match["user"] or ""), unquote(match["password"] or "")
+        if files.keys() - {"password_file"} and not match["tls"]:
+            raise ConfigError("log names certificates, but etcd:// has no TLS: write etcds://")
+        if "key_file" in files and "cert_file" not in files:
+            raise ConfigError("log has a key_file: give its cert_file, too")
+        if bool(user) != bool(password) + ("password_file" in files):
+            raise ConfigError("log: give a user together with either a password or a password_file")
+        path = unquote(match["path"] or "").rstrip("/") or "/coordlib"
+        return cls(
+            servers=tuple(servers),
+            prefix=f"{path}/{cluster}/".encode(),
+            has_tls=bool(match["tls"]),
+            user=user,
+            password=password,
+            **files,
+        )
+
+    @property
+    def names(self) -> list[str]:
+        """Of the servers: host and port."""
+        return [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in self.servers]
+
+    def __str__(self) -> str:
+        path = self.prefix.decode().rsplit("/", 2)[0]
+        return f"etcd{'s' * self.has_tls}://{','.join(self.names)}{path}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

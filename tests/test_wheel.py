@@ -47,7 +47,7 @@ def test_no_module_in_the_wheel_imports_one_that_is_not() -> None:
 def test_the_wheel_has_what_applications_test_with() -> None:
     """And nothing more of `coordlib.testing`. A new module there belongs in this list or in the exclusions."""
     expected = """
-        aggregates plugin databases disk history
+        aggregates plugin databases etcd disk history
         checkers checkers.explanation checkers.linearizability checkers.models checkers.reduction checkers.search
         suites suites.storage suites.transport
         simulation simulation.application simulation.choices simulation.contents simulation.decisions

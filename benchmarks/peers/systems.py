@@ -13,9 +13,9 @@ from pathlib import Path
 from time import monotonic, sleep
 from typing import Final
 
-from benchmarks.etcd import etcd_command
 from benchmarks.peers.clients import Place
 from benchmarks.processes import Application, free_ports
+from coordlib.testing.etcd import etcd_command
 from coordlib.wire.keys import generate_secret
 
 __all__ = ["SYSTEMS", "Running", "System"]
@@ -25,7 +25,7 @@ _JAVA: Final = ("java", "-cp", _ZOOKEEPER_JAR)
 
 
 def _etcd(place: Place, peer_ports: list[int]) -> list[str]:
-    return etcd_command(place.number, place.directory, peer_ports[:3], place.port)
+    return etcd_command(place.number, place.directory, peer_ports[:3], f"http://127.0.0.1:{place.port}")
 
 
 def _zookeeper(place: Place, peer_ports: list[int]) -> list[str]:

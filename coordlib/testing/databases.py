@@ -94,12 +94,14 @@ class DatabaseServer:
     .. versionadded:: 0.1
     """
 
-    users: tuple[str, ...] = ()
-    """Users to run the server as, if root starts it. The first existing one is used, else `nobody`."""
+    users: tuple[str, ...] | None = ()
+    """Users to run the server as, if root starts it. The first existing one is used, else `nobody`. None: root."""
 
-    def __init__(self) -> None:
-        self._user = _unprivileged(self.users)
-        self.directory = Path(tempfile.mkdtemp(prefix="coordlib-db-", dir=_parent_directory(self._user)))
+    def __init__(self, parent: str | None = None) -> None:
+        self._user = None if self.users is None else _unprivileged(self.users)
+        self.directory = Path(
+            tempfile.mkdtemp(prefix="coordlib-db-", dir=parent or _parent_directory(self._user))
+        )
         """It has the data, the socket and `server.log`."""
         self._process: subprocess.Popen[bytes] | None = None
         self._log = self.directory / "server.log"

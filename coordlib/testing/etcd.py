@@ -1,0 +1,149 @@
+"""Real etcd servers for tests. They run from the installed program, in temporary directories, on loopback.
+
+::
+
+    with EtcdCluster() as etcd, coordlib.Cluster("shop", log=etcd.url, secret=secret) as cluster:
+        etcd.leader().kill()
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection, HTTPException
+from typing import Final, Self
+
+from coordlib.errors import StartError
+from coordlib.testing.databases import DatabaseServer, _binary
+
+__all__ = ["EtcdCluster", "EtcdServer", "etcd_command", "free_ports"]
+
+ELECTION_SECONDS_MAX: Final = 60.0
+
+
+def free_ports(count: int) -> list[int]:
+    """Return ports that were free a moment ago."""
+    with ExitStack() as stack:
+        servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
+        return [server.getsockname()[1] for server in servers]
+
+
+def etcd_command(number: int, directory: str, peer_ports: Sequence[int], client_url: str) -> list[str]:
+    """
+    Return the command that starts one server.
+
+    Raises:
+        ServerMissing: etcd is not installed.
+    """
+    peers = [f"http://127.0.0.1:{port}" for port in peer_ports]
+    return [
+        _binary("etcd", package="etcd-server"),
+        f"--name=e{number}",
+        f"--data-dir={directory}",
+        "--log-level=error",
+        "--initial-cluster=" + ",".join(f"e{other}={url}" for other, url in enumerate(peers)),
+        f"--initial-advertise-peer-urls={peers[number]}",
+        f"--listen-peer-urls={peers[number]}",
+        f"--advertise-client-urls={client_url}",
+        f"--listen-client-urls={client_url}",
+    ]
+
+
+class EtcdServer(DatabaseServer):
+    """One server of an `EtcdCluster`. `start` does not wait for it, because it needs the others: see `EtcdCluster.start`."""
+
+    users = None
+
+    def __init__(self, command: list[str], address: str, metrics_port: int, parent: str | None) -> None:
+        self._arguments = [*command, f"--listen-metrics-urls=http://127.0.0.1:{metrics_port}"]
+        self._metrics_port = metrics_port
+        self.address = address
+        super().__init__(parent)
+
+    def _create(self) -> None:
+        """etcd makes its files at its first start."""
+
+    def _command(self) -> list[str]:
+        return self._arguments
+
+    def _is_ready(self) -> bool:
+        return True
+
+    def reports(self, metric: str) -> bool:
+        """Whether the server answers, and this metric is 1."""
+        try:
+            with closing(HTTPConnection("127.0.0.1", self._metrics_port, timeout=1)) as connection:
+                connection.request("GET", "/metrics")
+                return f"\n{metric} 1\n".encode() in connection.getresponse().read()
+        except (OSError, HTTPException):
+            return False
+
+
+class EtcdCluster:
+    """
+    Servers with etcd's default settings. `with` starts them; its end kills them and removes their files.
+
+    Args:
+        options: Further options of each server. With --cert-file, clients need TLS.
+        directory: For their files. None: the temporary directory.
+
+    Attributes:
+        url: For the argument `log` of a `Cluster`.
+
+    Raises:
+        ServerMissing: etcd is not installed.
+        StartError: From `with`, with the end of a server's log. Nothing runs.
+
+    .. versionadded:: 0.1
+    """
+
+    def __init__(self, *options: str, count: int = 3, directory: str | None = None) -> None:
+        secure = "s" if any(option.startswith("--cert-file") for option in options) else ""
+        ports = free_ports(3 * count)
+        self.servers: list[EtcdServer] = []
+        for number in range(count):
+            address = f"127.0.0.1:{ports[count + number]}"
+            command = etcd_command(number, "data", ports[:count], f"http{secure}://{address}")
+            self.servers.append(
+                EtcdServer([*command, *options], address, ports[2 * count + number], directory)
+            )
+        self.url = f"etcd{secure}://{','.join(server.address for server in self.servers)}"
+
+    def __enter__(self) -> Self:
+        try:
+            self.start()
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def start(self) -> None:
+        """Start the servers that do not run. Wait until all know a leader."""
+        for server in self.servers:
+            if not server.is_running:
+                server.restart()
+        for server in self.servers:
+            _wait_for("etcd_server_has_leader", [server])
+
+    def leader(self) -> EtcdServer:
+        """Wait until a server leads, and return it."""
+        return _wait_for("etcd_server_is_leader", self.servers)
+
+    def close(self) -> None:
+        for server in self.servers:
+            server.close()
+
+
+def _wait_for(metric: str, servers: list[EtcdServer]) -> EtcdServer:
+    deadline = time.monotonic() + ELECTION_SECONDS_MAX
+    while time.monotonic() < deadline and any(server.is_running for server in servers):
+        for server in servers:
+            if server.reports(metric):
+                return server
+        time.sleep(0.05)
+    raise StartError(f"etcd has no leader:\n{servers[0]._log_end()}")
