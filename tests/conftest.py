@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from collections.abc import Iterator
 
 import pytest
 
 from coordlib.compiled import is_compiled
+from coordlib.testing.etcd import EtcdCluster
+from tests.etcd.servers import servers
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -23,3 +26,15 @@ def interrupts() -> Iterator[None]:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)
+
+
+@pytest.fixture(scope="session")
+def etcd() -> Iterator[EtcdCluster]:
+    with servers() as running:
+        yield running
+
+
+@pytest.fixture
+def etcd_url(etcd: EtcdCluster) -> str:
+    """With a path for this test alone."""
+    return f"{etcd.url}/{os.urandom(8).hex()}"

@@ -1,0 +1,445 @@
+"""
+Carries out `requests` on real etcd servers, by gRPC, on a thread of its own. It knows nothing about the log.
+
+Requests go to one server: etcd's leader, if it is known. If that server fails or is late, the next request goes to another one.
+All servers are asked for their status now and then. That also finds dead connections, on which a watch would wait for ever.
+
+Invariant: a request is sent again only if etcd has certainly not carried it out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+import ssl
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+from grpclib.client import Channel, Stream
+from grpclib.const import Cardinality, Status
+from grpclib.exceptions import GRPCError
+
+from coordlib.config import EtcdAddress
+from coordlib.errors import StartError
+from coordlib.node.etcd.messages import decode_items, encode_txn, pb
+from coordlib.node.etcd.requests import (
+    Changes,
+    EtcdReply,
+    EtcdRequest,
+    Failed,
+    GrantLease,
+    Lease,
+    RenewLease,
+    RevokeLease,
+    Txn,
+    TxnReply,
+    Watch,
+)
+
+__all__ = ["EtcdClient"]
+
+T = TypeVar("T")
+
+CONNECT_SECONDS: Final = 1.0
+RENEW_SECONDS: Final = 1.0  # half of the shortest lease: there is time to ask another server
+REQUEST_SECONDS: Final = 2.0
+LOGIN_SECONDS: Final = 5.0  # etcd hashes passwords slowly, and many members may start at once
+STATUS_EVERY_SECONDS: Final = 2.0
+CLOSE_SECONDS: Final = 2.0
+THREAD_NAME: Final = "coordlib-etcd-client"
+
+_NO_SPACE: Final = (
+    "etcd is full, and refuses all writes. Run `etcdctl compact`, `etcdctl defrag --cluster` and `etcdctl alarm disarm`. "
+    "Start etcd with --auto-compaction-retention"
+)
+# etcd's errors differ only in their texts. Source: rpctypes/error.go.
+_LOG_IN_AGAIN: Final = (
+    "invalid auth token",
+    "user name is empty",
+    "auth store is old",
+    "revision in header is old",
+)
+_FINAL: Final = {
+    "authentication failed": "etcd refuses the user or the password: correct them in `log`",
+    "user name is empty": "etcd wants a user: write user:password@ before the servers in `log`",
+    "permission denied": (
+        "etcd denies access. Check the user in `log` or in cert_file, or run "
+        "`etcdctl role grant-permission ROLE --prefix readwrite {prefix}`"
+    ),
+}
+
+for _name in ("hpack.hpack", "hpack.table"):  # at level DEBUG they log all headers, with the token
+    logging.getLogger(_name).addFilter(lambda record: record.threadName != THREAD_NAME)
+
+
+class _WrongSetting(Exception):
+    """Only other settings can help."""
+
+
+class _Server:
+    """One server, and the connection to it. `status` is replaced, never changed: other threads read it."""
+
+    def __init__(self, address: EtcdAddress, number: int, cluster_ids: list[int]) -> None:
+        self.name = address.names[number]
+        self.status: dict[str, Any] = {}
+        self.transport: asyncio.Transport | None = None
+        self._address = address
+        self._place = address.servers[number]
+        self._cluster_ids = cluster_ids  # shared by all servers; has the id from the first reply
+        self._channel: Channel | None = None
+        self._token: str | None = None if address.user else ""
+        self._preparing: asyncio.Task[None] | None = None
+
+    @property
+    def _is_connected(self) -> bool:
+        return self.transport is not None and not self.transport.is_closing()
+
+    async def prepare(self) -> None:
+        """Connect and log in, if necessary. All callers share one attempt."""
+        if not self._is_connected or self._token is None:
+            if self._preparing is None or self._preparing.done():
+                self._preparing = asyncio.create_task(self._prepare())
+            await asyncio.shield(self._preparing)
+
+    async def _prepare(self) -> None:
+        address = self._address
+        if not self._is_connected:
+            self.disconnect()
+            channel = Channel(*self._place, ssl=_tls_context(address) if address.has_tls else None)
+            async with asyncio.timeout(CONNECT_SECONDS):
+                # grpclib has no public way to abort a connection.
+                self.transport = (await channel.__connect__()).connection._transport
+            self._channel = channel
+        if self._token is None:
+            login = pb.Login(user=address.user, password=_password(address))
+            try:
+                self._token = (await self.call("Auth/Authenticate", login, pb.Token, LOGIN_SECONDS)).token
+            except GRPCError as error:
+                if "authentication is not enabled" not in str(error):
+                    raise
+                self._token = ""
+
+    def disconnect(self) -> None:
+        """All requests on this connection fail."""
+        if self._channel is not None and self.transport is not None:
+            self.transport.abort()
+            self._channel.close()
+        self._channel = self.transport = None
+
+    def _open(self, method: str, message: Any, reply_class: Any) -> Stream[Any, Any]:
+        if self._channel is None or not self._is_connected:
+            raise ConnectionError("the connection was lost")
+        # With "hasleader", a server that is cut off from the others ends requests and watches.
+        metadata = {"hasleader": "true", "token": self._token} if self._token else {"hasleader": "true"}
+        return self._channel.request(
+            f"/etcdserverpb.{method}",
+            Cardinality.STREAM_STREAM,
+            type(message),
+            reply_class,
+            metadata=metadata,
+        )
+
+    async def call(self, method: str, message: Any, reply_class: Any, seconds: float) -> Any:
+        async with asyncio.timeout(seconds), self._open(method, message, reply_class) as stream:
+            await stream.send_message(message, end=True)
+            reply = await stream.recv_message()
+        if reply is None:
+            raise ConnectionError("the reply is empty")
+        if not self._cluster_ids:
+            self._cluster_ids.append(reply.header.cluster_id)
+        if reply.header.cluster_id not in self._cluster_ids:
+            raise _WrongSetting(
+                "it is not the etcd cluster that answered before. Correct `log`, and restart this member"
+            )
+        return reply
+
+    async def logged_in(self, ask: Callable[[], Awaitable[T]]) -> T:
+        """Ask. If etcd refuses the token, get a new one and ask again."""
+        token = self._token
+        try:
+            return await ask()
+        except GRPCError as error:
+            is_token_old = error.status is Status.UNAUTHENTICATED or any(
+                text in str(error) for text in _LOG_IN_AGAIN
+            )
+            if not self._address.user or not is_token_old:
+                raise
+        if self._token == token:
+            self._token = None
+        await self.prepare()
+        return await ask()
+
+    async def ask(self, request: EtcdRequest, tell: Callable[[EtcdReply], None], seconds: float) -> EtcdReply:
+        prefix = self._address.prefix
+        match request:
+            case Txn():
+                reply = await self.call("KV/Txn", encode_txn(request, prefix), pb.TxnReply, seconds)
+                items = (item for result in reply.results for item in result.found.items)
+                return TxnReply(reply.header.revision, reply.is_done, decode_items(items, prefix))
+            case Watch():
+                return await self._watch(request, tell)
+            case GrantLease(ttl_seconds):
+                reply = await self.call("Lease/LeaseGrant", pb.Number(value=ttl_seconds), pb.Lease, seconds)
+            case RenewLease(lease):
+                reply = await self.call(
+                    "Lease/LeaseKeepAlive", pb.Number(value=lease), pb.Lease, RENEW_SECONDS
+                )
+            case RevokeLease(lease):
+                try:
+                    await self.call("Lease/LeaseRevoke", pb.Number(value=lease), pb.Lease, seconds)
+                except GRPCError as error:
+                    if error.status is not Status.NOT_FOUND:
+                        raise
+                return Lease(lease, 0)
+        return Lease(reply.lease, max(0, reply.ttl_seconds))
+
+    async def _watch(self, watch: Watch, tell: Callable[[EtcdReply], None]) -> Failed:
+        prefix = self._address.prefix
+        message = pb.Watch(
+            new={"key": prefix + watch.key, "end": prefix + watch.end, "revision": watch.revision}
+        )
+        async with self._open("Watch/Watch", message, pb.Changes) as stream:
+            await stream.send_message(message)
+            is_new = True
+            async for changes in stream:
+                if changes.is_cancelled:
+                    if (
+                        is_new and changes.reason
+                    ):  # etcd 3.4 says "permission denied" for an expired token, too
+                        raise GRPCError(Status.UNAUTHENTICATED, changes.reason)
+                    await stream.cancel()
+                    return Failed(
+                        f"{self.name}: {changes.reason or 'etcd has compacted what this member watches'}"
+                    )
+                is_new = False
+                if changes.events:
+                    tell(Changes(decode_items((event.item for event in changes.events), prefix)))
+            raise ConnectionError("etcd has ended the watch")
+
+    def explain(self, error: Exception) -> Failed:
+        """Say what an error means. If it is the fault of this server, give up the connection."""
+        is_final = isinstance(error, _WrongSetting | ssl.SSLCertVerificationError)
+        if isinstance(error, GRPCError):
+            text = error.message or error.status.name
+            for part, advice in _FINAL.items():
+                if part in text:
+                    return Failed(advice.format(prefix=self._address.prefix.decode()), is_final=True)
+            if "database space exceeded" in text:
+                return Failed(_NO_SPACE)
+            if error.status is Status.NOT_FOUND:  # a lease has ended
+                return Failed(text)
+        elif isinstance(error, _WrongSetting):
+            text = str(error)
+        elif isinstance(error, ssl.SSLCertVerificationError):
+            text = f"its certificate is not trusted ({error.verify_message}): check ca_file and the host name in `log`"
+        elif isinstance(error, TimeoutError):
+            text = "it does not answer in time"
+        elif isinstance(error, ConnectionRefusedError):
+            text = "it refuses connections: is it running?"
+        else:
+            text = str(error) or type(error).__name__
+            if not self._cluster_ids and not isinstance(error, socket.gaierror):
+                has_tls = self._address.has_tls
+                text += (
+                    ". Does it use TLS, and accept cert_file?"
+                    if has_tls
+                    else ". If it uses TLS, write etcds://"
+                )
+        if not isinstance(error, GRPCError):
+            self.disconnect()
+        self.status = {"problem": text}
+        return Failed(f"etcd at {self.name}: {text}", is_final)
+
+
+class EtcdClient:
+    """Connects to all servers until it is closed. Thread-safe. `timeout_seconds` is the time for one request."""
+
+    def __init__(self, address: EtcdAddress, *, timeout_seconds: float = REQUEST_SECONDS) -> None:
+        self.address = address
+        self._timeout_seconds = timeout_seconds
+        cluster_ids: list[int] = []
+        self._servers = [_Server(address, number, cluster_ids) for number in range(len(address.servers))]
+        self._order = self._servers  # the best one first
+        self._counters = {"requests": 0, "failures": 0, "requests_ms": 0.0}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._watch: asyncio.Task[None] | None = None
+        self._closing = asyncio.Event()
+        self._loop = asyncio.SelectorEventLoop()  # whatever kind of loop the application uses
+        self._thread = threading.Thread(target=self._main, name=THREAD_NAME, daemon=True)
+        self._thread.start()
+
+    def send(self, request: EtcdRequest, tell: Callable[[EtcdReply], None]) -> None:
+        """Return at once. The client's thread calls `tell` with each reply."""
+        self._loop.call_soon_threadsafe(self._begin, request, tell)
+
+    def ask(self, request: Txn | GrantLease | RenewLease | RevokeLease) -> Any:
+        """
+        Wait for the reply.
+
+        Raises:
+            StartError: It is `Failed`.
+        """
+        future: Future[EtcdReply] = Future()
+        self.send(request, future.set_result)
+        reply = future.result()
+        if isinstance(reply, Failed):
+            raise StartError(reply.reason)
+        return reply
+
+    def run(self, steps: Generator[Txn, TxnReply, T]) -> T:
+        """`ask` each request of a generator, and return its result."""
+        try:
+            request = next(steps)
+            while True:
+                request = steps.send(self.ask(request))
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
+
+    def status(self) -> dict[str, Any]:
+        """The counters, and the latest status of each server."""
+        servers = {server.name: server.status for server in self._servers}
+        counters = {name: round(count) for name, count in self._counters.items()}
+        return {"address": str(self.address), "servers": servers, **counters}
+
+    def refresh(self) -> None:
+        """Ask all servers for their status now, and wait for that."""
+        for server in self._servers:
+            asyncio.run_coroutine_threadsafe(self._ask_status(server), self._loop).result()
+
+    def close(self) -> None:
+        """Open requests get no reply. Idempotent."""
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self._closing.set)
+        self._thread.join(CLOSE_SECONDS)
+
+    def after_fork_in_child(self) -> None:
+        """Let go of the parent's connections. Closing their objects would change the parent's epoll."""
+        with open(os.devnull, "rb") as nothing:
+            for server in self._servers:
+                if server.transport is not None and not server.transport.is_closing():
+                    with suppress(OSError, AttributeError):  # the parent was just closing it
+                        os.dup2(
+                            nothing.fileno(),
+                            server.transport.get_extra_info("socket").fileno(),
+                            inheritable=False,
+                        )
+
+    # -- the client's thread
+
+    def _main(self) -> None:
+        with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+            runner.run(self._serve())
+
+    async def _serve(self) -> None:
+        for server in self._servers:
+            self._start(self._observe(server))
+        await self._closing.wait()
+        # Again and again: grpclib turns a cancellation into an error if a connection breaks at the same time.
+        while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+            for task in tasks:
+                task.cancel()
+            await asyncio.sleep(0)
+        for server in self._servers:
+            server.disconnect()
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = self._loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    def _begin(self, request: EtcdRequest, tell: Callable[[EtcdReply], None]) -> None:
+        task = self._start(self._answer(request, tell))
+        if isinstance(request, Watch):
+            if self._watch is not None:
+                self._watch.cancel()
+            self._watch = task
+
+    async def _answer(self, request: EtcdRequest, tell: Callable[[EtcdReply], None]) -> None:
+        begin = self._loop.time()
+        reply = await self._carry_out(request, tell)
+        if not isinstance(request, Watch):
+            self._counters["requests"] += 1
+            self._counters["failures"] += isinstance(reply, Failed)
+            self._counters["requests_ms"] += (self._loop.time() - begin) * 1000
+        tell(reply)
+
+    async def _carry_out(self, request: EtcdRequest, tell: Callable[[EtcdReply], None]) -> EtcdReply:
+        failures = []
+        for server in self._order:
+            is_sent = False
+            try:
+                await server.prepare()
+                is_sent = True
+                return await server.logged_in(partial(server.ask, request, tell, self._timeout_seconds))
+            except (
+                Exception
+            ) as error:  # of sockets, TLS, HTTP/2, gRPC or protobuf: each request needs its reply
+                failures.append(self._failed(server, error))
+                if is_sent:
+                    return failures[-1]
+        reasons = "; ".join(sorted({failure.reason for failure in failures}))
+        return Failed(reasons, all(failure.is_final for failure in failures))
+
+    def _failed(self, server: _Server, error: Exception) -> Failed:
+        failure = server.explain(error)
+        if "problem" in server.status:
+            self._order = sorted(self._order, key=lambda other: other is server)
+        return failure
+
+    async def _observe(self, server: _Server) -> None:
+        while True:
+            await self._ask_status(server)
+            await asyncio.sleep(STATUS_EVERY_SECONDS)
+
+    async def _ask_status(self, server: _Server) -> None:
+        ask = partial(server.call, "Maintenance/Status", pb.Number(), pb.Status, REQUEST_SECONDS)
+        try:
+            await server.prepare()
+            status = await server.logged_in(ask)
+        except Exception as error:
+            server.status = {}  # so it stays if etcd shows its status only to root
+            self._failed(server, error)
+            return
+        is_leader = status.leader == status.header.member_id
+        alarms = sorted(
+            {_NO_SPACE if "NOSPACE" in text else f"etcd reports: {text}" for text in status.errors}
+        )
+        server.status = {
+            "version": status.version,
+            "size_bytes": status.size_bytes,
+            "is_leader": is_leader,
+            "alarms": alarms,
+        }
+        if is_leader:
+            self._order = sorted(self._order, key=lambda other: other is not server)
+
+
+def _tls_context(address: EtcdAddress) -> ssl.SSLContext:
+    """Made for each connection, so that renewed certificates need no restart."""
+    names = f"ca_file {address.ca_file}"
+    try:
+        context = ssl.create_default_context(cafile=address.ca_file or None)
+        if address.cert_file:
+            names = f"cert_file {address.cert_file} or its key_file"
+            # Without a password, OpenSSL would ask at the terminal for that of an encrypted key.
+            context.load_cert_chain(address.cert_file, address.key_file or None, password="")
+    except OSError as error:
+        raise _WrongSetting(f"cannot use {names}: {error.strerror}. Give an unencrypted PEM file") from error
+    context.set_alpn_protocols(["h2"])
+    return context
+
+
+def _password(address: EtcdAddress) -> str:
+    try:
+        return address.password or Path(address.password_file).read_text("utf-8", "replace").rstrip("\r\n")
+    except OSError as error:
+        raise _WrongSetting(f"cannot read password_file {address.password_file}: {error.strerror}") from error
