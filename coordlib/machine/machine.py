@@ -103,6 +103,7 @@ class Machine:
         applied_index: The last entry that was applied.
         log_time_ms: Its log_time. Never goes back.
         applied_commands: Numbers of the commands that this process has executed. Not replicated.
+        refused_queries: Kind -> why this member answers no query of it. Not replicated.
         lookup: See `Sessions.lookup`.
     """
 
@@ -119,6 +120,7 @@ class Machine:
         self.applied_index = 0
         self.log_time_ms = 0
         self.applied_commands: set[int] = set()
+        self.refused_queries: dict[type[Kind], str] = {}
         self._reclaimer = Reclaimer()
         # The latest commands that were checked here: a leader decodes a command once, and a repeated one not again.
         self._decoded: dict[bytes, tuple[Command[...], list[Any], Guard]] = {}
@@ -287,6 +289,8 @@ class Machine:
         context.leader_clock = leader_clock
         try:
             declared, args = decode_query(query, self.limits)
+            if declared.kind in self.refused_queries:
+                raise UsageError(self.refused_queries[declared.kind])
             return encode((0, *declared.function(context.kinds[declared.kind], *args)))
         except FatalError:
             raise
@@ -300,7 +304,7 @@ class Machine:
         except CoordError as error:
             return encode_error(error)
         if declared.is_pending is not None and declared.is_pending(self._context.kinds[declared.kind], *args):
-            return None
+            return self.query(query) if declared.kind in self.refused_queries else None
         return self.query(query)
 
     def topics(self, query: bytes) -> Topics:

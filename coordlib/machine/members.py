@@ -184,7 +184,9 @@ class Members(Kind):
     @query(106)
     def roster(self) -> Reply:
         """Reply: [seat, ...] sorted by name, and `Context.contacts` of the member that answers."""
-        return (list(self.seats().values()), self.context.contacts())
+        contacts = self.context.contacts()
+        # A cluster with its log in etcd has no seats: its members are the processes that run.
+        return (list(self.seats().values()) or [Seat(name) for name in contacts], contacts)
 
 
 def _seat(seats: dict[str, Seat], name: str) -> Seat:

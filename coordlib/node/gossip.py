@@ -171,6 +171,7 @@ class Gossip:
         self._new_start: _NewStart | None = None
         # The disk:
         self._has_disk = saved is not None
+        self._is_saved_elsewhere = False
         self._past: list[Place] = []  # the ends of earlier runs, as far as they were saved
         self._saved = 0  # number of the last change that is on the disk
         self._known = b""  # what was known of the others when everything was saved
@@ -416,7 +417,7 @@ class Gossip:
     @property
     def _safe(self) -> int:
         """The number up to which all changes outlive this process."""
-        if self._quorum() == 1 and not self._has_disk:
+        if self._quorum() == 1 and not self._has_disk and not self._is_saved_elsewhere:
             return self.replica.log.last  # nothing of this process survives it
         return max([self._saved, *self._has.values()])
 
@@ -562,6 +563,11 @@ class Gossip:
         else:
             self._gone += batch.gone
             self._next_save = now + SAVE_AGAIN_MS
+
+    def saved_elsewhere(self, up_to: int) -> None:
+        """This member has no disk, but etcd has its changes up to this number."""
+        self._is_saved_elsewhere, self._saved = True, up_to
+        self._end_flushes()
 
     def _restore(self, saved: SavedMaps) -> None:
         runs, known = cbor.decode(saved.notes)

@@ -9,7 +9,7 @@ What is not here: clocks, randomness, sockets, files, threads. They are handed i
 members of a group agree on is in `Group` and below.
 
 A member is in one of two states. `Formation`: it belongs to no cluster yet. `RaftLog`: it does. Either is the group's
-log.
+log. `EtcdKernel` is a member with another log.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from coordlib import cbor
 from coordlib.config import Timing, Tuning
@@ -67,6 +67,9 @@ from coordlib.wire.messages import (
     WireRequest,
 )
 
+if TYPE_CHECKING:
+    from coordlib.node.etcd.log import EtcdLog
+
 __all__ = ["MemberKernel"]
 
 STATUS_EVERY_MS: Final = 1000
@@ -92,6 +95,7 @@ class MemberKernel:
     """
 
     raft_log: RaftLog  # as soon as this member belongs to a cluster
+    _consensus: RawNode | EtcdLog  # the same
 
     def __init__(
         self,
@@ -160,7 +164,7 @@ class MemberKernel:
         self.counters = dict.fromkeys(
             ("leader_changes", "requests_passed_on", "stale_refusals", "untrusted_messages"), 0
         )
-        self.log: Formation | RaftLog
+        self.log: Formation | RaftLog | EtcdLog
         self.group: Group
         if identity.cluster_uuid:
             self._enter_cluster(recovered, snapshot)
@@ -188,6 +192,7 @@ class MemberKernel:
             core_type=self._core_type,
         )
         self.group = self._make_group(self.log, machine)
+        self._consensus = self.raft_log.raft
         self._reconfiguration = Reconfiguration(
             self.raft_log.raft,
             self.group,
@@ -211,7 +216,7 @@ class MemberKernel:
             events=self._events,
         )
 
-    def _make_group(self, log: Formation | RaftLog, machine: Machine) -> Group:
+    def _make_group(self, log: Formation | RaftLog | EtcdLog, machine: Machine) -> Group:
         return Group(
             log,
             machine,
@@ -294,6 +299,9 @@ class MemberKernel:
             self._has_warned = True
             text = f"member {name!r} is not in this node's list of members: a new cluster needs the same list everywhere"
             self.out.say(logging.WARNING, "members.unknown", text, peer=name)
+
+    def _reconfigure(self, now: int) -> None:
+        self._reconfiguration.tick(now)
 
     def _record_disks(self, now: int) -> None:
         for name, disk_id in self.peers.unrecorded_disks():
@@ -467,7 +475,7 @@ class MemberKernel:
         try:
             match request.kind, cbor.decode(request.body):
                 case RequestKind.TRANSFER, [int(term), str(target)]:
-                    results = self._leadership.transfer(self.raft_log.raft, term, target)
+                    results = self._leadership.transfer(self._consensus, term, target)
                 case RequestKind.BACKUP, [int(number), str(name)]:
                     results = self._backups.piece(self.group, self.cluster_uuid, number, name, now)
                 case _:
@@ -542,7 +550,7 @@ class MemberKernel:
             self._close_request = None
             self.session.closed()
         if self.log.is_leader:
-            self._leadership.leave(self.raft_log.raft)
+            self._leadership.leave(self._consensus)
         return not self.log.hand_over()
 
     def fail(self, error: CoordError) -> Effects:
@@ -586,7 +594,7 @@ class MemberKernel:
         self.log.tick(now)
         self.group.tick(now)
         if self.membership.version and self.log.is_leader:
-            self._reconfiguration.tick(now)
+            self._reconfigure(now)
         self.session.tick(now)
         if now >= self.calls.next_ms:
             self.calls.tick(now)
@@ -600,7 +608,7 @@ class MemberKernel:
             self.peers.search()
             self._backups.close(now)
             if self.is_formed and not self._is_closing:
-                self._leadership.review(self.raft_log.raft, now)
+                self._leadership.review(self._consensus, now)
 
     def _tell_status(self, now: int) -> None:
         """Tell the leader this node's wall clock: log time needs those of a quorum. A leader also records new disks."""
@@ -754,7 +762,7 @@ class MemberKernel:
         }
         if not self.has_usable_leader:
             status["problems"] = self.session.why_no_quorum() or log.problems()
-        if not self.is_formed:
+        if isinstance(log, Formation) or not self.is_formed:
             return status
         if status["role"] == "follower" and self.node_id not in self.membership.voters:
             status["role"] = "learner"
@@ -784,7 +792,7 @@ class MemberKernel:
             state={**machine.counters, "state_bytes_max": machine.limits.state_size_bytes_max},
             members=members,
             transactions=self._transactions_status(),
-            counters={**self.counters, **group.counters, **group.service.counters, **self.raft_log.counters},
+            counters={**self.counters, **group.counters, **group.service.counters, **log.counters},
             session_counters=dict(self.session.counters),
         )
         return status

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from coordlib.config import Timing
 from coordlib.errors import ConditionFailed
@@ -21,6 +21,9 @@ from coordlib.node.effects import Effects
 from coordlib.node.profiles import Profiles
 from coordlib.raft import RawNode
 from coordlib.raft.progress import ProgressState
+
+if TYPE_CHECKING:
+    from coordlib.node.etcd.log import EtcdLog
 
 __all__ = ["Leadership", "succession"]
 
@@ -92,7 +95,7 @@ class Leadership:
         if late_ms >= self._stall_ms:
             self._stalls = [*self._stalls, now][-STALLS_MAX:]
 
-    def review(self, raft: RawNode, now: int) -> None:
+    def review(self, raft: RawNode | EtcdLog, now: int) -> None:
         """Once a second: judge this member's fitness. If it leads, and a better member has caught up, hand over."""
         profiles = self._profiles
         is_fit = len(self._stalls) < STALLS_MAX or now - self._stalls[0] > STALLS_MS
@@ -111,12 +114,12 @@ class Leadership:
                 break
         self._committed = raft.commit_index
 
-    def leave(self, raft: RawNode) -> None:
+    def leave(self, raft: RawNode | EtcdLog) -> None:
         """This member is closing, or being removed. If it leads, hand over to the best successor."""
         if not raft.is_transferring and (successors := self._successors(raft)):
             self._begin(raft, successors[0], "this member is leaving")
 
-    def transfer(self, raft: RawNode, term: int, target: str) -> Reply:
+    def transfer(self, raft: RawNode | EtcdLog, term: int, target: str) -> Reply:
         """
         Begin to hand over to `target`, or to the best successor if it is "". Does nothing unless this is `term`.
 
@@ -146,8 +149,10 @@ class Leadership:
             self._begin(raft, target, "a transfer was requested")
         return raft.term, raft.node_id, raft.is_transferring
 
-    def _successors(self, raft: RawNode) -> list[str]:
+    def _successors(self, raft: RawNode | EtcdLog) -> list[str]:
         """The other voters that could take over from this leader at once, the best one first."""
+        if not isinstance(raft, RawNode):
+            return sorted(raft.followers, key=lambda name: self._profiles.of(name).rank, reverse=True)
         ranks = {
             name: (self._rank(raft, name), progress.match)
             for name, progress in raft.progress.items()
@@ -159,13 +164,15 @@ class Leadership:
         }
         return sorted(ranks, key=ranks.__getitem__, reverse=True)
 
-    def _rank(self, raft: RawNode, name: str) -> tuple[tuple[bool, bool, int], int]:
+    def _rank(self, raft: RawNode | EtcdLog, name: str) -> tuple[tuple[bool, bool, int], int]:
         """A member with a higher rank is the better leader. Between equal profiles, the shard's `succession` decides."""
         profile = self._profiles.own if name == raft.node_id else self._profiles.of(name)
-        order = succession(raft.configuration.voters, self._shard, self._shards) if self._shards > 1 else []
+        if self._shards == 1 or not isinstance(raft, RawNode):
+            return profile.rank, 0
+        order = succession(raft.configuration.voters, self._shard, self._shards)
         return profile.rank, len(order) - order.index(name) if name in order else 0
 
-    def _begin(self, raft: RawNode, name: str, reason: str) -> None:
+    def _begin(self, raft: RawNode | EtcdLog, name: str, reason: str) -> None:
         raft.transfer_leadership(name)
         self._out.say(
             logging.INFO, "leader.transfer", f"handing the leadership to {name!r}: {reason}", peer=name

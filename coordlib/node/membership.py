@@ -98,6 +98,11 @@ class Membership:
         else:
             self.learn_disks((seat.name, seat.disk_id) for seat in seats)
 
+    def replace(self, seats: Iterable[Seat]) -> None:
+        """Take the members that etcd lists. From now on, no replicated list is newer."""
+        self.version = 1 << 62
+        self._take(seats)
+
     def learn_disks(self, disks: Iterable[tuple[str, bytes]]) -> bool:
         """Take recorded disks of founding members; b"" is none. Returns whether anything is new."""
         known = self.disks | {name: disk_id for name, disk_id in disks if disk_id and name in self.seats}

@@ -5,7 +5,7 @@ The contract between a group and its consensus: an ordered, durable log with a l
 `RaftLog` keeps it by Raft on the members' own disks. Before there is a cluster, `Formation` stands in: a log without a
 leader.
 
-To add another log, for example one that etcd keeps, make it in `MemberKernel._enter_cluster`. The kernel also gives it
+`EtcdLog` keeps it in etcd. To add another log, make it in `MemberKernel._enter_cluster`. The kernel also gives it
 time, and the messages of other members. `Formation` is the shortest example of all these methods.
 """
 
@@ -40,7 +40,7 @@ class OrderedLog(Protocol):
         last_index: Of the newest entry here, committed or not.
         snapshot_index: The newest snapshot that was saved here stands for all entries up to this one.
         snapshot_size_bytes: Of that snapshot.
-        is_saving_snapshot: `save_snapshot` is still at work.
+        is_saving_snapshot: `save_snapshot` is still at work, or another member saves the snapshots.
         wants_commits: Set by the group: its member wants committed entries at once, for callers who wait for news.
         committed: Entries to apply, in order.
         has_news: Set when any of the following, or the leader, has changed. The group clears it.

@@ -1,0 +1,85 @@
+"""Runs the operations of a member on etcd side by side, each with one request at a time. Sans-I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from coordlib.node.etcd.layout import EtcdGen
+from coordlib.node.etcd.requests import EtcdReply, EtcdRequest, Failed
+
+__all__ = ["NEVER", "Job"]
+
+NEVER: Final = 1 << 62
+RETRY_MS_MIN: Final = 20
+RETRY_MS_MAX: Final = 320
+
+
+class Job:
+    """
+    An operation that is begun whenever it is due. After a failed request it pauses, and begins anew.
+
+    Args:
+        send: Sends a request, and returns its number.
+        due_ms: When to begin; `NEVER`: there is nothing to do.
+        is_long: Do not begin anew, but send the failed request again.
+
+    Attributes:
+        number: Of the request whose reply it waits for; 0: none.
+        problem: Why its last request has failed.
+    """
+
+    def __init__(
+        self,
+        send: Callable[[EtcdRequest], int],
+        due_ms: Callable[[], int],
+        begin: Callable[[], EtcdGen[None]],
+        *,
+        is_long: bool = False,
+    ) -> None:
+        self.number = 0
+        self.problem = ""
+        self._send = send
+        self._due_ms = due_ms
+        self._begin = begin
+        self._is_long = is_long
+        self._running: tuple[EtcdGen[None], EtcdRequest] | None = None
+        self._pause_ms = self._paused_until_ms = 0
+
+    @property
+    def deadline(self) -> int:
+        """When to call `run`."""
+        return NEVER if self.number else max(self._paused_until_ms, 0 if self._running else self._due_ms())
+
+    def run(self) -> None:
+        if self._running is None:
+            self._step(self._begin(), None)
+        else:
+            self.number = self._send(self._running[1])
+
+    def replied(self, reply: EtcdReply, now: int) -> None:
+        assert self._running is not None
+        self.number = 0
+        if isinstance(reply, Failed):
+            if not self._is_long:
+                self.cancel()
+            self.problem = reply.reason
+            self._pause_ms = min(max(2 * self._pause_ms, RETRY_MS_MIN), RETRY_MS_MAX)
+            self._paused_until_ms = now + self._pause_ms
+        else:
+            self._step(self._running[0], reply)
+
+    def cancel(self) -> None:
+        """End the operation. Its last request may still be carried out."""
+        if self._running is not None:
+            self._running[0].close()
+        self._running, self.number, self.problem = None, 0, ""
+
+    def _step(self, operation: EtcdGen[None], reply: EtcdReply | None) -> None:
+        self._running = None
+        try:
+            request = operation.send(reply)
+        except StopIteration:
+            self.problem, self._pause_ms = "", 0
+        else:
+            self._running, self.number = (operation, request), self._send(request)

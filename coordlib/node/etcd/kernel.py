@@ -1,0 +1,126 @@
+"""A member without a disk, whose log is in etcd. Sans-I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final
+
+from coordlib.config import MemberSettings
+from coordlib.errors import UsageError
+from coordlib.eventual.replica import Replica
+from coordlib.machine.commands import COMMANDS, CONDITIONS, WRITES
+from coordlib.machine.limits import Limits
+from coordlib.machine.members import Members
+from coordlib.machine.streams import Streams
+from coordlib.machine.versions import needed_features
+from coordlib.node.etcd.keyring import Keyring
+from coordlib.node.etcd.log import EtcdLog
+from coordlib.node.etcd.peers import EtcdPeers
+from coordlib.node.group import AppliedListener
+from coordlib.node.kernel import MemberKernel
+from coordlib.storage.base import FORMAT_VERSION, DiskIdentity, RecoveredGroup
+from coordlib.storage.memory import MemoryEvents
+from coordlib.wire.keys import ClusterKeys
+
+__all__ = ["EtcdKernel"]
+
+_REFUSALS: Final[dict[type, str]] = {
+    Streams: "event streams need members with disks, and this cluster has its log in etcd. Nothing was changed. Use a "
+    "second cluster with data_dir for streams",
+    Members: "this cluster has its log in etcd, so its members are the processes that run. Nothing was changed. Start "
+    "or stop a process instead",
+}
+_REFUSED: Final = {
+    (sort, declared.number): _REFUSALS[declared.kind]
+    for sort, table in ((0, COMMANDS), (1, CONDITIONS), (2, WRITES))
+    for declared in table.values()
+    if declared.kind in _REFUSALS
+}
+
+
+class EtcdKernel(MemberKernel):
+    """
+    Its effects never concern a disk. `log` has the requests for etcd.
+
+    Args:
+        settings: With this member's name and endpoint.
+
+    Attributes:
+        run_id: Takes the place of the disk id in handshakes.
+    """
+
+    log: EtcdLog
+
+    def __init__(
+        self,
+        settings: MemberSettings,
+        *,
+        keys: ClusterKeys,
+        replica: Replica,
+        random_bytes: Callable[[int], bytes],
+        now: int,
+        limits: Limits | None = None,
+        on_applied: AppliedListener | None = None,
+    ) -> None:
+        self.run_id = random_bytes(16)
+        self._settings = settings
+        self._keyring = Keyring(keys, random_bytes)
+        super().__init__(
+            node_id=settings.node,
+            members={settings.node: settings.endpoint},
+            timing=settings.timing,
+            tuning=settings.tuning,
+            limits=limits or Limits(),
+            # With an id in place of the cluster's, so that it enters at once: `EtcdLog` finds or founds the cluster.
+            identity=DiskIdentity(FORMAT_VERSION, settings.node, self.run_id, settings.cluster, b"etcd", ()),
+            recovered=None,
+            snapshot=(),
+            events=MemoryEvents(),
+            replica=replica,
+            random_bytes=random_bytes,
+            random_ticks=min,
+            now=now,
+            group=settings.group,
+            on_applied=on_applied,
+        )
+
+    def _enter_cluster(self, recovered: RecoveredGroup | None, snapshot: Iterable[bytes]) -> None:
+        machine = self._make_machine(())
+        machine.refused_queries[Streams] = _REFUSALS[Streams]
+        peers = EtcdPeers(self.peers, self._keyring, self.out, self._met)
+        self.log = self._consensus = EtcdLog(
+            self._settings, self._keyring, peers, self.gossip, self.out, machine.begin_restore, self._now
+        )
+        self.group = self._make_group(self.log, machine)
+        self.group.service.check_known = self._check_command
+        self.group.service.operate = self._operate
+
+    @property
+    def cluster_uuid(self) -> bytes:
+        return self._keyring.cluster_uuid
+
+    def _check_command(self, command: bytes) -> None:
+        for feature in needed_features(command, self.group.machine.limits):
+            if feature in _REFUSED:
+                raise UsageError(_REFUSED[feature])
+        self.profiles.check_known(self.group.machine, command)
+
+    def _met(self, name: str) -> None:
+        self._link_up(name)
+        if name == self.log.leader:
+            self.session.leader_changed(name, self._now)
+            self._tell_status(self._now)
+
+    def stranger_messages(self, name: str, route: bytes, messages: Sequence[tuple[int, Any]]) -> None:
+        """Drop them: only etcd says who is a member."""
+
+    def _answers(self, name: str) -> bool:
+        return name == self.node_id or self.can_reach(name)
+
+    def _reconfigure(self, now: int) -> None:
+        """Do nothing: the members have no votes."""
+
+    def has_left(self, now: int) -> bool:
+        if now >= self._close_deadline:
+            return True
+        return self.gossip.is_safe and super().has_left(now) and self.log.leave()

@@ -1,0 +1,599 @@
+"""
+An `OrderedLog` that etcd keeps. Sans-I/O: it emits `requests`, and takes their replies.
+
+A member *looks* at etcd with one linearizable read: who is there, who leads, and the next records. It does so at intervals,
+when its watch reports a change, and after each write that was refused or got no answer. Then it does what is missing::
+
+    no cluster ──found──▶ behind ──load, read──▶ current ──register──▶ follower ──campaign──▶ leader
+
+Invariant: a record is written only if `tail` is the position that its writer has read up to. So the log has no gap and no
+fork, and a request that arrives late or twice changes nothing.
+
+Invariant: `leader` gets a new term only together with the first record of that term. So a leader has read all earlier entries.
+
+Invariant: a leader writes, and confirms reads, only if `leader` still has its value. No safety rests on a clock or on the lease.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NoReturn
+
+from coordlib import cbor
+from coordlib.config import MemberSettings
+from coordlib.errors import NotLeader, Overloaded, StartError, StorageCorrupt
+from coordlib.machine.snapshots import SnapshotSink, SnapshotSource
+from coordlib.node.effects import Effects
+from coordlib.node.etcd.eventual import StoredMaps
+from coordlib.node.etcd.jobs import NEVER, Job
+from coordlib.node.etcd.keyring import Keyring, damaged
+from coordlib.node.etcd.layout import (
+    CLOSED,
+    CLUSTER,
+    LEADER,
+    MEMBERS,
+    PIECE_SIZE_BYTES,
+    RECORDS,
+    REPLICA,
+    STATE,
+    TAIL,
+    Archive,
+    EtcdGen,
+    Leader,
+    Member,
+    Position,
+    record_key,
+)
+from coordlib.node.etcd.peers import EtcdPeers
+from coordlib.node.etcd.records import Backlog, Records
+from coordlib.node.etcd.requests import (
+    Changes,
+    Delete,
+    Equals,
+    EtcdReply,
+    EtcdRequest,
+    Failed,
+    Get,
+    GrantLease,
+    Item,
+    Put,
+    RenewLease,
+    RevokeLease,
+    Txn,
+    Watch,
+)
+from coordlib.node.gossip import SAVE_MS, Gossip
+from coordlib.raft.messages import Entry, EntryKind
+
+__all__ = ["EtcdLog"]
+
+LEASE_SECONDS_MIN: Final = 2
+"""With its default settings, etcd gives no shorter lease."""
+
+LOOK_MS: Final = 500
+BUSY_LOOK_MS: Final = 100
+"""While the log grows, a follower looks so often. It watches the records only if somebody waits for news: that costs more."""
+
+RECORDS_READ_MIN: Final = 8
+RECORDS_READ_MAX: Final = 128
+"""In one look. The number doubles with each answer, and begins anew after a failure: the reply may have been too large."""
+
+
+class EtcdLog:
+    """
+    See `OrderedLog` for what a group uses, and `RaftLog` for what a kernel uses.
+
+    The driver sends what `take_requests` returns, and gives the replies to `replied`.
+    """
+
+    def __init__(
+        self,
+        settings: MemberSettings,
+        keyring: Keyring,
+        peers: EtcdPeers,
+        gossip: Gossip,
+        out: Effects,
+        begin_restore: Callable[[], SnapshotSink],
+        now: int,
+    ) -> None:
+        self.node_id = settings.node
+        self._settings = settings
+        self._keyring = keyring
+        self._peers = peers
+        self._out = out
+        self._begin_restore = begin_restore
+        self._now = now
+        self._piece_size_bytes = min(settings.tuning.chunk_size_bytes, PIECE_SIZE_BYTES)
+        self._records = Records(keyring)
+        self._state = Archive(STATE, keyring, self._piece_size_bytes)
+        self._maps = StoredMaps(Archive(REPLICA, keyring, self._piece_size_bytes), gossip)
+
+        self.term = self.snapshot_index = self.snapshot_size_bytes = 0
+        self.leader = ""
+        self.is_leader = self.wants_commits = self.has_news = False
+        self.is_saving_snapshot = True  # a follower leaves it to the leader
+        self.committed = self._records.committed
+        self.confirmed: list[tuple[object, int]] = []
+        self.failed: list[object] = []
+        self.restored: SnapshotSink | None = None
+        self.counters = dict.fromkeys(
+            ("etcd_requests", "etcd_failures", "etcd_batches", "etcd_snapshots_loaded"), 0
+        )
+        self.peer_up, self.peer_down = peers.peer_up, peers.peer_down
+        self.receive, self.remind = peers.receive, peers.remind
+
+        # Reading.
+        self._look_ms = 0  # when the next look is due
+        self._looked_ms = self._led_ms = now  # when a look was last answered, and when it found a leader
+        self._revision = 0  # of etcd, at the last look
+        self._records_read_max = RECORDS_READ_MIN
+        self._must_load = False
+        self._watch = (0, False)  # its number, and whether it includes the records
+        self._watched: list[Item] = []
+        # Being a member.
+        self._lease = self._renew_ms = 0
+        self._lease_ms = 1000 * max(LEASE_SECONDS_MIN, -(-settings.timing.election_ms_max // 1000))
+        self._has_joined = self._is_leaving = False
+        # Leading.
+        self._guard = Equals(LEADER, b"")
+        self._backlog = Backlog(0, self._piece_size_bytes)
+        self._reads: list[tuple[object, int]] = []
+        self._snapshot: tuple[list[Any], SnapshotSource] | None = None  # notes for the label, and the state
+        self._successor = ""
+        self._maps_ms = 0  # when the eventual maps may be saved next
+        self._maps_owed = 0  # the change of them that must be saved before this leader goes
+
+        self._requests: list[tuple[int, EtcdRequest]] = []
+        self._replies: list[tuple[int, EtcdReply]] = []
+        self._log_job = Job(self._send, self._log_due_ms, self._log_gen)
+        self._lease_job = Job(self._send, self._lease_due_ms, self._lease_gen)
+        self._leader_jobs = (
+            Job(self._send, lambda: 0 if self._reads else NEVER, self._confirm_gen),
+            Job(self._send, lambda: 0 if self._snapshot else NEVER, self._save_gen, is_long=True),
+            Job(self._send, self._maps_due_ms, self._save_maps_gen, is_long=True),
+        )
+        loading = Job(self._send, lambda: 0 if self._must_load else NEVER, self._load_gen, is_long=True)
+        self._jobs = (self._log_job, self._lease_job, loading, *self._leader_jobs)
+
+    # -- for the group -------------------------------------------------------------------------------------
+
+    @property
+    def last_index(self) -> int:
+        return self._backlog.last_index if self.is_leader else self._records.index
+
+    @property
+    def is_handing_over(self) -> bool:
+        return self.is_leader and (self._is_leaving or self._successor != "")
+
+    def propose(self, data: bytes) -> Entry:
+        self._check_leader()
+        if self.is_handing_over:
+            raise Overloaded("the leadership is being handed over; retry")
+        if self._backlog.size_bytes >= self._settings.tuning.uncommitted_size_bytes_max:
+            raise Overloaded("too many writes wait for etcd; back off and retry")
+        return Entry(self.term, self._backlog.add(data), EntryKind.COMMAND, data)
+
+    def confirm_read(self, read: object, *, by_quorum: bool = False) -> None:
+        self._check_leader()
+        # A follower may have read the last batch from etcd, before this leader hears that it is there.
+        self._reads.append((read, self._backlog.sent_index))
+
+    def _check_leader(self) -> None:
+        if not self.is_leader:
+            raise NotLeader(f"{self.node_id!r} does not lead", leader_hint=self.leader)
+
+    def hand_over(self) -> bool:
+        if self.is_leader and not self._successor:
+            self.transfer_leadership(next(iter(self.followers), ""))
+        return self._successor != ""
+
+    def save_snapshot(self, index: int, state: SnapshotSource) -> None:
+        term, position = self._records.end_before(index)
+        self._snapshot, self.is_saving_snapshot = ([index, term, *position], state), True
+
+    # -- for `Leadership` ----------------------------------------------------------------------------------
+
+    @property
+    def is_transferring(self) -> bool:
+        return self.is_handing_over
+
+    @property
+    def commit_index(self) -> int:
+        return self._records.index
+
+    @property
+    def followers(self) -> list[str]:
+        """The members that could take over from this one. Each has caught up before it registered."""
+        return self._peers.connected() if self.is_leader else []
+
+    def transfer_leadership(self, name: str) -> None:
+        if name:
+            self._successor, self._maps_owed = name, self._maps.replica.log.last
+
+    def leave(self) -> bool:
+        """Give up the lease, and with it the name and the leadership. Returns whether nothing is left to wait for."""
+        if not self._is_leaving:
+            self._is_leaving, self._maps_owed = True, self._maps.replica.log.last
+        return not self._lease or self._lease_job.problem != ""
+
+    # -- for the driver and the kernel ---------------------------------------------------------------------
+
+    def take_requests(self) -> list[tuple[int, EtcdRequest]]:
+        requests, self._requests = self._requests, []
+        return requests
+
+    def replied(self, number: int, reply: EtcdReply) -> None:
+        self._replies.append((number, reply))
+
+    def _send(self, request: EtcdRequest) -> int:
+        number = self.counters["etcd_requests"] = self.counters["etcd_requests"] + 1
+        self._requests.append((number, request))
+        return number
+
+    @property
+    def deadline(self) -> int:
+        return min(self._cut_off_ms, *[job.deadline for job in self._jobs])
+
+    @property
+    def _cut_off_ms(self) -> int:
+        """Without an answer of etcd until then, this member knows no leader. Callers then try other members."""
+        return self._looked_ms + LOOK_MS + self._lease_ms if self.leader else NEVER
+
+    def tick(self, now: int) -> None:
+        """Do nothing: `advance` takes the replies before it looks at the time."""
+
+    def advance(self, now: int) -> bool:
+        """
+        Take the replies, and begin what is due. Returns False: it leaves no effects that need another call.
+
+        Raises:
+            StartError, FatalError: This member must stop.
+        """
+        self._now = now
+        replies, self._replies = self._replies, []
+        for number, reply in replies:
+            self._take_reply(number, reply)
+        if now >= self._cut_off_ms:
+            self._become_follower()
+        for job in self._jobs:
+            if now >= job.deadline:
+                job.run()
+        return False
+
+    def _take_reply(self, number: int, reply: EtcdReply) -> None:
+        if isinstance(reply, Failed):
+            self.counters["etcd_failures"] += 1
+            if reply.is_final and not self._has_joined:
+                raise StartError(reply.reason)
+            if number == self._log_job.number:
+                self._look_ms, self._records_read_max = 0, RECORDS_READ_MIN
+        if number != self._watch[0]:
+            for job in self._jobs:
+                if job.number == number:
+                    job.replied(reply, self._now)
+        elif not isinstance(reply, Changes):
+            self._watch = (
+                0,
+                self._watch[1],
+            )  # the next look reads what it has missed, and begins another one
+        elif len(self._watched) < RECORDS_READ_MAX:
+            self._watched += [item for item in reply.items if item.value or item.key < RECORDS]
+        else:
+            self._look_ms = 0
+
+    # -- the log: one request at a time --------------------------------------------------------------------
+
+    def _log_due_ms(self) -> int:
+        if self.is_leader:
+            has_work = bool(self._backlog) or self._may_resign
+        elif self._must_load or len(self.committed) > self._settings.tuning.committed_entries_max:
+            return NEVER
+        else:
+            has_work = self._has_joined and self.wants_commits and not self._watch[1]
+        return 0 if has_work or self._watched else self._look_ms
+
+    def _log_gen(self) -> EtcdGen[None]:
+        if self._watched:
+            self._take_watched()
+        if self._now >= self._look_ms:
+            yield from self._look_gen()
+        else:
+            self._keep_watching(is_renewed=False)
+        if self._backlog:
+            yield from self._append_gen(self.term, self._backlog, (self._guard,))
+        elif self._may_resign:
+            yield from self._resign_gen()
+
+    def _take_watched(self) -> None:
+        """Take the next records. Anything else is a reason to look: no decision rests on the watch."""
+        items, self._watched = self._watched, []
+        for key, value in items:
+            if RECORDS < key < self._records.next_key:
+                continue
+            if not self._look_ms or key != self._records.next_key or not self._take_record(value):
+                self._look_ms = 0
+
+    def _keep_watching(self, *, is_renewed: bool) -> None:
+        has_records = self.wants_commits and not self.is_leader
+        if is_renewed or has_records != self._watch[1]:
+            watch = Watch(CLOSED, REPLICA if has_records else RECORDS, self._revision + 1)
+            self._watch = (self._send(watch), has_records)
+
+    def _take_record(self, value: bytes) -> bool:
+        if not self._records.take(value):
+            return False
+        if self.is_leader and self._records.term == self.term:
+            self._backlog.written()
+        elif self.is_leader:
+            self._become_follower()
+        return True
+
+    def _look_gen(self) -> EtcdGen[None]:
+        records, first = self._records, self._records.position.number + 1
+        self._look_ms = NEVER  # until the reply, unless there is a reason to look again
+        next_records = Get(record_key(first), record_key(first + self._records_read_max))
+        reply = yield Txn((), (Get(CLOSED, RECORDS), next_records, Get(REPLICA), Get(STATE), Get(TAIL)))
+        self._looked_ms, self._revision = self._now, reply.revision
+        self._records_read_max = min(2 * self._records_read_max, RECORDS_READ_MAX)
+        found: dict[bytes, bytes] = dict(reply.items)
+        is_busy = records.next_key in found and not self._watch[1]
+        self._look_ms = min(self._look_ms, self._now + (BUSY_LOOK_MS if is_busy else LOOK_MS))
+        if not (yield from self._check_cluster_gen(found)):
+            return
+        is_current = yield from self._read_gen(found)
+        self._peers.take(found)
+        value = found.get(LEADER, b"")
+        leader = Leader(*cbor.decode(self._keyring.open(LEADER, value))[:3]) if value else Leader()
+        if value:
+            self._led_ms = self._now
+        if not self.is_leader or value != self._guard.value:
+            is_usable = leader.term and leader.name != self.node_id and self._is_registered
+            self._become_follower(leader.name if is_usable else "", leader.term)
+        if not is_current:
+            self._look_ms = 0
+            self._keep_watching(is_renewed=False)
+            return
+        self._keep_watching(is_renewed=not self._watch[0])
+        if self._lease and not self._is_leaving and (yield from self._register_gen(found)):
+            patience_ms = 0 if self._settings.tuning.priority else 2 * LOOK_MS
+            is_free = not value and self._now >= self._led_ms + patience_ms
+            if not self.is_leader and (is_free or leader.run_id == self._peers.run_id):
+                yield from self._campaign_gen(value)
+
+    def _check_cluster_gen(self, found: dict[bytes, bytes]) -> EtcdGen[bool]:
+        """Returns whether etcd has the cluster. If there has never been one, it is founded."""
+        keyring, known = self._keyring, self._keyring.cluster_uuid
+        if CLOSED in found:
+            raise StartError(f"this cluster in etcd is closed: {found[CLOSED].decode(errors='replace')}")
+        if CLUSTER not in found:
+            if known or found:
+                yield from self._close_gen("its keys were deleted", b"")
+            first = (Put(CLUSTER, keyring.first(keyring.random_bytes(16))), Put(TAIL, Position().encode()))
+            self._look_ms = 0
+            if (yield Txn((Equals(CLUSTER, b""), Equals(CLOSED, b"")), first)).is_done:
+                self._out.say(logging.INFO, "cluster.formed", "formed a new cluster in etcd")
+            return False
+        keyring.read(found[CLUSTER])
+        if known not in (b"", keyring.cluster_uuid):
+            raise StorageCorrupt(
+                "this member's cluster was deleted from etcd, and another one has its prefix now. Restart the process to "
+                "join that one"
+            )
+        return True
+
+    def _close_gen(self, cause: str, cluster: bytes) -> EtcdGen[NoReturn]:
+        """etcd has lost data. Leave a note there: members that start later could not notice it."""
+        text = (
+            f"etcd has lost acknowledged writes of this cluster: {cause}. Fencing tokens and ids could repeat, so no member "
+            "runs while the key 'closed' is under its prefix. See docs/etcd.md"
+        )
+        self._become_follower()
+        yield Txn((Equals(CLUSTER, cluster),), (Put(CLOSED, text.encode()), Delete(LEADER)))
+        raise StorageCorrupt(text)
+
+    def _read_gen(self, found: dict[bytes, bytes]) -> EtcdGen[bool]:
+        """Take the records of a look. Returns whether this member has everything now."""
+        records, tail = self._records, Position.decode(found.get(TAIL, b""))
+        is_cut_off = tail.number > records.position.number and records.next_key not in found
+        is_same_history = True
+        if records.index or STATE not in found:  # otherwise the snapshot comes first
+            while is_same_history and records.next_key in found:
+                is_same_history = self._take_record(found[records.next_key])
+        if not is_same_history or (tail.number <= records.position.number and tail != records.position):
+            yield from self._close_gen("an older backup of etcd was restored", found[CLUSTER])
+        self._state.take(found.get(STATE, b""), self._revision)
+        self._maps.archive.take(found.get(REPLICA, b""), self._revision)
+        is_behind = self._saved_index > records.index
+        if is_cut_off and not is_behind:
+            raise damaged(records.next_key)
+        if not is_behind and self.restored is None:
+            self.snapshot_index = self._saved_index
+        self._must_load = (is_behind and (is_cut_off or not records.index)) or not self._maps.is_loaded
+        return tail == records.position and not self._must_load
+
+    @property
+    def _is_registered(self) -> bool:
+        member = self._peers.members.get(self.node_id)
+        return member is not None and (member.run_id, member.lease) == (self._peers.run_id, self._lease)
+
+    def _register_gen(self, found: dict[bytes, bytes]) -> EtcdGen[bool]:
+        """Let etcd know this member and its secrets. Returns whether it did so already."""
+        keyring, peers, key = self._keyring, self._peers, MEMBERS + self.node_id.encode()
+        if peers.namesake is not None:
+            return False
+        if self._is_registered:
+            change = Put(CLUSTER, keyring.revised([member.secret_ids for member in peers.members.values()]))
+            if change.value == keyring.value:
+                self._has_joined = True
+                return True
+        else:
+            member = Member(peers.run_id, self._settings.endpoint, self._lease, keyring.secret_ids)
+            change = Put(key, keyring.seal(key, cbor.encode(member)), self._lease)
+        self._look_ms = 0
+        yield Txn((Equals(CLUSTER, keyring.value), Equals(key, found.get(key, b""))), (change,))
+        return False
+
+    def _append_gen(
+        self, term: int, backlog: Backlog, conditions: Sequence[Equals], *also: Put
+    ) -> EtcdGen[bool]:
+        records = self._records
+        value = records.seal(term, *backlog.next_piece())
+        reply = yield Txn(
+            (*conditions, Equals(TAIL, records.position.encode())),
+            (*also, Put(records.next_key, value), Put(TAIL, records.position.after(value).encode())),
+        )
+        if not reply.is_done:
+            self._look_ms = 0
+            return False
+        self.counters["etcd_batches"] += 1
+        return self._take_record(value)
+
+    # -- leadership ----------------------------------------------------------------------------------------
+
+    def _campaign_gen(self, present: bytes) -> EtcdGen[None]:
+        """Begin a new term. If the reply is lost, the next look finds this member's name, and it begins another one."""
+        term, backlog = self._records.term + 1, Backlog(self._records.index, PIECE_SIZE_BYTES)
+        backlog.add(b"")
+        value = self._keyring.seal(LEADER, cbor.encode(Leader(self.node_id, self._peers.run_id, term)))
+        conditions = (Equals(LEADER, present), Equals(CLUSTER, self._keyring.value), Equals(CLOSED, b""))
+        if (yield from self._append_gen(term, backlog, conditions, Put(LEADER, value, self._lease))):
+            self.term, self.leader, self._guard = term, self.node_id, Equals(LEADER, value)
+            self._backlog = Backlog(self._records.index, self._piece_size_bytes)
+            self.is_leader = self.has_news = True
+            self.is_saving_snapshot = False
+
+    def _become_follower(self, leader: str = "", term: int = 0) -> None:
+        if self.is_leader:
+            for job in self._leader_jobs:
+                job.cancel()
+            if self._snapshot is not None:
+                self._snapshot[1].close()
+            self.failed += [read for read, _ in self._reads]
+            self._reads, self._snapshot, self._successor = [], None, ""
+            self._backlog = Backlog(0, self._piece_size_bytes)
+            self.is_leader, self.is_saving_snapshot = False, True
+        if leader != self.leader or term > self.term:
+            self.leader, self.term, self.has_news = leader, max(term, self.term), True
+
+    @property
+    def _may_resign(self) -> bool:
+        return self.is_handing_over and not self.committed and self._maps.saved >= self._maps_owed
+
+    def _resign_gen(self) -> EtcdGen[None]:
+        """Pass `leader` on to the successor and its lease, so that no other member campaigns."""
+        name, member = self._successor, self._peers.members.get(self._successor)
+        self._become_follower()
+        self._look_ms = 0
+        if member is not None:
+            value = self._keyring.seal(LEADER, cbor.encode(Leader(name, member.run_id)))
+            yield Txn((self._guard,), (Put(LEADER, value, member.lease),))
+
+    def _confirm_gen(self) -> EtcdGen[None]:
+        count = len(self._reads)  # later ones need a later request
+        # With an operation: etcd answers a transaction without any from its local state.
+        reply = yield Txn((self._guard,), (Get(TAIL),))
+        if reply.is_done:
+            self.confirmed += self._reads[:count]
+            del self._reads[:count]
+            self.has_news = True
+        else:
+            self._become_follower()
+            self._look_ms = 0
+
+    # -- the lease -----------------------------------------------------------------------------------------
+
+    @property
+    def _may_revoke(self) -> bool:
+        return self._is_leaving and not self.is_leader and not self._log_job.number
+
+    def _lease_due_ms(self) -> int:
+        if not self._lease:
+            return NEVER if self._is_leaving else 0
+        return 0 if self._may_revoke else self._renew_ms
+
+    def _lease_gen(self) -> EtcdGen[None]:
+        sent_ms = self._now
+        if not self._lease:
+            reply = yield GrantLease(self._lease_ms // 1000)
+            self._lease_ms, self._look_ms = 1000 * reply.ttl_seconds, 0
+        else:
+            reply = yield RevokeLease(self._lease) if self._may_revoke else RenewLease(self._lease)
+        self._lease = reply.lease if reply.ttl_seconds else 0
+        self._renew_ms = sent_ms + self._lease_ms // 4
+
+    # -- snapshots and eventual maps -----------------------------------------------------------------------
+
+    @property
+    def _saved_index(self) -> int:
+        return int(self._state.notes[0]) if self._state.notes else 0
+
+    def _save_gen(self) -> EtcdGen[None]:
+        assert self._snapshot is not None
+        notes, state = self._snapshot
+        # The records since the snapshot before stay: for members that are a little behind, or are loading that one.
+        dropped = [Delete(RECORDS, record_key(self._state.notes[2] + 1))] if self._state.notes else []
+        blocks = iter(lambda: state.next(self._piece_size_bytes), None)
+        if notes[0] > self._saved_index and (
+            yield from self._state.write_gen(self._guard, blocks, notes, dropped)
+        ):
+            self.snapshot_index, self.snapshot_size_bytes = (
+                notes[0],
+                self._state.count * self._piece_size_bytes,
+            )
+            self._out.say(logging.DEBUG, "snapshot.taken", f"snapshot at index {notes[0]}", index=notes[0])
+        else:
+            self._look_ms = 0
+        state.close()
+        self._snapshot, self.is_saving_snapshot = None, False
+
+    def _load_gen(self) -> EtcdGen[None]:
+        if not self._maps.is_loaded:
+            yield from self._maps.load_gen()
+        else:
+            (index, term, *position), sink = self._state.notes, self._begin_restore()
+            if (yield from self._state.read_gen(sink.feed)):
+                self._records.restart(index, term, Position(*position))
+                self.restored, self.snapshot_index, self.has_news = sink, index, True
+                self.counters["etcd_snapshots_loaded"] += 1
+        self._must_load = False
+
+    def _maps_due_ms(self) -> int:
+        return self._maps_ms if self.is_leader and not self._maps.is_current else NEVER
+
+    def _save_maps_gen(self) -> EtcdGen[None]:
+        self._maps_ms = self._now + SAVE_MS
+        if not (yield from self._maps.save_gen(self._guard)):
+            self._look_ms = 0
+
+    # -- for people ----------------------------------------------------------------------------------------
+
+    def problems(self) -> list[str]:
+        problems = list(dict.fromkeys(job.problem for job in self._jobs if job.problem))
+        if (namesake := self._peers.namesake) is not None:
+            problems.append(
+                f"the member at {namesake.endpoint} has the name {self.node_id!r}, so this one waits. If that one has "
+                f"crashed, the name is free after {self._lease_ms // 1000} s. Otherwise give each its own name, or none"
+            )
+        elif not self._has_joined and not problems:
+            problems.append("this member is still reading the log from etcd")
+        elif self.leader and not self.is_leader and self.leader not in self._peers.connected():
+            problems.append(
+                f"there is no connection with the leader {self.leader!r}: members must reach each other at their endpoints"
+            )
+        return problems
+
+    def status(self) -> dict[str, Any]:
+        return {
+            "log": "etcd",
+            "is_formed": self._keyring.cluster_uuid != b"",
+            "problems": self.problems(),
+            "term": self.term,
+            "role": "leader" if self.is_leader else "follower",
+            "leader": self.leader,
+            "commit_index": self._records.index,
+            "first_index": self.snapshot_index + 1,
+            "last_index": self.last_index,
+            "last_term": self._records.term,
+            "snapshot_index": self.snapshot_index,
+        }
