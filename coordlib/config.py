@@ -317,9 +317,17 @@ class MemberSettings:
     tuning: Tuning = field(default_factory=Tuning)
     segment_size_bytes: int = 16 * 1024 * 1024
     group: int = 0  # number of the Raft group, on the wire and on the disk
+    log: str = field(default="", repr=False)  # see `EtcdAddress`; "": the members keep the log
 
     def __post_init__(self) -> None:
         check_name(self.cluster, "cluster")
+        if self.bind is not None:
+            check_endpoint(self.bind, "bind")
+        if self.reads not in ("quorum", "lease"):
+            raise ConfigError(f"reads is 'quorum' or 'lease'; got {self.reads!r}")
+        if self.log != "":
+            self._check_for_etcd()
+            return
         check_name(self.node, "node")
         if not isinstance(self.members, Mapping) or not self.members:
             raise ConfigError(
@@ -343,10 +351,6 @@ class MemberSettings:
                 f"node {self.node!r} is not among the members ({', '.join(sorted(self.members))}): add it, or attach "
                 "without a vote by coordlib.connect(...)"
             )
-        if self.bind is not None:
-            check_endpoint(self.bind, "bind")
-        if self.reads not in ("quorum", "lease"):
-            raise ConfigError(f"reads is 'quorum' or 'lease'; got {self.reads!r}")
         if self.data_dir is None and len(self.members) > 1:
             raise ConfigError(
                 "data_dir is missing: a member keeps its vote and its log there, and loses acknowledged writes without. "
@@ -354,6 +358,23 @@ class MemberSettings:
             )
         if self.data_dir is not None and (not isinstance(self.data_dir, str) or not self.data_dir):
             raise ConfigError(f"data_dir is a path; got {self.data_dir!r}")
+
+    def _check_for_etcd(self) -> None:
+        """`node` and `members` may be empty. The driver then chooses a name and an endpoint."""
+        EtcdAddress.parse(self.log, self.cluster)
+        if self.data_dir is not None or self.bootstrap:
+            raise ConfigError(
+                "a member with its log in etcd has neither data_dir nor bootstrap: remove them. If the directory has a "
+                "cluster, take it to etcd with `coordlib move` first"
+            )
+        if self.node != "":
+            check_name(self.node, "node")
+        if not isinstance(self.members, Mapping) or (self.members and self.node not in self.members):
+            raise ConfigError(
+                "with the log in etcd, members only tells the endpoint of this member: give {node: endpoint}, or leave it out"
+            )
+        if self.members:
+            check_endpoint(self.endpoint, f"the endpoint of member {self.node!r}")
 
     @property
     def endpoint(self) -> str:

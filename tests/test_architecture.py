@@ -83,6 +83,8 @@ PURE = [
             "ordered_log",
             "own_disk",
             "raft_log",
+            *("etcd/eventual", "etcd/jobs", "etcd/kernel", "etcd/keyring", "etcd/layout"),
+            *("etcd/log", "etcd/peers", "etcd/records", "etcd/requests"),
             "effects",
             "links",
         )

@@ -51,7 +51,7 @@ def test_the_wheel_has_what_applications_test_with() -> None:
         checkers checkers.explanation checkers.linearizability checkers.models checkers.reduction checkers.search
         suites suites.storage suites.transport
         simulation simulation.application simulation.choices simulation.contents simulation.decisions
-        simulation.fault_kinds simulation.faults simulation.invariants simulation.loop simulation.marks
+        simulation.etcd simulation.fault_kinds simulation.faults simulation.invariants simulation.loop simulation.marks
         simulation.model simulation.network simulation.plain simulation.processes simulation.standard
         simulation.surroundings simulation.threads simulation.world simulation.configurations simulation.lock_model
     """

@@ -15,7 +15,7 @@ from coordlib.config import Tuning
 from coordlib.raft import RaftConfig
 from coordlib.testing.simulation import campaign
 from coordlib.testing.simulation.choices import Choices, Stream
-from coordlib.testing.simulation.fault_kinds import FAULT_KINDS
+from coordlib.testing.simulation.fault_kinds import ETCD_KINDS, FAULT_KINDS
 from coordlib.testing.simulation.plan import SAFETY_MS, Reduction, draw_plan, loaded_plan
 from coordlib.testing.simulation.surroundings import ClockProfile, DiskProfile, NetworkProfile
 from coordlib.testing.simulation.workload import SERVICES
@@ -101,7 +101,7 @@ def test_plans_are_varied() -> None:
     assert {plan.clients for plan in PLANS} == {0, 1, 2, 3}
     assert {plan.is_sealed for plan in PLANS} == {plan.reads_by_lease for plan in PLANS} == {True, False}
     assert {plan.clock.is_bounded(1) for plan in PLANS} == {True, False}
-    assert {fault.kind for plan in PLANS for fault in plan.faults} == set(FAULT_KINDS)
+    assert {fault.kind for plan in PLANS for fault in plan.faults} == {*FAULT_KINDS, *ETCD_KINDS}
     for name in ("corrupt_chance", "duplicate_chance", "replay_chance"):
         shares = [bool(getattr(plan.network, name)) for plan in PLANS]
         assert 0.3 < sum(shares) / len(shares) < 0.7, name

@@ -11,7 +11,7 @@ fork, and a request that arrives late or twice changes nothing.
 
 Invariant: `leader` gets a new term only together with the first record of that term. So a leader has read all earlier entries.
 
-Invariant: a leader writes, and confirms reads, only if `leader` still has its value. No safety rests on a clock or on the lease.
+Invariant: a leader writes, and confirms reads, only if `leader` still has its value. No safety rests on clocks or leases.
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ class EtcdLog:
             ("etcd_requests", "etcd_failures", "etcd_batches", "etcd_snapshots_loaded"), 0
         )
         self.peer_up, self.peer_down = peers.peer_up, peers.peer_down
-        self.receive, self.remind = peers.receive, peers.remind
+        self.receive = peers.receive
 
         # Reading.
         self._look_ms = 0  # when the next look is due
@@ -141,6 +141,7 @@ class EtcdLog:
         self._reads: list[tuple[object, int]] = []
         self._snapshot: tuple[list[Any], SnapshotSource] | None = None  # notes for the label, and the state
         self._successor = ""
+        self._reached_ms = now  # when this member last followed, or reached half of the members
         self._maps_ms = 0  # when the eventual maps may be saved next
         self._maps_owed = 0  # the change of them that must be saved before this leader goes
 
@@ -239,6 +240,18 @@ class EtcdLog:
     def _cut_off_ms(self) -> int:
         """Without an answer of etcd until then, this member knows no leader. Callers then try other members."""
         return self._looked_ms + LOOK_MS + self._lease_ms if self.leader else NEVER
+
+    def remind(self) -> None:
+        """Once a second. etcd keeps a leader that most members cannot reach, so that leader hands over by itself."""
+        peers = self._peers
+        peers.remind()
+        missed = sorted(peers.members.keys() - {self.node_id, *peers.connected()})
+        if not self.is_leader or 2 * len(missed) <= len(peers.members):
+            self._reached_ms = self._now
+        elif self._now - self._reached_ms >= 2 * self._lease_ms:  # crashed members are gone by then
+            text = f"this member cannot reach {', '.join(missed)}, so it hands over the leadership"
+            self._out.say(logging.WARNING, "leader.transfer", text)
+            self.transfer_leadership(missed[self.term % len(missed)])
 
     def tick(self, now: int) -> None:
         """Do nothing: `advance` takes the replies before it looks at the time."""

@@ -9,9 +9,11 @@ from typing import Final, NamedTuple
 from coordlib.testing.simulation.choices import Stream
 
 __all__ = [
+    "ETCD_KINDS",
     "FAULT_KINDS",
     "FORMING_KINDS",
     "LEADER_KINDS",
+    "RAFT_KINDS",
     "SPOILING_KINDS",
     "Fault",
     "draw_fault",
@@ -116,6 +118,22 @@ FAULT_KINDS: Final[dict[str, _Kind]] = {
 SPOILING_KINDS: Final = frozenset({"bit_rot", "latent_rot", "wipe", "swap", "old_copy"})
 """After these faults, a report of a damaged, wiped or outdated disk is correct."""
 
+RAFT_KINDS: Final = SPOILING_KINDS | (
+    {"fsync_fails", "write_fails", "read_fails", "disk_full", "slow_disk"}
+    | {"crash_at_start", "mute_leaders", "return_leader"}
+)
+"""These need members that keep the log themselves."""
+
+ETCD_KINDS: Final[dict[str, _Kind]] = {
+    "etcd_down": _Kind("etcd has no quorum", 200, 6000),
+    "etcd_full": _Kind("etcd refuses to store anything", 200, 4000),
+    "etcd_lossy": _Kind("requests to etcd fail, and many are carried out later", 1000, 10_000),
+    "etcd_cut": _Kind("a member gets no answers from etcd", 200, 8000),
+    "etcd_compacts": _Kind("etcd compacts its history, and ends all watches", 0, 0),
+    "etcd_ends_lease": _Kind("etcd ends the lease of the leader too early", 0, 0),
+}
+"""They take the place of `RAFT_KINDS` if the log is in etcd."""
+
 FORMING_KINDS: Final = frozenset(
     {
         "isolate_member",
@@ -193,7 +211,7 @@ def draw_faults(
 
 def draw_fault(stream: Stream, kind: str, at_ms: int) -> Fault:
     """Draw the target, duration and strength of a fault."""
-    low, high = FAULT_KINDS[kind].duration_ms_min, FAULT_KINDS[kind].duration_ms_max
+    _, low, high, *_ = FAULT_KINDS.get(kind) or ETCD_KINDS[kind]
     pick, draw, strength = stream.randrange(1 << 30), stream.random(), stream.random()
     duration = round(low * (high / low) ** draw) if low else 0
     return Fault(at_ms, kind, pick, duration, round(strength, 4))

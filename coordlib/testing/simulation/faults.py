@@ -559,7 +559,7 @@ class FaultInjector:
 
     def _hand_over(self, fault: Fault, chance: Stream, target: MemberProcess) -> bool:
         raft = target.raft
-        if raft is None or not raft.transfer_leadership():
+        if not (target.kernel.log.hand_over() if raft is None else raft.transfer_leadership()):
             return False
         target.wake()
         return True

@@ -619,7 +619,7 @@ class Invariants:
         name = process.name
         self._lives[name].commands.append(index)
         # Record the commit now, because the entry may be compacted at the end of the turn.
-        self._note_committed(name, process.raft.term, entry)
+        self._note_committed(name, process.raft.term if process.raft else entry.term, entry)
         outcome = self._outcomes.get(index)
         if process.machine._snapshots:
             opcode = parts_of(commands.unpack_entry(entry.data)[-1])[0]

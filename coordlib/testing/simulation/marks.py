@@ -47,6 +47,8 @@ SOMETIMES: dict[str, str] = {
     "voters_all_exchanged": "a change of members kept none of the voters",
     "joint_ended_by_another_leader": "one leader began joint consensus, and another one ended it",
     "removed_member_told": "a removed or replaced member heard of that, and stopped",
+    "etcd_snapshot_loaded": "a new member began with a snapshot from etcd",
+    "etcd_fell_behind": "a running member needed records that were dropped from etcd",
     "map_ceased": "the last key of a map was removed",
     "map_came_back": "a map that had been empty got a key again",
     "tx_decided_out_of_order": "a transaction was decided after one that had begun later",

@@ -15,8 +15,10 @@ from coordlib.config import Timing, Tuning
 from coordlib.machine.limits import Limits
 from coordlib.testing.simulation.choices import Choices, Stream
 from coordlib.testing.simulation.fault_kinds import (
+    ETCD_KINDS,
     FAULT_KINDS,
     FORMING_KINDS,
+    RAFT_KINDS,
     SPOILING_KINDS,
     Fault,
     draw_fault,
@@ -35,6 +37,8 @@ FORMING_MS = 4_000
 SEPARATE_FOUNDERS_SHARE = 0.1
 OPEN_SNAPSHOTS_SHARE = 0.15
 OPERATOR_SHARE = 0.2
+ETCD_LAST_DIGIT = 7  # of the seeds whose log is in etcd
+ETCD_FAULTS = 8
 RARE_FAULTS: Final = {"mute_leaders": (0.2, 1), "return_leader": (0.2, 4)}
 """
 Faults that are added to a share of the plans, and how many.
@@ -115,6 +119,7 @@ class Plan:
     forming_faults: tuple[Fault, ...] = ()  # before the cluster is formed
     bootstrap: tuple[str, ...] = ()  # members that start with `bootstrap=True`
     has_operator: bool = False  # who changes the members
+    has_etcd: bool = False  # which keeps the log
     is_sealed: bool = False
     reads_by_lease: bool = False
     segment_size_bytes: int = 64 * 1024
@@ -206,6 +211,8 @@ def draw_plan(seed: int) -> Plan:
     )
     plan = _keep_snapshots_open(Choices(seed).stream("open snapshots"), plan)
     plan = _add_rare_faults(Choices(seed).stream("rare faults"), plan)
+    if seed % 10 == ETCD_LAST_DIGIT:
+        return _move_to_etcd(Choices(seed).stream("etcd plan"), plan)
     plan = _add_operator(Choices(seed).stream("has operator"), plan)
     return _separate_founders(Choices(seed).stream("founders"), plan)
 
@@ -231,6 +238,19 @@ def _add_rare_faults(chance: Stream, plan: Plan) -> Plan:
                 draw_fault(chance, kind, chance.randint(FAULTS_FROM_MS, SAFETY_MS)) for _ in range(count)
             ]
     return replace(plan, faults=tuple(sorted(faults)))
+
+
+def _move_to_etcd(chance: Stream, plan: Plan) -> Plan:
+    """Keep the log in etcd. Then there are other faults, and no streams."""
+    faults = [fault for fault in plan.faults if fault.kind not in RAFT_KINDS]
+    faults += [
+        draw_fault(chance, chance.choice(list(ETCD_KINDS)), chance.randint(FAULTS_FROM_MS, SAFETY_MS))
+        for _ in range(ETCD_FAULTS)
+    ]
+    weights = {**plan.load.weights, "journals": 0.0}
+    return replace(
+        plan, has_etcd=True, faults=tuple(sorted(faults)), load=replace(plan.load, weights=weights)
+    )
 
 
 def _add_operator(chance: Stream, plan: Plan) -> Plan:
@@ -347,5 +367,6 @@ def loaded_plan(seed: int) -> Plan:
         load=replace(plan.load, operations_per_second=50),
         faults=draw_faults(chance, members=5, clients=2, from_ms=FAULTS_FROM_MS, to_ms=SAFETY_MS),
         has_operator=False,
+        has_etcd=False,
         is_sealed=False,
     )

@@ -63,6 +63,7 @@ __all__ = [
     "Operation",
     "Process",
     "SimulatedProcess",
+    "cluster_keys",
 ]
 
 WALL_MS = 1_800_000_000_000  # later than the epoch of every id layout
@@ -71,7 +72,7 @@ QUORUM_SHARE = 0.3  # the share of members that read by quorum, while others rea
 
 
 @lru_cache(maxsize=1)
-def _keys() -> ClusterKeys:
+def cluster_keys() -> ClusterKeys:
     return ClusterKeys.from_secrets((generate_secret(bytes),), CLUSTER)
 
 
@@ -363,7 +364,7 @@ class SimulatedProcess(Driver):
         make = Links if self.world.is_sealed else PlainLinks
         links = make(
             self.transport,
-            _keys(),
+            cluster_keys(),
             identity,
             self._kernel,
             random_bytes=self.chance.randbytes,

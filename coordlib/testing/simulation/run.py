@@ -14,6 +14,7 @@ import zlib
 from collections import Counter
 from collections.abc import Generator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from coordlib.api.locks import _LockBase
@@ -23,6 +24,9 @@ from coordlib.node.request import Request
 from coordlib.testing.history import HistoryWriter
 from coordlib.testing.simulation import marks, workload
 from coordlib.testing.simulation.choices import Choices
+from coordlib.testing.simulation.etcd import SimulatedEtcd
+from coordlib.testing.simulation.etcd_faults import EtcdFaultInjector
+from coordlib.testing.simulation.etcd_invariants import EtcdInvariants
 from coordlib.testing.simulation.fault_kinds import SPOILING_KINDS, Fault
 from coordlib.testing.simulation.faults import FaultInjector
 from coordlib.testing.simulation.invariants import Invariants, Violation
@@ -134,7 +138,8 @@ class _Run:
             segment_size_bytes=plan.segment_size_bytes,
         )
         self.are_clocks_bounded = self.world.are_clocks_bounded
-        self.invariants = Invariants(
+        etcd = self.world.etcd = SimulatedEtcd(self.world) if plan.has_etcd else None
+        self.invariants = (Invariants if etcd is None else partial(EtcdInvariants, etcd))(
             list(self.world.members),
             self.marks,
             are_clocks_bounded=self.are_clocks_bounded,
@@ -143,7 +148,7 @@ class _Run:
         self.world.observer = self.invariants
         self.history = history
         self.workload = Workload(self.world, plan.load, history=self.history, marks=self.marks)
-        self.injector = FaultInjector(
+        self.injector = (FaultInjector if etcd is None else EtcdFaultInjector)(
             self.world,
             plan.faults,
             on_restart=self.workload.start,
@@ -283,7 +288,7 @@ class _Run:
             and len({process.machine.applied_index for process in members}) == 1
             and members[0].machine.applied_index >= self.invariants.committed_max
             # A request may arrive late and be proposed after its caller has given up.
-            and not any(p.raft and p.raft.last_index > p.machine.applied_index for p in members)
+            and not any(p.kernel.log.last_index > p.machine.applied_index for p in members)
             # The sessions of ended processes have expired, and with them their locks and waiters.
             and len(members[0].machine.sessions) <= sum(p.is_up for p in world.processes.values())
             # Background work, such as a release after a timeout, has ended.
@@ -390,9 +395,9 @@ class _Run:
         lines = []
         for process in self.world.processes.values():
             line = f"{process.name}: {'up' if process.is_up else 'down'}"
-            if isinstance(process, MemberProcess) and process.raft is not None:
-                raft, applied = process.raft, process.machine.applied_index
-                line += f", {raft.role.name.lower()} of term {raft.term}, applied {applied}/{raft.last_index}"
+            if isinstance(process, MemberProcess) and process.kernel.is_formed:
+                log, applied = process.kernel.log, process.machine.applied_index
+                line += f", {log.status()['role']} of term {log.term}, applied {applied}/{log.last_index}"
             session = process._kernel.session
             lines.append(
                 f"{line}, session {session.view.session_id}, {session.pending_count} pending requests"

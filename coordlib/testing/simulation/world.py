@@ -14,6 +14,7 @@ from typing import Self
 
 from coordlib.errors import CoordError
 from coordlib.testing.disk import CrashNow
+from coordlib.testing.simulation.etcd import EtcdProcess, SimulatedEtcd
 from coordlib.testing.simulation.network import Network
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
 from coordlib.testing.simulation.surroundings import ClockProfile, DiskProfile, NetworkProfile
@@ -25,6 +26,7 @@ class World(Network):
     """A network with its processes."""
 
     processes: dict[str, Process]
+    etcd: SimulatedEtcd | None = None  # set before the first start: it keeps the log
 
     def __enter__(self) -> Self:
         return self
@@ -50,6 +52,9 @@ class World(Network):
             CoordError: The error of the production code. The disk is released.
             CrashNow: A planned crash happened during the start.
         """
+        if self.etcd is not None:
+            self.processes[name] = EtcdProcess(self, name, self.etcd)
+            return self.member(name)
         disk = self.disks[name]
         try:
             process = MemberProcess(

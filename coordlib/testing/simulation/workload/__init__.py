@@ -167,7 +167,9 @@ class Workload:
         self._site = Site(world, load, history=history, marks=marks)
         self._world = world
         self._load = load
-        self._services = [service(self._site) for service in SERVICES]
+        self._services = [
+            service(self._site) for service in SERVICES if not (world.etcd and service is Journals)
+        ]
         self._checked = [s for s in self._services if type(s).check is not Service.check]
         self._used_services = [s for s in self._services if load.weights.get(s.name, 0) > 0]
         self._weight_sums = list(accumulate(load.weights[s.name] for s in self._used_services))

@@ -5,14 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, cast
 
+from coordlib import cbor
 from coordlib.api.base import Runner
 from coordlib.api.codec import decode_value, encode_key
 from coordlib.api.eventual import EventualMap
 from coordlib.eventual.replica import Contents, Replica
 from coordlib.eventual.strategies import STRATEGIES, Causal, Counter, Strategy
+from coordlib.node.etcd.keyring import Keyring
+from coordlib.node.etcd.layout import CLUSTER, REPLICA, Archive
 from coordlib.node.request import OpGen
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.etcd import SimulatedEtcd
 from coordlib.testing.simulation.processes import Process
 from coordlib.testing.simulation.workload.site import Outcome, Service, Site, Task, Worker
 
@@ -164,6 +168,8 @@ class Replicas(Service):
         """Note which flushed writes are on a disk, and drop those that no process has any more."""
         world = self.site.world
         disks = [{place: state for place, (_, state) in disk.maps.items()} for disk in world.disks.values()]
+        if world.etcd is not None:
+            disks = [_stored(world.etcd)]
         running = [dict(_contents(member)) for member in world.up_members if member is not ended]
         left = []
         for place, state in self._flushed:
@@ -262,6 +268,17 @@ def _contents(process: Process) -> Iterator[tuple[Place, bytes]]:
     for id, contents in process.replica.maps.items():
         for key, (state, _) in contents.entries.items():
             yield (id, key), state
+
+
+def _stored(etcd: SimulatedEtcd) -> dict[Place, bytes]:
+    blocks: list[bytes] = []
+    if REPLICA in etcd.values:
+        keyring = Keyring(etcd.keys, bytes)
+        keyring.read(etcd.values[CLUSTER])
+        archive = Archive(REPLICA, keyring)
+        archive.take(etcd.values[REPLICA], etcd.revision)
+        etcd.run(archive.read_gen(blocks.append))
+    return {(id, key): state for block in blocks for id, key, state in cbor.decode(block)}
 
 
 def _has(copy: dict[Place, bytes], place: Place, state: bytes) -> bool:

@@ -1,0 +1,273 @@
+"""
+A simulated etcd, and the members that keep their log in it.
+
+It is one linearizable store: etcd's own consensus is trusted. Around it everything happens that a client of etcd can see.
+Requests and replies are lost, requests arrive after their timeout, leases end early, and watches lag or are compacted.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import Callable
+from typing import Any, Final
+
+from coordlib.config import MemberSettings
+from coordlib.node.disk import DiskAgent
+from coordlib.node.etcd.kernel import EtcdKernel
+from coordlib.node.etcd.layout import EtcdGen
+from coordlib.node.etcd.requests import (
+    Changes,
+    Delete,
+    EtcdReply,
+    EtcdRequest,
+    Failed,
+    Get,
+    GrantLease,
+    Item,
+    Lease,
+    Put,
+    RenewLease,
+    Txn,
+    TxnReply,
+    Watch,
+)
+from coordlib.storage.memory import MemoryStorage
+from coordlib.testing.simulation.model import Violation
+from coordlib.testing.simulation.network import Network
+from coordlib.testing.simulation.plain import CLUSTER
+from coordlib.testing.simulation.processes import MemberProcess, cluster_keys
+
+__all__ = ["EtcdProcess", "SimulatedEtcd"]
+
+REQUEST_SIZE_BYTES_MAX: Final = 1536 * 1024
+OPERATIONS_MAX: Final = 128
+TIMEOUT_MS: Final = 1000
+LATE_MS_MAX: Final = 3000
+
+
+class SimulatedEtcd:
+    """
+    Attributes:
+        values: By key.
+        keys: The secrets of members that start from now on.
+        on_commit: Sees the changes of each transaction.
+        down_until_ms: Until then it has no quorum. It answers nothing, and ends no lease.
+        full_until_ms: Until then it refuses to store anything.
+        loss: Member -> until when, and which share of its requests and replies is lost or late.
+    """
+
+    def __init__(self, world: Network) -> None:
+        self.values: dict[bytes, bytes] = {}
+        self.keys = cluster_keys()
+        self.on_commit: Callable[[list[Item]], None] = lambda items: None
+        self.revision = 1
+        self._world = world
+        self._chance = world.choices.stream("etcd")
+        self._sorted: list[bytes] = []
+        self._leases: dict[int, tuple[int, int]] = {}  # TTL in seconds, and when it was last renewed
+        self._lease_of: dict[bytes, int] = {}
+        self._history: list[list[Item]] = []  # of the latest revisions
+        self._watches: dict[EtcdProcess, tuple[int, Watch]] = {}
+        self.down_until_ms = self.full_until_ms = 0
+        self.loss: dict[str, tuple[int, float]] = {}
+
+    def heal(self) -> None:
+        self.down_until_ms, self.full_until_ms = min(self.down_until_ms, self._world.now), 0
+        self.loss.clear()
+
+    # -- the way there and back
+
+    def send(self, process: EtcdProcess, number: int, request: EtcdRequest) -> None:
+        world, chance = self._world, self._chance
+        delay_ms = process.lag_ms + 1 + world.delay()
+        if self._is_lost(process):
+            world.after(
+                chance.choice((1, TIMEOUT_MS)), process.replied, number, Failed("etcd does not answer")
+            )
+            if not isinstance(request, Watch) and chance.random() < 0.7:
+                world.after(delay_ms + int(LATE_MS_MAX ** chance.random()), self._arrive_unanswered, request)
+        elif isinstance(request, Watch):
+            world.after(delay_ms, self._watch, process, number, request)
+        else:
+            world.after(delay_ms, self._arrive, process, number, request)
+
+    def _is_lost(self, process: EtcdProcess) -> bool:
+        until_ms, share = self.loss.get(process.name, (0, 0.0))
+        now = self._world.now
+        return now < self.down_until_ms or (now < until_ms and self._chance.random() < share)
+
+    def _arrive(self, process: EtcdProcess, number: int, request: EtcdRequest) -> None:
+        self._world.after(self._world.delay(), process.replied, number, self.carry_out(request))
+
+    def _arrive_unanswered(self, request: EtcdRequest) -> None:
+        if self._world.now >= self.down_until_ms:
+            self.carry_out(request)
+
+    # -- the store
+
+    def carry_out(self, request: EtcdRequest) -> Any:
+        """Return the reply to any request but a watch."""
+        assert not isinstance(request, Watch)
+        if isinstance(request, Txn):
+            return self._transact(request)
+        if isinstance(request, GrantLease):
+            lease = self._world.next_serial()
+            self._leases[lease] = (request.ttl_seconds, self._world.now)
+            self._expire(lease)
+            return Lease(lease, request.ttl_seconds)
+        if isinstance(request, RenewLease) and request.lease in self._leases:
+            ttl_seconds, _ = self._leases[request.lease]
+            self._leases[request.lease] = (ttl_seconds, self._world.now)
+            return Lease(request.lease, ttl_seconds)
+        self._revoke(request.lease)
+        return Lease(request.lease, 0)
+
+    def run(self, operation: EtcdGen[Any]) -> Any:
+        """Carry out a whole operation at once, and return its result."""
+        reply = None
+        try:
+            while True:
+                reply = self.carry_out(operation.send(reply))
+        except StopIteration as stop:
+            return stop.value
+
+    def _transact(self, txn: Txn) -> EtcdReply:
+        puts = [operation for operation in txn.operations if isinstance(operation, Put)]
+        size_bytes = sum(len(put.key) + len(put.value) for put in puts)
+        if size_bytes > REQUEST_SIZE_BYTES_MAX or len(txn.operations) > OPERATIONS_MAX:
+            raise Violation(
+                "request limit", f"a request has {size_bytes} bytes and {len(txn.operations)} operations"
+            )
+        if puts and self._world.now < self.full_until_ms:
+            return Failed("etcd is full")
+        if any(self.values.get(key, b"") != value for key, value in txn.conditions):
+            return TxnReply(self.revision, False, ())
+        if any(put.lease and put.lease not in self._leases for put in puts):
+            return Failed("the lease has ended")
+        found: list[Item] = []
+        changes: list[Item] = []
+        for operation in txn.operations:
+            if isinstance(operation, Get):
+                found += [Item(key, self.values[key]) for key in self._sorted[self._range(operation)]]
+            elif isinstance(operation, Put):
+                if operation.key not in self.values:
+                    insort(self._sorted, operation.key)
+                self.values[operation.key], self._lease_of[operation.key] = operation.value, operation.lease
+                changes.append(Item(operation.key, operation.value))
+            else:
+                for key in self._sorted[self._range(operation)]:
+                    del self.values[key], self._lease_of[key]
+                    changes.append(Item(key, b""))
+                del self._sorted[self._range(operation)]
+        if changes:
+            self.revision += 1
+            self._history.append(changes)
+            self.on_commit(changes)
+            for process in list(self._watches):
+                self._tell(process, changes)
+        return TxnReply(self.revision, True, tuple(found))
+
+    def _range(self, keys: Get | Delete) -> slice:
+        return slice(
+            bisect_left(self._sorted, keys.key), bisect_left(self._sorted, keys.end or keys.key + b"\0")
+        )
+
+    # -- leases
+
+    def _expire(self, lease: int) -> None:
+        if lease in self._leases:
+            ttl_seconds, renewed_ms = self._leases[lease]
+            left_ms = max(renewed_ms, self.down_until_ms) + 1000 * ttl_seconds - self._world.now
+            if left_ms > 0:
+                self._world.after(min(left_ms, 1000 * ttl_seconds), self._expire, lease)
+            else:
+                self._revoke(lease)
+
+    def _revoke(self, lease: int) -> None:
+        if self._leases.pop(lease, None):
+            self._transact(Txn((), tuple(Delete(key) for key, own in self._lease_of.items() if own == lease)))
+
+    def end_lease_of(self, key: bytes) -> None:
+        self._revoke(self._lease_of.get(key, 0))
+
+    # -- watches
+
+    def compact(self) -> None:
+        """Forget all earlier revisions, and end all watches as if they lagged."""
+        self._history.clear()
+        for process in list(self._watches):
+            self._end_watch(process)
+
+    def _watch(self, process: EtcdProcess, number: int, watch: Watch) -> None:
+        self._watches[process] = max(self._watches.get(process, (0, watch)), (number, watch))
+        skipped = len(self._history) - (self.revision + 1 - watch.revision)
+        if skipped < 0:
+            self._end_watch(process)
+        elif self._watches[process][0] == number:
+            self._tell(process, [item for changes in self._history[skipped:] for item in changes])
+
+    def _tell(self, process: EtcdProcess, changes: list[Item]) -> None:
+        number, watch = self._watches[process]
+        items = tuple(item for item in changes if watch.key <= item.key < watch.end)
+        if not process.is_up or (items and self._is_lost(process)):
+            self._end_watch(process)
+        elif items:
+            process.watched_ms = max(process.watched_ms, self._world.now + self._world.delay())
+            self._world.at(process.watched_ms, process.replied, number, Changes(items))
+
+    def _end_watch(self, process: EtcdProcess) -> None:
+        number, _ = self._watches.pop(process)
+        self._world.after(TIMEOUT_MS, process.replied, number, Failed("the watch has ended"))
+
+
+class EtcdProcess(MemberProcess):
+    """A member whose log is in etcd. It does not use its disk."""
+
+    kernel: EtcdKernel
+
+    def __init__(self, world: Network, name: str, etcd: SimulatedEtcd) -> None:
+        self._begin(world, name)
+        self.fs = world.disks[name]
+        self.watched_ms = 0  # when the last changes of its watch arrive
+        self._etcd = etcd
+        settings = MemberSettings(
+            cluster=CLUSTER,
+            node=name,
+            members={name: world.members[name]},
+            secrets=(),
+            data_dir=None,
+            timing=self.timing,
+            tuning=self.tuning,
+        )
+        self.kernel = self._kernel = EtcdKernel(
+            settings,
+            keys=etcd.keys,
+            replica=self._replica,
+            random_bytes=self.chance.randbytes,
+            now=self.clock(),
+            limits=world.limits,
+            on_applied=self._applied,
+        )
+        self._storage = MemoryStorage(node_id=name, cluster_name=CLUSTER, new_disk_id=self.kernel.run_id)
+        self._disk = DiskAgent(self._storage, 0)
+        self.transport.bind(settings.endpoint)
+        self._links = self._make_links(True, self.kernel.run_id)
+        if self.observer is not None:
+            self.observer.started(self, None)
+        self.kernel.open_session(self.clock())
+        self._replica.wake = self.wake
+        self.wake()
+
+    @property
+    def transfers(self) -> int:
+        return 0
+
+    def _carry_out(self, kernel: Any, now: int) -> None:
+        super()._carry_out(kernel, now)
+        for number, request in kernel.log.take_requests():
+            self.count_effect()
+            self._etcd.send(self, number, request)
+
+    def replied(self, number: int, reply: EtcdReply) -> None:
+        self.kernel.log.replied(number, reply)
+        self.wake()

@@ -1,0 +1,125 @@
+"""
+The invariants of a cluster whose log is in etcd. They read what etcd commits, and so do not rely on the members.
+
+These take the place of those about Raft and disks. All others hold as they are.
+
+====================  ==============================================================================================
+one log               each record follows the last one, and each entry the last one
+guarded write         a record is written only while `leader` has its term
+election safety       each term begins once, after all earlier ones, and only its member leads it
+commit safety         a member applies only entries that etcd has
+current read          a confirmed read waits for all entries that etcd had at its start
+====================  ==============================================================================================
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from coordlib import cbor
+from coordlib.node.etcd.keyring import Keyring
+from coordlib.node.etcd.layout import CLUSTER, LEADER, RECORDS, Leader, record_key
+from coordlib.node.etcd.requests import Item
+from coordlib.raft.messages import Entry, EntryKind
+from coordlib.storage.base import RecoveredGroup
+from coordlib.testing.simulation.etcd import SimulatedEtcd
+from coordlib.testing.simulation.invariants import Invariants, _Committed, _Life
+from coordlib.testing.simulation.model import Observed, Violation
+
+__all__ = ["EtcdInvariants"]
+
+
+class EtcdInvariants(Invariants):
+    def __init__(self, etcd: SimulatedEtcd, *arguments: Any, **settings: Any) -> None:
+        super().__init__(*arguments, **settings)
+        self._keyring = Keyring(etcd.keys, bytes)
+        self._leader = Leader()
+        self._records_count = 0
+        self._batch = b""  # the pieces so far
+        etcd.on_commit = self._etcd_committed
+
+    def _etcd_committed(self, changes: list[Item]) -> None:
+        for key, value in changes:
+            if key == CLUSTER:
+                self._keyring.read(value)
+            elif key == LEADER:
+                self._leader = Leader(*cbor.decode(self._keyring.open(key, value))) if value else Leader()
+                if self._leader.term:
+                    self._term_begun(self._leader)
+            elif key.startswith(RECORDS) and value:
+                self._record_written(key, *cbor.decode(self._keyring.open(key, value))[1:])
+
+    def _term_begun(self, leader: Leader) -> None:
+        if leader.term <= max(self.leaders, default=0):
+            raise Violation(
+                "election safety", f"{leader.name} begins term {leader.term} after {max(self.leaders)}"
+            )
+        self.leaders[leader.term] = leader.name
+        if self._batch:
+            self._marks.hit("etcd_entry_unfinished")
+        self._batch = b""
+
+    def _record_written(self, key: bytes, term: int, piece: bytes, is_last: bool) -> None:
+        self._records_count += 1
+        if key != record_key(self._records_count):
+            raise Violation("one log", f"{key!r} is written as record {self._records_count}")
+        if term != self._leader.term:
+            raise Violation(
+                "guarded write", f"a record of term {term} is written while etcd has {self._leader}"
+            )
+        self._batch += piece
+        if not is_last:
+            return
+        (first, batch), self._batch = cbor.decode(self._batch), b""
+        if first != self.committed_max + 1:
+            raise Violation("one log", f"entry {first} follows entry {self.committed_max}")
+        for data in batch:
+            self.committed_max += 1
+            kind = EntryKind.COMMAND if data else EntryKind.NOOP
+            self.committed[self.committed_max] = _Committed(term, kind, data, term)
+
+    def started(
+        self, process: Observed, recovered: RecoveredGroup | None, *, is_damaged: bool = False
+    ) -> None:
+        life = self._lives[process.name] = _Life(0, 0)
+        log = process._kernel.log
+        confirm_read, advance = log.confirm_read, log.advance
+        floors: dict[int, int] = {}  # by the id of the read
+
+        def watched_confirm_read(read: object, *, by_quorum: bool = False) -> None:
+            floors[id(read)] = self.committed_max
+            confirm_read(read, by_quorum=by_quorum)
+
+        def watched_advance(now: int) -> Any:
+            is_busy = advance(now)
+            for read, index in log.confirmed:
+                if index < (floor := floors.pop(id(read))):
+                    text = f"{process.name} answers a read from entry {index}, but {floor} was committed before the read"
+                    raise Violation("current read", text)
+            if log.restored is not None:
+                self._marks.hit("etcd_fell_behind" if life.applied else "etcd_snapshot_loaded")
+                life.applied, life.commands, life.must_compare = log.snapshot_index, [], True
+            return is_busy
+
+        log.confirm_read, log.advance = watched_confirm_read, watched_advance
+
+    def turned(self, process: Observed, now_ms: int) -> None:
+        super().turned(process, now_ms)
+        life = self._lives.get(process.name)
+        if life is None:
+            return
+        name, log = process.name, process._kernel.log
+        if log.term < life.term:
+            raise Violation("term order", f"{name} goes back from term {life.term} to {log.term}")
+        if log.is_leader and self.leaders.get(log.term) != name:
+            raise Violation("election safety", f"{name} leads term {log.term}, which it has not begun")
+        life.term, life.commit = log.term, self.committed_max
+        if life.must_compare:
+            life.must_compare = False
+            self._compare_state(process)
+        self._applied_to(name, life, process.machine.applied_index)
+
+    def _note_committed(self, name: str, term: int, entry: Entry) -> bool:
+        if entry.index not in self.committed:
+            raise Violation("commit safety", f"{name} applies entry {entry.index}, which etcd does not have")
+        return super()._note_committed(name, term, entry)
