@@ -11,10 +11,11 @@ import math
 import os
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from coordlib.errors import ConfigError
+from coordlib.sharding import directory_of, endpoint_of, group_of
 
 __all__ = [
     "ClientSettings",
@@ -316,7 +317,7 @@ class MemberSettings:
     timing: Timing = field(default_factory=Timing)
     tuning: Tuning = field(default_factory=Tuning)
     segment_size_bytes: int = 16 * 1024 * 1024
-    group: int = 0  # number of the Raft group, on the wire and on the disk
+    group: int = 0  # number of the Raft group, on the wire and on the disk: see `sharding.group_of`
     log: str = field(default="", repr=False)  # see `EtcdAddress`; "": the members keep the log
 
     def __post_init__(self) -> None:
@@ -386,6 +387,29 @@ class MemberSettings:
         is_shared = self.data_dir is not None and self.transport == "zmq"
         return f"ipc://{self.data_dir}/socket" if is_shared else self.endpoint
 
+    def for_shard(self, index: int, count: int) -> MemberSettings:
+        """
+        The settings of this member's replica of one shard.
+
+        Raises:
+            ConfigError: The ports of the shards do not fit.
+        """
+        members = {name: endpoint_of(endpoint, index) for name, endpoint in self.members.items()}
+        for name, endpoint in members.items():
+            check_endpoint(endpoint, f"the endpoint of shard {index} of member {name!r}")
+            if index and endpoint in self.members.values():
+                raise ConfigError(
+                    f"with shards={count} each member listens on {count} ports in a row, so member {name!r} needs "
+                    f"{endpoint}, too. Another member has it: choose ports that are at least {count} apart"
+                )
+        return replace(
+            self,
+            members=members,
+            bind=self.bind and endpoint_of(self.bind, index),
+            data_dir=self.data_dir and directory_of(self.data_dir, index, count),
+            group=group_of(index, count),
+        )
+
     def for_client(self, name: str = "") -> ClientSettings:
         """The settings of a client on the host of this member."""
         others = [endpoint for member, endpoint in self.members.items() if member != self.node]
@@ -414,7 +438,7 @@ class ClientSettings:
     name: str = ""
     timing: Timing = field(default_factory=Timing)
     tuning: Tuning = field(default_factory=Tuning)
-    group: int = 0
+    group: int | None = None  # None: that of shard 0, as the members say
 
     def __post_init__(self) -> None:
         check_name(self.cluster, "cluster")
@@ -422,6 +446,11 @@ class ClientSettings:
             raise ConfigError("no endpoint to connect to: give at least one member's, as tcp://10.0.0.1:7400")
         for endpoint in self.endpoints:
             check_endpoint(endpoint, "the endpoint to connect to")
+
+    def for_shard(self, index: int, count: int) -> ClientSettings:
+        """The settings of a client of one shard. These here must have the endpoints of the members, not their sockets."""
+        endpoints = tuple(endpoint_of(endpoint, index) for endpoint in self.endpoints)
+        return replace(self, endpoints=endpoints, group=group_of(index, count))
 
 
 _SECONDS = ("heartbeat", "session_ttl", "drift_bound", "request_timeout", "start_timeout")
@@ -439,6 +468,7 @@ _KNOWN = {
     "reads",
     "follower_reads",
     "priority",
+    "shards",
     "election_timeout",
     *_SECONDS,
 }
@@ -510,8 +540,9 @@ def load_environment(environment: Mapping[str, str] | None = None) -> dict[str, 
         if found[key] not in ("0", "1", "true", "false"):
             raise ConfigError(f"{_variable(key)} is 1 or 0")
         values[key] = found[key] in ("1", "true")
-    if found.get("priority", "").isdecimal():
-        values["priority"] = int(found["priority"])
+    for key in ("priority", "shards"):
+        if found.get(key, "").isdecimal():
+            values[key] = int(found[key])
     for key in _SECONDS:
         if key in found:
             values[key] = _parse_seconds(found[key], f"COORDLIB_{key.upper()}")

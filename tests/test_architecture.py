@@ -16,13 +16,14 @@ ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "coordlib"
 
 # Every layer may import itself and what its entry names. What is not listed here fails the test.
-BASE = {"errors", "cbor", "compiled"}
+BASE = {"errors", "cbor", "compiled", "sharding"}
 ARROWS: dict[str, set[str]] = {
     "errors": set(),
     "descriptors": set(),
     "compiled": set(),
     "cbor": {"errors"},
-    "config": {"errors"},
+    "sharding": {"errors"},
+    "config": {"errors", "sharding"},
     "ids": {"errors"},
     "raft": BASE,
     "machine": BASE,

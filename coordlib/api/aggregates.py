@@ -19,6 +19,7 @@ from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar, dataclass
 from coordlib.api.base import Runner
 from coordlib.api.codec import decode_value
 from coordlib.api.events import EventMethod, NewEvent, RecordedEvent
+from coordlib.api.shards import stream_shard
 from coordlib.api.stream_backends import streams_of
 from coordlib.api.value_types import codec_for
 from coordlib.errors import (
@@ -199,6 +200,9 @@ class _AggregatesBase(Generic[A]):
             raise UsageError(f"the id of an aggregate must be a non-empty str; got {id!r}")
         return f"{self._kind._category}-{id}"
 
+    def _shard(self, id: str) -> Runner:
+        return stream_shard(self._node, self._stream(id))
+
     def _load_gen(self, id: str, refusal: str = "") -> OpGen[A]:
         """Read back from the end to a known state, and apply the events since then."""
         stream, known = self._stream(id), self._cache.get(id, _BEGINNING)
@@ -206,7 +210,7 @@ class _AggregatesBase(Generic[A]):
         before = None
         while before != 1:
             # The last known event is read again, to see whether this is still the same stream.
-            page = yield from streams_of(self._node).page_gen(
+            page = yield from streams_of(self._shard(id)).page_gen(
                 stream, max(0, known.version - 1), before, is_backward=True, limit=self._snapshot_every + 1
             )
             if before is None:
@@ -272,9 +276,9 @@ class _AggregatesBase(Generic[A]):
             events = [*aggregate._snapshot, *aggregate._caused]
             append = self._stream(aggregate.id), aggregate.version, events, uuid7(), metadata or {}
             try:
-                where = yield from streams_of(self._node).append_gen(*append)
+                where = yield from streams_of(self._shard(aggregate.id)).append_gen(*append)
             except LeadershipLost:  # it may have happened: their ids tell whether it has
-                where = yield from streams_of(self._node).append_gen(*append)
+                where = yield from streams_of(self._shard(aggregate.id)).append_gen(*append)
             aggregate.version, aggregate.position = where
 
     def _update_gen(
@@ -313,7 +317,7 @@ class Aggregates(_AggregatesBase[A]):
             ValueUnreadable: An event has a type that the class does not know, or its fields do not fit.
             RevisionCompacted: Old events are no longer kept, and there is no snapshot since then.
         """
-        return self._node.run(self._load_gen(id, _LOADED))
+        return self._shard(id).run(self._load_gen(id, _LOADED))
 
     @contextmanager
     def edit(self, id: str, *, metadata: Mapping[str, Any] | None = None) -> Iterator[A]:
@@ -326,9 +330,9 @@ class Aggregates(_AggregatesBase[A]):
             VersionConflict: Another event was appended since the block began. Nothing was changed.
             CommitTimeout: The cluster did not answer in time. It may have happened, or still may: read the aggregate again.
         """
-        aggregate = self._node.run(self._load_gen(id))
+        aggregate = self._shard(id).run(self._load_gen(id))
         yield aggregate
-        self._node.run(self._save_gen(aggregate, metadata))
+        self._shard(id).run(self._save_gen(aggregate, metadata))
 
     def update(
         self,
@@ -346,7 +350,7 @@ class Aggregates(_AggregatesBase[A]):
         Raises:
             VersionConflict: There were more conflicts than retries. Nothing was changed.
         """
-        return self._node.run(self._update_gen(id, change, retries, metadata))
+        return self._shard(id).run(self._update_gen(id, change, retries, metadata))
 
 
 class AsyncAggregates(_AggregatesBase[A]):
@@ -358,14 +362,14 @@ class AsyncAggregates(_AggregatesBase[A]):
 
     async def get(self, id: str) -> A:
         """See `Aggregates.get`."""
-        return await self._node.arun(self._load_gen(id, _LOADED))
+        return await self._shard(id).arun(self._load_gen(id, _LOADED))
 
     @asynccontextmanager
     async def edit(self, id: str, *, metadata: Mapping[str, Any] | None = None) -> AsyncIterator[A]:
         """See `Aggregates.edit`."""
-        aggregate = await self._node.arun(self._load_gen(id))
+        aggregate = await self._shard(id).arun(self._load_gen(id))
         yield aggregate
-        await self._node.arun(self._save_gen(aggregate, metadata))
+        await self._shard(id).arun(self._save_gen(aggregate, metadata))
 
     async def update(
         self,
@@ -376,4 +380,4 @@ class AsyncAggregates(_AggregatesBase[A]):
         metadata: Mapping[str, Any] | None = None,
     ) -> T:
         """See `Aggregates.update`. `change` is a plain function."""
-        return await self._node.arun(self._update_gen(id, change, retries, metadata))
+        return await self._shard(id).arun(self._update_gen(id, change, retries, metadata))

@@ -16,6 +16,7 @@ from coordlib.api.cluster_base import ClusterBase
 from coordlib.api.codec import Codec
 from coordlib.api.consumers import AsyncConsumerGroup
 from coordlib.api.counters import AsyncCounter
+from coordlib.api.decisions import all_shards
 from coordlib.api.elections import AsyncElection, LeaderOnly, once_per_gen
 from coordlib.api.eventual import AsyncEventualMap
 from coordlib.api.grants import GrantCallback
@@ -30,6 +31,7 @@ from coordlib.api.operating import backup_gen, transfer_gen
 from coordlib.api.projections import AsyncProjection, Projection
 from coordlib.api.sequential import AsyncSequentialMap
 from coordlib.api.services import AsyncService
+from coordlib.api.shards import shard_for
 from coordlib.api.signals import stopped_by_signals
 from coordlib.api.streams import AsyncStream, Event, ReadingAll, keep_events_gen
 from coordlib.api.subscriptions import AsyncSubscription
@@ -67,8 +69,8 @@ class AsyncCluster(ClusterBase):
         driver = self._node.launch()
         if wait:
             try:
-                with stopped_by_signals(lambda: driver.stop(0)):
-                    await asyncio.to_thread(driver.start)
+                with stopped_by_signals(lambda: self._node.stop(driver)):
+                    await asyncio.to_thread(self._node.wait_for_start, driver)
             except BaseException:
                 await asyncio.shield(asyncio.to_thread(self._node.start_failed, driver))
                 raise
@@ -219,7 +221,7 @@ class AsyncCluster(ClusterBase):
 
     async def once_per(self, name: str, seconds: float) -> bool:
         """See `Cluster.once_per`."""
-        return await self._node.arun(once_per_gen(self._node, name, seconds))
+        return await shard_for(self._node, name).arun(once_per_gen(self._node, name, seconds))
 
     def barrier(
         self,
@@ -353,7 +355,7 @@ class AsyncCluster(ClusterBase):
 
     async def outcome(self, gtid: bytes) -> str:
         """See `Cluster.outcome`."""
-        return await self._node.arun(outcome_gen(self._node, gtid))
+        return await all_shards(self._node).arun(outcome_gen(self._node, gtid))
 
     async def transfer_leadership(self, to: str | None = None) -> str:
         """See `Cluster.transfer_leadership`. Cancelled, the transfer may still happen."""

@@ -21,6 +21,7 @@ from typing import ClassVar, Final
 from coordlib.api.base import Node, Runner
 from coordlib.api.codec import decode_value, encode_name, encode_value
 from coordlib.api.folders import Folder, Items, Mirror, Presence, deadline_of, unique_name
+from coordlib.api.shards import shard_for
 from coordlib.errors import (
     CommitTimeout,
     CoordError,
@@ -86,7 +87,7 @@ class _BarrierBase:
         deadline_of(node, timeout)  # raises if it is wrong
         self.name = name
         self.parties = _checked(parties, "parties", 1, PARTIES_MAX)
-        self._node = node
+        self._node = node = shard_for(node, name)
         self._folder = Folder(node, "barrier", name)
         self._action = action
         self._timeout = timeout
@@ -293,7 +294,7 @@ class _LatchBase:
     def __init__(self, node: Node, name: str, count: int) -> None:
         self.name = name
         self.count = _checked(count, "count", 0, COUNT_MAX)
-        self._node = node
+        self._node = node = shard_for(node, name)
         self._folder = Folder(node, "latch", name)
 
     def __repr__(self) -> str:

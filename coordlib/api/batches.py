@@ -15,6 +15,7 @@ entry.
 
 from __future__ import annotations
 
+from functools import reduce
 from typing import Any, Final, NamedTuple, Self
 
 from coordlib.api.base import ReadableNode, Revision, Runner, ask_gen
@@ -23,6 +24,7 @@ from coordlib.api.grants import Guard, guard_of
 from coordlib.api.map_backends import reach_writes_gen
 from coordlib.api.maps import ABSENT, AsyncMap, Map
 from coordlib.api.overlay import enclosing
+from coordlib.api.shards import root_of, together
 from coordlib.errors import LockLost, QuotaExceeded, UsageError, invariant
 from coordlib.machine import commands
 from coordlib.machine.maps import Maps
@@ -91,6 +93,7 @@ class _BatchBase:
     def __init__(self, node: ReadableNode, conditions: tuple[Any, ...] = ()) -> None:
         self._node = node
         self._conditions = tuple([self._condition(condition) for condition in conditions])
+        self._node = self._shard_with(conditions)
         self._then: tuple[commands.Part, ...] = ()
         self._otherwise: tuple[commands.Part, ...] = ()
         self._guards: tuple[tuple[bytes, int], ...] = ()
@@ -106,6 +109,9 @@ class _BatchBase:
         made.__dict__.update(self.__dict__, **changes)
         return made
 
+    def _shard_with(self, items: tuple[Any, ...]) -> ReadableNode:
+        return reduce(together, [item.map._node for item in items], self._node)
+
     def then(self, *writes: Put | Delete) -> Self:
         """
         Add writes that are made if all conditions hold. The last write of a key counts.
@@ -113,20 +119,21 @@ class _BatchBase:
         Raises:
             UsageError: A map of another cluster's handle, or a key or value that cannot be stored.
         """
-        return self._with(_then=self._then + tuple([self._write(write) for write in writes]))
+        return self._with(_then=self._then + tuple(map(self._write, writes)), _node=self._shard_with(writes))
 
     def otherwise(self, *writes: Put | Delete) -> Self:
         """Add writes that are made if a condition does not hold. Raises as `then` does."""
-        return self._with(_otherwise=self._otherwise + tuple([self._write(write) for write in writes]))
+        otherwise = self._otherwise + tuple(map(self._write, writes))
+        return self._with(_otherwise=otherwise, _node=self._shard_with(writes))
 
     def guard(self, grant: Guard) -> Self:
         """Add a guard: the commit raises LockLost unless the grant is still valid."""
         guard = guard_of(grant, self._node)
         assert guard is not None
-        return self._with(_guards=(*self._guards, guard))
+        return self._with(_guards=(*self._guards, guard), _node=together(self._node, grant._node))
 
     def _place(self, item: Any) -> tuple[bytes, bytes]:
-        if not isinstance(item.map, (Map, AsyncMap)) or item.map._node is not self._node:
+        if not isinstance(item.map, (Map, AsyncMap)) or root_of(item.map._node) is not root_of(self._node):
             raise UsageError(f"a batch takes maps of its own cluster handle; got {item.map!r}")
         if item.map._within is not None:
             raise UsageError(_IN_TRANSACTION)
@@ -152,7 +159,7 @@ class _BatchBase:
         raise UsageError(f"a write is a Put or a Delete; got {item!r}")
 
     def _commit_gen(self) -> OpGen[BatchResult]:
-        if enclosing(self._node) is not None:
+        if enclosing(root_of(self._node)) is not None:
             raise UsageError(_IN_TRANSACTION)
         if not (self._then or self._otherwise or self._guards):
             query = Transactions.read.encode(self._conditions)

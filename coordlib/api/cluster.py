@@ -26,6 +26,7 @@ from coordlib.api.grants import GrantCallback
 from coordlib.api.kept_locks import KeptLock
 from coordlib.api.lock_kinds import RLock, RWLock, Semaphore
 from coordlib.api.locks import Lock, LockName, LockOptions, hold_in
+from coordlib.api.shards import shard_for
 from coordlib.api.signals import stopped_by_signals
 from coordlib.node import fork
 
@@ -85,8 +86,8 @@ class Cluster(ClusterBase):
         driver = self._node.launch()
         if wait:
             try:
-                with stopped_by_signals(lambda: driver.stop(0)):
-                    driver.start()
+                with stopped_by_signals(lambda: self._node.stop(driver)):
+                    self._node.wait_for_start(driver)
             except BaseException:
                 self._node.start_failed(driver)
                 raise
@@ -297,7 +298,7 @@ class Cluster(ClusterBase):
         with fork.importing:
             from coordlib.api.elections import once_per_gen
 
-        return self._node.run(once_per_gen(self._node, name, seconds))
+        return shard_for(self._node, name).run(once_per_gen(self._node, name, seconds))
 
     def barrier(
         self,
@@ -580,9 +581,10 @@ class Cluster(ClusterBase):
     def outcome(self, gtid: bytes) -> str:
         """The outcome of a transaction: "committed", "aborted", "none" (not decided yet) or "unknown" (too old)."""
         with fork.importing:
+            from coordlib.api.decisions import all_shards
             from coordlib.api.transactions import outcome_gen
 
-        return self._node.run(outcome_gen(self._node, gtid))
+        return all_shards(self._node).run(outcome_gen(self._node, gtid))
 
     def transfer_leadership(self, to: str | None = None) -> str:
         """
@@ -618,7 +620,7 @@ class Cluster(ClusterBase):
         The state of this node: role, term, indexes, members, sessions, counters. Keys are stable; new ones may be added.
 
         "transactions" counts the cluster's transactions (only on members), "transactions_here" those of this handle: see
-        docs/stuck-transactions.md.
+        docs/stuck-transactions.md. With shards it describes shard 0, and "shards" lists the same for each shard.
         """
         return self._stats()
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -36,6 +37,7 @@ from coordlib.errors import (
 )
 from coordlib.node import fork
 from coordlib.node.driver import MemberDriver
+from coordlib.sharding import check_count
 from coordlib.storage.base import LogStorage
 from coordlib.transport.registry import find_transport
 from coordlib.wire.keys import ClusterKeys, generate_secret
@@ -70,6 +72,7 @@ class ClusterBase:
         bind: str | None = None,
         transport: str = "zmq",
         isolation: str = "thread",
+        shards: int = 1,
         bootstrap: bool = False,
         reads: str = "lease",
         follower_reads: bool = False,
@@ -95,6 +98,8 @@ class ClusterBase:
             bind: Where to listen, if that differs from this member's endpoint (behind NAT): "tcp://0.0.0.0:7400".
             isolation: "thread" runs the member on a thread of the first process that needs it. "process" runs it in a
                 process of its own, for applications with CPU-bound threads.
+            shards: For more writes than one leader can order. Each shard has a process of its own, and the port after that of
+                the shard before it. The number is the same on all members, and never changes. See docs/shards.md.
             bootstrap: Form a new cluster as soon as a quorum of empty members is connected, not only when all are.
                 Several members may have it, and form one cluster. Use it only for a new cluster, never to replace lost
                 directories of an old one: the missing members must be empty, too.
@@ -137,24 +142,13 @@ class ClusterBase:
             timing=timing,
         )
         _check_secrets_and_transport(settings)
-        is_shared = settings.data_dir is not None and transport == "zmq"
-
-        def make_driver() -> NodeDriver:
-            if not is_shared:
-                return MemberDriver(settings, lambda: _storage_of(settings))
-            from coordlib.node.shared import member_driver
-
-            return member_driver(settings, in_own_process=isolation == "process")
-
-        if isolation == "process" and not is_shared:
-            raise ConfigError("isolation='process' needs a data_dir and transport='zmq'")
-        self._node = ClusterNode(
-            make_driver,
-            timing.request_timeout_ms,
+        self._node = _member_node(
+            settings,
+            0,
+            check_count(shards),
+            in_own_process=isolation == "process",
             name=f"{name!r}, member {node!r}",
             journal_directory=settings.data_dir or "",
-            is_local=not is_shared,
-            observer_settings=settings.for_client(),
         )
 
     def __repr__(self) -> str:
@@ -237,20 +231,30 @@ class ClusterBase:
     def _client(cls, settings: ClientSettings) -> Self:
         from coordlib.node.client_driver import ClientDriver
 
-        node = ClusterNode(
-            lambda: ClientDriver(settings),
+        def make_driver() -> NodeDriver:
+            # Handles rely on the number of shards that an earlier driver has learnt.
+            count = node.shard_count if settings.group is None else 0
+            return ClientDriver(settings.for_shard(0, count) if count else settings)
+
+        node: ClusterNode = ClusterNode(
+            make_driver,
             settings.timing.request_timeout_ms,
             name=f"{settings.cluster!r}, client",
             observer_settings=settings,
+            shard_count=0 if settings.group is None else 1,
+            make_shard=lambda index, count: cls._client(settings.for_shard(index, count))._node,
         )
         return cls._of(node)
 
     @classmethod
-    def local(cls) -> Self:
+    def local(cls, *, shards: int = 1) -> Self:
         """
         A cluster with one member in this process, without configuration and files: for a laptop and for unit tests.
 
         It runs the code of a real member, with storage and transport in memory.
+
+        Args:
+            shards: With 2, it refuses all that any cluster with shards refuses. They run on threads.
         """
         settings = MemberSettings(
             cluster="local",
@@ -261,14 +265,7 @@ class ClusterBase:
             transport="memory",
             timing=Timing(start_timeout_ms=10_000),
         )
-        node = ClusterNode(
-            lambda: MemberDriver(settings, lambda: _storage_of(settings)),
-            settings.timing.request_timeout_ms,
-            name="'local'",
-            journal_directory=None,
-            is_local=True,
-            observer_settings=settings.for_client(),
-        )
+        node = _member_node(settings, 0, check_count(shards), name="'local'", journal_directory=None)
         return cls._of(node)
 
     @property
@@ -375,7 +372,47 @@ class ClusterBase:
         return host
 
     def _stats(self) -> dict[str, Any]:
-        return {**self._node.driver.stats(), "transactions_here": self._coordinator.stats()}
+        each = [shard.driver.stats() for shard in self._node.shards]
+        stats = {**each[0], "transactions_here": self._coordinator.stats()}
+        return {**stats, "shards": each} if len(each) > 1 else stats
+
+
+def _member_node(
+    member: MemberSettings,
+    index: int,
+    count: int,
+    *,
+    name: str,
+    journal_directory: str | None,
+    in_own_process: bool = False,
+) -> ClusterNode:
+    """The node of a member for one of its shards. That of shard 0 has the others."""
+    settings = member.for_shard(index, count)
+    is_shared = settings.data_dir is not None and settings.transport == "zmq"
+    if in_own_process and not is_shared:
+        raise ConfigError("isolation='process' needs a data_dir and transport='zmq'")
+
+    def make_driver() -> NodeDriver:
+        if member.data_dir is not None:
+            from coordlib.node.shared import check_shards, member_driver
+
+            check_shards(member.data_dir, count)
+            if is_shared:
+                return member_driver(settings, in_own_process=in_own_process or count > 1)
+        return MemberDriver(settings, lambda: _storage_of(settings))
+
+    node = ClusterNode(
+        make_driver,
+        settings.timing.request_timeout_ms,
+        name=name,
+        journal_directory=journal_directory,
+        is_local=not is_shared,
+        observer_settings=settings.for_client(),
+        shard_count=1 if index else count,
+        make_shard=partial(_member_node, member, name=name, journal_directory=""),
+    )
+    node.shards  # noqa: B018  # raises if their ports do not fit
+    return node
 
 
 def _check_secrets_and_transport(settings: MemberSettings | ClientSettings) -> None:

@@ -22,7 +22,7 @@ from coordlib.api.grants import Grant, GrantCallbacks
 from coordlib.config import ClientSettings, milliseconds
 from coordlib.errors import ClusterClosed, CoordError, ForkedError, NoQuorum, StorageFailed, UsageError
 from coordlib.node.driver import Driver, monotonic_ms
-from coordlib.node.request import Instrument, OpGen, Request, SessionState, run, start
+from coordlib.node.request import Instrument, OpGen, Request, SessionState, run, start, wake_all
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -71,6 +71,8 @@ class ClusterNode:
         journal_directory: str | None = "",
         is_local: bool = False,
         observer_settings: ClientSettings | None = None,
+        shard_count: int = 1,
+        make_shard: Callable[[int, int], ClusterNode] | None = None,
     ) -> None:
         """
         Args:
@@ -78,7 +80,13 @@ class ClusterNode:
             journal_directory: For the journal of hosted services. None: in memory. "": there is no directory.
             is_local: The cluster exists only in this process: after the start, a forked child cannot use it.
             observer_settings: How the status page reaches the members.
+            shard_count: 0: the driver learns it. This node talks to shard 0: see `coordlib.api.shards`.
+            make_shard: Makes the node of another shard, from its index and the number of shards.
         """
+        self._shard_count = shard_count
+        self._make_shard = make_shard
+        self._other_shards: dict[int, ClusterNode] = {}
+        self._is_root = True
         self.name = name
         self.observer_settings = observer_settings
         self.instruments: dict[type, Instrument] = {}  # one of each class; forked children keep them
@@ -134,6 +142,45 @@ class ClusterNode:
         driver = self._driver
         if driver is not None and driver.pid == os.getpid():
             driver.submit(request)
+
+    # -- shards
+
+    @property
+    def shard_count(self) -> int:
+        """0 until a client has learnt it. Then it never changes."""
+        if not self._shard_count and (learnt := getattr(self._driver, "shard_count", 0)):
+            self._shard_count = learnt
+        return self._shard_count
+
+    @property
+    def shards(self) -> list[ClusterNode]:
+        """The nodes of all shards, as far as they are known. This one is the first."""
+        return [self.shard(index) for index in range(self.shard_count or 1)]
+
+    def shard(self, index: int) -> ClusterNode:
+        found = self._other_shards.get(index) if index else self
+        if found is None:
+            assert self._make_shard is not None
+            made = self._make_shard(index, self.shard_count)
+            made._is_root = False
+            found = self._other_shards.setdefault(index, made)
+            if self._is_closed:
+                found.close(0)
+        return found
+
+    def send(self, request: Request) -> None:
+        """Send a request, also while the handle closes. It never raises: the request ends with the error."""
+        driver = self._driver
+        if driver is None or driver.pid != os.getpid():
+            try:
+                driver = self.launch()
+            except CoordError as error:
+                request.error = error
+                wake_all([request])
+                return
+        driver.submit(request)
+
+    # -- more for handles
 
     def check_process(self) -> None:
         """
@@ -309,29 +356,50 @@ class ClusterNode:
                     driver.stop(0)
                     raise ClusterClosed("this handle was closed while it started")
                 try:
-                    if self._forget_exit is None:
+                    if self._forget_exit is None and self._is_root:
                         self._forget_exit = _at_exit(self.close)
                     driver.begin()
+                    for shard in self.shards[1:]:  # the others may need each of them for a quorum
+                        shard.launch()
                     self._register_later()
                 except BaseException:  # a signal handler may raise, and there may be no free thread
                     self.start_failed(driver)  # the next use makes another one
                     raise
             return driver
 
+    def wait_for_start(self, driver: NodeDriver) -> None:
+        """Wait until this driver has started, and then those of the other shards. Raises as `Cluster.start`."""
+        driver.start()
+        for other in [shard.launch() for shard in self.shards[1:]]:
+            other.start()
+
+    def stop(self, driver: NodeDriver, timeout_seconds: float = 0) -> None:
+        """Stop this driver and those of the other shards, all at once."""
+        shards = [shard for shard in list(self._other_shards.values()) if shard._pid == os.getpid()]
+        others = [shard._driver for shard in shards if shard._driver is not None]
+        for other in others:
+            if isinstance(other, Driver):
+                other.begin_stop(timeout_seconds)
+        for each in (driver, *others):
+            each.stop(timeout_seconds)
+
     def start_failed(self, driver: NodeDriver) -> None:
-        driver.stop(0)
+        self.stop(driver)
         with self._lock:
             if self._driver is driver:
-                self._driver = None
+                for shard in self.shards:
+                    shard._driver = None
 
     def is_alive(self) -> bool:
         """False if only a restart of the process brings the node back. Does not start it."""
-        driver = self._driver
-        return not self._is_closed and not (isinstance(driver, Driver) and driver.fatal)
+        drivers = [shard._driver for shard in self.shards]
+        return not self._is_closed and not any(
+            isinstance(driver, Driver) and driver.fatal for driver in drivers
+        )
 
     def is_ready(self) -> bool:
         try:
-            return self.driver.view.state is SessionState.CONNECTED
+            return {shard.driver.view.state for shard in self.shards} == {SessionState.CONNECTED}
         except CoordError as error:
             log.warning("not ready: %s", error, extra={"event": "node.not-ready"})
             return False
@@ -355,8 +423,13 @@ class ClusterNode:
                         lambda operation: run(driver, operation), min(PART_TIMEOUT_SECONDS, seconds_left())
                     )
             finally:
-                driver.stop(seconds_left())
+                self.stop(driver, seconds_left())
+            for shard in self.shards:
+                if self.shard_count > 1 and (wait := getattr(shard._driver, "wait_for_member", None)):
+                    wait(seconds_left())
             self._has_stopped = True
+        for shard in list(self._other_shards.values()):
+            shard.close(0)
         self._callbacks.close()
         if self._forget_exit is not None:
             self._forget_exit()

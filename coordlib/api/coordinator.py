@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from coordlib.api.base import Runner, ask_gen
 from coordlib.api.crew import Crew, join
+from coordlib.api.decisions import all_shards, to_all_shards
 from coordlib.errors import (
     ClusterClosed,
     CoordError,
@@ -73,7 +74,7 @@ class Coordinator:
     """One for each cluster handle. Thread-safe."""
 
     def __init__(self, node: Runner) -> None:
-        self._node = node
+        self._node = all_shards(node)
         self.clock = node.clock
         self.request_timeout_ms = node.request_timeout_ms
         self.counters: Counters = {}
@@ -140,9 +141,8 @@ class Coordinator:
         return self._node.driver.view.session_id
 
     def _learn_time_gen(self) -> OpGen[None]:
-        log_time_ms, _, self._horizon_ms = yield from ask_gen(
-            self._node, RequestKind.QUERY, Transactions.clock.encode()
-        )
+        ask = ask_gen(self._node, RequestKind.QUERY, Transactions.clock.encode())
+        log_time_ms, _, self._horizon_ms = yield from to_all_shards(self._node, ask)
         # The answer took time to arrive. So the estimate is a little late, and never early.
         self._log_time_ms, self._log_time_at = log_time_ms, self.clock()
 
@@ -330,7 +330,7 @@ class Coordinator:
             join(thread, max(0, deadline - self.clock()) / 1000)
         if self._forgotten and self.clock() < deadline:
             try:
-                run(self._forget_gen(deadline))
+                run(to_all_shards(self._node, self._forget_gen(deadline)))
             except CoordError as error:
                 log.info("%s", error, extra={"event": "transaction.agent"})
 

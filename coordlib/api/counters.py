@@ -8,6 +8,7 @@ from coordlib.api.base import Node, Runner, ask_gen
 from coordlib.api.codec import encode_name
 from coordlib.api.grants import EncodedGuard, Guard, guard_of, write_gen
 from coordlib.api.overlay import Enclosing, Overlay, enclosing
+from coordlib.api.shards import shard_for
 from coordlib.errors import UsageError
 from coordlib.machine.commands import Part
 from coordlib.machine.counters import Counters
@@ -90,7 +91,7 @@ class _CounterBase:
 
     def __init__(self, node: Node, name: str) -> None:
         self.name = name
-        self._node = node
+        self._node = node = shard_for(node, name)
         self._replicated = ReplicatedCounter(node, encode_name(name, "counter"))
 
     def __repr__(self) -> str:

@@ -20,6 +20,7 @@ from coordlib.api.folders import AsyncObserver, Folder, Items, Observer, Presenc
 from coordlib.api.grants import Grant, GrantCallback, GrantState, cancel_task, check_callback, guard_of
 from coordlib.api.locks import AsyncLock, Lock
 from coordlib.api.map_backends import Ending, ReplicatedMap
+from coordlib.api.shards import shard_for
 from coordlib.config import milliseconds
 from coordlib.errors import CoordError, FlavourError, KeyExists, NotHolder, UsageError
 from coordlib.machine.locks import Locks
@@ -64,7 +65,7 @@ class _ElectionBase:
         if on_lost is cancel_task and self._lock_type is Lock:
             raise FlavourError("a thread cannot be cancelled: on_lost=cancel_task needs an AsyncCluster")
         self.name = name
-        self._node = node
+        self._node = node = shard_for(node, name)
         self._folder = Folder(node, "election", name)
         self._payload = payload
         self._on_lost = on_lost
@@ -282,7 +283,7 @@ class LeaderOnly:
     def __init__(self, node: Runner, name: str, *, is_async: bool) -> None:
         if callable(name):
             raise UsageError('leader_only needs the name of an election: @cluster.leader_only("name")')
-        self._node = node
+        self._node = node = shard_for(node, name)
         self._name = name
         self._is_async = is_async
         self._leads_here_gen = Election(node, name)._leads_here_gen

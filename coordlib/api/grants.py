@@ -17,6 +17,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
 from coordlib.api.base import LockNode, Node, Token, ask_gen
+from coordlib.api.shards import root_of, together
 from coordlib.errors import ClusterClosed, FlavourError, LockLost, UsageError, invariant
 from coordlib.machine import commands
 from coordlib.machine.locks import AcquisitionState, Demand, Locks
@@ -300,7 +301,7 @@ def guard_of(guard: Guard | None, node: Node) -> EncodedGuard:
         other = guard._node
     except AttributeError:
         raise UsageError(f"guard must be the grant of a lock; got {type(guard).__name__}") from None
-    if other is not node:
+    if root_of(other) is not root_of(node):
         try:
             theirs = other.cluster_uuid
         except ClusterClosed as error:
@@ -308,6 +309,7 @@ def guard_of(guard: Guard | None, node: Node) -> EncodedGuard:
             raise LockLost(message, token=guard.token) from error
         if theirs != node.cluster_uuid:
             raise UsageError("guard is a grant of another cluster: its lock protects nothing here")
+    together(node, other)  # raises if the lock may be on another shard
     return encoded
 
 

@@ -16,9 +16,10 @@ from hashlib import blake2b
 from itertools import count
 from typing import Any, TypeVar
 
-from coordlib.api.base import Runner
+from coordlib.api.base import NodeDriver, Runner
 from coordlib.api.codec import decode_value, encode_key, encode_name, encode_value
 from coordlib.api.folders import AsyncObserver, Folder, Items, Observer, Presence, unique_name
+from coordlib.api.shards import shard_for
 from coordlib.errors import CoordError, QuotaExceeded
 from coordlib.node.request import OpGen, Request, RequestDriver, SessionState, SessionView
 
@@ -100,6 +101,7 @@ class _Membership:
     def __init__(self, folder: Folder, unique: str, member: str, payload: Any) -> None:
         self.member = member
         self.is_over = False
+        self.driver: RequestDriver | None = None  # of its shard
         self._folder = folder
         self._unique = unique
         self._numbers = count()
@@ -146,22 +148,22 @@ class _Memberships:
     """The memberships of this process, by handle. A forked child has none. See `Runner.part`."""
 
     def __init__(self, node: Runner) -> None:
-        self.by_handle: dict[object, _Membership] = {}
-        self._node = node
-        self._is_listening = False
+        self.by_handle: dict[_GroupBase, _Membership] = {}
+        self._listened: dict[NodeDriver, None] = {}  # one for each shard
 
-    def add(self, handle: object, membership: _Membership) -> None:
+    def add(self, handle: _GroupBase, membership: _Membership) -> None:
         """Renew it in each new session."""
-        driver = self._node.driver
+        driver = membership.driver = handle._node.driver
         self.by_handle[handle] = membership
-        if not self._is_listening:
-            self._is_listening = True
+        if driver not in self._listened:
+            self._listened[driver] = None
             driver.add_listener(partial(self._session_changed, driver))
         membership.renew(driver, driver.view)
 
     def _session_changed(self, driver: RequestDriver, view: SessionView, state: SessionState) -> None:
         for membership in list(self.by_handle.values()):
-            membership.renew(driver, view)
+            if membership.driver is driver:
+                membership.renew(driver, view)
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
         self.by_handle.clear()
@@ -172,7 +174,7 @@ class _GroupBase:
 
     def __init__(self, node: Runner, name: str) -> None:
         self.name = name
-        self._node = node
+        self._node = node = shard_for(node, name)
         self._folder = Folder(node, "group", name)
 
     def __repr__(self) -> str:

@@ -29,6 +29,7 @@ from coordlib.api.base import Runner, ask_gen
 from coordlib.api.codec import decode_value, encode_value
 from coordlib.api.coordinator import Coordinator, decider_service
 from coordlib.api.crew import join
+from coordlib.api.decisions import all_shards
 from coordlib.api.overlay import Enclosing, Overlay, current_transaction
 from coordlib.api.transactions import Options, Transaction
 from coordlib.errors import (
@@ -335,7 +336,7 @@ class Host:
             return ServiceReply(Status.REFUSED, f"service {call.service!r} is not hosted here").encode()
         if call.gtid:
             operation = self.service_branches.handle_gen(call, left_ms, self._execute)
-            answer: ServiceReply = self._node.run(operation)
+            answer: ServiceReply = all_shards(self._node).run(operation)
             return answer.encode()
         try:
             result = self._run(hosted, call.operation, call.payload)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar, Unpack
 from coordlib.api.base import LockNode, Runner
 from coordlib.api.grants import Grant
 from coordlib.api.locks import AsyncLock, Lock, LockOptions, _Attempt, _LockBase
+from coordlib.api.shards import root_of
 from coordlib.errors import NotHolder, UsageError
 from coordlib.machine.locks import SHARED
 
@@ -220,7 +221,11 @@ class _RWLockBase(Generic[L]):
     def _beside(self, grant: Grant, permits: int) -> L:
         writer = self._writer
         lock = grant._lock if type(grant) is Grant and not grant._depth else None
-        if not isinstance(lock, _LockBase) or (lock._node, lock._names) != (writer._node, writer._names):
+        if (
+            not isinstance(lock, _LockBase)
+            or lock._names != writer._names
+            or root_of(lock._node) is not root_of(writer._node)
+        ):
             raise UsageError(
                 f"this needs a grant of read() or write() of rwlock {self.name!r}; got {grant!r}"
             )

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, Self, Typed
 from coordlib.api.base import LockNode, Runner, ask_gen
 from coordlib.api.codec import encode_name
 from coordlib.api.grants import Grant, GrantCallback, GrantState, _Limit, cancel_task, check_callback
+from coordlib.api.shards import shard_for, together
 from coordlib.config import milliseconds
 from coordlib.errors import (
     CommitTimeout,
@@ -153,7 +154,7 @@ class _LockBase:
         delay: float = 0,
     ) -> None:
         self.name = name
-        self._node = node
+        self._node = shard_for(node, name)
         # Only a str is surely hashable. Anything else gets the error of `encode_name`.
         encode = _encode_cached if type(name) is str else encode_name
         self._lock_name = encode(name, "lock")
@@ -190,6 +191,8 @@ class _LockBase:
         if not 1 <= len(by_bytes) <= NAMES_MAX:
             raise UsageError(f"multilock takes 1 to {NAMES_MAX} names; got {len(by_bytes)}")
         lock = cls(node, by_bytes[min(by_bytes)], **options)
+        for name in by_bytes.values():
+            lock._node = together(lock._node, shard_for(node, name))
         lock._names = sorted(by_bytes)
         lock.name = ", ".join([by_bytes[name] for name in lock._names])
         return lock

@@ -36,6 +36,7 @@ from coordlib.api.map_backends import (
     TransactionMap,
 )
 from coordlib.api.overlay import Enclosing, enclosing
+from coordlib.api.shards import shard_for
 from coordlib.api.values import NOT_GIVEN, HasValues, K, V
 from coordlib.api.watches import AsyncWatch, Change, Watch, only, revision_gen, wait_for_gen
 from coordlib.config import milliseconds
@@ -148,7 +149,7 @@ class _MapBase(HasValues[K, V]):
         self, node: Node, name: str, codec: Codec | None = None, value_type: type[V] | None = None
     ) -> None:
         super().__init__(name, codec, value_type)
-        self._node = node
+        self._node = node = shard_for(node, name)
         self._replicated = ReplicatedMap(node, encode_name(name, "map"))
 
     def __repr__(self) -> str:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.codec import EVERYTHING, Span
+from coordlib.api.shards import root_of, together
 from coordlib.errors import ForkedError, RevisionCompacted, TransactionConflict, UsageError
 from coordlib.machine.commands import Part
 from coordlib.machine.locks import Locks
@@ -50,10 +51,16 @@ current_transaction: ContextVar[Enclosing | None] = ContextVar("coordlib_transac
 
 
 def enclosing(node: Node) -> Enclosing | None:
-    """The innermost transaction of this node that the caller is in. Transactions of other nodes may be nested in it."""
+    """
+    The innermost transaction of this node that the caller is in. Transactions of other nodes may be nested in it.
+
+    The transaction uses the node's shard from now on. Raises as `Overlay.use`.
+    """
     found = current_transaction.get()
-    while found is not None and found.node is not node:
+    while found is not None and found.node is not root_of(node):
         found = found.outer
+    if found is not None:
+        found.overlay.use(node)
     return found
 
 
@@ -115,6 +122,7 @@ class Overlay:
     ) -> None:
         self.is_read_only = is_read_only
         self.has_ended = False
+        self.shard = node  # of its names, as soon as it has one
         self._node = node
         self._why_read_only = why_read_only
         self._is_serializable = is_serializable
@@ -128,6 +136,16 @@ class Overlay:
         self._parts: dict[Part, Part] = {}  # writes to anything but maps
         self._guards: dict[tuple[bytes, int], None] = {}
         self._pid = os.getpid()
+
+    def use(self, node: Node) -> None:
+        """
+        Note the shard of a name that the transaction reads or writes.
+
+        Raises:
+            UsageError: It has a name that may be on another shard.
+        """
+        if not self.has_ended:
+            self.shard = together(self.shard, node)
 
     # -- reading
 

@@ -23,6 +23,7 @@ from coordlib.api.grants import Grant
 from coordlib.api.handlers import Background, Handler, Handlers
 from coordlib.api.locks import Lock
 from coordlib.api.maps import AsyncMap, Map, _MapBase
+from coordlib.api.shards import root_of, shard_for
 from coordlib.api.stream_backends import ReplicatedStreams
 from coordlib.api.streams import Event
 from coordlib.api.subscriptions import Subscription
@@ -181,7 +182,7 @@ class MapView:
         """There is nothing to do."""
 
     def advance(self, before: Mark, after: Mark, change: Callable[..., object], grant: Grant) -> None:
-        with Transaction(self._node, Options.of()):
+        with Transaction(root_of(self._node), Options.of()):
             if self.read() != before:
                 raise _overtaken(self._name)
             change(self._view)
@@ -240,6 +241,8 @@ class Projection(Background):
         self._handlers = Handlers(handlers)
         # A map of an AsyncCluster, too: the functions run on a thread.
         self._into = Map(node, into.name, into._codec) if isinstance(into, _MapBase) else into
+        # Its lock and its mark are together with its map.
+        self._shard = shard_for(node, into.name if isinstance(into, _MapBase) else name)
         self._on_live = on_live
         self._pause_seconds = PAUSE_SECONDS
 
@@ -248,9 +251,9 @@ class Projection(Background):
 
     def _view(self) -> View:
         if self._into is None:
-            return NoView(self._node, self.name, None)
+            return NoView(self._shard, self.name, None)
         if isinstance(self._into, Map):
-            return MapView(self._node, self.name, self._into)
+            return MapView(self._shard, self.name, self._into)
         return DatabaseView(self.name, self._into())
 
     # -- asking
@@ -286,7 +289,7 @@ class Projection(Background):
 
     def run(self) -> None:
         """Run it on this thread, until another thread or a signal handler calls `close`."""
-        lock = Lock(self._node, f"coordlib.projection.{self.name}")
+        lock = Lock(self._shard, f"coordlib.projection.{self.name}")
         while not self._is_closed.is_set():
             try:
                 try:

@@ -20,6 +20,7 @@ from coordlib.api.codec import CANONICAL, Codec, encode_key
 from coordlib.api.map_backends import LocalMap, reach_gen
 from coordlib.api.maps import AsyncMap, Map, _MapBase
 from coordlib.api.overlay import current_transaction, enclosing
+from coordlib.api.shards import shard_for
 from coordlib.api.values import K, V
 from coordlib.api.watches import revision_gen
 from coordlib.errors import CoordError
@@ -61,6 +62,7 @@ class _SequentialBase(_MapBase[K, V]):
         codec: Codec | None = None,
         value_type: type[V] | None = None,
     ) -> None:
+        node = shard_for(node, name)
         super().__init__(node, name, codec, value_type)
         self._local = self._replicated = LocalMap(node, self._replicated.name)
         node.sequential_maps.add(self._local.name)

@@ -18,6 +18,7 @@ from coordlib.api.codec import encode_name, encode_value
 from coordlib.api.events import NewEvent, RecordedEvent, reader_of, type_of
 from coordlib.api.grants import Guard, guard_of
 from coordlib.api.overlay import Enclosing, enclosing
+from coordlib.api.shards import each_shard_gen, stream_shard
 from coordlib.api.stream_backends import ReplicatedStreams, streams_of, unpack
 from coordlib.config import milliseconds
 from coordlib.errors import UsageError
@@ -267,7 +268,7 @@ class _StreamBase:
     def __init__(self, node: Node, name: str) -> None:
         encode_name(name, "stream")
         self.name = name
-        self._node = node
+        self._node = stream_shard(node, name)
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
@@ -315,7 +316,8 @@ def keep_events_gen(node: Node, count: int | None, seconds: float | None) -> OpG
     if count is not None and (type(count) is not int or count < 1):
         raise UsageError(f"count is the number of events to keep, 1 at least; got {count!r}")
     age_ms = 0 if seconds is None else milliseconds(seconds, "seconds", high=AGE_MS_MAX)
-    yield from ask_gen(node, RequestKind.COMMAND, machine.Streams.retain.encode(count or 0, age_ms))
+    body = machine.Streams.retain.encode(count or 0, age_ms)
+    yield from each_shard_gen(node, lambda: ask_gen(node, RequestKind.COMMAND, body))
 
 
 def _encode(event: Any) -> NewEvent:

@@ -26,15 +26,17 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, ParamSpec, Self, TypedDict, TypeVar, cast
 
-from coordlib.api.base import Node, NodeDriver, Revision, Runner, ask_gen
+from coordlib.api.base import Node, Revision, Runner, ask_gen
 from coordlib.api.codec import Codec
 from coordlib.api.coordinator import Coordinator
 from coordlib.api.counters import AsyncCounter, Counter, _CounterBase
+from coordlib.api.decisions import commit_driver
 from coordlib.api.grants import Grant, Guard, guard_of
 from coordlib.api.map_backends import reach_writes_gen
 from coordlib.api.maps import AsyncMap, Map, _MapBase
 from coordlib.api.overlay import Enclosing, Overlay, current_transaction, enclosing
 from coordlib.api.services import AsyncService, Service, _ServiceBase
+from coordlib.api.shards import routed
 from coordlib.api.streams import AsyncStream, Stream, _StreamBase
 from coordlib.api.values import K, V
 from coordlib.config import milliseconds
@@ -50,7 +52,7 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
-from coordlib.node.request import Do, OpGen, run
+from coordlib.node.request import Do, OpGen, RequestDriver, run
 from coordlib.node.tasks import arun
 from coordlib.txn.branches import Branch
 from coordlib.txn.commit import abort_gen, commit_gen, finish_gen, leave_to_recovery
@@ -183,7 +185,7 @@ class _TransactionBase:
     def __init__(self, node: Runner, options: Options) -> None:
         self._node = node
         self._options = options
-        self._driver: NodeDriver | None = None  # kept, because the cluster may be closed before the end
+        self._driver: RequestDriver | None = None  # kept, because the cluster may be closed before the end
         self._record: Record | None = None
         self._overlay: Overlay | None = None
         self._joined: _TransactionBase | None = None  # the outer transaction that this one has joined
@@ -275,6 +277,7 @@ class _TransactionBase:
         """Commit only if this grant is still valid then. (`guard=` of a write does this, too.)"""
         guard = guard_of(grant, self._node)
         assert guard is not None
+        self._open_overlay.use(grant._node)
         self._open_overlay.guard(guard)
 
     def release(self, grant: Grant) -> None:
@@ -343,6 +346,7 @@ class _TransactionBase:
         """Let a new handle belong to this transaction, in every thread and task."""
         self._active  # noqa: B018  # raises if it has ended
         handle._within = self._outermost._enclosing
+        cast(Enclosing, handle._within).overlay.use(handle._node)
         return handle
 
     # -- begin
@@ -380,13 +384,13 @@ class _TransactionBase:
             raise UsageError(
                 f"this block begins in a thread of its own, as a plain `def` dependency does. {_OUTSIDE}"
             )
-        self._driver = self._node.driver
         options = self._options
-        expires_ms = self._node.clock() + options.timeout_ms
-        self._record = Record(b"", "", b"\0\0", NO_DEADLINE, expires_ms)
-        self._overlay = Overlay(
+        overlay = Overlay(
             self._node, is_read_only=options.is_read_only, is_serializable=options.is_serializable
         )
+        self._driver = commit_driver(self._node, lambda: overlay.shard)
+        expires_ms = self._node.clock() + options.timeout_ms
+        self._record, self._overlay = Record(b"", "", b"\0\0", NO_DEADLINE, expires_ms), overlay
         self._enclosing = Enclosing(self._node, self._overlay, self, current_transaction.get())
         if is_implicit:
             current_transaction.set(self._enclosing)
@@ -493,8 +497,8 @@ class _TransactionBase:
             raise UsageError(f"this block ended in another thread or task than it began in. {_OUTSIDE}")
 
     def _commit_gen(self) -> OpGen[None]:
-        record, coordinator = self._record, self._coordinator
-        assert record is not None
+        record, overlay, coordinator = self._record, self._overlay, self._coordinator
+        assert record is not None and overlay is not None
         is_finishing = False
         try:
             yield from self._decide_gen(record)
@@ -518,7 +522,7 @@ class _TransactionBase:
                 coordinator.ended(record.gtid)
         late: CommitTimeout | None = None
         try:
-            yield from reach_writes_gen(self._node, record.change.writes, self.revision)
+            yield from reach_writes_gen(cast(Runner, overlay.shard), record.change.writes, self.revision)
         except CommitTimeout as error:
             late = error
         yield from self._call_hooks_gen(record)
@@ -531,9 +535,8 @@ class _TransactionBase:
         try:
             self._leave()  # what a signal handler writes from here on would be lost in it
             record.change = overlay.change(has_branches=bool(record.participants))
-            self._result = yield from commit_gen(
-                record, coordinator.context, until_applied=self._options.until_applied
-            )
+            commit = commit_gen(record, coordinator.context, until_applied=self._options.until_applied)
+            self._result = yield from routed(overlay.shard, commit)
         except TransactionOutcomeUnknown:
             coordinator.doubt_time()
             raise

@@ -80,6 +80,9 @@ def _parser() -> argparse.ArgumentParser:
         "--secret-file", metavar="FILE", help="a file with the secret, or several, newest first"
     )
     serve.add_argument("--bootstrap", action="store_true", help="form a new cluster with a quorum of members")
+    serve.add_argument(
+        "--shards", metavar="N", type=int, help="the same on all members, for ever; default: 1"
+    )
     serve.add_argument("--start-timeout", metavar="SECONDS", type=float, help="default: one day")
     serve.add_argument(
         "--http",

@@ -9,6 +9,7 @@ import sys
 import time
 from contextlib import ExitStack
 from types import FrameType
+from typing import cast
 
 from coordlib.api.cluster import Cluster
 from coordlib.cli.settings import member_arguments
@@ -55,18 +56,18 @@ def run(arguments: argparse.Namespace) -> int:
                 url = servers.enter_context(serving(application, arguments.http))
                 print(f"coordlib: probes, metrics and the status page are at {url}", flush=True)
             cluster.start()
-            driver = cluster._node.driver
-            assert isinstance(driver, Driver)
+            drivers = [cast(Driver, shard.driver) for shard in cluster._node.shards]
             stats = cluster.stats()
             print(
                 f"coordlib: {values['node']} serves cluster {values['name']!r} at {values['members'][values['node']]}; "
                 f"{stats.get('leader') or 'no member'} leads term {stats.get('term', 0)}",
                 flush=True,
             )
-            while driver.is_running:
+            while all(driver.is_running for driver in drivers):
                 time.sleep(POLL_SECONDS)
-            if driver.fatal is not None:
-                raise driver.fatal
+            for driver in drivers:
+                if driver.fatal is not None:
+                    raise driver.fatal
             return 1
         except _StopRequested:
             # A second signal ends the process at once.

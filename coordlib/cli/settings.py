@@ -28,7 +28,16 @@ def member_arguments(arguments: argparse.Namespace) -> dict[str, Any]:
     """
     given = {
         name: value
-        for name in ("cluster", "node", "members", "data_dir", "bind", "secret_file", "start_timeout")
+        for name in (
+            "cluster",
+            "node",
+            "members",
+            "data_dir",
+            "bind",
+            "secret_file",
+            "start_timeout",
+            "shards",
+        )
         if (value := getattr(arguments, name, None)) is not None
     }
     if getattr(arguments, "bootstrap", False):

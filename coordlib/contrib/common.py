@@ -10,6 +10,7 @@ from typing import Any, Final
 from coordlib.api.cluster import Cluster
 from coordlib.api.codec import decode_value, encode_key, encode_name, encode_value
 from coordlib.api.map_backends import Ending, ReplicatedMap
+from coordlib.api.shards import shard_for
 from coordlib.config import milliseconds
 from coordlib.errors import ConfigError, KeyExists
 
@@ -58,8 +59,9 @@ class Store:
     """The map of a cache. Keys have any length. Each method is atomic, and never part of the caller's transaction."""
 
     def __init__(self, cluster: Cluster, name: str) -> None:
-        self._run = cluster._node.run
-        self._map = ReplicatedMap(cluster._node, encode_name(name, "cache"))
+        node = shard_for(cluster._node, name)
+        self._run = node.run
+        self._map = ReplicatedMap(node, encode_name(name, "cache"))
 
     def get(self, key: str) -> Any:
         """The value, or None."""

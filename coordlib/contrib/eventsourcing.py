@@ -24,6 +24,7 @@ from eventsourcing.persistence import IntegrityError, Notification, StoredEvent,
 from eventsourcing.utils import Environment, EnvType, resolve_topic
 
 import coordlib
+from coordlib.api.shards import stream_shard
 from coordlib.contrib.common import cluster_of
 
 __all__ = ["AggregateRecorder", "ApplicationRecorder", "Factory", "ProcessRecorder", "TrackingRecorder"]
@@ -226,7 +227,10 @@ class TrackingRecorder(_Recorder, persistence.TrackingRecorder):
 
     @property
     def _tracked(self) -> coordlib.Map[str, int]:
-        return self.cluster.map("coordlib.tracking")
+        name = "coordlib.tracking"
+        return coordlib.Map(
+            stream_shard(self.cluster._node, name), name
+        )  # it changes together with the streams
 
     @_translated()
     def insert_tracking(self, tracking: Tracking) -> None:

@@ -162,6 +162,11 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
     def _created(self) -> coordlib.Map[str, None]:
         return self.cluster.map("tooz.groups")
 
+    def _lock_of(self, group_id: bytes) -> coordlib.Lock:
+        return coordlib.Lock(
+            self._created._node, _name("group", group_id)
+        )  # on the shard of the map that it guards
+
     def _group(self, group_id: bytes) -> coordlib.Group:
         return self._joined.get(_text(group_id)) or self.cluster.group(_name("group", group_id))
 
@@ -197,14 +202,14 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
 
     @_in_background
     def delete_group(self, group_id: bytes) -> None:
-        with self.cluster.lock(_name("group", group_id)) as grant:
+        with self._lock_of(group_id) as grant:
             if self._roster(group_id):
                 raise coordination.GroupNotEmpty(group_id)
             self._created.delete(_text(group_id), guard=grant)
 
     @_in_background
     def join_group(self, group_id: bytes, capabilities: Capabilities | None = None) -> None:
-        with self.cluster.lock(_name("group", group_id)):
+        with self._lock_of(group_id):
             if _text(self._member_id) in self._roster(group_id):
                 raise coordination.MemberAlreadyExist(group_id, self._member_id)
             self._join(group_id, capabilities, None)

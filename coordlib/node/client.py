@@ -24,6 +24,7 @@ from coordlib.node.lineage import replaces
 from coordlib.node.local import LocalClient
 from coordlib.node.request import Request, SessionState
 from coordlib.node.session import SessionClient
+from coordlib.sharding import mismatch, place_of
 from coordlib.wire.messages import (
     GossipQuery,
     GossipReply,
@@ -58,6 +59,8 @@ class ClientKernel:
         wanted_endpoints: Member -> endpoint, as the members say. The driver connects to all of them.
         are_endpoints_current: The leader has said so. The driver gives up all other members.
         cluster_uuid: Identifies the cluster, as the members say; b"" until then.
+        shard_count: Without a `group`, the first member that belongs to a cluster tells it; 0 until then. It never changes.
+        mismatches: Member -> why it is not used: it answers for another group.
     """
 
     def __init__(
@@ -69,11 +72,13 @@ class ClientKernel:
         replica: Replica,
         random_bytes: Callable[[int], bytes],
         now: int,
-        group: int = 0,
+        group: int | None = 0,
         wants_session: bool = True,
     ) -> None:
         self.node_id = name
-        self.out = Effects(group)
+        self.out = Effects(group or 0)
+        self.shard_count = 0 if group is None else place_of(group)[1]
+        self.mismatches: dict[str, str] = {}
         self.session = SessionClient(timing, tuning, name, random_bytes)
         self.calls = Calls(
             self, self.out, random_bytes, is_member=False, pending_max=tuning.calls_pending_max
@@ -117,6 +122,7 @@ class ClientKernel:
 
     def peer_up(self, name: str, incarnation: int, now: int) -> None:
         self._up[name] = None
+        self.mismatches.pop(name, None)
         if name == self._leader or not self.session.leader:
             self.session.leader_changed(name, now)
         self.calls.link_up(name)
@@ -145,7 +151,10 @@ class ClientKernel:
 
     def peer_messages(self, name: str, messages: Sequence[tuple[int, Any]], now: int) -> None:
         self._now = now
-        for _, message in messages:
+        for group, message in messages:
+            is_usual = group == self.out.group and self.shard_count
+            if not is_usual and not self._check_group(name, group, message, now):
+                continue
             if isinstance(message, Replies):
                 hint = self.session.receive(message.replies, now)
                 self._is_leaderless = hint == ""
@@ -182,9 +191,27 @@ class ClientKernel:
                 self.calls.receive(name, message, now)
             elif isinstance(message, GossipQuery | GossipReply):
                 self.gossip.receive(name, message, now)
-            elif isinstance(message, Refusal):
+            elif isinstance(message, Refusal) and message.code != "wrong-shard":  # see `_check_group`
                 text = f"member {name!r} refused this client: {message.message}"
                 self.out.say(logging.ERROR, "refused", text, peer=name)
+
+    def _check_group(self, name: str, group: int, message: Any, now: int) -> bool:
+        """Learn the number of shards, or stop using a member of another group. Returns whether its message counts."""
+        index, count = place_of(group)
+        if self.shard_count or index:
+            ours = self.out.group if self.shard_count else group - index
+            self.mismatches[name] = mismatch(name, group, ours)
+            self.peer_down(name)
+            return False
+        if isinstance(message, LeaderInfo) and message.cluster_uuid:
+            self.out.group, self.shard_count = group, count
+            if group:  # the members have refused all messages so far: begin anew
+                members = list(self._up)
+                for member in members:
+                    self.peer_down(member)
+                for member in members:
+                    self.peer_up(member, 0, now)
+        return True
 
     def _note_cluster(self, name: str, cluster_uuid: bytes) -> bool:
         """

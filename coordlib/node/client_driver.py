@@ -50,6 +50,11 @@ class ClientDriver(Driver):
         self._links = links
         self._kernel = kernel
 
+    @property
+    def shard_count(self) -> int:
+        """0 until it is known."""
+        return self._kernel.shard_count if isinstance(self._kernel, ClientKernel) else 0
+
     def _carry_out(self, kernel: ClientKernel, now: int) -> None:
         links = self._links
         assert links is not None
@@ -109,6 +114,8 @@ class ClientDriver(Driver):
             reasons = [
                 f"connected to {', '.join(kernel.connected)}, but they have no leader: see `coordlib status`"
             ]
+        elif kernel.mismatches:
+            reasons = []
         else:
             reasons = [f"nobody answers at {endpoint}" for endpoint in self._settings.endpoints]
-        return ["no contact to a leader", *reasons]
+        return ["no contact to a leader", *kernel.mismatches.values(), *reasons]

@@ -39,6 +39,7 @@ from coordlib.node.gossip import SavedMaps
 from coordlib.node.kernel import MemberKernel
 from coordlib.node.links import Links
 from coordlib.node.request import Request, SessionListener, SessionState, SessionView, wake_all
+from coordlib.sharding import describe
 from coordlib.storage.base import LogStorage
 from coordlib.transport.base import Transport, TransportEvent, TransportKeys, TransportSettings
 from coordlib.transport.registry import find_transport
@@ -212,16 +213,20 @@ class Driver:
         if self._start_error is not None:
             raise self._start_error
 
+    def begin_stop(self, timeout_seconds: float) -> None:
+        """Let the node thread begin what `stop` waits for."""
+        if self._stop_deadline_ms is None:
+            self._stop_deadline_ms = monotonic_ms() + max(0, round(timeout_seconds * 1000))
+        self._wake()
+
     def stop(self, timeout_seconds: float) -> None:
         """Close the session and hand over the leadership, within the timeout. Then close everything. Idempotent."""
         if self.pid != os.getpid():
             return
-        if self._stop_deadline_ms is None:
-            self._stop_deadline_ms = monotonic_ms() + max(0, round(timeout_seconds * 1000))
+        self.begin_stop(timeout_seconds)
         if self._beginning.acquire(blocking=False):
             self._end()  # the node thread will find that it must not begin
             return
-        self._wake()
         if self._thread is not threading.current_thread():
             self._stopped.wait(timeout_seconds + 5.0)
 
@@ -627,6 +632,10 @@ class MemberDriver(Driver):
         transport.bind(settings.bind or settings.endpoint)
         self._storage = storage = self._make_storage()
         recovered = storage.open()
+        for group in recovered.groups.keys() - {settings.group}:
+            raise StartError(
+                f"{settings.data_dir} has the log of {describe(group)}, not of {describe(settings.group)}: correct data_dir"
+            )
         self._log([LogEvent(logging.WARNING, "storage.recovered", note, {}) for note in recovered.notes])
         self._disk = disk = DiskAgent(storage, settings.group)
         now = monotonic_ms()

@@ -45,6 +45,7 @@ from coordlib.node.reconfiguration import Reconfiguration
 from coordlib.node.request import Request, SessionState
 from coordlib.node.session import SessionClient
 from coordlib.raft import RawNode
+from coordlib.sharding import describe, mismatch
 from coordlib.storage.base import DiskIdentity, EventStorage, RecoveredGroup
 from coordlib.wire.messages import (
     Announce,
@@ -287,8 +288,10 @@ class MemberKernel:
 
         It may want to join, or have been removed. Or it has joined while this node was away: then its own list shows that.
         """
-        for _, message in messages:
-            if type(message) is Roster:
+        for group, message in messages:
+            if group != self.out.group:
+                self.counters["untrusted_messages"] += 1
+            elif type(message) is Roster:
                 self.peers.take_roster(message)
                 self._follow_members()
             elif type(message) is Announce and self.peers.take_offer(name, message):
@@ -375,6 +378,7 @@ class MemberKernel:
             kind = type(message)
             if group != self.out.group:
                 self.counters["untrusted_messages"] += 1
+                peer.problem = mismatch(name, group, self.out.group)
             elif kind is Requests:
                 asker = (name, message.client) if message.client else name
                 self.group.service.handle(asker, message.requests, now)
@@ -441,8 +445,11 @@ class MemberKernel:
 
     def client_messages(self, route: bytes, messages: Sequence[tuple[int, Any]], now: int) -> None:
         self._now = now
-        for _, message in messages:
-            if isinstance(message, Requests):
+        for group, message in messages:
+            if group != self.out.group and not isinstance(message, StatusQuery):
+                text = f"this is {describe(self.out.group)}. A client needs a version of coordlib that knows shards"
+                self.out.send_client(route, Refusal("wrong-shard", text))
+            elif isinstance(message, Requests):
                 self._serve_client(route, message.requests, now)
             elif isinstance(message, LocalQuery):
                 self.group.local.ask(route, message, now)

@@ -59,11 +59,13 @@ def main(lock: int, answer: int) -> None:
         _answer(answer, {"error": error.code, "message": str(error)})
         return
     _answer(answer, {})
-    end = time.monotonic() + LINGER_SECONDS
+    # Shards end with their last application, as a member on a thread does: a restart must bring new code and secrets.
+    linger_seconds = 0.0 if settings.group else LINGER_SECONDS
+    end = time.monotonic() + linger_seconds
     presence = open_presence(settings.data_dir)
     while driver.is_running:
         if is_anybody_attached(presence):
-            end = time.monotonic() + LINGER_SECONDS
+            end = time.monotonic() + linger_seconds
         elif signals or time.monotonic() >= end or not os.fstat(presence.fileno()).st_nlink:
             break  # at once if its directory was removed: a new one may need the port
         time.sleep(LOOK_SECONDS)

@@ -17,6 +17,7 @@ replicated state, and clients connect again. Two more files in the directory bel
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import json
 import os
@@ -25,6 +26,7 @@ import subprocess
 import sys
 import sysconfig
 import threading
+import time
 from dataclasses import asdict
 from functools import partial
 from typing import IO, Any, Final
@@ -36,6 +38,7 @@ from coordlib.node import fork
 from coordlib.node.client import ClientKernel
 from coordlib.node.client_driver import ClientDriver
 from coordlib.node.driver import Driver, MemberDriver, log
+from coordlib.sharding import counts_in
 from coordlib.storage.base import check_identity
 from coordlib.storage.files import DirectoryLocked, PosixFileSystem, PosixLock
 from coordlib.storage.identity import IDENTITY_NAME, read_identity
@@ -44,6 +47,7 @@ from coordlib.storage.segments import LOCK_NAME, SegmentStorage
 __all__ = [
     "AttachedDriver",
     "HostDriver",
+    "check_shards",
     "is_anybody_attached",
     "member_driver",
     "open_presence",
@@ -75,6 +79,23 @@ def member_driver(settings: MemberSettings, *, in_own_process: bool) -> Driver:
         # Workers of a server replace each other: a new one that became the host would soon end, too.
         in_own_process = in_own_process or is_anybody_attached(presence)
     return AttachedDriver(settings, lock) if in_own_process else HostDriver(settings, lock)
+
+
+def check_shards(directory: str, count: int) -> None:
+    """
+    Raises:
+        StartError: The member of this directory has run with another number of shards.
+    """
+    try:
+        names = os.listdir(directory)
+    except OSError:
+        return  # it is new, or its storage will explain the error
+    for found in (counts_in(names) | ({1} if IDENTITY_NAME in names else set())) - {count}:
+        raise StartError(
+            f"{directory} belongs to a cluster with shards={found}, not with shards={count}. The number is fixed when a "
+            f"cluster forms: give shards={found}. Only if this member has never joined a cluster, empty the directory",
+            path=directory,
+        )
 
 
 def _take_lock(settings: MemberSettings) -> PosixLock:
@@ -236,6 +257,17 @@ class AttachedDriver(ClientDriver):
         is_node_thread = self._thread is not None and self._thread.ident == threading.get_ident()
         if self._lock is not None and not is_node_thread:
             self._lock.after_fork_in_child()
+
+    def wait_for_member(self, timeout_seconds: float) -> None:
+        """After the stop: if nobody else is attached to the process of a shard, wait until it has ended."""
+        assert self._member.data_dir is not None
+        end = time.monotonic() + timeout_seconds
+        with contextlib.suppress(CoordError, OSError), open_presence(self._member.data_dir) as presence:
+            while time.monotonic() < end and not is_anybody_attached(presence):
+                with contextlib.suppress(DirectoryLocked):
+                    _take_lock(self._member).release()
+                    return
+                time.sleep(0.02)
 
     def stats(self, timeout_seconds: float = 5.0) -> dict[str, Any]:
         """The status of the member, and under "client" that of this process."""
