@@ -270,6 +270,7 @@ class MemberKernel:
         for name in self.peers.follow():
             self.log.peer_down(name)
             self.calls.source_gone(name)
+            self.profiles.forget(name)
             self.gossip.member_gone(name, self._now)
             self.group.service.source_gone(name)
         self.group.service.log_clock.keep_voters(self.membership.voters)

@@ -40,7 +40,7 @@ class OrderedLog(Protocol):
         last_index: Of the newest entry here, committed or not.
         snapshot_index: The newest snapshot that was saved here stands for all entries up to this one.
         snapshot_size_bytes: Of that snapshot.
-        is_saving_snapshot: `save_snapshot` is still at work, or another member saves the snapshots.
+        is_saving_snapshot: `save_snapshot` is still at work, or the log wants no snapshot of this member now.
         wants_commits: Set by the group: its member wants committed entries at once, for callers who wait for news.
         committed: Entries to apply, in order.
         has_news: Set when any of the following, or the leader, has changed. The group clears it.
@@ -60,10 +60,11 @@ class OrderedLog(Protocol):
     def is_handing_over(self) -> bool: ...
     @property
     def last_index(self) -> int: ...
+    @property
+    def is_saving_snapshot(self) -> bool: ...
 
     snapshot_index: int
     snapshot_size_bytes: int
-    is_saving_snapshot: bool
     wants_commits: bool
     committed: deque[Entry]
     has_news: bool

@@ -73,6 +73,11 @@ class Profiles:
         """A peer runs in a new process, which may have any version."""
         self._note(name, b"", _FIRST)
 
+    def forget(self, name: str) -> None:
+        """A member is gone for good."""
+        self._heard.pop(name, None)
+        self._lacking.pop(name, None)
+
     def receive(self, name: str, body: bytes) -> bool:
         """Take the profile of a peer. Returns False if it is malformed. Unknown keys are ignored."""
         if name in self._heard and self._heard[name][0] == body:

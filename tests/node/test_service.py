@@ -5,91 +5,30 @@ expire.
 
 from __future__ import annotations
 
-from collections import deque
-
 import pytest
 
 from coordlib.api.locks import _LockBase
 from coordlib.cbor import encode
 from coordlib.config import Timing, Tuning
-from coordlib.errors import CoordError, LockTimeout, NotLeader, Overloaded, SessionExpired, UsageError
+from coordlib.errors import CoordError, LockTimeout, Overloaded, SessionExpired, UsageError
 from coordlib.machine import Machine, commands
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
-from coordlib.machine.snapshots import SnapshotSink, SnapshotSource
 from coordlib.machine.transactions import Transactions
 from coordlib.node.effects import Source
 from coordlib.node.group import Group
 from coordlib.node.membership import Membership
-from coordlib.raft.messages import Entry, EntryKind
 from coordlib.storage.memory import MemoryEvents
 from coordlib.testing.simulation.processes import MemberProcess, Operation
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import Reply, ReplyStatus, RequestKind, WireRequest
+from tests.node.scripted_log import Log
 
 TTL_MS = 4000
 TIMING = Timing(session_ttl_ms=TTL_MS)
 DEFAULTS = Tuning()
-
-
-class Log:
-    """An `OrderedLog` of one member in memory, which commits when the test says so."""
-
-    snapshot_index = snapshot_size_bytes = 0
-    is_saving_snapshot = is_handing_over = is_full = wants_commits = False
-    restored: SnapshotSink | None = None
-
-    def __init__(self) -> None:
-        self.term = self.last_index = 0
-        self.leader = ""
-        self.has_news = False
-        self.committed: deque[Entry] = deque()
-        self.confirmed: list[tuple[object, int]] = []
-        self.failed: list[object] = []
-        self.proposed: list[Entry] = []
-        self.asked: list[object] = []
-
-    @property
-    def is_leader(self) -> bool:
-        return self.leader == "n1"
-
-    def elect(self, leader: str) -> None:
-        self.term += 1
-        self.leader = leader
-        self.has_news = True
-        self.failed, self.asked = self.asked, []
-        if self.is_leader:
-            self.append(EntryKind.NOOP, b"")
-
-    def append(self, kind: int, data: bytes) -> Entry:
-        self.last_index += 1
-        entry = Entry(self.term, self.last_index, kind, data)
-        self.proposed.append(entry)
-        return entry
-
-    def propose(self, data: bytes) -> Entry:
-        if not self.is_leader:
-            raise NotLeader("n1 does not lead", leader_hint=self.leader)
-        if self.is_full or self.is_handing_over:
-            raise Overloaded("the log is full")
-        return self.append(EntryKind.COMMAND, data)
-
-    def confirm_read(self, read: object, *, by_quorum: bool = False) -> None:
-        self.asked.append(read)
-
-    def hand_over(self) -> bool:
-        return False
-
-    def save_snapshot(self, index: int, state: SnapshotSource) -> None:
-        """Do nothing: the tests are too short for a snapshot."""
-
-    def commit(self) -> None:
-        self.committed += self.proposed
-        self.confirmed += [(read, self.last_index) for read in self.asked]
-        self.has_news = self.has_news or bool(self.asked)
-        self.proposed, self.asked = [], []
 
 
 class Leader:

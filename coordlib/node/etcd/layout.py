@@ -101,24 +101,28 @@ class Archive:
 
     Attributes:
         label: As etcd has it; b"": there is none.
-        count: Of pieces.
+        version: Counts the labels.
+        count, size_bytes: Of the pieces.
         notes: What the writer has added to the label.
     """
 
     def __init__(self, key: bytes, keyring: Keyring, piece_size_bytes: int = PIECE_SIZE_BYTES) -> None:
         self.label = self._folder = b""
-        self.count = self._revision = 0
+        self.version = self.count = self.size_bytes = 0
         self.notes: Sequence[Any] = ()
         self._key = key
         self._keyring = keyring
         self._size_bytes = piece_size_bytes
 
-    def take(self, label: bytes, revision: int) -> None:
-        """Take the label of a revision, unless a later one is known."""
-        if revision > self._revision and label != self.label:
-            self._folder, self.count, self.notes = cbor.decode(self._keyring.open(self._key, label))
-            self.label = label
-        self._revision = max(self._revision, revision)
+    def take(self, label: bytes) -> int:
+        """Take a label, unless a later one is known. Returns its version."""
+        if label == self.label:
+            return self.version
+        version, *fields = cbor.decode(self._keyring.open(self._key, label)) if label else [0]
+        if version > self.version:
+            self.label, self.version = label, version
+            self._folder, self.count, self.size_bytes, self.notes = fields
+        return int(version)
 
     def read_gen(self, take: Callable[[bytes], None]) -> EtcdGen[bool]:
         """Give each block to `take`. Returns False if newer folders have replaced this one meanwhile."""
@@ -154,22 +158,24 @@ class Archive:
             also: Happens together with the change of the label.
         """
         conditions, seal = (guard, Equals(self._key, self.label)), self._keyring.seal
-        folder, count = self._folder, self.count
+        version, folder, count, size_bytes = self.version + 1, self._folder, self.count, self.size_bytes
         operations: list[Put | Delete] = []
         if not is_added:
-            folder, count = b"%s/%s" % (self._key, self._keyring.random_bytes(8).hex().encode()), 0
+            folder = b"%s/%s" % (self._key, self._keyring.random_bytes(8).hex().encode())
+            count = size_bytes = 0
             operations += self._sweep(sorted(filter(None, (self._folder, folder))))
         for block in blocks:
+            size_bytes += len(block)
             for piece in cut(block, self._size_bytes):
                 if operations and not (yield Txn(conditions, tuple(operations))).is_done:
                     return False
                 key = _piece_key(folder, count)
                 operations = [Put(key, seal(key, cbor.encode(piece)))]
                 count += 1
-        label = seal(self._key, cbor.encode((folder, count, notes)))
+        label = seal(self._key, cbor.encode((version, folder, count, size_bytes, notes)))
         reply = yield Txn(conditions, (*operations, Put(self._key, label), *also))
         if reply.is_done:
-            self.take(label, reply.revision)
+            self.take(label)
         return bool(reply.is_done)
 
     def _sweep(self, kept: list[bytes]) -> Iterator[Delete]:

@@ -79,6 +79,14 @@ RECORDS_READ_MIN: Final = 8
 RECORDS_READ_MAX: Final = 128
 """In one look. The number doubles with each answer, and begins anew after a failure: the reply may have been too large."""
 
+RECORDS_DROPPED_MAX: Final = 1000
+"""In one request: all other writes to etcd wait meanwhile."""
+
+SNAPSHOT_RATIO_MAX: Final = 4
+"""Snapshots write at most so many times as much as the log. etcd keeps each one until its next compaction."""
+
+WARN_EVERY_MS: Final = 60_000
+
 
 class EtcdLog:
     """
@@ -103,7 +111,7 @@ class EtcdLog:
         self._peers = peers
         self._out = out
         self._begin_restore = begin_restore
-        self._now = now
+        self._now = self._warning_ms = now
         self._piece_size_bytes = min(settings.tuning.chunk_size_bytes, PIECE_SIZE_BYTES)
         self._records = Records(keyring)
         self._state = Archive(STATE, keyring, self._piece_size_bytes)
@@ -112,7 +120,6 @@ class EtcdLog:
         self.term = self.snapshot_index = self.snapshot_size_bytes = 0
         self.leader = ""
         self.is_leader = self.wants_commits = self.has_news = False
-        self.is_saving_snapshot = True  # a follower leaves it to the leader
         self.committed = self._records.committed
         self.confirmed: list[tuple[object, int]] = []
         self.failed: list[object] = []
@@ -128,6 +135,7 @@ class EtcdLog:
         self._looked_ms = self._led_ms = now  # when a look was last answered, and when it found a leader
         self._revision = 0  # of etcd, at the last look
         self._records_read_max = RECORDS_READ_MIN
+        self._unsaved_bytes = 0  # of the records since the last snapshot
         self._must_load = False
         self._watch = (0, False)  # its number, and whether it includes the records
         self._watched: list[Item] = []
@@ -167,6 +175,11 @@ class EtcdLog:
     def is_handing_over(self) -> bool:
         return self.is_leader and (self._is_leaving or self._successor != "")
 
+    @property
+    def is_saving_snapshot(self) -> bool:
+        is_worth_it = SNAPSHOT_RATIO_MAX * self._unsaved_bytes >= self._state.size_bytes
+        return not self.is_leader or self._snapshot is not None or not is_worth_it
+
     def propose(self, data: bytes) -> Entry:
         self._check_leader()
         if self.is_handing_over:
@@ -191,7 +204,7 @@ class EtcdLog:
 
     def save_snapshot(self, index: int, state: SnapshotSource) -> None:
         term, position = self._records.end_before(index)
-        self._snapshot, self.is_saving_snapshot = ([index, term, *position], state), True
+        self._snapshot = ([index, term, *position], state)
 
     # -- for `Leadership` ----------------------------------------------------------------------------------
 
@@ -279,6 +292,9 @@ class EtcdLog:
             self.counters["etcd_failures"] += 1
             if reply.is_final and not self._has_joined:
                 raise StartError(reply.reason)
+            if self._now >= self._warning_ms and number != self._watch[0]:
+                self._warning_ms = self._now + WARN_EVERY_MS
+                self._out.say(logging.WARNING, "etcd.failed", f"a request is tried again: {reply.reason}")
             if number == self._log_job.number:
                 self._look_ms, self._records_read_max = 0, RECORDS_READ_MIN
         if number != self._watch[0]:
@@ -336,6 +352,7 @@ class EtcdLog:
     def _take_record(self, value: bytes) -> bool:
         if not self._records.take(value):
             return False
+        self._unsaved_bytes += len(value)
         if self.is_leader and self._records.term == self.term:
             self._backlog.written()
         elif self.is_leader:
@@ -345,6 +362,7 @@ class EtcdLog:
     def _look_gen(self) -> EtcdGen[None]:
         records, first = self._records, self._records.position.number + 1
         self._look_ms = NEVER  # until the reply, unless there is a reason to look again
+        versions = (self._state.version, self._maps.archive.version)
         next_records = Get(record_key(first), record_key(first + self._records_read_max))
         reply = yield Txn((), (Get(CLOSED, RECORDS), next_records, Get(REPLICA), Get(STATE), Get(TAIL)))
         self._looked_ms, self._revision = self._now, reply.revision
@@ -354,7 +372,7 @@ class EtcdLog:
         self._look_ms = min(self._look_ms, self._now + (BUSY_LOOK_MS if is_busy else LOOK_MS))
         if not (yield from self._check_cluster_gen(found)):
             return
-        is_current = yield from self._read_gen(found)
+        is_current = yield from self._read_gen(found, versions)
         self._peers.take(found)
         value = found.get(LEADER, b"")
         leader = Leader(*cbor.decode(self._keyring.open(LEADER, value))[:3]) if value else Leader()
@@ -405,23 +423,29 @@ class EtcdLog:
         yield Txn((Equals(CLUSTER, cluster),), (Put(CLOSED, text.encode()), Delete(LEADER)))
         raise StorageCorrupt(text)
 
-    def _read_gen(self, found: dict[bytes, bytes]) -> EtcdGen[bool]:
-        """Take the records of a look. Returns whether this member has everything now."""
+    def _read_gen(self, found: dict[bytes, bytes], versions: tuple[int, int]) -> EtcdGen[bool]:
+        """
+        Take the records and labels of a look. Returns whether this member has everything now.
+
+        Args:
+            versions: Of both archives, before the look.
+        """
         records, tail = self._records, Position.decode(found.get(TAIL, b""))
         is_cut_off = tail.number > records.position.number and records.next_key not in found
-        is_same_history = True
+        is_same_history = (
+            self._state.take(found.get(STATE, b"")) >= versions[0]
+            and self._maps.archive.take(found.get(REPLICA, b"")) >= versions[1]
+        )
         if records.index or STATE not in found:  # otherwise the snapshot comes first
             while is_same_history and records.next_key in found:
                 is_same_history = self._take_record(found[records.next_key])
         if not is_same_history or (tail.number <= records.position.number and tail != records.position):
             yield from self._close_gen("an older backup of etcd was restored", found[CLUSTER])
-        self._state.take(found.get(STATE, b""), self._revision)
-        self._maps.archive.take(found.get(REPLICA, b""), self._revision)
         is_behind = self._saved_index > records.index
         if is_cut_off and not is_behind:
             raise damaged(records.next_key)
         if not is_behind and self.restored is None:
-            self.snapshot_index = self._saved_index
+            self._note_snapshot()
         self._must_load = (is_behind and (is_cut_off or not records.index)) or not self._maps.is_loaded
         return tail == records.position and not self._must_load
 
@@ -474,7 +498,6 @@ class EtcdLog:
             self.term, self.leader, self._guard = term, self.node_id, Equals(LEADER, value)
             self._backlog = Backlog(self._records.index, self._piece_size_bytes)
             self.is_leader = self.has_news = True
-            self.is_saving_snapshot = False
 
     def _become_follower(self, leader: str = "", term: int = 0) -> None:
         if self.is_leader:
@@ -485,7 +508,7 @@ class EtcdLog:
             self.failed += [read for read, _ in self._reads]
             self._reads, self._snapshot, self._successor = [], None, ""
             self._backlog = Backlog(0, self._piece_size_bytes)
-            self.is_leader, self.is_saving_snapshot = False, True
+            self.is_leader = False
         if leader != self.leader or term > self.term:
             self.leader, self.term, self.has_news = leader, max(term, self.term), True
 
@@ -543,22 +566,28 @@ class EtcdLog:
 
     def _save_gen(self) -> EtcdGen[None]:
         assert self._snapshot is not None
-        notes, state = self._snapshot
-        # The records since the snapshot before stay: for members that are a little behind, or are loading that one.
-        dropped = [Delete(RECORDS, record_key(self._state.notes[2] + 1))] if self._state.notes else []
+        (notes, state), before = self._snapshot, self._state.notes
         blocks = iter(lambda: state.next(self._piece_size_bytes), None)
-        if notes[0] > self._saved_index and (
-            yield from self._state.write_gen(self._guard, blocks, notes, dropped)
-        ):
-            self.snapshot_index, self.snapshot_size_bytes = (
-                notes[0],
-                self._state.count * self._piece_size_bytes,
-            )
-            self._out.say(logging.DEBUG, "snapshot.taken", f"snapshot at index {notes[0]}", index=notes[0])
-        else:
-            self._look_ms = 0
+        if notes[0] > self._saved_index:
+            yield from self._state.write_gen(self._guard, blocks, notes)
         state.close()
-        self._snapshot, self.is_saving_snapshot = None, False
+        self._note_snapshot()
+        if before:
+            # The records since the snapshot before stay: for members that are a little behind, or are loading that one.
+            yield from self._drop_gen(before[2] + 1)
+        self._snapshot, self._look_ms = None, 0
+
+    def _note_snapshot(self) -> None:
+        if self.snapshot_index < self._saved_index:
+            self.snapshot_index, self.snapshot_size_bytes = self._saved_index, self._state.size_bytes
+            self._unsaved_bytes = 0
+
+    def _drop_gen(self, end: int) -> EtcdGen[None]:
+        """Delete the records before this number."""
+        reply = yield Txn((), (Get(RECORDS, record_key(end), limit=1),))
+        first = int(reply.items[0].key[len(RECORDS) :], 16) if reply.items else end
+        for number in reversed(range(end, first, -RECORDS_DROPPED_MAX)):
+            yield Txn((self._guard,), (Delete(RECORDS, record_key(number)),))
 
     def _load_gen(self) -> EtcdGen[None]:
         if not self._maps.is_loaded:

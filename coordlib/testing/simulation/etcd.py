@@ -148,7 +148,8 @@ class SimulatedEtcd:
         changes: list[Item] = []
         for operation in txn.operations:
             if isinstance(operation, Get):
-                found += [Item(key, self.values[key]) for key in self._sorted[self._range(operation)]]
+                keys = self._sorted[self._range(operation)][: operation.limit or None]
+                found += [Item(key, self.values[key]) for key in keys]
             elif isinstance(operation, Put):
                 if operation.key not in self.values:
                     insort(self._sorted, operation.key)

@@ -276,7 +276,7 @@ def _stored(etcd: SimulatedEtcd) -> dict[Place, bytes]:
         keyring = Keyring(etcd.keys, bytes)
         keyring.read(etcd.values[CLUSTER])
         archive = Archive(REPLICA, keyring)
-        archive.take(etcd.values[REPLICA], etcd.revision)
+        archive.take(etcd.values[REPLICA])
         etcd.run(archive.read_gen(blocks.append))
     return {(id, key): state for block in blocks for id, key, state in cbor.decode(block)}
 

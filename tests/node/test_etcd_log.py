@@ -1,0 +1,287 @@
+"""What only a log in etcd has to withstand, on the simulated etcd. test_ordered_log.py has the contract of all logs."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from coordlib.api.base import ask_gen
+from coordlib.api.locks import _LockBase
+from coordlib.api.maps import _MapBase
+from coordlib.api.operating import transfer_gen
+from coordlib.config import Tuning
+from coordlib.errors import StorageCorrupt, UsageError
+from coordlib.machine.members import Members
+from coordlib.machine.streams import Streams
+from coordlib.node.etcd.keyring import Keyring
+from coordlib.node.etcd.layout import CLOSED, CLUSTER, LEADER, RECORDS, TAIL, record_key
+from coordlib.node.etcd.requests import Delete, Put, Txn
+from coordlib.testing.disk import SimulatedFileSystem
+from coordlib.testing.simulation import plain
+from coordlib.testing.simulation.etcd import EtcdProcess, SimulatedEtcd
+from coordlib.testing.simulation.processes import MemberProcess, Process
+from coordlib.testing.simulation.workload.replicas import _Map, _Node
+from coordlib.testing.simulation.world import World
+from coordlib.wire.keys import ClusterKeys, generate_secret
+from coordlib.wire.messages import RequestKind
+
+
+class Fleet(World):
+    """Each member has a new name and a new endpoint."""
+
+    etcd: SimulatedEtcd
+
+    def __init__(self) -> None:
+        super().__init__(1, members=0)
+        self.etcd = SimulatedEtcd(self)
+
+    def launch(self, *secrets: str, endpoint: str = "") -> MemberProcess:
+        if secrets:
+            self.etcd.keys = ClusterKeys.from_secrets(secrets, plain.CLUSTER)
+        name = f"n{len(self.members) + 1}"
+        self.members[name], self.disks[name] = endpoint or f"memory://{name}", SimulatedFileSystem()
+        member = self.start_member(name)
+        self.until(lambda: member.kernel.has_usable_leader or not member.is_up)
+        return member
+
+    def until(self, condition: Callable[[], bool]) -> None:
+        assert self.run(20_000, condition)
+
+    def do(self, process: Process, generator: Any) -> Any:
+        operation = process.start_operation(generator)
+        self.until(lambda: operation.is_done)
+        if operation.error is not None:
+            raise operation.error
+        return operation.result
+
+    def put(self, process: Process, value: Any, key: str = "key") -> None:
+        self.do(process, _MapBase(process, "map")._put_gen(key, value, None))
+
+    def get(self, process: Process) -> Any:
+        return self.do(process, _MapBase(process, "map")._get_gen("key", None))
+
+    def close(self, member: MemberProcess) -> None:
+        member.leave()
+        assert self.run(1000, lambda: not member.is_up)
+
+    def stored(self, prefix: bytes) -> list[bytes]:
+        return sorted(key for key in self.etcd.values if key.startswith(prefix))
+
+    def restore(self, values: dict[bytes, bytes]) -> None:
+        """Replace all keys behind the back of the watches."""
+        self.etcd.compact()
+        for operation in (Delete(b"a", b"z"), *map(Put, values, values.values())):
+            self.etcd.carry_out(Txn((), (operation,)))
+
+
+@pytest.fixture
+def fleet() -> Iterator[Fleet]:
+    with Fleet() as fleet:
+        yield fleet
+
+
+def eventual(process: Process) -> _Map:
+    node: Any = _Node(process)
+    return _Map(node, "presence", "last-writer-wins")
+
+
+# -- members
+
+
+def test_new_members_go_on_where_the_dead_ones_stopped(fleet: Fleet) -> None:
+    """A client that knows one address, as that of a Service, even keeps its lock."""
+    first = fleet.launch(endpoint="memory://service")
+    client = fleet.start_client("c1", ["memory://service"])
+    grant = fleet.do(client, _LockBase(client, "lock")._acquire_gen(5))
+    fleet.put(client, 1)
+    eventual(first)["ann"] = "here"
+    fleet.do(first, eventual(first)._flush_gen(None))
+    first.crash()
+    second = fleet.launch()
+    assert eventual(second)["ann"] == "here"
+    fleet.launch(endpoint="memory://service")
+    assert fleet.get(client) == 1
+    assert not grant.lost
+    assert fleet.do(second, _LockBase(second, "other")._acquire_gen(5)).token > grant.token
+
+
+def test_members_that_close_leave_their_data_and_nothing_else(fleet: Fleet) -> None:
+    members = [fleet.launch() for _ in range(3)]
+    for member in members:
+        eventual(member)[member.name] = 1
+        member.leave()
+    assert fleet.run(1500, lambda: not fleet.up_members)
+    assert fleet.stored(b"members/") == fleet.stored(LEADER) == []
+    assert dict(eventual(fleet.launch())) == {"n1": 1, "n2": 1, "n3": 1}
+
+
+def test_there_may_be_more_members_than_raft_allows(fleet: Fleet) -> None:
+    members = [fleet.launch() for _ in range(17)]
+    fleet.close(members[0])
+    seats, _ = fleet.do(members[-1], ask_gen(members[-1], RequestKind.QUERY, Members.roster.encode()))
+    assert {seat[0] for seat in seats} == {member.name for member in members[1:]}
+
+
+def test_a_member_waits_while_another_one_has_its_name(fleet: Fleet) -> None:
+    first = fleet.launch()
+    fleet.members["n1"] = "memory://elsewhere"
+    second = EtcdProcess(fleet, "n1", fleet.etcd)
+    assert not fleet.run(5000, lambda: second.kernel.has_usable_leader)
+    assert "memory://n1 has the name 'n1'" in second.kernel.log.problems()[0]
+    fleet.put(first, 1)
+    first.kill()
+    assert fleet.get(second) == 1
+
+
+def test_transfers_and_priorities_choose_the_leader(fleet: Fleet) -> None:
+    first, _, third = (fleet.launch() for _ in range(3))
+    fleet.do(first, transfer_gen(first, third.name))
+    assert fleet.leader is third
+    fleet.tuning = Tuning(priority=2)
+    best = fleet.launch()
+    fleet.until(lambda: best.is_leader)
+
+
+def test_a_leader_that_reaches_only_etcd_hands_over(fleet: Fleet) -> None:
+    first, second, _ = (fleet.launch() for _ in range(3))
+    fleet.isolate(first.name)
+    fleet.put(second, 1)
+
+
+def test_streams_and_changes_of_members_are_refused_in_words(fleet: Fleet) -> None:
+    member = fleet.launch()
+    for kind, body, words in (
+        (RequestKind.COMMAND, Streams.delete.encode(b"orders"), "streams need members with disks"),
+        (RequestKind.QUERY, Streams.span.encode(), "streams need members with disks"),
+        (RequestKind.LOCAL_QUERY, Streams.feed.encode(0), "streams need members with disks"),
+        (RequestKind.COMMAND, Members.request.encode((), ["n1"], (), ()), "Start or stop a process"),
+    ):
+        with pytest.raises(UsageError, match=words):
+            fleet.do(member, ask_gen(member, kind, body))
+
+
+# -- sizes
+
+
+def test_writes_that_come_together_are_one_transaction(fleet: Fleet) -> None:
+    member = fleet.launch()
+    revision = fleet.etcd.revision
+    puts = [member.start_operation(_MapBase(member, "map")._put_gen(str(n), n, None)) for n in range(64)]
+    fleet.until(lambda: all(put.is_done for put in puts))
+    assert fleet.etcd.revision == revision + 1
+
+
+def test_a_large_entry_is_written_in_pieces_and_counts_only_when_complete(fleet: Fleet) -> None:
+    first, second = fleet.launch(), fleet.launch()
+    fleet.put(first, b"1" * 1_000_000)
+    assert max(map(len, fleet.etcd.values.values())) < 300_000
+    tail = fleet.etcd.values[TAIL]
+    first.start_operation(_MapBase(first, "map")._put_gen("key", b"2" * 1_000_000, None))
+    fleet.until(lambda: fleet.etcd.values[TAIL] != tail)
+    first.kill()
+    assert fleet.get(second) == b"1" * 1_000_000
+
+
+def test_etcd_keeps_two_snapshots_and_the_records_since_the_older_one(fleet: Fleet) -> None:
+    fleet.tuning = Tuning(snapshot_entries=20)
+    member = fleet.launch()
+    for number in range(110):
+        fleet.put(member, number)
+    assert len(fleet.stored(b"state/")) == 2
+    assert 20 <= len(fleet.stored(RECORDS)) <= 40
+    assert fleet.get(fleet.launch()) == 109
+
+
+def test_a_large_state_is_not_saved_for_a_few_small_writes(fleet: Fleet) -> None:
+    fleet.tuning = Tuning(snapshot_entries=20)
+    member = fleet.launch()
+    fleet.put(member, bytes(100_000), "large")
+    for number in range(70):
+        fleet.put(member, number)
+    assert len(fleet.stored(b"state/")) == 1
+
+
+def test_the_stored_changes_of_an_eventual_map_do_not_pile_up(fleet: Fleet) -> None:
+    member = fleet.launch()
+    for number in range(330):
+        eventual(member)["ann"] = number
+        fleet.do(member, eventual(member)._flush_gen(None))
+    assert len(fleet.stored(b"replica/")) < 210
+    member.kill()
+    assert eventual(fleet.launch())["ann"] == 329
+
+
+# -- secrets, and other writers
+
+
+def test_the_secret_changes_while_members_run(fleet: Fleet) -> None:
+    old, new = generate_secret(os.urandom), generate_secret(os.urandom)
+    running = fleet.launch(old)
+    thief = Keyring(fleet.etcd.keys, bytes)
+    thief.read(fleet.etcd.values[CLUSTER])
+    fleet.put(running, "confidential")
+    assert not any(b"confidential" in value for value in fleet.etcd.values.values())
+    assert "another secret" in str(fleet.launch(new).fatal)
+    for secrets in ((new, old), (new,)):
+        before, running = running, fleet.launch(*secrets)
+        fleet.do(before, transfer_gen(before, running.name))
+        assert fleet.get(before) == "confidential"
+        fleet.close(before)
+    fleet.run(1000)
+    assert "another secret" in str(fleet.launch(old).fatal)
+    assert fleet.get(fleet.launch(new)) == "confidential"
+    last = fleet.stored(RECORDS)[-1]
+    with pytest.raises(StorageCorrupt):
+        thief.open(last, fleet.etcd.values[last])
+
+
+@pytest.mark.parametrize("key", [CLUSTER, TAIL, record_key(2), b"replica"])
+@pytest.mark.parametrize("damage", ["changed", "copied", "deleted"])
+def test_no_member_starts_on_damaged_data(fleet: Fleet, key: bytes, damage: str) -> None:
+    member = fleet.launch()
+    eventual(member)["ann"] = 1
+    fleet.close(member)
+    values, key = dict(fleet.etcd.values), fleet.stored(key)[-1]
+    value = values.pop(key)
+    if damage != "deleted":
+        values[key] = value[:-1] + bytes([value[-1] ^ 1]) if damage == "changed" else values[record_key(1)]
+    fleet.restore(values)
+    assert "etcd" in str(fleet.launch().fatal)
+
+
+@pytest.mark.parametrize("is_wiped", [True, False])
+def test_members_stop_for_good_if_etcd_loses_writes(fleet: Fleet, is_wiped: bool) -> None:
+    members = [fleet.launch(), fleet.launch()]
+    backup = {} if is_wiped else dict(fleet.etcd.values)
+    fleet.put(members[0], 1)
+    fleet.restore(backup)
+    fleet.until(lambda: not fleet.up_members)
+    for member in (*members, fleet.launch()):
+        assert "etcd has lost acknowledged writes" in str(member.fatal)
+
+
+def test_a_member_notices_a_restore_after_the_log_has_grown_again(fleet: Fleet) -> None:
+    fleet.close(fleet.launch())
+    backup, witness = dict(fleet.etcd.values), fleet.launch()
+    witness.pause()
+    fleet.restore(backup)
+    fleet.put(fleet.launch(), 1)
+    witness.resume()
+    fleet.until(lambda: not fleet.up_members)
+    assert "backup of etcd was restored" in str(witness.fatal)
+
+
+def test_a_member_of_a_deleted_cluster_does_not_harm_the_next_one(fleet: Fleet) -> None:
+    former = fleet.launch()
+    former.pause()
+    fleet.run(100)  # its last requests arrive
+    fleet.restore({})
+    fresh = fleet.launch()
+    former.resume()
+    fleet.until(lambda: not former.is_up)
+    assert "another one has its prefix" in str(former.fatal)
+    assert CLOSED not in fleet.etcd.values
+    fleet.put(fresh, 1)
