@@ -379,7 +379,8 @@ class MemberSettings:
 
     @property
     def endpoint(self) -> str:
-        return self.members[self.node]
+        """With the log in etcd, it may be open until the start. Then its port is 0."""
+        return self.members.get(self.node, "tcp://0.0.0.0:0")
 
     @property
     def local_endpoint(self) -> str:
@@ -458,6 +459,7 @@ _KNOWN = {
     "name",
     "node",
     "members",
+    "log",
     "secret",
     "secret_file",
     "data_dir",
@@ -486,6 +488,10 @@ def _is_service_link(variable: str, value: str) -> bool:
     """
     is_port = variable.endswith("_PORT") and re.match("(tcp|udp|sctp)://", value) is not None
     return is_port or _SERVICE_LINK.match(variable) is not None
+
+
+def _missing(values: Mapping[str, object]) -> set[str]:
+    return ({"name"} if "log" in values else {"name", "node", "members"}) - set(values)
 
 
 def _variable(setting: str) -> str:
@@ -530,10 +536,11 @@ def load_environment(environment: Mapping[str, str] | None = None) -> dict[str, 
         )
         raise ConfigError(f"unknown environment variable {_variable(unknown[0])}: {hint}")
     required = (("name", "COORDLIB_CLUSTER"), ("node", "COORDLIB_NODE"), ("members", "COORDLIB_MEMBERS"))
-    if missing := [variable for setting, variable in required if setting not in found]:
+    if missing := [variable for setting, variable in required if setting in _missing(found)]:
         raise ConfigError(f"missing environment variables: {', '.join(missing)}")
     values: dict[str, Any] = dict(found)
-    values["members"] = _parse_members(found["members"])
+    if "members" in found:
+        values["members"] = _parse_members(found["members"])
     if "secret" in found:
         values["secret"] = _parse_secrets(found["secret"])
     for key in sorted(found.keys() & {"bootstrap", "follower_reads"}):
@@ -596,7 +603,7 @@ def load_file(path: str | os.PathLike[str]) -> dict[str, Any]:
     if unknown := sorted(set(values) - _KNOWN):
         hint = _did_you_mean(unknown[0], {"cluster", *_KNOWN} - {"name"})
         raise ConfigError(f"{os.fspath(path)}: unknown key {unknown[0]!r}: {hint}")
-    missing = sorted({"name", "node", "members"} - set(values))
+    missing = sorted(_missing(values))
     if missing:
         raise ConfigError(f"{os.fspath(path)}: key {missing[0].replace('name', 'cluster')!r} is missing")
     directory = os.path.dirname(os.path.abspath(path))

@@ -65,8 +65,9 @@ class ClusterBase:
         self,
         name: str,
         *,
-        node: str,
-        members: Mapping[str, str],
+        node: str = "",
+        members: Mapping[str, str] | None = None,
+        log: str | None = None,
         secret: str | bytes | Sequence[str | bytes] | None = None,
         data_dir: str | os.PathLike[str] | None = None,
         bind: str | None = None,
@@ -92,6 +93,8 @@ class ClusterBase:
             node: This member's name in `members`. A name belongs to a disk: only `Members.replace` gives it to another.
             members: Name and endpoint of every member, including this one. For a new cluster, the names are the same on every
                 member. Later this only says where to look: this member and one that runs are enough.
+            log: Let etcd keep the log: "etcd://10.0.0.1:2379,10.0.0.2:2379". Then each process is a member without a
+                `data_dir`, `node` and `members` are optional, etcd confirms all reads, and there are no event streams.
             secret: From `coordlib keys new`, the same everywhere. While it is being changed: a list, the newest first.
             data_dir: A directory on a local disk that no other node uses. All processes of this host that name it share
                 this member: the first one runs it, and the others attach to it.
@@ -131,7 +134,8 @@ class ClusterBase:
         settings = MemberSettings(
             cluster=name,
             node=node,
-            members=dict(members) if isinstance(members, Mapping) else members,
+            members=dict(members) if isinstance(members, Mapping) else members or {},
+            log="" if log is None else log,
             secrets=check_secrets(secret),
             data_dir=None if data_dir is None else os.path.abspath(os.fspath(data_dir)),
             bind=bind,
@@ -147,7 +151,7 @@ class ClusterBase:
             0,
             check_count(shards),
             in_own_process=isolation == "process",
-            name=f"{name!r}, member {node!r}",
+            name=f"{name!r}, member {node!r}" if node else f"{name!r}, member",
             journal_directory=settings.data_dir or "",
         )
 
@@ -387,12 +391,21 @@ def _member_node(
     in_own_process: bool = False,
 ) -> ClusterNode:
     """The node of a member for one of its shards. That of shard 0 has the others."""
+    if member.log:
+        if count > 1 or in_own_process:
+            raise ConfigError(
+                "a member with its log in etcd has neither shards nor isolation='process': remove them"
+            )
+        with fork.importing_extra("etcd"):
+            from coordlib.node.etcd.driver import EtcdDriver
     settings = member.for_shard(index, count)
     is_shared = settings.data_dir is not None and settings.transport == "zmq"
     if in_own_process and not is_shared:
         raise ConfigError("isolation='process' needs a data_dir and transport='zmq'")
 
     def make_driver() -> NodeDriver:
+        if member.log:
+            return EtcdDriver(settings)
         if member.data_dir is not None:
             from coordlib.node.shared import check_shards, member_driver
 
@@ -406,7 +419,7 @@ def _member_node(
         settings.timing.request_timeout_ms,
         name=name,
         journal_directory=journal_directory,
-        is_local=not is_shared,
+        is_local=not is_shared and not settings.log,
         observer_settings=settings.for_client(),
         shard_count=1 if index else count,
         make_shard=partial(_member_node, member, name=name, journal_directory=""),

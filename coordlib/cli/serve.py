@@ -58,8 +58,10 @@ def run(arguments: argparse.Namespace) -> int:
             cluster.start()
             drivers = [cast(Driver, shard.driver) for shard in cluster._node.shards]
             stats = cluster.stats()
+            node = stats["node"] if values.get("log") else values["node"]
+            endpoint = values.get("members", {}).get(node) or stats["members"][node]["endpoint"]
             print(
-                f"coordlib: {values['node']} serves cluster {values['name']!r} at {values['members'][values['node']]}; "
+                f"coordlib: {node} serves cluster {values['name']!r} at {endpoint}; "
                 f"{stats.get('leader') or 'no member'} leads term {stats.get('term', 0)}",
                 flush=True,
             )
