@@ -73,8 +73,8 @@ class Fleet(World):
     def restore(self, values: dict[bytes, bytes]) -> None:
         """Replace all keys behind the back of the watches."""
         self.etcd.compact()
-        for operation in (Delete(b"a", b"z"), *map(Put, values, values.values())):
-            self.etcd.carry_out(Txn((), (operation,)))
+        self.etcd.carry_out(Txn((), (Delete(b"a", b"z"),)))
+        self.etcd.carry_out(Txn((), tuple(map(Put, values, values.values()))))
 
 
 @pytest.fixture

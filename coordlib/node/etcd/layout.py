@@ -118,7 +118,9 @@ class Archive:
         """Take a label, unless a later one is known. Returns its version."""
         if label == self.label:
             return self.version
-        version, *fields = cbor.decode(self._keyring.open(self._key, label)) if label else [0]
+        if not label:
+            return 0
+        version, *fields = cbor.decode(self._keyring.open(self._key, label))
         if version > self.version:
             self.label, self.version = label, version
             self._folder, self.count, self.size_bytes, self.notes = fields
