@@ -15,14 +15,18 @@ RUN := $(RUN_$(CORE))
 
 .PHONY: pure compiled wheels demo test test-slow lint docs bench bench-peers simulate mutants kill9 bank duplicates nemesis powercuts clean
 
+# LOG=etcd runs demo, test, kill9 or nemesis with the log in three etcd servers, from the installed program.
+LOG ?=
+WITH_LOG := $(if $(LOG),--log $(LOG))
+
 # DB=postgres or DB=mariadb: the demo also starts database servers, from installed binaries.
 DB ?=
 demo: $(STAMP)
-	@$(PY) -m coordlib.cli demo $(if $(DB),--db $(DB))
+	@$(PY) -m coordlib.cli demo $(WITH_LOG) $(if $(DB),--db $(DB))
 
 # Uses all processors. `.venv/bin/pytest` runs the same tests one after another.
 test: $(CORE)
-	$(RUN) -m pytest --numprocesses auto --dist worksteal -m "not slow" $(ARGS)
+	$(RUN) -m pytest --numprocesses auto --dist worksteal -m "not slow" $(if $(LOG),-p tests.$(LOG).plugin tests/api) $(ARGS)
 
 # The tests that take many seconds each: real servers, browsers and upgrades.
 test-slow: $(CORE)
@@ -60,7 +64,7 @@ mutants: $(STAMP)
 	$(PY) -m tests.mutants
 
 kill9: $(STAMP)
-	$(PY) benchmarks/kill9.py
+	$(PY) benchmarks/kill9.py $(WITH_LOG)
 
 # Eight real processes mint IDS ids while they are closed, killed, stopped and forked. No id may occur twice.
 IDS ?= 100000000
@@ -79,8 +83,8 @@ powercuts: $(STAMP)
 
 # Real faults on real processes. Some of them need root. See docs/nemesis.md.
 nemesis: $(CORE)
-	$(RUN) -m coordlib.testing.nemesis --members 3
-	$(RUN) -m coordlib.testing.nemesis --members 5
+	$(RUN) -m coordlib.testing.nemesis $(WITH_LOG) --members 3
+	$(RUN) -m coordlib.testing.nemesis $(WITH_LOG) --members 5
 
 # Two wheels in dist/: the pure one, and one with the compiled core for this Python. Needs a C compiler.
 wheels: dist/.built

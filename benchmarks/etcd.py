@@ -18,7 +18,7 @@ from typing import Any, Final
 from coordlib.testing.databases import ServerMissing
 from coordlib.testing.etcd import EtcdCluster
 
-__all__ = ["Etcd", "EtcdLocks"]
+__all__ = ["Etcd", "EtcdLocks", "put_request"]
 
 
 def _field(number: int, data: bytes) -> bytes:
@@ -53,6 +53,10 @@ def _parse(message: bytes) -> dict[int, Any]:
     return fields
 
 
+def put_request(key: str, value: bytes) -> bytes:
+    return _field(1, key.encode()) + _field(2, value)
+
+
 _IS_SERIALIZABLE: Final = bytes([7 << 3, 1])
 
 
@@ -75,7 +79,7 @@ class Etcd(EtcdCluster):
         super().close()
 
     def put(self, key: str, value: bytes) -> None:
-        self._put(_field(1, key.encode()) + _field(2, value), timeout=10)
+        self._put(put_request(key, value), timeout=10)
 
     def get(self, key: str, *, is_serializable: bool) -> bytes:
         """The response, which has the value in it. A serializable read asks no other member."""

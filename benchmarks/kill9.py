@@ -5,7 +5,10 @@ at random moments: often the leader, sometimes two at once. They restart with th
 state of every member is compared with notes that were written without coordlib, and again after all members
 were killed together. No acknowledged write may be lost, no lock may have two holders, and tokens must rise.
 
-    python -m benchmarks.kill9 [--kills N] [--seed N] [--members N] [--minutes M] [--dir PATH]
+With --log etcd, three etcd servers keep the log. Further faults then come in turn: kill -9 of etcd's leader, of both leaders at
+once, and a pause of the leading member beyond its lease.
+
+    python -m benchmarks.kill9 [--kills N] [--seed N] [--members N] [--minutes M] [--dir PATH] [--log etcd]
 """
 
 from __future__ import annotations
@@ -14,9 +17,11 @@ import argparse
 import json
 import os
 import random
+import signal
 import sys
 import tempfile
 from collections.abc import Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from time import monotonic, monotonic_ns, sleep
 from typing import Any, Final
@@ -28,10 +33,15 @@ from benchmarks.figures import machine
 from benchmarks.load import COUNTERS, LOCKS, Notes, check_notes
 from benchmarks.processes import Application, Fleet
 from coordlib.cli.demo.records import prove_counters, prove_exclusion
+from coordlib.testing.etcd import EtcdCluster
 
 __all__ = ["main"]
 
 SESSION_TTL_SECONDS: Final = 3.0
+ETCD_SESSION_TTL_SECONDS: Final = 10.0
+"""The check of locks needs sessions that outlast the pauses."""
+
+PAUSE_SECONDS: Final = 3.0  # beyond a lease of etcd
 CLIENTS: Final = 2
 CATCH_UP_SECONDS: Final = 30.0
 
@@ -46,6 +56,9 @@ class _Killing:
         self._starting: dict[str, float] = {}
         self.kills = 0
         self.leader_kills = 0
+        self.etcd_faults = dict.fromkeys(
+            ("its leader killed", "both leaders killed", "leading member paused"), 0
+        )
         self.start_seconds: list[float] = []
         for member in fleet.members.values():
             self._load(member)
@@ -96,6 +109,26 @@ class _Killing:
         sleep(chance.choice((0.0, 0.05, 0.3, 1.0)))
         for victim in victims:
             self._restart(victim)
+        self._await_restarts()
+
+    def disturb(self, etcd: EtcdCluster) -> None:
+        """Apply the next fault for a log in etcd, and heal it."""
+        fault = min(self.etcd_faults, key=self.etcd_faults.__getitem__)
+        self.etcd_faults[fault] += 1
+        leader = self._fleet.leader(CATCH_UP_SECONDS)
+        sleep(self._chance.uniform(0.1, 1.2))
+        if fault == "leading member paused":
+            os.kill(leader.pid, signal.SIGSTOP)
+            sleep(PAUSE_SECONDS)
+            os.kill(leader.pid, signal.SIGCONT)
+            return
+        etcd.leader().kill()
+        if fault == "both leaders killed":
+            self.leader_kills += 1
+            self._kill(leader.name)
+            self._restart(leader.name)
+        etcd.leader()
+        etcd.start()
         self._await_restarts()
 
     def finish(self) -> dict[str, int]:
@@ -158,7 +191,10 @@ def _prove(notes: str, states: dict[str, dict[str, int]]) -> tuple[list[str], di
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the test, print the results, and return the exit code: 1 for any violation."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.kill9", description=__doc__)
-    parser.add_argument("--kills", type=int, default=60)
+    parser.add_argument(
+        "--kills", type=int, help="default: 60, and 16 with etcd, where a restart takes seconds"
+    )
+    parser.add_argument("--log", choices=["etcd"])
     parser.add_argument(
         "--seed", type=int, default=0, help="for the choice of members and moments; 0: a new one"
     )
@@ -166,17 +202,27 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--minutes", type=float, default=5.0, help="fail if it takes longer")
     parser.add_argument("--dir", default="/var/tmp")
     options = parser.parse_args(arguments)
+    options.kills = options.kills or (16 if options.log else 60)
     seed = options.seed or random.SystemRandom().randrange(1, 1 << 31)
     print(f"seed {seed}", flush=True)
     began = monotonic()
-    with tempfile.TemporaryDirectory(prefix="coordlib-kill9-", dir=options.dir) as scratch:
+    with (
+        tempfile.TemporaryDirectory(prefix="coordlib-kill9-", dir=options.dir) as scratch,
+        ExitStack() as stack,
+    ):
         notes = os.path.join(scratch, "notes")
         os.mkdir(notes)
-        with Fleet(scratch, members=options.members, session_ttl=SESSION_TTL_SECONDS) as fleet:
+        etcd = stack.enter_context(EtcdCluster(directory=scratch)) if options.log else None
+        settings: dict[str, Any] = {"session_ttl": SESSION_TTL_SECONDS}
+        if etcd is not None:
+            settings.update(log=etcd.url, data_dir=None, session_ttl=ETCD_SESSION_TTL_SECONDS)
+        with Fleet(scratch, members=options.members, **settings) as fleet:
             killing = _Killing(fleet, notes, seed)
             shown = 0
             while killing.kills < options.kills and monotonic() - began < options.minutes * 60:
                 killing.kill_some()
+                if etcd is not None:
+                    killing.disturb(etcd)
                 if killing.kills // 10 > shown:
                     shown = killing.kills // 10
                     print(
@@ -200,6 +246,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         **proven,
         "violations": len(violations),
     }
+    if etcd is not None:
+        result["etcd_faults"] = killing.etcd_faults
     for violation in violations[:50]:
         print(f"VIOLATION: {violation}")
     print(

@@ -22,7 +22,7 @@ from typing import Any, Final
 # So that it also runs as a file, from anywhere.
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from benchmarks import consistency, events, locks, minting, operating
+from benchmarks import consistency, events, locks, log_in_etcd, minting, operating
 from benchmarks.figures import Line, Report, median, quantile, quantiles
 from benchmarks.floor import Floor, measure_floor
 from benchmarks.processes import Application, Fleet
@@ -440,6 +440,10 @@ class Bench:
         """New, repeated and contended locks, beside etcd"""
         locks.measure(self.report, self.directory, seconds=self.count(10, 4) / 10, rounds=self.rounds)
 
+    def log_etcd(self) -> None:
+        """Puts of a cluster whose log is in etcd, beside bare puts"""
+        log_in_etcd.measure(self.report, self.directory, count=self.count(400, 100))
+
     def lock_queue(self) -> None:
         """One lock with 10,000 waiting tasks"""
         locks.measure_queue(self.report, self.directory)
@@ -478,6 +482,7 @@ PARTS: Final[dict[str, tuple[str, ...]]] = {
     "snapshot_rounds": (),
     "events": events.LINES,
     "locks": locks.LINES,
+    "log_etcd": log_in_etcd.LINES,
     "lock_queue": (),
     "lock_scale": locks.SCALE_LINES,
     "ids_mint": ("ids_mint_many", "ids_cap"),

@@ -75,6 +75,9 @@ def _parser() -> argparse.ArgumentParser:
     serve.add_argument("--node", help="name of this member")
     serve.add_argument("--members", metavar="NAME=ENDPOINT,...", help="all members, including this one")
     serve.add_argument("--data-dir", metavar="DIR", help="a directory that no other node uses")
+    serve.add_argument(
+        "--log", metavar="etcd://HOST:PORT,...", help="keep the log in etcd, not in a directory"
+    )
     serve.add_argument("--bind", metavar="ENDPOINT", help="listen here instead of at this member's endpoint")
     serve.add_argument(
         "--secret-file", metavar="FILE", help="a file with the secret, or several, newest first"
@@ -157,6 +160,11 @@ def _parser() -> argparse.ArgumentParser:
         choices=["lock", "ack", "order"],
         default="",
         help="break a guarantee on purpose, so that a proof must fail",
+    )
+    demo.add_argument(
+        "--log",
+        choices=["etcd"],
+        help="keep the log in three etcd servers, started from the installed program",
     )
     demo.add_argument("--seconds", type=float, default=12.0, help=argparse.SUPPRESS)
 

@@ -33,6 +33,7 @@ def member_arguments(arguments: argparse.Namespace) -> dict[str, Any]:
             "node",
             "members",
             "data_dir",
+            "log",
             "bind",
             "secret_file",
             "start_timeout",

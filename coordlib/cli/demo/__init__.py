@@ -16,6 +16,7 @@ def run(arguments: argparse.Namespace) -> int:
         raise UsageError(f"--seconds must be 0.5 to 3600, not {arguments.seconds:g}")
     return story.run(
         seconds=arguments.seconds,
+        has_etcd=bool(arguments.log),
         is_plain=arguments.plain,
         sabotage=arguments.sabotage,
         database=arguments.db,

@@ -28,6 +28,7 @@ from coordlib.cli.demo.view import View
 from coordlib.config import ClientSettings
 from coordlib.errors import StartError
 from coordlib.node.client_driver import ClientDriver
+from coordlib.testing.etcd import EtcdCluster
 from coordlib.wire.keys import generate_secret
 
 __all__ = ["open_view", "run"]
@@ -35,6 +36,7 @@ __all__ = ["open_view", "run"]
 NAMES: Final = ["orders-1", "orders-2", "orders-3"]
 CLUSTER: Final = "demo"
 SESSION_TTL_SECONDS: Final = 3.0
+ETCD_SESSION_TTL_SECONDS: Final = 8.0  # a change of the leader takes longer
 START_SECONDS: Final = 20.0
 RECOVER_SECONDS: Final = 15.0
 LEAVE_SECONDS: Final = 6.0
@@ -64,7 +66,7 @@ def open_view(names: list[str], *, is_plain: bool = False, out: TextIO | None = 
     return View(names, out)
 
 
-def run(*, seconds: float, is_plain: bool, sabotage: str, database: str = "") -> int:
+def run(*, seconds: float, is_plain: bool, sabotage: str, database: str = "", has_etcd: bool = False) -> int:
     """
     Run the demo. Return 0 if every proof holds, else 1.
 
@@ -81,6 +83,8 @@ def run(*, seconds: float, is_plain: bool, sabotage: str, database: str = "") ->
     previous = {number: signal.signal(number, _terminate) for number in (signal.SIGTERM, signal.SIGHUP)}
     try:
         with _Demo(view, sabotage, database) as demo:
+            if has_etcd:
+                demo.open_etcd()
             demo.open()
             return demo.run(seconds)
     finally:
@@ -95,6 +99,8 @@ class _Demo:
         self._view = view
         self._sabotage = sabotage
         self._database = database
+        self._etcd: EtcdCluster | None = None
+        self._session_ttl = SESSION_TTL_SECONDS
         self._stores: dict[str, Store] = {}
         self._secret = generate_secret(os.urandom)
         self._endpoints: dict[str, str] = {}
@@ -121,6 +127,8 @@ class _Demo:
             self._end_applications()
             for store in self._stores.values():
                 store.close()
+            if self._etcd is not None:
+                self._etcd.close()
         finally:
             os.close(self._journal)
             shutil.rmtree(self._directory, ignore_errors=True)
@@ -143,6 +151,11 @@ class _Demo:
         ]
 
     # -- opening -------------------------------------------------------------------------------------------
+
+    def open_etcd(self) -> None:
+        self._etcd, self._session_ttl = EtcdCluster(directory=str(self._directory)), ETCD_SESSION_TTL_SECONDS
+        self._etcd.start()
+        self._view.event(f"three etcd servers keep the log, and the members have no disks: {self._etcd.url}")
 
     def open(self) -> None:
         """Start all three applications. Try again with other ports if another process has taken one."""
@@ -194,10 +207,12 @@ class _Demo:
             "COORDLIB_MEMBERS": ",".join(f"{node}={endpoint}" for node, endpoint in self._endpoints.items()),
             "COORDLIB_SECRET": self._secret,
             "COORDLIB_DATA_DIR": str(self._directory / name),
-            "COORDLIB_SESSION_TTL": str(SESSION_TTL_SECONDS),
+            "COORDLIB_SESSION_TTL": str(self._session_ttl),
             "COORDLIB_START_TIMEOUT": str(START_SECONDS),
             "ORDERS_RECORDS": str(self._directory),
         }
+        if self._etcd is not None:
+            environment.update(COORDLIB_LOG=self._etcd.url, COORDLIB_DATA_DIR="")
         if self._sabotage and name == NAMES[-1]:
             environment["ORDERS_SABOTAGE"] = self._sabotage
         application = Application(name, environment, self._directory / f"{name}.log")
@@ -291,7 +306,10 @@ class _Demo:
         self._watch(max(seconds / 3, SESSION_TTL_SECONDS / 2))
         self._restart(victim, died_at)
         self._watch(seconds / 6)
-        self._replace(next(name for name in NAMES if name not in (victim, leader)))
+        if self._etcd is not None:
+            self._kill_etcd_leader(self._etcd)
+        else:
+            self._replace(next(name for name in NAMES if name not in (victim, leader)))
         self._watch(seconds / 6)
         return self._prove(gap_ms)
 
@@ -303,6 +321,16 @@ class _Demo:
         # Write this line only when the process is certainly dead.
         os.write(self._journal, f"killed {time.monotonic_ns()} {application.pid}\n".encode())
         return application.pid
+
+    def _kill_etcd_leader(self, etcd: EtcdCluster) -> None:
+        server, killed_ns = etcd.leader(), time.monotonic_ns()
+        self._view.event(f"kill -9 {server.pid}: etcd's own leader is dead", is_bad=True)
+        self._view.curve.add_kill(killed_ns)
+        server.kill()
+        self._view.event(
+            f"two etcd servers are left: writes continue after {self._await_writes(killed_ns):.0f} ms",
+            is_good=True,
+        )
 
     def _replace(self, name: str) -> None:
         """Destroy a member with its disk, and bring it back as an operator would."""
@@ -358,8 +386,9 @@ class _Demo:
                 f"{victim} did not catch up within {RECOVER_SECONDS:g} s:{application.log_end()}"
             )
         application.expect("open", START_SECONDS)
+        source = "etcd" if self._etcd else f"its own disk, which ends near index {died_at:,}"
         view.event(
-            f"{victim} has restarted from its own disk, which ends near index {died_at:,}, and caught up with index "
+            f"{victim} has restarted from {source}, and caught up with index "
             f"{newest:,} in {time.monotonic() - begun:.2f} s",
             is_good=True,
         )
@@ -379,7 +408,8 @@ class _Demo:
         view.event("the work has stopped. The proofs follow, from records that coordlib did not write")
         # Skip the orders if another guarantee is broken on purpose.
         orders = self._place_orders() if self._sabotage in ("", "order") else []
-        deposits = [] if self._sabotage else make_deposits(view, self._client_environment(), self._directory)
+        has_streams = not self._sabotage and self._etcd is None
+        deposits = make_deposits(view, self._client_environment(), self._directory) if has_streams else []
         left_over = self._end_applications(LEAVE_SECONDS)
 
         findings = [
@@ -412,7 +442,7 @@ class _Demo:
             waits = [wait / 1e9 for _, wait in exclusion.handovers_ns]
             view.line(
                 f"locks whose holder was killed: {len(waits)}, granted again after {statistics.median(waits):.1f} s "
-                f"(session TTL {SESSION_TTL_SECONDS:g} s)"
+                f"(session TTL {self._session_ttl:g} s)"
             )
         for claim, figures, violations in findings:
             if not violations:

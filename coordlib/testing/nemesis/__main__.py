@@ -16,9 +16,10 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from coordlib.testing.databases import ServerMissing
 from coordlib.testing.nemesis import capabilities
 from coordlib.testing.nemesis.disks import DiskError
-from coordlib.testing.nemesis.faults import FAULTS
+from coordlib.testing.nemesis.faults import FAULTS, faults_of
 from coordlib.testing.nemesis.run import NO_FSYNC, OWN_SABOTAGES, Outcome, Settings, run
 from coordlib.testing.nemesis.work import SABOTAGES
 from coordlib.testing.nemesis.workspace import CommandError, Workspace, use_own_mounts
@@ -55,6 +56,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--seed", type=int, default=0, help="for the choice of faults; 0: a random one")
     parser.add_argument("--runs", type=int, default=1, help="number of runs, with consecutive seeds")
     parser.add_argument("--network", choices=("auto", "netns", "proxy"), default="auto")
+    parser.add_argument("--log", choices=("etcd",), help="keep the log in three etcd servers")
     parser.add_argument("--require", choices=("all",), help="fail if this machine lacks a capability")
     parser.add_argument(
         "--dir", type=Path, default=Path("/var/tmp"), help="a directory on a disk, not in memory"
@@ -79,7 +81,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         # Closing the workspace removes everything that an interrupted run has left.
         with Workspace(options.dir) as workspace:
             return asyncio.run(_main(options, workspace))
-    except _NotRun as error:
+    except (_NotRun, ServerMissing) as error:
         _say(f"nemesis: {error}")
         return EXIT_NOT_RUN
     except (CommandError, DiskError, OSError) as error:
@@ -95,9 +97,10 @@ async def _main(options: argparse.Namespace, workspace: Workspace) -> int:
     assert task is not None
     for stopping in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         asyncio.get_running_loop().add_signal_handler(stopping, task.cancel)
-    asked = _chosen(options.faults, list(FAULTS), "fault")
+    known = faults_of(has_etcd=bool(options.log))
+    asked = _chosen(options.faults, known, "fault")
     sabotage = _chosen(options.sabotage, [*SABOTAGES, *OWN_SABOTAGES], "sabotage")
-    network = options.network
+    network = "proxy" if options.log else options.network
     is_required = options.require == "all" or os.environ.get("COORDLIB_REQUIRE_FAULTS") == "1"
     wanted = [
         what
@@ -105,7 +108,7 @@ async def _main(options: argparse.Namespace, workspace: Workspace) -> int:
         if is_required
         or (what == capabilities.NAMESPACES and network != "proxy")
         or (what == capabilities.SHIM and NO_FSYNC in sabotage)
-        or what in {FAULTS[name].needs for name in asked or FAULTS}
+        or what in {FAULTS[name].needs for name in asked or known}
     ]
     missing = {what: why for what, why in (await capabilities.find(workspace, wanted)).items() if why}
     if network == "auto":
@@ -116,8 +119,8 @@ async def _main(options: argparse.Namespace, workspace: Workspace) -> int:
         raise _NotRun("--require all needs every capability")
     if network == "netns" and capabilities.NAMESPACES in missing:
         raise _NotRun(f"--network netns: {missing[capabilities.NAMESPACES]}")
-    possible = [name for name, fault in FAULTS.items() if fault.needs not in missing]
-    for name in asked or FAULTS:
+    possible = [name for name in known if FAULTS[name].needs not in missing]
+    for name in asked or known:
         if name not in possible:
             _say(f"fault {name} is skipped: it needs {FAULTS[name].needs}")
     if asked and not set(asked) & set(possible):
@@ -133,6 +136,7 @@ async def _main(options: argparse.Namespace, workspace: Workspace) -> int:
             network=network,
             capabilities=frozenset(set(wanted) - set(missing)),
             sabotage=tuple(sabotage),
+            has_etcd=bool(options.log),
         )
         outcome = await run(settings, workspace)
         _report(settings, outcome)

@@ -9,12 +9,14 @@ from __future__ import annotations
 import asyncio
 import errno
 import math
+import os
 import random
 import shutil
 import signal
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from time import monotonic, time
 from typing import Final
 
@@ -28,12 +30,13 @@ from coordlib.testing.nemesis.fleet import Fleet
 from coordlib.testing.nemesis.network import Link, links_between
 from coordlib.testing.nemesis.processes import ApplicationError
 
-__all__ = ["FAULTS", "NETWORK", "NODES", "Effect", "Fault", "Nemesis", "ring"]
+__all__ = ["FAULTS", "NETWORK", "NODES", "Effect", "Fault", "Nemesis", "faults_of", "ring"]
 
 NODES: Final = "nodes"
 NETWORK: Final = "network"
 
 PAUSE_SECONDS: Final = (0.1, 8.0)
+BEYOND_LEASE_SECONDS: Final = 6.0  # of etcd, which adds time after its own elections
 CUT_SECONDS: Final = (0.6, 3.0)
 RESET_SECONDS: Final = (0.3, 0.6)
 HOLD_SECONDS: Final = (0.3, 2.0)
@@ -134,8 +137,11 @@ async def _kill_all(nemesis: Nemesis) -> Effect:
 async def _pause(nemesis: Nemesis) -> Effect:
     fleet, rng = nemesis.fleet, nemesis.rng
     name = await nemesis.member() if rng.random() < 0.8 else rng.choice(fleet.clients)
+    return await _pause_for(fleet, name, math.exp(rng.uniform(*map(math.log, PAUSE_SECONDS))))
+
+
+async def _pause_for(fleet: Fleet, name: str, seconds: float) -> Effect:
     process = fleet.processes[name]
-    seconds = math.exp(rng.uniform(*map(math.log, PAUSE_SECONDS)))
     await process.do("measure")
     process.signal(signal.SIGSTOP)
     try:
@@ -338,6 +344,44 @@ async def _remove_member(nemesis: Nemesis) -> Effect:
     return Effect(is_told, {"exits with MemberRemoved": int(is_told)}, f"{name} votes again")
 
 
+# -- etcd --------------------------------------------------------------------------------------------------
+
+
+async def _kill_etcd(nemesis: Nemesis, *, is_all: bool = False, with_member: bool = False) -> Effect:
+    etcd = nemesis.fleet.etcd
+    assert etcd is not None
+    leader = await nemesis.fleet.leader()
+    servers = etcd.servers if is_all else [etcd.leader()]
+    killed = sum(server.is_running for server in servers)
+    for server in servers:
+        server.kill()
+    effect = await _kill(nemesis, [leader] if with_member else [])
+    etcd.start()
+    return Effect(effect.is_observed and killed > 0, {"servers killed": killed, **effect.counts})
+
+
+async def _pause_etcd(nemesis: Nemesis) -> Effect:
+    fleet = nemesis.fleet
+    assert fleet.etcd is not None
+    server = fleet.etcd.leader()
+    os.kill(server.pid, signal.SIGSTOP)
+    try:
+        await asyncio.sleep(BEYOND_LEASE_SECONDS)
+        statuses = (await fleet.stats()).values()
+    finally:
+        os.kill(server.pid, signal.SIGCONT)
+    noticed = sum("problem" in status["etcd"]["servers"][server.address] for status in statuses)
+    return Effect(noticed > 0, {"members that noticed it": noticed})
+
+
+async def _lose_lease(nemesis: Nemesis) -> Effect:
+    fleet = nemesis.fleet
+    leader, before = await fleet.leader(), fleet.leaders_seen
+    effect = await _pause_for(fleet, leader, BEYOND_LEASE_SECONDS)
+    changes = fleet.leaders_seen - before
+    return Effect(effect.is_observed and changes > 0, {"leader changes": changes}, effect.note)
+
+
 # -- clocks ------------------------------------------------------------------------------------------------
 
 
@@ -481,5 +525,26 @@ FAULTS: Final = {
         Fault("reset", NETWORK, "TCP resets of connections", _reset),
         Fault("hold", NETWORK, "hold all messages of members, then deliver them in a burst", _hold),
         Fault("slow", NETWORK, "slow down all messages of members", _slow),
+        Fault("etcd-kill", NODES, "kill -9 of etcd's leader", _kill_etcd),
+        Fault(
+            "etcd-kill-both",
+            NODES,
+            "the same, and of the leading member",
+            partial(_kill_etcd, with_member=True),
+        ),
+        Fault("etcd-kill-all", NODES, "kill -9 of all etcd servers", partial(_kill_etcd, is_all=True)),
+        Fault("etcd-pause", NODES, "SIGSTOP of etcd's leader", _pause_etcd),
+        Fault("etcd-lease", NODES, "SIGSTOP of the leading member beyond its lease", _lose_lease),
     )
 }
+
+
+def faults_of(*, has_etcd: bool) -> list[str]:
+    """The names of the faults for one kind of log. With etcd there are no disks, and members bypass the proxies."""
+    if has_etcd:
+        return [
+            name
+            for name in FAULTS
+            if name.startswith(("etcd-", "kill-", "pause", "restart-", "operate", "clock"))
+        ]
+    return [name for name in FAULTS if not name.startswith("etcd-")]

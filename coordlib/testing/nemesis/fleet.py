@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Final
 
+from coordlib.testing.etcd import EtcdCluster
 from coordlib.testing.nemesis.disks import LoopDisk, PlainDisk
 from coordlib.testing.nemesis.network import Network
 from coordlib.testing.nemesis.processes import ApplicationError, Process
@@ -39,6 +40,7 @@ class Fleet:
     Args:
         directory: For histories, logs and other files of the processes.
         shims: One for each process, or none.
+        etcd: Keeps the log, in place of the disks.
     """
 
     def __init__(
@@ -51,7 +53,9 @@ class Fleet:
         *,
         rng: random.Random,
         sabotage: Iterable[str] = (),
+        etcd: EtcdCluster | None = None,
     ) -> None:
+        self.etcd = etcd
         self.directory = directory
         self.network = network
         self.network_turn = asyncio.Lock()  # held by a fault of the network, or to keep such faults away
@@ -116,6 +120,8 @@ class Fleet:
                 **common,
             }
         arguments |= {"node": name, "members": endpoints, "data_dir": str(self.disks[name].data_dir)}
+        if self.etcd is not None:
+            arguments |= {"log": self.etcd.url, "data_dir": None}
         return {"kind": "member", "positional": [CLUSTER], "arguments": arguments, **common}
 
     async def begin(self, name: str) -> None:

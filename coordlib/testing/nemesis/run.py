@@ -13,6 +13,7 @@ from pathlib import Path
 from time import monotonic, monotonic_ns
 from typing import Any, Final
 
+from coordlib.testing.etcd import EtcdCluster
 from coordlib.testing.history import load
 from coordlib.testing.nemesis.capabilities import DISKS, SHIM
 from coordlib.testing.nemesis.disks import LoopDisk, PlainDisk
@@ -50,6 +51,7 @@ class Settings:
     network: str
     capabilities: frozenset[str]
     sabotage: tuple[str, ...] = ()
+    has_etcd: bool = False
 
 
 @dataclass
@@ -144,6 +146,7 @@ async def _fleet(
         shims,
         rng=random.Random(rng.randrange(1 << 62)),
         sabotage=[how for how in settings.sabotage if how not in OWN_SABOTAGES],
+        etcd=EtcdCluster(directory=str(directory)) if settings.has_etcd else None,
     )
     if NO_FSYNC in settings.sabotage:
         for shim in shims.values():
@@ -152,9 +155,13 @@ async def _fleet(
         await network.open()
         for disk in disks.values():
             await disk.open()
+        if fleet.etcd is not None:
+            fleet.etcd.start()
         yield fleet
     finally:
         await fleet.close()
+        if fleet.etcd is not None:
+            fleet.etcd.close()
         await network.close()
         for disk in disks.values():
             await disk.close()
