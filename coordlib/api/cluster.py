@@ -591,7 +591,8 @@ class Cluster(ClusterBase):
         Let the member `to` lead, or the best other member. Returns the new leader. Requests wait for a moment, and none fails.
 
         Raises:
-            ConditionFailed: That member is no voter, is down or behind, or has a lower priority than another one.
+            ConditionFailed: That member is no voter, is down or behind, or has a lower priority than another one. Or the
+                cluster has shards: it places its leaders itself.
             CommitTimeout: It has not taken over in time.
             NoQuorum: No leader answers. The transfer may have begun.
         """
@@ -605,6 +606,7 @@ class Cluster(ClusterBase):
 
         The file has every write that had ended before this call, and the eventual maps as the leader has them. It replaces an
         older file only when it is complete and durable. It is not encrypted, and only its owner can read it.
+        It has all shards, each from a moment of its own; the revision is that of shard 0.
 
         Raises:
             NoQuorum: No leader answers.

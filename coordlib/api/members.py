@@ -1,12 +1,13 @@
-"""The members of a running cluster: list, add, remove, replace and promote them."""
+"""The members of a running cluster: list, add, remove, replace and promote them. A change goes to every shard."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from coordlib.api.base import Node, Runner, ask_gen
+from coordlib.api.shards import count_gen, each_shard_gen, on_shard_gen
 from coordlib.config import check_endpoint, check_name, milliseconds
 from coordlib.errors import (
     CommitTimeout,
@@ -19,12 +20,14 @@ from coordlib.errors import (
 from coordlib.machine import members as machine
 from coordlib.machine.members import LEARNER, LEAVING, REPLACED, VOTER, Seat
 from coordlib.node.request import OpGen, Pause
+from coordlib.sharding import endpoint_of
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncMembers", "MemberInfo", "Members"]
 
 LOOK_SECONDS: Final = 0.05
-_UNDER_WAY: Final = ("joining", LEAVING, REPLACED)
+INCOMPLETE: Final = "incomplete"
+_UNDER_WAY: Final = (REPLACED, LEAVING, "joining", INCOMPLETE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,8 +37,9 @@ class MemberInfo:
 
     Attributes:
         endpoint: Where the leader looks for it.
-        state: "voter" or "learner"; during a change "joining", "leaving" or "replaced".
-        is_up: Whether it answers the leader.
+        state: "voter" or "learner"; during a change "joining", "leaving" or "replaced". "incomplete": a change has
+            reached only some shards.
+        is_up: Whether it answers the leader, in every shard.
         since: The revision at which it was added or last replaced. 0: it is a founding member.
 
     .. versionadded:: 0.1
@@ -58,6 +62,9 @@ class _MembersBase:
         return f"<coordlib.{type(self).__name__}>"
 
     def _list_gen(self) -> OpGen[list[MemberInfo]]:
+        return _merged((yield from each_shard_gen(self._node, self._shard_list_gen)))
+
+    def _shard_list_gen(self) -> OpGen[list[MemberInfo]]:
         rows, contacts = yield from ask_gen(self._node, RequestKind.QUERY, machine.Members.roster.encode())
         members = []
         for seat in map(Seat._make, rows):
@@ -74,13 +81,20 @@ class _MembersBase:
         names = [check_name(name, "a member's name") for name in (*add, *remove)]
         if len(set(names)) < len(names):
             raise UsageError("a member is named twice: use `replace` to give a name to a new disk")
-        added = [(name, check_endpoint(add[name], f"the endpoint of {name!r}"), not learner) for name in add]
+        for name, endpoint in add.items():
+            check_endpoint(endpoint, f"the endpoint of {name!r}")
         deadline_ms = self._deadline_ms(timeout)
-        members = yield from self._list_gen()
-        _check_endpoints([member for member in members if member.name not in remove], add)
+        shards = yield from each_shard_gen(self._node, self._shard_list_gen)
+        members = _merged(shards)
+        _check_endpoints([member for member in members if member.name not in remove], add, len(shards))
         _check_majority(members, remove, 0 if learner else len(add))
+        bodies = []
+        for index, shard in enumerate(shards):
+            added = [(name, endpoint_of(endpoint, index), not learner) for name, endpoint in add.items()]
+            gone = {m.name for m in members} - {m.name for m in shard}  # by an interrupted change
+            bodies.append(machine.Members.request.encode(added, [n for n in remove if n not in gone], (), ()))
         try:
-            yield from self._request_gen(machine.Members.request.encode(added, list(remove), (), ()))
+            yield from self._request_gen(bodies)
             if timeout:
                 members = yield from self._await_gen(names, _UNDER_WAY, deadline_ms)
                 _check_outcome(members, add, remove)
@@ -93,9 +107,13 @@ class _MembersBase:
         place = "" if endpoint is None else check_endpoint(endpoint, f"the endpoint of {name!r}")
         deadline_ms = self._deadline_ms(timeout)
         members = yield from self._list_gen()
-        _check_endpoints(members, {name: place})
+        count = yield from count_gen(self._node)
+        _check_endpoints(members, {name: place} if place else {}, count)
         _check_majority(members, [name], 0)
-        yield from self._request_gen(machine.Members.request.encode((), (), [(name, place)], ()))
+        places = [place and endpoint_of(place, index) for index in range(count)]
+        yield from self._request_gen(
+            [machine.Members.request.encode((), (), [(name, at)], ()) for at in places]
+        )
         if timeout:
             after = yield from self._await_gen([name], [REPLACED], deadline_ms)
             known = {member.since for member in members if member.name == name}
@@ -104,7 +122,8 @@ class _MembersBase:
     def _promote_gen(self, name: str, timeout: float) -> OpGen[None]:
         check_name(name, "a member's name")
         deadline_ms = self._deadline_ms(timeout)
-        yield from self._request_gen(machine.Members.request.encode((), (), (), [name]))
+        count = yield from count_gen(self._node)
+        yield from self._request_gen([machine.Members.request.encode((), (), (), [name])] * count)
         if timeout:
             members = yield from self._await_gen([name], _UNDER_WAY, deadline_ms)
             _check_outcome(members, [name], ())
@@ -115,8 +134,17 @@ class _MembersBase:
     def _deadline_ms(self, timeout: float) -> int:
         return self._node.clock() + milliseconds(timeout, "timeout", low=0)
 
-    def _request_gen(self, body: bytes) -> OpGen[None]:
-        yield from ask_gen(self._node, RequestKind.COMMAND, body)
+    def _request_gen(self, bodies: Sequence[bytes]) -> OpGen[None]:
+        """Send each shard its command."""
+        for index, body in enumerate(bodies):
+            try:
+                yield from on_shard_gen(self._node, index, ask_gen(self._node, RequestKind.COMMAND, body))
+            except DefiniteError as error:
+                if not index:
+                    raise
+                raise CommitTimeout(
+                    f"the change has reached only {index} of {len(bodies)} shards: repeat it. In the next shard: {error}"
+                ) from error
 
     def _await_gen(
         self, names: Collection[str] | None, states: Collection[str], deadline_ms: int
@@ -136,7 +164,22 @@ class _MembersBase:
             yield Pause(LOOK_SECONDS)
 
 
+def _merged(shards: Sequence[Sequence[MemberInfo]]) -> list[MemberInfo]:
+    """One list from those of all shards. A change is under way until every shard has completed it."""
+    members = []
+    for name in sorted({member.name for shard in shards for member in shard}):
+        seats = [member for shard in shards for member in shard if member.name == name]
+        states = {seat.state for seat in seats}
+        if len(states) > 1 or len(seats) < len(shards):
+            states.add(INCOMPLETE)
+        state = next((state for state in _UNDER_WAY if state in states), seats[0].state)
+        members.append(replace(seats[0], state=state, is_up=all(seat.is_up for seat in seats)))
+    return members
+
+
 def _describe(member: MemberInfo) -> str:
+    if member.state == INCOMPLETE:
+        return f"the change of {member.name!r} has reached only some shards: repeat it"
     if member.state in (LEAVING, REPLACED):
         return f"{member.name!r} has not left yet"
     if not member.is_up:
@@ -153,13 +196,18 @@ def _check_outcome(members: Sequence[MemberInfo], added: Collection[str], remove
         )
 
 
-def _check_endpoints(members: Sequence[MemberInfo], wanted: Mapping[str, str]) -> None:
+def _check_endpoints(members: Sequence[MemberInfo], wanted: Mapping[str, str], shards: int) -> None:
     """The log does not know the endpoints of founding members, but the leader does."""
-    for member in members:
-        if member.endpoint and any(
-            at == member.endpoint and name != member.name for name, at in wanted.items()
-        ):
-            raise ConditionFailed(f"member {member.name!r} listens at {member.endpoint}; nothing was changed")
+    owners = {
+        endpoint_of(m.endpoint, index): m.name for m in members if m.endpoint for index in range(shards)
+    }
+    for name, endpoint in wanted.items():
+        for index in range(shards):
+            at = check_endpoint(endpoint_of(endpoint, index), f"the endpoint of shard {index} of {name!r}")
+            if owners.setdefault(at, name) != name:
+                raise ConditionFailed(
+                    f"{owners[at]!r} and {name!r} would both listen at {at}; nothing was changed"
+                )
 
 
 def _check_majority(members: Sequence[MemberInfo], leaving: Collection[str], added_count: int) -> None:
@@ -184,6 +232,8 @@ class Members(_MembersBase):
     Every method may raise NoQuorum and Overloaded: nothing happened. After CommitTimeout and LeadershipLost the change may
     be under way: `list` shows it. A method that waits for an addition or a removal raises ConditionFailed if another
     caller takes that back.
+
+    With shards, the caller puts the change into one log after the other. If it is interrupted, repeat the call.
 
     .. versionadded:: 0.1
     """

@@ -10,8 +10,10 @@ from typing import Final
 
 from coordlib import cbor
 from coordlib.api.base import Node, Revision, ask_gen
+from coordlib.api.shards import count_gen, each_shard_gen
 from coordlib.config import check_name
 from coordlib.errors import CommitTimeout, ConditionFailed
+from coordlib.node.backup import Piece
 from coordlib.node.request import Do, OpGen, Pause
 from coordlib.storage.backups import BackupWriter
 from coordlib.wire.messages import RequestKind
@@ -50,9 +52,11 @@ def backup_gen(node: Node, path: str | os.PathLike[str]) -> OpGen[Revision]:
 
 def _file_gen(node: Node, path: str) -> OpGen[Revision]:
     with closing(BackupWriter(path)) as file:
-        revision = yield from pieces_gen(node, file.write)
+        if (count := (yield from count_gen(node))) > 1:
+            file.write(cbor.encode((Piece.SHARDS.value, count)))
+        revisions = yield from each_shard_gen(node, partial(pieces_gen, node, file.write))
         yield Do(file.finish)
-    return revision
+    return revisions[0]
 
 
 def pieces_gen(node: Node, write: Callable[[bytes], None]) -> OpGen[Revision]:

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import argparse
+import heapq
 import os
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, Self
 
+from coordlib.api.base import Runner, ask_gen
 from coordlib.api.cluster import Cluster
+from coordlib.api.decisions import all_shards
 from coordlib.cli.settings import client_settings
-from coordlib.machine import commands
-from coordlib.node.driver import monotonic_ms
-from coordlib.node.request import OpGen, Request
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["PAGE", "Client", "format_table"]
@@ -26,7 +26,7 @@ class Client:
     def __init__(self, arguments: argparse.Namespace) -> None:
         settings = client_settings(arguments, f"{arguments.command}-{os.getpid()}")
         self.cluster = Cluster._client(settings)
-        self._timeout_ms = settings.timing.request_timeout_ms
+        self._node = all_shards(self.cluster._node)
 
     def __enter__(self) -> Self:
         self.cluster.start()
@@ -35,13 +35,18 @@ class Client:
     def __exit__(self, *_: object) -> None:
         self.cluster.close()
 
-    def query(self, body: bytes) -> Any:
-        """Send a query and return its decoded reply."""
-        return self._send(RequestKind.QUERY, body)
+    @property
+    def shards(self) -> Sequence[Runner]:
+        """A request without one of them goes to shard 0, or to all shards if it is about the outcomes of transactions."""
+        return self.cluster._node.shards
 
-    def command(self, body: bytes) -> Any:
+    def query(self, body: bytes, shard: Runner | None = None) -> Any:
+        """Send a query and return its decoded reply."""
+        return (shard or self._node).run(ask_gen(self._node, RequestKind.QUERY, body))
+
+    def command(self, body: bytes, shard: Runner | None = None) -> Any:
         """Send a command and return its decoded reply."""
-        return self._send(RequestKind.COMMAND, body)
+        return (shard or self._node).run(ask_gen(self._node, RequestKind.COMMAND, body))
 
     def rows(
         self,
@@ -49,6 +54,7 @@ class Client:
         *,
         after: Any = None,
         key: Callable[[Any], Any] = lambda row: row[0],
+        shard: Runner | None = None,
     ) -> Iterator[Any]:
         """
         Yield all rows of a paged list.
@@ -58,17 +64,16 @@ class Client:
             key: Returns the key of a row.
         """
         while True:
-            page, is_more, *_ = self.query(listing(after))
+            page, is_more, *_ = self.query(listing(after), shard)
             yield from page
             if not is_more or not page:
                 return
             after = key(page[-1])
 
-    def _send(self, kind: int, body: bytes) -> Any:
-        def operation() -> OpGen[Any]:
-            return commands.decode_reply((yield Request(kind, body, monotonic_ms() + self._timeout_ms)))
-
-        return self.cluster._node.run(operation())
+    def named(self, listing: Any) -> Iterator[Any]:
+        """Yield the rows of a list of names, from all shards and in the order of the names."""
+        lists = [self.rows(lambda after: listing.encode(after, PAGE), shard=shard) for shard in self.shards]
+        yield from heapq.merge(*lists, key=lambda row: row[0])
 
 
 def format_table(rows: Sequence[Sequence[object]]) -> list[str]:

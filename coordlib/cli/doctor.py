@@ -20,8 +20,10 @@ from coordlib.cli.settings import client_settings, member_arguments
 from coordlib.compiled import is_compiled
 from coordlib.config import Timing
 from coordlib.errors import CoordError
-from coordlib.monitoring.health import Survey, disk_problem
+from coordlib.monitoring.health import Survey, by_shard, disk_problem, headline_of, problems_of
 from coordlib.monitoring.observer import Observer
+from coordlib.node.shared import check_shards
+from coordlib.sharding import directory_of, endpoint_of
 from coordlib.storage.base import check_identity
 from coordlib.storage.files import PosixFileSystem, check_mode
 from coordlib.storage.identity import IDENTITY_NAME, read_identity
@@ -75,21 +77,30 @@ def _client() -> list[Finding]:
     )
     settings = client_settings(arguments, f"doctor-{os.getpid()}")
     with closing(Observer(settings)) as observer:
-        survey = observer.survey()
+        survey, *others = observer.surveys()
     head = (OK, f"settings: a client of cluster {settings.cluster!r}, because COORDLIB_NODE is not set")
     if not survey.statuses:
         return [head, *((FAIL, f"cluster: {text}") for text in (survey.headline, *survey.problems()))]
-    return [head, *_cluster(survey)]
+    return [head, *_cluster([survey, *others])]
 
 
 def _member(values: dict[str, Any]) -> list[Finding]:
     cluster = Cluster(**values)  # checks all settings and starts nothing
-    node, survey = values["node"], _survey(cluster, values)
+    node, surveys = values["node"], _surveys(cluster, values)
     findings = [(OK, f"settings: member {node!r} of {len(values['members'])} in cluster {values['name']!r}")]
-    findings += _members(values, survey)
-    if node not in survey.statuses:  # a running member has taken its port
-        findings += _listening(values)
-    return [*findings, *_peers(values, survey), *_disk(values, survey), *_cluster(survey, node)]
+    findings += _members(values, surveys[0])
+    if len(surveys) > (cores := os.cpu_count() or 1):
+        findings.append(
+            (
+                WARN,
+                f"shards: {len(surveys)} processes share {cores} cores. Shards need a core each to add speed",
+            )
+        )
+    for index, survey in enumerate(surveys):
+        if node not in survey.statuses:  # a running member has taken its port
+            findings += _listening(endpoint_of(values.get("bind") or values["members"][node], index))
+        findings += _peers(values, survey, index)
+    return [*findings, *_disk(values, surveys), *_cluster(surveys, node)]
 
 
 def _core() -> Finding:
@@ -113,31 +124,35 @@ def _open_files() -> list[Finding]:
     return []
 
 
-def _survey(cluster: Cluster, values: dict[str, Any]) -> Survey:
-    settings = cluster._node.observer_settings
-    assert settings is not None
+def _surveys(cluster: Cluster, values: dict[str, Any]) -> list[Survey]:
     timing = Timing(request_timeout_ms=round(CONNECT_SECONDS * 1000))
-    endpoints = list(values["members"].values())
-    if os.path.exists(settings.endpoints[0].removeprefix("ipc://")):
-        endpoints.append(settings.endpoints[0])  # a container may be unable to reach its own published port
-    settings = replace(settings, endpoints=tuple(endpoints), timing=timing)
-    with closing(Observer(settings)) as observer:
-        return observer.survey()
+    shards = []
+    for index, shard in enumerate(cluster._node.shards):
+        settings = shard.observer_settings
+        assert settings is not None
+        endpoints = [endpoint_of(endpoint, index) for endpoint in values["members"].values()]
+        # A container may be unable to reach its own published port.
+        if os.path.exists(settings.endpoints[0].removeprefix("ipc://")):
+            endpoints.append(settings.endpoints[0])
+        shards.append(replace(settings, endpoints=tuple(endpoints), timing=timing))
+    with closing(Observer(*shards)) as observer:
+        return observer.surveys()
 
 
-def _cluster(survey: Survey, node: str = "") -> list[Finding]:
+def _cluster(surveys: list[Survey], node: str = "") -> list[Finding]:
+    survey = max(surveys, key=lambda survey: len(survey.statuses))
     if not survey.statuses:
         # `_peers` has named the endpoints at which nobody listens.
         refusals = [text for text in survey.problems() if not text.startswith("nobody answers")]
         return [(WARN, "cluster: no member answers"), *((FAIL, f"cluster: {text}") for text in refusals)]
-    texts = [*survey.problems(), *survey.incidents()]
+    texts = [*problems_of(surveys), *by_shard([each.incidents() for each in surveys])]
     if node and survey.leader and node not in survey.endpoints:
         texts.append(f"{node!r} is not a member yet: see `coordlib members add`")
     lists = [status.get("members", {}) for status in survey.statuses.values()]
     if older := {name for members in lists for name, entry in members.items() if entry.get("is_older")}:
         texts.append(f"new features are refused until you upgrade coordlib on {', '.join(sorted(older))}")
-    level = OK if survey.leader else FAIL if survey.newest["is_formed"] else WARN
-    return [(level, f"cluster: {survey.headline}"), *((WARN, f"cluster: {text}") for text in texts)]
+    level = OK if all(each.leader for each in surveys) else FAIL if survey.newest["is_formed"] else WARN
+    return [(level, f"cluster: {headline_of(surveys)}"), *((WARN, f"cluster: {text}") for text in texts)]
 
 
 def _members(values: dict[str, Any], survey: Survey) -> list[Finding]:
@@ -164,8 +179,7 @@ def _address(endpoint: str) -> tuple[str, int] | None:
     return host.strip("[]"), int(port)
 
 
-def _listening(values: dict[str, Any]) -> list[Finding]:
-    endpoint = values.get("bind") or values["members"][values["node"]]
+def _listening(endpoint: str) -> list[Finding]:
     address = _address(endpoint)
     if address is None:
         return []
@@ -188,9 +202,10 @@ def _listening(values: dict[str, Any]) -> list[Finding]:
     return [(OK, f"listening at {endpoint}: the address is free")]
 
 
-def _peers(values: dict[str, Any], survey: Survey) -> list[Finding]:
+def _peers(values: dict[str, Any], survey: Survey, shard: int) -> list[Finding]:
     findings: list[Finding] = []
-    for name, endpoint in sorted(values["members"].items()):
+    for name in sorted(values["members"]):
+        endpoint = endpoint_of(values["members"][name], shard)
         address = _address(endpoint)
         # A member would count this connection as bad input. So only silent ones get it.
         if name == values["node"] or name in survey.statuses or address is None:
@@ -209,7 +224,7 @@ def _peers(values: dict[str, Any], survey: Survey) -> list[Finding]:
     return findings
 
 
-def _disk(values: dict[str, Any], survey: Survey) -> list[Finding]:
+def _disk(values: dict[str, Any], surveys: list[Survey]) -> list[Finding]:
     directory = values.get("data_dir")
     if directory is None:
         return [(WARN, "data_dir: missing, so this member loses its data when it stops")]
@@ -222,10 +237,11 @@ def _disk(values: dict[str, Any], survey: Survey) -> list[Finding]:
     try:
         if existing == os.path.abspath(directory):
             check_mode(existing)
-            if IDENTITY_NAME in os.listdir(existing):
-                identity = read_identity(PosixFileSystem(), existing)
-                check_identity(identity, existing, values["node"], values["name"])
-                has_joined = bool(identity.cluster_uuid)
+            count = len(surveys)
+            check_shards(existing, count)
+            has_joined = all(
+                _has_joined(values, directory_of(existing, index, count)) for index in range(count)
+            )
         with tempfile.NamedTemporaryFile(dir=existing, prefix=".coordlib-doctor-") as file:
             for _ in range(SYNCS):
                 start = time.perf_counter()
@@ -245,13 +261,21 @@ def _disk(values: dict[str, Any], survey: Survey) -> list[Finding]:
     if worst > SLOW_SYNC_MS:
         speed = (WARN, f"{text}: a leader loses its office if a write takes longer than an election timeout")
     problems = [disk_problem(shutil.disk_usage(existing).free), _file_system_problem(existing)]
-    seat = survey.newest.get("members", {}).get(values["node"])
+    seat = surveys[0].newest.get("members", {}).get(values["node"])
     if seat and seat.get("state") not in ("joining", "replaced") and not has_joined:
         problems.append(
             "it has no data of the cluster. If this member has run before, the others refuse it. Give it its own "
             f"directory back, or run `coordlib members replace {values['node']}`"
         )
     return [speed, *((WARN, f"data_dir {directory}: {problem}") for problem in problems if problem)]
+
+
+def _has_joined(values: dict[str, Any], directory: str) -> bool:
+    if not os.path.isdir(directory) or IDENTITY_NAME not in os.listdir(directory):
+        return False
+    identity = read_identity(PosixFileSystem(), directory)
+    check_identity(identity, directory, values["node"], values["name"])
+    return bool(identity.cluster_uuid)
 
 
 def _file_system_problem(directory: str) -> str:

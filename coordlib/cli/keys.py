@@ -24,7 +24,7 @@ from pathlib import Path
 from coordlib.cli.client import format_table
 from coordlib.cli.settings import client_settings
 from coordlib.errors import ConfigError, UsageError
-from coordlib.monitoring.health import Survey
+from coordlib.monitoring.health import Survey, by_shard
 from coordlib.monitoring.observer import Observer
 from coordlib.storage.files import PosixFileSystem
 from coordlib.wire.keys import ClusterKeys, generate_secret
@@ -45,12 +45,18 @@ def run(arguments: argparse.Namespace) -> int:
     settings = client_settings(arguments, f"keys-{os.getpid()}")
     ids = [id.hex() for id in ClusterKeys.from_secrets(settings.secrets, settings.cluster).epoch_ids]
     with Observer(settings) as observer:
-        survey = observer.survey()
-    obstacles = _member_obstacles(survey, ids)
+        surveys = observer.surveys()
+    obstacles = by_shard([_member_obstacles(survey, ids) for survey in surveys])
     if not (is_rotating and arguments.ignore_clients):
-        obstacles += _client_obstacles(survey)
+        obstacles += by_shard([_client_obstacles(survey) for survey in surveys])
     if obstacles or not is_rotating:
-        rows = [(name, " ".join(_reported(survey, name, "ids")) or "-") for name in survey.endpoints]
+        rows = sorted(
+            {
+                (name, " ".join(_reported(survey, name, "ids")) or "-")
+                for survey in surveys
+                for name in survey.endpoints
+            }
+        )
         print(
             *format_table([("member", "ids of its secrets"), *rows, ("(yours)", " ".join(ids))]), "", sep="\n"
         )

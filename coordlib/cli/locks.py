@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import argparse
 import json
+import re
 
-from coordlib.cli.client import PAGE, Client, format_table
+from coordlib.api.locks import Lock
+from coordlib.api.shards import shard_for
+from coordlib.cli.client import Client, format_table
 from coordlib.errors import UsageError
 from coordlib.machine.locks import Locks
 
@@ -20,7 +23,7 @@ def run(arguments: argparse.Namespace) -> int:
         )
     with Client(arguments) as client:
         if action == "break":
-            was_held = client.cluster.lock(name).break_(force=arguments.force)
+            was_held = _lock(client, name).break_(force=arguments.force)
             text = f"lock {name!r} was taken from its holders" if was_held else f"lock {name!r} was not held"
             election = f"coordlib.election.{name}"
             if not was_held and any(row["lock"] == election for row in _list(client)):
@@ -28,9 +31,7 @@ def run(arguments: argparse.Namespace) -> int:
             print(json.dumps({"lock": name, "was_held": was_held}) if arguments.json else text)
             return 0
         rows = (
-            _list(client)
-            if name is None
-            else [each._asdict() for each in client.cluster.lock(name).contenders()]
+            _list(client) if name is None else [each._asdict() for each in _lock(client, name).contenders()]
         )
     if arguments.json:
         print(json.dumps(rows))
@@ -41,8 +42,15 @@ def run(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def _lock(client: Client, name: str) -> Lock:
+    """The lock of an election or a projection is on the shard of that one's name."""
+    return Lock(
+        shard_for(client.cluster._node, re.sub(r"^coordlib\.(election|projection)\.", "", name)), name
+    )
+
+
 def _list(client: Client) -> list[dict[str, object]]:
-    rows = client.rows(lambda after: Locks.listing.encode(after, PAGE))
+    rows = client.named(Locks.listing)
     return [
         {
             "lock": name.decode("utf-8", "backslashreplace"),

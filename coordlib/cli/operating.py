@@ -6,7 +6,7 @@ import argparse
 import os
 import time
 from collections.abc import Iterable
-from contextlib import closing
+from contextlib import ExitStack, closing
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -17,6 +17,7 @@ from coordlib.config import ClientSettings, check_name, check_secrets, milliseco
 from coordlib.errors import ConfigError, UsageError
 from coordlib.machine import Machine
 from coordlib.machine.locks import Locks
+from coordlib.monitoring.health import by_shard
 from coordlib.node.client_driver import ClientDriver
 from coordlib.node.driver import wall_ms
 from coordlib.node.restore import (
@@ -27,7 +28,10 @@ from coordlib.node.restore import (
     repair,
     restore,
 )
+from coordlib.node.shared import check_shards
+from coordlib.sharding import check_count, directory_of, endpoint_of, group_of
 from coordlib.storage.backups import read_backup
+from coordlib.storage.base import LogStorage
 from coordlib.storage.identity import IDENTITY_NAME
 
 __all__ = ["run"]
@@ -53,7 +57,8 @@ def _transfer(arguments: argparse.Namespace) -> None:
 def _backup(arguments: argparse.Namespace) -> None:
     with Client(arguments) as client:
         revision = client.cluster.backup(arguments.file)
-    print(f"{arguments.file} has revision {revision}: {os.path.getsize(arguments.file):,} bytes")
+        content = f"{len(client.shards)} shards" if len(client.shards) > 1 else f"revision {revision}"
+    print(f"{arguments.file} has {content}: {os.path.getsize(arguments.file):,} bytes")
 
 
 def _restore(arguments: argparse.Namespace) -> None:
@@ -65,42 +70,69 @@ def _restore(arguments: argparse.Namespace) -> None:
             "original cluster still runs, both will grant the same locks. Stop its members and applications for good, then "
             "repeat this with --original-is-stopped"
         )
-    _refuse_leader(_ask(values, (), arguments.timeout))
-    machine = restore(pieces, values["data_dir"], values["name"], values["node"], wall_ms(), not_before_ms)
+    for shard in range(values["shards"]):
+        _refuse_leader(_ask(values, shard, (), arguments.timeout))
+    machine = restore(
+        pieces, values["data_dir"], values["name"], values["node"], wall_ms(), not_before_ms, values["shards"]
+    )
     print(f"restored {arguments.file} into {values['data_dir']}")
     _print_next_steps(values, machine)
 
 
-def _repair(arguments: argparse.Namespace) -> None:
-    values, not_before_ms = _settings(arguments)
-    directory, node = values["data_dir"], values["node"]
-    if not os.path.exists(os.path.join(directory, IDENTITY_NAME)):
-        raise UsageError(f"{directory} is not the directory of a member: correct data_dir")
-    with closing(open_directory(directory, values["name"], node)) as storage:
-        found = storage.open()
-        machine = load_directory(storage, found)
-        names = {name for name, _, _ in machine.members()}
-        statuses = _ask(values, known_endpoints(found.identity, machine), arguments.timeout)
+class _Survivor:
+    """The directory of one shard of a stopped member, and what the other members say of that shard."""
+
+    def __init__(self, storage: LogStorage, values: dict[str, Any], shard: int, seconds: float) -> None:
+        self.storage = storage
+        self.node = values["node"]
+        self.found = storage.open()
+        self.machine = load_directory(storage, self.found)
+        statuses = _ask(values, shard, known_endpoints(self.found.identity, self.machine), seconds)
         _refuse_leader(statuses)
-        cluster_id = found.identity.cluster_uuid.hex()
-        alive = {name: status for name, status in statuses.items() if status["cluster_uuid"] == cluster_id}
-        lost = sorted(names - alive.keys() - {node})
-        if not needs_repair(found, [node, *alive]):
-            raise UsageError(
-                f"no repair is needed: {', '.join([node, *alive])} can elect a leader. Nothing was changed. Start {node}, and "
-                "use `coordlib members replace` for lost members"
-            )
-        group = found.groups[0]
+        cluster_id = self.found.identity.cluster_uuid.hex()
+        self.alive = {
+            name: status for name, status in statuses.items() if status["cluster_uuid"] == cluster_id
+        }
+
+    def loss(self) -> str:
+        """What a repair gives up. Raises UsageError if a living member would lose less."""
+        node, (group,) = self.node, self.found.groups.values()
         end = group.entries[-1] if group.entries else group.snapshot
         assert end is not None
-        for name, status in alive.items():
+        for name, status in self.alive.items():
             if (status.get("last_term", end.term), status["last_index"]) > (end.term, end.index):
                 raise UsageError(
                     f"{name} has a newer log than {node}. Nothing was changed. Stop {name}, and repair there"
                 )
+        names = {name for name, _, _ in self.machine.members()}
+        lost = sorted(names - self.alive.keys() - {node})
+        return (
+            f"{len(lost)} of {len(names)} members are missing: {', '.join(lost)}. The log of {node} ends with "
+            f"entry {end.index} of term {end.term}, at {_time(self.machine.log_time_ms)}."
+        )
+
+
+def _repair(arguments: argparse.Namespace) -> None:
+    """Repairs all shards if one needs it: they must have the same members."""
+    values, not_before_ms = _settings(arguments)
+    directory, node, count = values["data_dir"], values["node"], values["shards"]
+    check_shards(directory, count)
+    with ExitStack() as stack:
+        shards = []
+        for index in range(count):
+            path = directory_of(directory, index, count)
+            if not os.path.exists(os.path.join(path, IDENTITY_NAME)):
+                raise UsageError(f"{path} is not the directory of a member: correct data_dir")
+            storage = stack.enter_context(closing(open_directory(path, values["name"], node)))
+            shards.append(_Survivor(storage, values, index, arguments.timeout))
+        if not any(needs_repair(shard.found, [node, *shard.alive]) for shard in shards):
+            raise UsageError(
+                f"no repair is needed: {', '.join([node, *shards[0].alive])} can elect a leader. Nothing was changed. "
+                f"Start {node}, and use `coordlib members replace` for lost members"
+            )
+        for text in by_shard([[shard.loss()] for shard in shards]):
+            print(f"WARNING: {text}")
         print(
-            f"WARNING: {len(lost)} of {len(names)} members are missing: {', '.join(lost)}. The log of {node} ends with "
-            f"entry {end.index} of term {end.term}, at {_time(machine.log_time_ms)}.\n"
             "A repair LOSES all acknowledged writes that only the missing members have. It cannot be undone.\n"
             "If these members still run behind a broken network, there will be two clusters that grant the same locks.",
             flush=True,
@@ -109,9 +141,10 @@ def _repair(arguments: argparse.Namespace) -> None:
             raise UsageError(
                 "nothing was changed. If they are lost for good, repeat this with --majority-is-lost"
             )
-        repair(storage, found, machine, wall_ms(), not_before_ms)
+        for shard in shards:
+            repair(shard.storage, shard.found, shard.machine, wall_ms(), not_before_ms)
     print(f"repaired {directory}")
-    _print_next_steps(values, machine)
+    _print_next_steps(values, shards[0].machine)
 
 
 def _settings(arguments: argparse.Namespace) -> tuple[dict[str, Any], int]:
@@ -122,20 +155,22 @@ def _settings(arguments: argparse.Namespace) -> tuple[dict[str, Any], int]:
     if not values.get("data_dir"):
         raise ConfigError("data_dir is missing: give --data-dir, or set COORDLIB_DATA_DIR")
     values["data_dir"] = os.path.abspath(values["data_dir"])
+    values["shards"] = check_count(values.get("shards", 1))
     return values, time_ms(arguments.not_before or "0")
 
 
 def _ask(
-    values: dict[str, Any], more: Iterable[tuple[str, str]], seconds: float
+    values: dict[str, Any], shard: int, more: Iterable[tuple[str, str]], seconds: float
 ) -> dict[str, dict[str, Any]]:
     """The status of each member that answers within this time. `more`: names and endpoints beyond the settings."""
-    places = [*values["members"].items(), *more]
+    places = [*((name, endpoint_of(at, shard)) for name, at in values["members"].items()), *more]
     timeout_ms = milliseconds(seconds, "--timeout", low=100, high=600_000)
     settings = ClientSettings(
         cluster=values["name"],
         endpoints=tuple(sorted({endpoint for _, endpoint in places})),
         secrets=check_secrets(values.get("secret")),
         transport=values.get("transport", "zmq"),
+        group=group_of(shard, values["shards"]) if shard else None,
     )
     driver = ClientDriver(settings, wants_session=False)
     awaited = ({name for name, _ in places} - {values["node"]}) or {values["node"]}

@@ -9,7 +9,7 @@ import os
 from coordlib.cli.client import format_table
 from coordlib.cli.settings import client_settings
 from coordlib.errors import StartError
-from coordlib.monitoring.health import Survey
+from coordlib.monitoring.health import Survey, by_shard, headline_of, problems_of
 from coordlib.monitoring.observer import Observer
 from coordlib.node import fork
 
@@ -18,7 +18,7 @@ __all__ = ["render", "run"]
 
 def run(arguments: argparse.Namespace) -> int:
     """
-    Return 0 if there is a leader, and all members answer that the settings or --endpoint name; else 1.
+    Return 0 if there is a leader, and all members answer that the settings or --endpoint name; else 1. Each shard counts.
 
     So a probe of one member does not fail because another one is down. Raise if no member answers.
     """
@@ -30,7 +30,7 @@ def run(arguments: argparse.Namespace) -> int:
         return watch(settings)
     try:
         with Observer(settings) as observer:
-            survey = observer.survey()
+            surveys = observer.surveys()
             names = observer.driver.ask_names()
     except StartError as error:
         if not arguments.json:
@@ -39,27 +39,46 @@ def run(arguments: argparse.Namespace) -> int:
         print(json.dumps({"cluster": settings.cluster, "members": {}, "problems": reasons}))
         return 2
     if arguments.json:
-        answer = {"cluster": settings.cluster, "members": survey.statuses, "problems": survey.problems()}
-        print(json.dumps(answer, sort_keys=True))
+        answer = {
+            "cluster": settings.cluster,
+            "members": surveys[0].statuses,
+            "problems": problems_of(surveys),
+        }
+        shards = {"shards": [survey.statuses for survey in surveys]} if len(surveys) > 1 else {}
+        print(json.dumps({**answer, **shards}, sort_keys=True))
     else:
-        print(render(survey))
-    are_named_up = all(names.get(named) in survey.statuses for named in settings.endpoints)
-    are_all_up = all(
-        name in survey.statuses for name in survey.endpoints
-    )  # the settings may name former members
-    return 0 if survey.leader and (are_named_up or are_all_up) else 1
+        print(render(*surveys))
+    are_named_up = all(
+        names.get(named) in survey.statuses for named in settings.endpoints for survey in surveys
+    )
+    are_all_up = not any(survey.silent for survey in surveys)  # the settings may name former members
+    return 0 if all(survey.leader for survey in surveys) and (are_named_up or are_all_up) else 1
 
 
-def render(survey: Survey) -> str:
+def render(*surveys: Survey) -> str:
     """Return the status as text: a table of the members, then the problems."""
-    columns = ("member", "role", "term", "commit", "applied", "lag", "sessions", "clients", "endpoint")
+    columns = (
+        "shard",
+        "member",
+        "role",
+        "term",
+        "commit",
+        "applied",
+        "lag",
+        "sessions",
+        "clients",
+        "endpoint",
+    )
     rows = [
-        (name, survey.role(name), *_numbers(survey, name), where) for name, where in survey.endpoints.items()
+        (index, name, survey.role(name), *_numbers(survey, name), where)
+        for index, survey in enumerate(surveys)
+        for name, where in survey.endpoints.items()
     ]
-    lines = [f"cluster {survey.cluster!r}: {survey.headline}", "", *format_table([columns, *rows])]
+    table = format_table([row if len(surveys) > 1 else row[1:] for row in (columns, *rows)])
+    lines = [f"cluster {surveys[0].cluster!r}: {headline_of(surveys)}", "", *table]
     for title, texts in (
-        ("problems:", survey.problems()),
-        ("since the members started:", list(survey.incidents())),
+        ("problems:", problems_of(surveys)),
+        ("since the members started:", by_shard([survey.incidents() for survey in surveys])),
     ):
         if texts:
             lines += ["", title, *(f"  - {text}" for text in texts)]

@@ -373,7 +373,8 @@ def _skip(arguments: argparse.Namespace, client: _TxClient) -> int:
     not_before_ms = 0 if arguments.not_before is None else time_ms(arguments.not_before)
     # The name of a transaction is at most its longest lifetime ahead of the decision.
     wanted_ms = max(log_time_ms, wall_ms(), not_before_ms) + lifetime_ms
-    horizon_ms, is_raised = client.command(Transactions.skip.encode(wanted_ms))
+    replies = [client.command(Transactions.skip.encode(wanted_ms), shard) for shard in client.shards]
+    horizon_ms, is_raised = map(max, zip(*replies, strict=True))
     horizon = _time(horizon_ms)
     if not is_raised:
         print(f"nothing to do: the outcome of unknown transactions from before {horizon} is already unknown")

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any
 
-from coordlib.cli.client import PAGE, Client, format_table
+from coordlib.cli.client import Client, format_table
 from coordlib.errors import UsageError
 
 __all__ = ["named_rows", "parse_json", "print_rows", "printable", "read_argument", "to_json"]
@@ -50,7 +50,7 @@ def named_rows(
     client: Client, listing: Any, columns: Iterable[str], prefix: str | None
 ) -> Iterator[dict[str, Any]]:
     """Yield the rows of a listing whose names have the prefix."""
-    for name, *rest in client.rows(lambda after: listing.encode(after, PAGE)):
+    for name, *rest in client.named(listing):
         text = name.decode("utf-8", "backslashreplace")
         if text.startswith(prefix or ""):
             yield dict(zip(columns, (text, *rest), strict=False))

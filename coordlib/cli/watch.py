@@ -62,7 +62,7 @@ def draw(overview: Overview, console: Console) -> Group:
     if members := overview.members:
         columns = ["Name", "Role", *(f">{fact}" for fact in members[0].facts), "Endpoint"]
         rows = [[member.name, member.role, *member.facts.values(), member.endpoint] for member in members]
-        styles = [_ROLE_STYLES.get(member.role, "yellow") for member in members]
+        styles = [_ROLE_STYLES.get(member.role.partition(",")[0], "yellow") for member in members]
         parts.append(_panel(Table("Members", columns, rows), len(rows), styles))
     lines_left = console.height - len(console.render_lines(Group(*parts)))
     tables = [table for table in overview.tables if table.rows][: max(0, lines_left) // (FRAME_LINES + 2)]

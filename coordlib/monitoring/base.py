@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import PurePath
 from types import CodeType
@@ -22,6 +22,8 @@ class MonitoredNode(Protocol):
 
     observer_settings: ClientSettings | None
 
+    @property
+    def shards(self) -> Sequence[MonitoredNode]: ...
     def is_alive(self) -> bool: ...
     def is_ready(self) -> bool: ...
     def run(self, operation: OpGen[T]) -> T: ...

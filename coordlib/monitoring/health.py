@@ -6,11 +6,22 @@ A member that is not formed yet, or runs an older version, reports fewer keys. S
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
-__all__ = ["IN_DOUBT_MS_MAX", "Status", "Survey", "disk_problem", "format_duration", "format_size"]
+__all__ = [
+    "IN_DOUBT_MS_MAX",
+    "Status",
+    "Survey",
+    "by_shard",
+    "disk_problem",
+    "format_duration",
+    "format_size",
+    "headline_of",
+    "problems_of",
+]
 
 Status: TypeAlias = Mapping[str, Any]
 
@@ -31,7 +42,7 @@ _BAD_INPUT: Final = {
 @dataclass(frozen=True, slots=True)
 class Survey:
     """
-    The answers of the members at one moment.
+    The answers of the members at one moment. A cluster with shards has a survey for each.
 
     Attributes:
         statuses: Member -> its status, if it has answered.
@@ -158,6 +169,38 @@ class Survey:
             yield f"a transaction has been unfinished for {format_duration(age_ms)}: see `coordlib tx in-doubt`"
         if transactions.get("heuristics"):
             yield "a branch of a transaction was ended by hand: see `coordlib tx in-doubt`"
+
+
+def by_shard(shards: Sequence[Iterable[str]]) -> list[str]:
+    """The texts of all shards, each once. A text names its shards, unless all have it."""
+    found: dict[str, list[str]] = {}
+    for index, texts in enumerate(shards):
+        for text in dict.fromkeys(texts):
+            found.setdefault(text, []).append(str(index))
+    return [
+        text if len(where) == len(shards) else f"shard {', '.join(where)}: {text}"
+        for text, where in found.items()
+    ]
+
+
+def headline_of(surveys: Sequence[Survey]) -> str:
+    if len(surveys) == 1:
+        return surveys[0].headline
+    troubles = by_shard([[] if survey.leader else [survey.headline] for survey in surveys])
+    leaders = sorted(Counter(survey.leader for survey in surveys).items())
+    shares = ", ".join(f"{name} leads {count}" for name, count in leaders)
+    return f"{len(surveys)} shards; {'; '.join(troubles) or shares}"
+
+
+def problems_of(surveys: Sequence[Survey]) -> list[str]:
+    texts = by_shard([survey.problems() for survey in surveys])
+    lists = [survey.newest.get("members", {}) for survey in surveys if survey.leader]
+    for name in sorted({name for members in lists for name in members}):
+        if len({members.get(name, {}).get("state") for members in lists}) > 1:
+            texts.append(
+                f"a change of member {name} is complete in only some shards. If this lasts, repeat the change"
+            )
+    return texts
 
 
 def disk_problem(free_bytes: int, state_bytes: int = 0) -> str:

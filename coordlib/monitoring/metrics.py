@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from itertools import accumulate
 from time import perf_counter
@@ -111,10 +111,7 @@ class Metrics(Collector):
             status = self._stats()
         except CoordError:
             status = {}
-        yield GaugeMetricFamily("coordlib_up", "1 if the node answers.", "node" in status)
-        if "node" in status:
-            yield from _numbers(status)
-            yield from _families(status)
+        yield from _of_shards(status["shards"]) if "shards" in status else _of_node(status)
         if self._directory is None:
             yield from self._durations.collect()
             yield from self._errors.collect()
@@ -123,6 +120,24 @@ class Metrics(Collector):
             yield from (
                 metric for metric in workers.collect() if metric.name.startswith("coordlib_operation_")
             )
+
+
+def _of_node(status: Status) -> Iterator[Metric]:
+    yield GaugeMetricFamily("coordlib_up", "1 if the node answers.", "node" in status)
+    if "node" in status:
+        yield from _numbers(status)
+        yield from _families(status)
+
+
+def _of_shards(statuses: Iterable[Status]) -> Iterable[Metric]:
+    """The metrics of each shard, with the label `shard`."""
+    families: dict[str, Metric] = {}
+    for index, status in enumerate(statuses):
+        for metric in _of_node(status):
+            family = families.setdefault(metric.name, Metric(metric.name, metric.documentation, metric.type))
+            for sample in metric.samples:
+                family.add_sample(sample.name, {**sample.labels, "shard": str(index)}, sample.value)
+    return families.values()
 
 
 def _numbers(status: Status) -> Iterator[Metric]:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, Self
 
 from coordlib.config import ClientSettings
@@ -24,10 +26,15 @@ class Observer:
     Connects to all members until it is closed. Thread-safe.
 
     A `with` block begins when one member answers, and raises StartError if none does.
+
+    Args:
+        others: The settings for the other shards. By default they follow from `settings`, and from what the members say.
     """
 
-    def __init__(self, settings: ClientSettings) -> None:
-        self._cluster = settings.cluster
+    def __init__(self, settings: ClientSettings, *others: ClientSettings) -> None:
+        self._settings = settings
+        self._others = [Observer(other) for other in others]
+        self._lock = threading.Lock()
         self._timeout_ms = settings.timing.request_timeout_ms
         self.driver = ClientDriver(settings, wants_session=False)
         self.driver.begin()
@@ -46,9 +53,26 @@ class Observer:
 
     def close(self, *_: object) -> None:
         self.driver.stop(0)
+        for other in self.shards[1:]:
+            other.close()
+
+    @property
+    def shards(self) -> list[Observer]:
+        """An observer for each shard that is known. This one is the first."""
+        settings, count = self._settings, self.driver.shard_count
+        with self._lock:
+            if settings.group is None and not self._others and self.driver.is_running:
+                self._others = [Observer(settings.for_shard(index, count)) for index in range(1, count)]
+        return [self, *self._others]
+
+    def surveys(self) -> list[Survey]:
+        """The survey of each shard. They run at the same time, because each waits for silent members."""
+        first = [] if self._others else [self.survey()]  # it tells the number of shards
+        with ThreadPoolExecutor(len(self.shards)) as pool:
+            return [*first, *pool.map(Observer.survey, self.shards[len(first) :])]
 
     def survey(self) -> Survey:
-        """Ask every member for its status."""
+        """Ask every member for its status in this shard."""
         driver = self.driver
         self._settled_ms = self._settled_ms or driver.clock() + min(SETTLE_MS, self._timeout_ms)
         while True:
@@ -56,7 +80,7 @@ class Observer:
             statuses = driver.ask_status(self._timeout_ms / 1000)
             own = driver.stats()
             problems = [*own["problems"][1:], *own["wire_problems"].values()]
-            survey = Survey(self._cluster, statuses, problems, driver.clock() - begin_ms)
+            survey = Survey(self._settings.cluster, statuses, problems, driver.clock() - begin_ms)
             # Only a member of a formed cluster knows whose answers are missing.
             if (survey.newest.get("is_formed") and not survey.silent) or begin_ms >= self._settled_ms:
                 return survey

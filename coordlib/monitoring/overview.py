@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import zip_longest
 from typing import Any, Final
 
 from coordlib.errors import CoordError, RemoteProtocolError
@@ -18,7 +19,14 @@ from coordlib.machine.maps import Maps
 from coordlib.machine.services import Services
 from coordlib.machine.streams import StoredEvent, Streams
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.monitoring.health import Survey, format_duration, format_size
+from coordlib.monitoring.health import (
+    Survey,
+    by_shard,
+    format_duration,
+    format_size,
+    headline_of,
+    problems_of,
+)
 from coordlib.monitoring.observer import Observer
 from coordlib.txn.gtid import mint_ms_of, text_of
 
@@ -75,54 +83,92 @@ def take_overview(observer: Observer, prefix: str = "") -> Overview:
     Args:
         prefix: List only locks, maps and the like whose names begin with it.
     """
-    survey = observer.survey()
-    problems = survey.problems()
-    tables = []
-    if survey.newest.get("is_formed"):
-        try:
-            tables = _Tables(
-                observer, prefix.encode(), may_be_stale=survey.leader not in survey.statuses
-            ).all()
-        except CoordError as error:
-            problems.append(f"the replicated state cannot be read now: {error.message}")
+    surveys = observer.surveys()
+    found: dict[int, list[Table]] = {}
+    failures: list[list[str]] = [[] for _ in surveys]
+    for index, survey in enumerate(surveys):
+        if survey.newest.get("is_formed"):
+            is_stale = survey.leader not in survey.statuses
+            try:
+                found[index] = _Tables(observer.shards[index], prefix.encode(), may_be_stale=is_stale).all()
+            except CoordError as error:
+                failures[index].append(f"the replicated state cannot be read now: {error.message}")
+    tables = found.get(0, []) if len(surveys) == 1 else [_shards(surveys), *_joined(found)]
+    problems = [*problems_of(surveys), *by_shard(failures)]
+    has_leaders = all(survey.leader for survey in surveys)
+    endpoints = {name: where for survey in reversed(surveys) for name, where in survey.endpoints.items()}
     return Overview(
-        cluster=survey.cluster,
-        health="unavailable" if not survey.leader else "degraded" if problems else "healthy",
-        headline=survey.headline,
+        cluster=surveys[0].cluster,
+        health="unavailable" if not has_leaders else "degraded" if problems else "healthy",
+        headline=headline_of(surveys),
         problems=problems,
-        commit_index=survey.commit_index,
-        totals=_totals(survey),
-        members=[_member(survey, name, endpoint) for name, endpoint in survey.endpoints.items()],
-        tables=[table for table in (*tables, _log(survey)) if table.rows or table.empty],
+        commit_index=sum(survey.commit_index for survey in surveys),
+        totals=_totals(surveys),
+        members=[_member(surveys, name, endpoint) for name, endpoint in sorted(endpoints.items())],
+        tables=[table for table in (*tables, _log(surveys)) if table.rows or table.empty],
     )
 
 
-def _totals(survey: Survey) -> dict[str, str]:
-    state = survey.newest.get("state")
-    if state is None:
-        return {}
+def _totals(surveys: Sequence[Survey]) -> dict[str, str]:
+    state: Counter[str] = Counter()
+    for survey in surveys:
+        state.update(survey.newest.get("state", {}))
     counts = {name.capitalize(): f"{state[name]:,}" for name in ("sessions", "locks", "keys", "events")}
-    return {**counts, "State": format_size(state["state_bytes"])}
+    return {**counts, "State": format_size(state["state_bytes"])} if state else {}
 
 
-def _member(survey: Survey, name: str, endpoint: str) -> Member:
-    status = survey.statuses.get(name, {})
-    disk = status.get("disk", {})
+def _member(surveys: Sequence[Survey], name: str, endpoint: str) -> Member:
+    """Its numbers are sums over all shards."""
+    statuses = [survey.statuses.get(name, {}) for survey in surveys]
+    disks = [status["disk"] for status in statuses if "disk" in status]
     facts = dict.fromkeys(("Applied", "Lag", "Mean write", "Disk free"), "-")
     disk_used = None
-    if "applied_index" in status:
-        facts.update(Applied=f"{status['applied_index']:,}", Lag=f"{survey.lag(name):,}")
-    if write_count := sum(disk.get("writes", ())):
-        facts["Mean write"] = f"{disk['writes_ms'] / write_count:.1f} ms"
-    if disk.get("size_bytes"):
-        facts["Disk free"] = format_size(disk["free_bytes"])
-        disk_used = 1 - disk["free_bytes"] / disk["size_bytes"]
-    return Member(name, survey.role(name), endpoint, facts, disk_used)
+    if all("applied_index" in status for status in statuses):
+        facts["Applied"] = f"{sum(status['applied_index'] for status in statuses):,}"
+        facts["Lag"] = f"{sum(survey.lag(name) for survey in surveys):,}"
+    if write_count := sum(sum(disk.get("writes", ())) for disk in disks):
+        facts["Mean write"] = f"{sum(disk['writes_ms'] for disk in disks) / write_count:.1f} ms"
+    if disks and disks[0].get("size_bytes"):
+        facts["Disk free"] = format_size(disks[0]["free_bytes"])
+        disk_used = 1 - disks[0]["free_bytes"] / disks[0]["size_bytes"]
+    roles = [survey.role(name) for survey in surveys]
+    role = min(roles, key=lambda role: (role == "follower", role == "leader"))  # the least usual one
+    if roles.count(role) < len(roles):
+        role = f"{role}, {roles.count(role)} of {len(roles)}"
+    return Member(name, role, endpoint, facts, disk_used)
 
 
-def _log(survey: Survey) -> Table:
+def _shards(surveys: Sequence[Survey]) -> Table:
+    totals = ("Locks", "Keys", "Events", "State")
+    rows = [
+        (
+            str(index),
+            survey.leader or "none",
+            f"{survey.commit_index:,}",
+            *(_totals([survey]).get(name, "-") for name in totals),
+        )
+        for index, survey in enumerate(surveys)
+    ]
+    return Table("Shards", ("Shard", "Leader", ">Commit", *(f">{name}" for name in totals)), rows)
+
+
+def _joined(shards: Mapping[int, Sequence[Table]]) -> Iterator[Table]:
+    """Join the tables of all shards. Each row gets the number of its shard."""
+    for tables in zip(*shards.values(), strict=True):
+        first = tables[0]
+        # In turns, so that each shard has its newest events among the first rows.
+        turns = zip_longest(*(table.rows for table in tables))
+        rows = [(*row, str(index)) for turn in turns for index, row in zip(shards, turn, strict=True) if row]
+        if first.columns[0] == "Name":
+            rows.sort()
+        has_more = len(rows) > ROWS_MAX or any(table.has_more for table in tables)
+        yield Table(first.title, (*first.columns, ">Shard"), rows[:ROWS_MAX], first.empty, has_more)
+
+
+def _log(surveys: Sequence[Survey]) -> Table:
     lines = [
-        (age_ms, name, text)
+        (age_ms, f"{name}, shard {index}" if len(surveys) > 1 else name, text)
+        for index, survey in enumerate(surveys)
         for name, status in survey.statuses.items()
         for age_ms, text in status.get("recent_log", ())
     ]

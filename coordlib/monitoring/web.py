@@ -13,6 +13,7 @@ import hmac
 import os
 import re
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import asdict, replace
 from importlib import resources
 from typing import Final, TypeAlias
@@ -115,9 +116,9 @@ def _in_thread(answer: Callable[[Request], Response]) -> Endpoint:
 
 def _observer(node: MonitoredNode) -> Observer:
     """A part of the node: the first look at the page makes it, and it ends with the node."""
-    assert node.observer_settings is not None
     timing = Timing(request_timeout_ms=ANSWER_MS)
-    return Observer(replace(node.observer_settings, name=f"page-{os.getpid()}", timing=timing))
+    settings = [shard.observer_settings for shard in node.shards if shard.observer_settings]
+    return Observer(*(replace(one, name=f"page-{os.getpid()}", timing=timing) for one in settings))
 
 
 class _Site:
@@ -144,11 +145,13 @@ class _Site:
             status = self._stats()
         except CoordError:
             status = {}
-        if "node" not in status:
+        shards = status.get("shards", [status])
+        if not all("node" in shard for shard in shards):
             return _text(503, "the node does not answer")
-        if not status.get("leader") or not self._node.is_ready():
+        if not all(shard.get("leader") for shard in shards) or not self._node.is_ready():
             return _text(503, "no contact to a leader")
-        return _text(200, "ok") if status.get("is_current", True) else _text(503, "the member is catching up")
+        is_current = all(shard.get("is_current", True) for shard in shards)
+        return _text(200, "ok") if is_current else _text(503, "the member is catching up")
 
     def guarded(self, answer: Callable[[Request], Response]) -> Endpoint:
         """Make an endpoint that needs the token. `answer` may block."""
@@ -191,9 +194,11 @@ class _Site:
         name, token = request.query_params.get("name", ""), request.query_params.get("token", "")
         if not name or not re.fullmatch("[0-9]{1,19}", token):
             return _text(400, "Give the lock's name and its holder's fencing token: ?name=...&token=...")
-        try:
-            self._node.run(_break_lock_gen(name.encode(), int(token)))
-        except LockLost:
+        for shard in self._node.shards:  # the lock of a recipe is on the shard of the recipe's name
+            with suppress(LockLost):
+                shard.run(_break_lock_gen(name.encode(), int(token)))
+                break
+        else:
             return _text(409, "This holder no longer has the lock. Nothing was changed.")
         log.warning(
             "lock %r (token %s) was broken from the status page", name, token, extra={"event": "lock.broken"}

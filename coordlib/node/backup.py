@@ -39,6 +39,7 @@ class Piece(IntEnum):
     STATE = 1  # bytes of a snapshot
     EVENTS = 2  # position of the first one, events
     EVENTUAL = 3  # [[map, key, state], ...]; a later state of a key replaces an earlier one
+    SHARDS = 4  # their number. Only in a file of several shards: it is the first piece, and each shard has the others
 
 
 @dataclass(slots=True)

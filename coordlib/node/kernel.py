@@ -87,7 +87,6 @@ class MemberKernel:
     Args:
         members: Member -> endpoint, as configured; this node included.
         group: Number of the Raft group.
-        shard, shards: See `Leadership`.
         recovered, snapshot, events: What the disk holds of the group.
         replica, saved_maps: The eventual maps, and what the disk has of them; None: nothing is saved.
         wants_bootstrap: Form a cluster without waiting for all members (`Formation`).
@@ -116,8 +115,6 @@ class MemberKernel:
         random_ticks: Callable[[int, int], int],
         now: int,
         group: int = 0,
-        shard: int = 0,
-        shards: int = 1,
         reads_by_lease: bool = False,
         wants_bootstrap: bool = False,
         on_applied: AppliedListener | None = None,
@@ -133,7 +130,7 @@ class MemberKernel:
         self.local = LocalClient(self.out, tuning, members=("",))
         self.reads = FollowerReads(self.session, self.local, self.out, tuning)
         self.profiles = Profiles(self.peers, self.out, tuning.priority)
-        self._leadership = Leadership(self.profiles, self._is_staying, timing, self.out, shard, shards)
+        self._leadership = Leadership(self.profiles, self._is_staying, timing, self.out)
         self._backups = Backups(events, replica, tuning.chunk_size_bytes)
         self.gossip = Gossip(
             self,

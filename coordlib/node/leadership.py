@@ -21,6 +21,7 @@ from coordlib.node.effects import Effects
 from coordlib.node.profiles import Profiles
 from coordlib.raft import RawNode
 from coordlib.raft.progress import ProgressState
+from coordlib.sharding import place_of
 
 if TYPE_CHECKING:
     from coordlib.node.etcd.log import EtcdLog
@@ -60,24 +61,16 @@ class Leadership:
 
     Args:
         is_staying: Whether another member is connected, and is not being removed.
-        shard, shards: The number of this shard, and how many the cluster has.
     """
 
     def __init__(
-        self,
-        profiles: Profiles,
-        is_staying: Callable[[str], bool],
-        timing: Timing,
-        out: Effects,
-        shard: int,
-        shards: int,
+        self, profiles: Profiles, is_staying: Callable[[str], bool], timing: Timing, out: Effects
     ) -> None:
         self._profiles = profiles
         self._is_staying = is_staying
         self._stall_ms = timing.election_ms_min
         self._out = out
-        self._shard = shard
-        self._shards = shards
+        self._shard, self._shards = place_of(out.group)
         self._stalls: list[int] = []  # when the latest ones ended
         self._retry_ms: dict[str, int] = {}  # by successor
         self._committed = 0  # at the last review. A successor must have this much

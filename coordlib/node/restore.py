@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
+from itertools import chain, groupby
 from typing import Final
 
 from coordlib import cbor
@@ -33,6 +34,7 @@ from coordlib.node.lineage import successor_of
 from coordlib.node.reconfiguration import ConfigurationEntry
 from coordlib.raft.messages import Configuration, EntryKind, HardState, SnapshotMeta
 from coordlib.raft.quorum import VoteResult, vote_result
+from coordlib.sharding import counts_in, directory_of, group_of
 from coordlib.storage.base import DiskIdentity, EventStorage, LogStorage, Persist, Recovered
 from coordlib.storage.eventual import EventualFile, SavedState
 from coordlib.storage.files import PosixFileSystem
@@ -61,8 +63,6 @@ SLACK_MS: Final = 60_000
 UNFINISHED: Final = "(unfinished restore: empty this directory, and restore again)"
 """The cluster's name in a directory until it is complete. So no member starts with a part of the data."""
 
-_GROUP: Final = 0
-
 
 def open_directory(directory: str, cluster: str, node: str) -> SegmentStorage:
     return SegmentStorage(
@@ -71,32 +71,65 @@ def open_directory(directory: str, cluster: str, node: str) -> SegmentStorage:
 
 
 def restore(
-    pieces: Iterator[bytes], directory: str, cluster: str, node: str, now_ms: int, not_before_ms: int = 0
+    pieces: Iterator[bytes],
+    directory: str,
+    cluster: str,
+    node: str,
+    now_ms: int,
+    not_before_ms: int = 0,
+    shards: int = 1,
 ) -> Machine:
     """
-    Fill a new directory from a backup, and return its state. For the times, see `skip_ahead`.
+    Fill a new directory from a backup, and return the state of its last shard. For the times, see `skip_ahead`.
 
     Raises:
-        UsageError: The directory has data, or the clock is wrong.
+        UsageError: The directory has data, the backup has another number of shards, or the clock is wrong.
         StartError, FatalError, OSError: The directory cannot be written, or a newer version made the backup.
     """
-    _, original, _, log_time_ms = cbor.decode(next(pieces))
-    _check_clock(log_time_ms, now_ms, not_before_ms)
-    if os.path.exists(os.path.join(directory, IDENTITY_NAME)):
+    first = next(pieces)
+    kind, count, *_ = cbor.decode(first)
+    first, count = (next(pieces), count) if kind == Piece.SHARDS else (first, 1)
+    if count != shards:
+        raise UsageError(
+            f"the backup is of a cluster with shards={count}, not with shards={shards}. Nothing was changed. Set "
+            f"COORDLIB_SHARDS={count}, or shards in the file of settings"
+        )
+    _check_clock(cbor.decode(first)[3], now_ms, not_before_ms)
+    names = os.listdir(directory) if os.path.isdir(directory) else []
+    if IDENTITY_NAME in names or counts_in(names):
         raise UsageError(
             f"{directory} belongs to a member already. Nothing was changed. Move it aside, or give another data_dir"
         )
-    with closing(open_directory(directory, UNFINISHED, node)) as storage:
-        identity = storage.open().identity
-        machine, states = load_backup(pieces, storage.events(_GROUP))
-        skip_ahead(machine, now_ms, not_before_ms)
-        _save_alone(storage, machine, identity, term=1)
-        with closing(EventualFile(directory, warn=lambda text: None)) as file:
-            file.load()
-            file.write(states, (), SavedMaps.first_notes())
-        identity = _alone(identity, successor_of(original, machine.log_time_ms, identity.disk_id))
-        write_identity(PosixFileSystem(), directory, identity._replace(cluster_name=cluster))
+    paths = [directory_of(directory, index, count) for index in range(count)]
+    with ExitStack() as stack:
+        # All at first: a shard without a directory could start empty beside the restored ones.
+        storages = [stack.enter_context(closing(open_directory(path, UNFINISHED, node))) for path in paths]
+        identities = [storage.open().identity for storage in storages]
+        for index, part in _by_shard(chain([first], pieces)):
+            storage, identity, group = storages[index], identities[index], group_of(index, count)
+            _, original, _, _ = cbor.decode(next(part))
+            machine, states = load_backup(part, storage.events(group))
+            skip_ahead(machine, now_ms, not_before_ms)
+            _save_alone(storage, machine, identity, 1, group)
+            with closing(EventualFile(paths[index], warn=lambda text: None)) as file:
+                file.load()
+                file.write(states, (), SavedMaps.first_notes())
+            identity = _alone(identity, successor_of(original, machine.log_time_ms, identity.disk_id))
+            write_identity(PosixFileSystem(), paths[index], identity._replace(cluster_name=cluster))
     return machine
+
+
+def _by_shard(pieces: Iterable[bytes]) -> Iterator[tuple[int, Iterator[bytes]]]:
+    """The index and the pieces of each shard. They begin with a header."""
+    index = -1
+
+    def shard_of_piece(piece: bytes) -> int:
+        nonlocal index
+        if cbor.decode(piece)[0] == Piece.HEADER:
+            index += 1
+        return index
+
+    return groupby(pieces, shard_of_piece)
 
 
 def repair(
@@ -114,7 +147,8 @@ def repair(
     cluster_uuid = successor_of(identity.cluster_uuid, machine.log_time_ms, identity.disk_id)
     # First: the old members must never get the new state, and this one must not lead alone with the old state.
     storage.set_identity(identity._replace(cluster_uuid=cluster_uuid))
-    _save_alone(storage, machine, identity, found.groups[_GROUP].hard_state.term + 1)
+    ((number, group),) = found.groups.items()
+    _save_alone(storage, machine, identity, group.hard_state.term + 1, number)
     storage.set_identity(_alone(identity, cluster_uuid))
 
 
@@ -145,16 +179,16 @@ def load_directory(storage: LogStorage, found: Recovered) -> Machine:
     Raises:
         UsageError: The member has no log, or lacks events.
     """
-    group = found.groups.get(_GROUP)
+    number, group = next(iter(found.groups.items()), (0, None))
     if group is None or not (group.snapshot or group.entries):
         raise UsageError("this member has no data. Repair another survivor, or use `coordlib restore`")
-    events = storage.events(_GROUP)
+    events = storage.events(number)
     machine = Machine(
         events=events, initial_members=tuple((name, "", disk) for name, disk in found.identity.disks)
     )
     if group.snapshot is not None:
         sink = machine.begin_restore()
-        for data in DiskAgent(storage, _GROUP).read_snapshot():
+        for data in DiskAgent(storage, number).read_snapshot():
             sink.feed(data)
         sink.finish()
     events.resume(machine.kind(Streams).first, machine.kind(Streams).next)
@@ -181,7 +215,7 @@ def known_endpoints(identity: DiskIdentity, machine: Machine) -> set[tuple[str, 
 
 def needs_repair(found: Recovered, alive: Iterable[str]) -> bool:
     """Whether these members are no quorum by the newest configuration in this log, or a repair was interrupted."""
-    identity, group = found.identity, found.groups[_GROUP]
+    identity, (group,) = found.identity, found.groups.values()
     configuration = Configuration(tuple(name for name, _ in identity.disks))
     if group.snapshot is not None:
         is_identity_old = bool(identity.roster) or configuration != group.snapshot.configuration
@@ -231,17 +265,17 @@ def skip_ahead(machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
     Transactions.skip.function(machine.kind(Transactions), now_ms + limits.tx_lifetime_ms)
 
 
-def _save_alone(storage: LogStorage, machine: Machine, identity: DiskIdentity, term: int) -> None:
+def _save_alone(storage: LogStorage, machine: Machine, identity: DiskIdentity, term: int, group: int) -> None:
     """Replace the log by a snapshot of this state, in which this member is the only one."""
     machine.kind(Members).found([(identity.node_id, "", identity.disk_id)])
     meta = SnapshotMeta(machine.applied_index, term, Configuration((identity.node_id,)))
-    storage.write([Persist(_GROUP, HardState(term, ""), ())])
-    writer = storage.create_snapshot(_GROUP, meta)
+    storage.write([Persist(group, HardState(term, ""), ())])
+    writer = storage.create_snapshot(group, meta)
     with closing(machine.begin_snapshot()) as state:
         while (data := state.next(READ_SIZE_BYTES)) is not None:
             writer.write(data)
     writer.finish()
-    storage.write([Persist(_GROUP, None, (), meta)])
+    storage.write([Persist(group, None, (), meta)])
 
 
 def _alone(identity: DiskIdentity, cluster_uuid: bytes) -> DiskIdentity:

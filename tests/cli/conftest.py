@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 import socket
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
 
 from coordlib import Cluster, StartError
+from coordlib.cli.app import main
 from coordlib.wire.keys import generate_secret
 
 SECRET = generate_secret(bytes)
@@ -26,7 +27,8 @@ def free_endpoint() -> str:
 class Members:
     """Members of the cluster "shop", by name."""
 
-    def __init__(self, names: list[str], directory: Path) -> None:
+    def __init__(self, names: list[str], directory: Path, shards: int = 1) -> None:
+        self.shards = shards
         self.directory = directory
         self.secret = SECRET
         self.endpoints = {name: free_endpoint() for name in names}
@@ -40,6 +42,7 @@ class Members:
             secret=secret,
             data_dir=self.directory / name,
             start_timeout=start_timeout,
+            shards=self.shards,
         )
 
     def start(self, names: list[str]) -> None:
@@ -72,7 +75,27 @@ class Members:
             "COORDLIB_CLUSTER": "shop",
             "COORDLIB_MEMBERS": ",".join(f"{name}={endpoint}" for name, endpoint in self.endpoints.items()),
             "COORDLIB_SECRET": self.secret,
+            "COORDLIB_SHARDS": str(self.shards),
         }
+
+
+Command = Callable[..., str]
+
+
+@pytest.fixture
+def command(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Command:
+    """Run a command on the host of a member, check its exit code, and return its output."""
+
+    def run(members: Members, node: str, *arguments: object, code: int = 0) -> str:
+        own = {"COORDLIB_NODE": node, "COORDLIB_DATA_DIR": str(members.directory / node)}
+        for name, value in (members.environment | own).items():
+            monkeypatch.setenv(name, value)
+        found = main([str(argument) for argument in arguments])
+        output = "".join(capsys.readouterr())
+        assert found == code, output
+        return output
+
+    return run
 
 
 def start_members(names: list[str], directory: Path) -> Members:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import shutil
 import threading
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -13,31 +12,13 @@ from typing import Any
 import pytest
 
 import coordlib
-from coordlib.cli.app import main
 from coordlib.node.driver import wall_ms
 from coordlib.node.restore import restore
 from coordlib.storage.backups import BackupWriter, read_backup
-from tests.cli.conftest import Members
+from tests.cli.conftest import Command, Members
 from tests.programs import until
 
-Command = Callable[..., str]
 QUICK = ("--timeout", "0.1")
-
-
-@pytest.fixture
-def command(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Command:
-    """Run a command on the host of a member, check its exit code, and return its output."""
-
-    def run(members: Members, node: str, *arguments: object, code: int = 0) -> str:
-        own = {"COORDLIB_NODE": node, "COORDLIB_DATA_DIR": str(members.directory / node)}
-        for name, value in (members.environment | own).items():
-            monkeypatch.setenv(name, value)
-        found = main([str(argument) for argument in arguments])
-        output = "".join(capsys.readouterr())
-        assert found == code, output
-        return output
-
-    return run
 
 
 def fill(cluster: coordlib.Cluster) -> None:

@@ -19,6 +19,7 @@ from coordlib.node import profiles
 from coordlib.node.follower_reads import PATIENCE_MS as FOLLOWER_MS
 from coordlib.node.leadership import STALLS_MAX, STALLS_MS, succession
 from coordlib.node.request import OpGen
+from coordlib.sharding import group_of
 from coordlib.testing.simulation.processes import Process
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import RequestKind
@@ -74,7 +75,7 @@ def test_the_shares_of_shards_are_even_also_without_any_one_member() -> None:
 
 
 def test_a_shard_follows_its_succession_but_priorities_come_first() -> None:
-    with World(5, shard=2, shards=4) as world:
+    with World(5, group=group_of(2, 4)) as world:
         start(world)
         for priority, expected in ((1, "n3"), (0, "n2")):
             assert leader_of(world).name == "n3"

@@ -356,7 +356,7 @@ def test_a_change_that_would_stop_the_cluster_is_refused_or_waits(site: Site) ->
     for change in (site.api._change_gen(None, ["n2"], False, 1), site.api._replace_gen("n2", None, 1)):
         with pytest.raises(ConditionFailed, match="do not answer: n3"):
             site.do(change)
-    site.do(site.api._request_gen(Members.request.encode((), ["n2"], (), ())))
+    site.do(site.api._request_gen([Members.request.encode((), ["n2"], (), ())]))
     site.run(2000)
     site.write_ms()
     site.start_member("n3")
@@ -369,7 +369,7 @@ def test_wrong_changes_change_nothing(site: Site) -> None:
         ({}, ["n9"], ConditionFailed, "not a member"),
         ({}, ["n1", "n2", "n3"], ConditionFailed, "no voter would remain"),
         (at("n1"), [], ConditionFailed, "a member already"),
-        ({"n4": "memory://n1"}, [], ConditionFailed, "'n1' listens at"),
+        ({"n4": "memory://n1"}, [], ConditionFailed, "'n1' and 'n4' would both listen"),
         ({"n4": "memory://x", "n5": "memory://x"}, [], ConditionFailed, "would both listen"),
         (at("n1"), ["n1"], UsageError, "named twice"),
         ({"n4": "10.0.0.4"}, [], UsageError, "must look like"),

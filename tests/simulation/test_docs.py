@@ -9,13 +9,8 @@ import pytest
 
 from coordlib.testing.simulation.campaign import MARKS_FROM_SEEDS, main
 from coordlib.testing.simulation.fault_kinds import FAULT_KINDS
-from coordlib.testing.simulation.run import (
-    FAULTS_MIN,
-    LEADER_CHANGES_MIN,
-    OPERATIONS_MIN,
-    QUIET_MS_MAX,
-    RECOVERY_MS_MAX,
-)
+from coordlib.testing.simulation.report import FAULTS_MIN, LEADER_CHANGES_MIN, OPERATIONS_MIN
+from coordlib.testing.simulation.run import QUIET_MS_MAX, RECOVERY_MS_MAX
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/simulation.md").read_text(encoding="utf-8")

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
@@ -44,16 +45,20 @@ def program_path(name: str = PROGRAM) -> Path:
     )
 
 
-def free_endpoints(names: list[str]) -> dict[str, str]:
-    """Return a free address on loopback for each name."""
-    sockets = {name: socket.socket() for name in names}
-    try:
-        for one in sockets.values():
-            one.bind(("127.0.0.1", 0))
-        return {name: f"tcp://127.0.0.1:{one.getsockname()[1]}" for name, one in sockets.items()}
-    finally:
-        for one in sockets.values():
-            one.close()
+def free_endpoints(names: Sequence[str], shards: int = 1) -> dict[str, str]:
+    """Return a free address on loopback for each name. The next ports are free, too: one for each shard."""
+    endpoints: dict[str, str] = {}
+    with ExitStack() as sockets:
+        for name in names:
+            while name not in endpoints:
+                first = sockets.enter_context(socket.socket())
+                first.bind(("127.0.0.1", 0))
+                port = first.getsockname()[1]
+                with suppress(OSError, OverflowError):
+                    for index in range(1, shards):
+                        sockets.enter_context(socket.socket()).bind(("127.0.0.1", port + index))
+                    endpoints[name] = f"tcp://127.0.0.1:{port}"
+    return endpoints
 
 
 class Application:

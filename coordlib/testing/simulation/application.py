@@ -37,7 +37,7 @@ from coordlib.testing.simulation.surroundings import ClockProfile, DiskProfile, 
 from coordlib.testing.simulation.threads import Scheduler, Stalled
 from coordlib.testing.simulation.world import World
 
-__all__ = ["Application", "Simulation", "SimulationFailed", "Summary", "simulate"]
+__all__ = ["Application", "SimulatedDriver", "Simulation", "SimulationFailed", "Summary", "simulate"]
 
 log = logging.getLogger("coordlib")
 POLL_SECONDS: Final = 0.005
@@ -96,16 +96,14 @@ class Application:
         self._simulation._scheduler.spawn(run, run.main)
 
 
-class _Run:
-    """One run of an application, from the start to the end of its process. Its threads and its handle use this object."""
+class SimulatedDriver:
+    """A simulated process, as the threads and the handle of its application use it."""
 
-    def __init__(self, simulation: Simulation, application: Application, process: Process) -> None:
+    def __init__(self, scheduler: Scheduler, process: Process) -> None:
         self.pid = os.getpid()
         self.name = process.name
         self.replica = process.replica
-        self._simulation = simulation
-        self._scheduler = simulation._scheduler
-        self._application = application
+        self._scheduler = scheduler
         self._process = process
         self._listeners: list[SessionListener] = []
         self.has_left = False  # the code has closed the node, and continues without it
@@ -131,13 +129,7 @@ class _Run:
         return self._process._world_time(clock_ms)
 
     def thread_failed(self, error: BaseException) -> BaseException | None:
-        if isinstance(error, self._application._restart_on):
-            # Like a supervisor: end this process, and start a new one.
-            self._simulation._restart_soon(self._process)
-            return None
-        failure = self._simulation._failure(f"{type(error).__name__} in {self.name}: {error}")
-        failure.__cause__ = error
-        return failure
+        return error
 
     # -- for its process
 
@@ -218,6 +210,10 @@ class _Run:
         return self._process.kernel.cluster_uuid
 
     @property
+    def shard_count(self) -> int:
+        return getattr(self._process, "shard_count", 1)
+
+    @property
     def maps(self) -> Maps:
         return self._process.maps
 
@@ -229,12 +225,33 @@ class _Run:
         process = self._process
         return {**process.kernel.status(process.clock()), "wire": dict(process._links.counters)}
 
-    # -- the code
+    def make_node(self, **more: Any) -> ClusterNode:
+        node = ClusterNode(lambda: self, self._process.request_timeout_ms, journal_directory=None, **more)
+        node._forget_exit = lambda: None  # otherwise `atexit` would keep the whole world in memory
+        return node
+
+
+class _Run(SimulatedDriver):
+    """One run of an application, from the start to the end of its process."""
+
+    def __init__(self, simulation: Simulation, application: Application, process: Process) -> None:
+        super().__init__(simulation._scheduler, process)
+        self._simulation = simulation
+        self._application = application
+
+    def thread_failed(self, error: BaseException) -> BaseException | None:
+        if isinstance(error, self._application._restart_on):
+            # Like a supervisor: end this process, and start a new one.
+            self._simulation._restart_soon(self._process)
+            return None
+        failure = self._simulation._failure(f"{type(error).__name__} in {self.name}: {error}")
+        failure.__cause__ = error
+        return failure
 
     def main(self) -> None:
         application = self._application
         application.starts += 1
-        node = ClusterNode(lambda: self, self._process.request_timeout_ms, journal_directory=None)
+        node = self.make_node()
         if inspect.iscoroutinefunction(application._main):
             loop = SimulatedEventLoop(self._scheduler)
             with asyncio.Runner(loop_factory=lambda: loop) as runner:

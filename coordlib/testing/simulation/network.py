@@ -354,10 +354,9 @@ class Network:
         is_sealed: bool = False,
         reads_by_lease: bool = False,
         segment_size_bytes: int = 64 * 1024,
-        shard: int = 0,
-        shards: int = 1,
+        group: int = 0,
     ) -> None:
-        self.shard, self.shards = shard, shards
+        self.group = group  # see `sharding.group_of`
         self.seed = seed
         self.choices = Choices(seed)
         self.network_chance = self.choices.stream("network")

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Any, Final
 
 from coordlib.config import Timing, Tuning
 from coordlib.machine.limits import Limits
@@ -34,6 +34,7 @@ SAFETY_MS = 42_000
 LIVENESS_MS = 8_000
 TOTAL_MS = 60_000
 FORMING_MS = 4_000
+SHARDED_EVERY = 20  # seeds 10, 30, 50 and so on have shards
 SEPARATE_FOUNDERS_SHARE = 0.1
 OPEN_SNAPSHOTS_SHARE = 0.15
 OPERATOR_SHARE = 0.2
@@ -126,6 +127,14 @@ class Plan:
     safety_ms: int = SAFETY_MS
     liveness_ms: int = LIVENESS_MS
     total_ms: int = TOTAL_MS
+    shards: int = 1
+
+    def world_settings(self) -> dict[str, Any]:
+        """The keyword arguments of `World`."""
+        names = (
+            "members timings tunings limits network disk clock is_sealed reads_by_lease segment_size_bytes"
+        )
+        return {name: getattr(self, name) for name in names.split()}
 
 
 @dataclass(frozen=True)
@@ -209,12 +218,42 @@ def draw_plan(seed: int) -> Plan:
         reads_by_lease=chance.random() < 0.5,
         segment_size_bytes=chance.choice((8, 16, 64)) * 1024,
     )
+    if seed % SHARDED_EVERY == SHARDED_EVERY // 2:
+        return _add_shards(Choices(seed).stream("shards"), plan)
     plan = _keep_snapshots_open(Choices(seed).stream("open snapshots"), plan)
     plan = _add_rare_faults(Choices(seed).stream("rare faults"), plan)
     if seed % 10 == ETCD_LAST_DIGIT:
         return _move_to_etcd(Choices(seed).stream("etcd plan"), plan)
     plan = _add_operator(Choices(seed).stream("has operator"), plan)
     return _separate_founders(Choices(seed).stream("founders"), plan)
+
+
+def _add_shards(chance: Stream, plan: Plan) -> Plan:
+    """Each shard costs as much as a cluster. So these plans have few members and few heartbeats."""
+    timing = Timing(
+        heartbeat_ms=150,
+        election_ms_min=600,
+        election_ms_max=1200,
+        session_ttl_ms=4000,
+        request_timeout_ms=3000,
+    )
+    # With "drift", the clients of one process would have different clocks. Transactions need wall clocks that roughly agree.
+    kinds = FAULT_KINDS.keys() - SPOILING_KINDS - {"mute_leaders", "drift", "step_wall"}
+    return replace(
+        plan,
+        shards=chance.choice((2, 2, 3, 4)),
+        members=3,
+        clients=3,
+        timings=(timing,),
+        tunings=(Tuning(snapshot_entries=100, entries_retained=5),),
+        limits=Limits(),
+        clock=ClockProfile(),
+        faults=draw_faults(
+            chance, members=3, clients=3, from_ms=FAULTS_FROM_MS, to_ms=SAFETY_MS, kinds=kinds
+        ),
+        forming_faults=(),
+        bootstrap=(),
+    )
 
 
 def _keep_snapshots_open(chance: Stream, plan: Plan) -> Plan:
@@ -361,6 +400,7 @@ def loaded_plan(seed: int) -> Plan:
         plan,
         members=5,
         clients=2,
+        shards=1,
         timings=(timing,),
         tunings=(Tuning(snapshot_entries=400, entries_retained=50, chunk_size_bytes=20_000),),
         limits=Limits(),

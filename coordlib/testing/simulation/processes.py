@@ -613,7 +613,7 @@ class MemberProcess(SimulatedProcess, MemberDriver):
         storage.process = self
         self._storage = storage
         recovered = storage.open()
-        self._disk = DiskAgent(storage, 0)
+        self._disk = DiskAgent(storage, world.group)
         self._kernel = MemberKernel(
             node_id=name,
             members=world.members,
@@ -621,17 +621,16 @@ class MemberProcess(SimulatedProcess, MemberDriver):
             tuning=self.tuning,
             limits=world.limits,
             identity=recovered.identity,
-            recovered=recovered.groups.get(0),
+            recovered=recovered.groups.get(world.group),
             snapshot=self._disk.read_snapshot(),
-            events=storage.events(0),
+            events=storage.events(world.group),
             replica=self._replica,
             saved_maps=self._load_maps(),
             random_bytes=chance.randbytes,
             random_ticks=chance.randint,
             now=self.clock(),
             reads_by_lease=self.reads_by_lease,
-            shard=world.shard,
-            shards=world.shards,
+            group=world.group,
             wants_bootstrap=bootstrap,
             on_applied=self._applied,
             core_type=RawNode if self.observer is None else partial(WatchedCore, self.observer),
@@ -641,7 +640,7 @@ class MemberProcess(SimulatedProcess, MemberDriver):
         self._links = self._make_links(True, recovered.identity.disk_id)
         self._redirect(self.kernel, self._links)
         if self.observer is not None:
-            self.observer.started(self, recovered.groups.get(0), is_damaged=is_damaged)
+            self.observer.started(self, recovered.groups.get(world.group), is_damaged=is_damaged)
             if not is_impostor:
                 self.observer.identified(self, recovered.identity)
         self._kernel.open_session(self.clock())
@@ -695,7 +694,7 @@ class MemberProcess(SimulatedProcess, MemberDriver):
 class ClientProcess(SimulatedProcess, ClientDriver):
     """A client that knows the addresses of some members."""
 
-    def __init__(self, world: Network, name: str, endpoints: Sequence[str]) -> None:
+    def __init__(self, world: Network, name: str, endpoints: Sequence[str], group: int | None = 0) -> None:
         self._begin(world, name)
         self._kernel = ClientKernel(
             name=name,
@@ -704,6 +703,7 @@ class ClientProcess(SimulatedProcess, ClientDriver):
             replica=self._replica,
             random_bytes=self.chance.randbytes,
             now=self.clock(),
+            group=group,
         )
         self.kernel: ClientKernel = self._kernel
         self._links = self._make_links(False, b"")

@@ -13,7 +13,6 @@ import traceback
 import zlib
 from collections import Counter
 from collections.abc import Generator
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -34,6 +33,8 @@ from coordlib.testing.simulation.marks import Marks
 from coordlib.testing.simulation.operator import Operator
 from coordlib.testing.simulation.plan import FORMING_MS, Plan, draw_plan
 from coordlib.testing.simulation.processes import MemberProcess, Process
+from coordlib.testing.simulation.report import FAULTS_MIN, LEADER_CHANGES_MIN, Report
+from coordlib.testing.simulation.shards import ShardedRun
 from coordlib.testing.simulation.workload import PromiseBroken, Workload
 from coordlib.testing.simulation.world import World
 
@@ -51,41 +52,8 @@ RESTORE_MS_MAX = 40_000
 """A machine may have to leave, restart on a new disk, and catch up. Other changes wait for that."""
 PROBE_SECONDS_MAX = 5.0
 
-# Minimum numbers for a useful run.
-SIMULATED_MS_MIN = 60_000
-OPERATIONS_MIN = 100
-FAULTS_MIN = 10
-LEADER_CHANGES_MIN = 2
 EXTRA_FAULTS_MAX = 8
 EXTRA_FAULT_MS = 2500
-
-
-@dataclass
-class Report:
-    """The results of a run. Equal plans give equal reports, in every process and with every hash seed."""
-
-    seed: int
-    operations: int = 0
-    faults: Counter[str] = field(default_factory=Counter)
-    leader_changes: int = 0
-    simulated_ms: int = 0
-    marks: Counter[str] = field(default_factory=Counter)
-    unknown_keys: int = 0
-    checked_keys: int = 0
-    trace: str = ""  # checksum of all random numbers, frames, applied commands and replies
-
-    @property
-    def shortfall(self) -> str:
-        """The number that is too low for a useful run, or ""."""
-        for value, least, what in (
-            (self.simulated_ms, SIMULATED_MS_MIN, "simulated ms"),
-            (self.operations, OPERATIONS_MIN, "operations"),
-            (self.faults.total(), FAULTS_MIN, "faults"),
-            (self.leader_changes, LEADER_CHANGES_MIN, "leader changes"),
-        ):
-            if value < least:
-                return f"{value} {what}, at least {least} are required"
-        return ""
 
 
 def simulate(seed: int, plan: Plan | None = None, *, history: HistoryWriter | None = None) -> Report:
@@ -98,7 +66,8 @@ def simulate(seed: int, plan: Plan | None = None, *, history: HistoryWriter | No
     Raises:
         Violation: A promise was broken. `check` names it, and `at_ms` is the time.
     """
-    run = _Run(plan or draw_plan(seed), history or HistoryWriter())
+    plan, history = plan or draw_plan(seed), history or HistoryWriter()
+    run = ShardedRun(plan, history) if plan.shards > 1 else _Run(plan, history)
     try:
         return run.go()
     except Violation as violation:
@@ -114,7 +83,7 @@ def simulate(seed: int, plan: Plan | None = None, *, history: HistoryWriter | No
         raise _violation(run, "crash", f"{error!r}\n{trace}") from error
 
 
-def _violation(run: _Run, check: str, message: str) -> Violation:
+def _violation(run: _Run | ShardedRun, check: str, message: str) -> Violation:
     violation = Violation(check, message)
     violation.at_ms = run.world.now
     return violation
@@ -124,19 +93,7 @@ class _Run:
     def __init__(self, plan: Plan, history: HistoryWriter) -> None:
         self.plan = plan
         self.marks = Marks(MARKS)
-        self.world = World(
-            plan.seed,
-            members=plan.members,
-            timings=plan.timings,
-            tunings=plan.tunings,
-            limits=plan.limits,
-            network=plan.network,
-            disk=plan.disk,
-            clock=plan.clock,
-            is_sealed=plan.is_sealed,
-            reads_by_lease=plan.reads_by_lease,
-            segment_size_bytes=plan.segment_size_bytes,
-        )
+        self.world = World(plan.seed, **plan.world_settings())
         self.are_clocks_bounded = self.world.are_clocks_bounded
         etcd = self.world.etcd = SimulatedEtcd(self.world) if plan.has_etcd else None
         self.invariants = (Invariants if etcd is None else partial(EtcdInvariants, etcd))(

@@ -86,7 +86,7 @@ class World(Network):
             self.start_member(name)
 
     def start_client(self, name: str, endpoints: Sequence[str] = ()) -> ClientProcess:
-        process = ClientProcess(self, name, endpoints or list(self.members.values())[:2])
+        process = ClientProcess(self, name, endpoints or list(self.members.values())[:2], self.group)
         self.processes[name] = process
         return process
 

@@ -100,6 +100,8 @@ SOMETIMES: Final[dict[str, str]] = {
     "session_expired_with_retry": "a session expired after one of its commands was sent",
     "session_lost": "a process noticed the end of its session",
     "session_suspended": "a process heard nothing from the cluster for half of its session TTL",
+    "shards_step_refused": "an atomic step was refused, because its names may be on different shards",
+    "shards_tx_recovered_by_another": "recovery asked all shards for an outcome, and ended a branch",
     "shelf_conflict": "a transaction that moves keys between maps failed because of a conflict",
     "stale_write_refused": "a write with the token of a lost grant was refused",
     "tx_aborted_conflict": "a decision aborted because a value that was read had changed",
