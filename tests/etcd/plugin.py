@@ -1,12 +1,15 @@
 """
 `make test LOG=etcd`: run the tests of the public API with the log in three real etcd servers.
 
-Each `coordlib.local()` and each `Trio` then has its log there, under a path of its own.
+Each `coordlib.local()` and each `Trio` then has its log there, under a path of its own. Simulations, shards, and members that a
+test describes itself stay as they are.
 """
 
 from __future__ import annotations
 
 import os
+import re
+from collections.abc import Generator
 from dataclasses import replace
 from typing import Any
 
@@ -15,15 +18,42 @@ import pytest
 from coordlib.api import cluster_base
 from coordlib.config import MemberSettings
 
+STREAMS = "event streams need members with disks"
+SKIPPED = {
+    r"test_(streams|aggregates|consumers|projections\w*)\.py": STREAMS,
+    "a_wiped_directory|not_asked_about_its_disk": "the members have no disks",
+    "without_a_quorum_ends|why_there_is_no_leader": "one member is enough",
+    "a_wrong_secret_is_reported_on_both_sides": "a member with a wrong secret does not find the others",
+}
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    for pattern, reason in SKIPPED.items():
+        if re.search(pattern, item.nodeid):
+            pytest.skip(reason)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Generator[None, None, None]:
+    try:
+        return (yield)
+    except Exception as error:
+        if STREAMS in str(error):
+            pytest.skip(STREAMS)
+        raise
+
 
 @pytest.fixture(autouse=True)
 def _log_in_etcd(etcd_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     member_node = cluster_base._member_node
 
     def with_etcd(settings: MemberSettings, index: int, count: int, **options: Any) -> Any:
-        if count == 1 and not options.get("in_own_process"):
-            path = os.urandom(8).hex() if settings.data_dir is None else "durable"
-            settings = replace(settings, log=f"{etcd_url}/{path}", data_dir=None, bootstrap=False)
-        return member_node(settings, index, count, **options)
+        is_local = options["name"] == "'local'"
+        if count == 1 and (is_local or settings.cluster == "trio"):
+            url = f"{etcd_url}/{os.urandom(8).hex()}" if is_local else etcd_url
+            settings = replace(settings, log=url, data_dir=None)
+        node = member_node(settings, index, count, **options)
+        node._is_local |= is_local
+        return node
 
     monkeypatch.setattr(cluster_base, "_member_node", with_etcd)

@@ -14,7 +14,8 @@ from functools import partial
 from typing import Any, Final
 
 from coordlib.config import EtcdAddress, MemberSettings
-from coordlib.errors import StartError
+from coordlib.errors import ConfigError, StartError
+from coordlib.eventual.replica import Replica
 from coordlib.node.driver import Driver, MemberDriver
 from coordlib.node.effects import LogEvent
 from coordlib.node.etcd.client import EtcdClient
@@ -40,6 +41,14 @@ class EtcdDriver(Driver):
         self._address = EtcdAddress.parse(settings.log, settings.cluster)
         self._client: EtcdClient | None = None
         self._replies: deque[tuple[int, EtcdReply]] = deque()
+
+    @property
+    def replica(self) -> Replica:
+        """The first use waits for the maps from etcd. If etcd does not answer, they begin empty, as those of a client do."""
+        if not self._has_replica:
+            self._wake_or_begin()
+            self._started.wait(self._settings.timing.request_timeout_ms / 1000)
+        return super().replica
 
     def _open(self) -> None:
         transport = self._open_transport()
@@ -97,7 +106,10 @@ class EtcdDriver(Driver):
         while (out := kernel.collect(now)) is not None:
             redirects, out.links = out.links, {}
             for name, redirect in redirects.items():
-                links.redirect(name, redirect)
+                try:
+                    links.redirect(name, redirect)
+                except ConfigError as error:
+                    links.problems[name] = f"cannot connect to member {name!r}: {error}"
             self._send(out, links)
             self._deliver(out)
             replies, out.client_sends = out.client_sends, {}
