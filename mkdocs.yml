@@ -110,6 +110,7 @@ nav:
           - leadership.md
           - upgrades.md
           - backups.md
+          - etcd.md
       - Fix:
           - incidents.md
           - recovery.md

@@ -38,7 +38,7 @@ PAGES = {
 }
 BLOCK = re.compile(r"^ *(?:```py(?:thon)?\b[^\n]*|<!-- test)\n(.*?)^ *(?:```|-->)$", re.M | re.S)
 FILE_NAME = re.compile(r"# ([\w/]+\.py)\b")
-STARTS_A_SERVER = re.compile(r'fixture\("(conninfo|\w+_server)"\)|PostgreSQLServer\(')
+STARTS_A_SERVER = re.compile(r'fixture\("(conninfo|etcd_url|\w+_server)"\)|PostgreSQLServer\(')
 
 
 @pytest.fixture

@@ -251,7 +251,16 @@ def _operating_commands(command: Callable[..., argparse.ArgumentParser]) -> None
         "--majority-is-lost", action="store_true", help="do it; without this, only show the consequences"
     )
     repair.add_argument("--not-before", metavar="TIME", help=not_before)
-    for sub in (restore, repair):
+    move = add("move", "take a stopped cluster from the directories of its members to etcd, or back")
+    way = move.add_mutually_exclusive_group(required=True)
+    way.add_argument(
+        "--to", metavar="etcd://...", help="run this at each member; it closes the directory for good"
+    )
+    way.add_argument(
+        "--from", dest="source", metavar="etcd://...", help="run this at one member, with an empty directory"
+    )
+    move.add_argument("--not-before", metavar="TIME", help=not_before)
+    for sub in (restore, repair, move):
         sub.add_argument("--config", metavar="FILE", help="this member's TOML file")
         sub.add_argument("--node", help="name of this member")
         sub.add_argument("--data-dir", metavar="DIR", help="directory of this member")

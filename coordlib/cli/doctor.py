@@ -16,12 +16,21 @@ from pathlib import Path
 from typing import Any, Final
 
 from coordlib.api.cluster import Cluster
-from coordlib.cli.settings import client_settings, member_arguments
+from coordlib.cli.settings import client_settings, member_arguments, stored_cluster
 from coordlib.compiled import is_compiled
 from coordlib.config import Timing
 from coordlib.errors import CoordError
-from coordlib.monitoring.health import Survey, by_shard, disk_problem, headline_of, problems_of
+from coordlib.monitoring.health import (
+    Survey,
+    by_shard,
+    disk_problem,
+    etcd_problems,
+    format_size,
+    headline_of,
+    problems_of,
+)
 from coordlib.monitoring.observer import Observer
+from coordlib.node.etcd.requests import Equals, Put, Txn
 from coordlib.node.shared import check_shards
 from coordlib.sharding import directory_of, endpoint_of
 from coordlib.storage.base import check_identity
@@ -66,7 +75,7 @@ def _is_client(arguments: argparse.Namespace) -> bool:
     options = ("config", "cluster", "node", "members", "data_dir", "secret_file")
     return (
         not any(getattr(arguments, name, None) for name in options)
-        and not os.environ.keys() & {"COORDLIB_NODE", "COORDLIB_DATA_DIR"}
+        and not os.environ.keys() & {"COORDLIB_NODE", "COORDLIB_DATA_DIR", "COORDLIB_LOG"}
         and bool(os.environ.keys() & {"COORDLIB_ENDPOINTS", "COORDLIB_MEMBERS"})
     )
 
@@ -86,6 +95,8 @@ def _client() -> list[Finding]:
 
 def _member(values: dict[str, Any]) -> list[Finding]:
     cluster = Cluster(**values)  # checks all settings and starts nothing
+    if values.get("log"):
+        return _member_with_etcd(cluster, values)
     node, surveys = values["node"], _surveys(cluster, values)
     findings = [(OK, f"settings: member {node!r} of {len(values['members'])} in cluster {values['name']!r}")]
     findings += _members(values, surveys[0])
@@ -101,6 +112,45 @@ def _member(values: dict[str, Any]) -> list[Finding]:
             findings += _listening(endpoint_of(values.get("bind") or values["members"][node], index))
         findings += _peers(values, survey, index)
     return [*findings, *_disk(values, surveys), *_cluster(surveys, node)]
+
+
+def _member_with_etcd(cluster: Cluster, values: dict[str, Any]) -> list[Finding]:
+    from coordlib.node.etcd.driver import own_host  # needs an extra
+
+    with stored_cluster(values["log"], values["name"], values["secret"]) as stored:
+        client = stored.client
+        findings = [(OK, f"settings: a member of cluster {values['name']!r}, with the log {stored.address}")]
+        try:
+            client.refresh()
+            endpoints, begin = stored.endpoints(), time.perf_counter()
+            # It changes nothing, but needs the permission, a quorum and room.
+            client.ask(Txn((Equals(b"probe", b"never"),), (Put(b"probe", b"never"),)))
+        except CoordError as error:
+            return [*findings, (FAIL, f"log: {error.message}")]
+        write_ms = (time.perf_counter() - begin) * 1000
+        findings.append(
+            (WARN if write_ms > SLOW_SYNC_MS else OK, f"log: a write to etcd takes {write_ms:.1f} ms")
+        )
+        for name, server in client.status()["servers"].items():
+            if "version" in server:
+                findings.append(
+                    (OK, f"log: etcd {server['version']} at {name} has {format_size(server['size_bytes'])}")
+                )
+        findings += [(WARN, f"log: {text}") for text in etcd_problems(client.status())]
+        if client.has_all_history():
+            findings.append(
+                (WARN, "log: etcd has never been compacted. Without --auto-compaction-retention, it fills up")
+            )
+    if not values.get("members") and (host := own_host(stored.address)).strip("[]") in LOCAL_HOSTS:
+        findings.append(
+            (
+                WARN,
+                f"members: etcd is reached from {host}. For members on other machines, `bind` must name this one",
+            )
+        )
+    if not endpoints:
+        return [*findings, (WARN, "cluster: no member runs")]
+    return [*findings, *_cluster(_surveys(cluster, {"members": dict(enumerate(endpoints))}))]
 
 
 def _core() -> Finding:

@@ -1,4 +1,4 @@
-"""`coordlib transfer`, `backup`, `restore` and `repair`."""
+"""`coordlib transfer`, `backup`, `restore`, `repair` and `move`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from coordlib.cli.client import Client
 from coordlib.cli.ids import time_ms
-from coordlib.cli.settings import member_arguments
+from coordlib.cli.settings import member_arguments, stored_cluster
 from coordlib.config import ClientSettings, check_name, check_secrets, milliseconds
 from coordlib.errors import ConfigError, UsageError
 from coordlib.machine import Machine
@@ -32,7 +32,8 @@ from coordlib.node.shared import check_shards
 from coordlib.sharding import check_count, directory_of, endpoint_of, group_of
 from coordlib.storage.backups import read_backup
 from coordlib.storage.base import LogStorage
-from coordlib.storage.identity import IDENTITY_NAME
+from coordlib.storage.files import PosixFileSystem
+from coordlib.storage.identity import IDENTITY_NAME, read_identity
 
 __all__ = ["run"]
 
@@ -40,10 +41,15 @@ LOOK_SECONDS: Final = 0.05
 
 
 def run(arguments: argparse.Namespace) -> int:
+    commands = {
+        "transfer": _transfer,
+        "backup": _backup,
+        "restore": _restore,
+        "repair": _repair,
+        "move": _move,
+    }
     try:
-        {"transfer": _transfer, "backup": _backup, "restore": _restore, "repair": _repair}[arguments.command](
-            arguments
-        )
+        commands[arguments.command](arguments)
     except OSError as error:
         raise UsageError(f"a file cannot be written: {error}") from error
     return 0
@@ -70,6 +76,11 @@ def _restore(arguments: argparse.Namespace) -> None:
             "original cluster still runs, both will grant the same locks. Stop its members and applications for good, then "
             "repeat this with --original-is-stopped"
         )
+    if values.get("log"):
+        with stored_cluster(values["log"], values["name"], values.get("secret")) as stored:
+            stored.restore(pieces, wall_ms(), not_before_ms)
+        print(f"restored {arguments.file} into {stored.address}. All locks are free. Start the applications")
+        return
     for shard in range(values["shards"]):
         _refuse_leader(_ask(values, shard, (), arguments.timeout))
     machine = restore(
@@ -147,16 +158,51 @@ def _repair(arguments: argparse.Namespace) -> None:
     _print_next_steps(values, shards[0].machine)
 
 
+def _move(arguments: argparse.Namespace) -> None:
+    values, not_before_ms = _settings(arguments)
+    directory, cluster, node = values["data_dir"], values["name"], values["node"]
+    if values["shards"] > 1:
+        raise UsageError("a log in etcd has no shards. Nothing was changed")
+    with stored_cluster(arguments.to or arguments.source, cluster, values.get("secret")) as stored:
+        if arguments.source:
+            machine = stored.move_out(directory, node, wall_ms(), not_before_ms)
+            print(f"moved into {directory}. No member starts with {stored.address} any more")
+            _print_next_steps(values, machine)
+            return
+        if not os.path.exists(os.path.join(directory, IDENTITY_NAME)):
+            raise UsageError(f"{directory} is not the directory of a member: correct data_dir")
+        is_closed = read_identity(PosixFileSystem(), directory).cluster_name == stored.moved_name
+        with closing(open_directory(directory, stored.moved_name if is_closed else cluster, node)) as storage:
+            member = _Survivor(storage, values, 0, arguments.timeout)
+            awaited = stored.move_in(directory, member.found, member.machine, wall_ms(), not_before_ms)
+    print(f"{directory} is closed: no member starts there any more")
+    if awaited:
+        print(
+            f"The move is NOT complete yet. Now run the same command at {' or '.join(awaited)}, even if it ran there before"
+        )
+    else:
+        print(
+            f"The move is complete. All locks are free. Start the applications with the log {stored.address}, without data_dir"
+        )
+
+
 def _settings(arguments: argparse.Namespace) -> tuple[dict[str, Any], int]:
     """The member's settings, and --not-before in ms."""
     values = member_arguments(arguments)
     check_name(values["name"], "cluster")
+    not_before_ms = time_ms(arguments.not_before or "0")
+    if values.get("log"):
+        if arguments.command != "restore" or values.get("data_dir"):
+            raise ConfigError(
+                "this needs the settings of a member with a disk: give node, members and data_dir, but no log"
+            )
+        return values, not_before_ms
     check_name(values["node"], "node")
     if not values.get("data_dir"):
         raise ConfigError("data_dir is missing: give --data-dir, or set COORDLIB_DATA_DIR")
     values["data_dir"] = os.path.abspath(values["data_dir"])
     values["shards"] = check_count(values.get("shards", 1))
-    return values, time_ms(arguments.not_before or "0")
+    return values, not_before_ms
 
 
 def _ask(

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import argparse
 import os
-from typing import Any
+from contextlib import closing
+from typing import TYPE_CHECKING, Any
 
 from coordlib.config import (
     ClientSettings,
@@ -14,9 +15,13 @@ from coordlib.config import (
     load_file,
     milliseconds,
 )
-from coordlib.errors import ConfigError
+from coordlib.errors import ConfigError, StartError
+from coordlib.node import fork
 
-__all__ = ["client_settings", "member_arguments"]
+if TYPE_CHECKING:
+    from coordlib.node.etcd.move import StoredCluster
+
+__all__ = ["client_settings", "member_arguments", "stored_cluster"]
 
 
 def member_arguments(arguments: argparse.Namespace) -> dict[str, Any]:
@@ -72,19 +77,24 @@ def client_settings(arguments: argparse.Namespace, name: str) -> ClientSettings:
     if endpoints is None and arguments.config is None:
         endpoints = os.environ.get("COORDLIB_ENDPOINTS")
     if endpoints is None:
-        if arguments.config is None and "COORDLIB_MEMBERS" not in os.environ:
+        if arguments.config is None and not os.environ.keys() & {"COORDLIB_MEMBERS", "COORDLIB_LOG"}:
             raise ConfigError(
                 "no members to connect to: give --endpoint tcp://HOST:PORT and --cluster NAME, or --config FILE, or set the "
                 "COORDLIB_* variables of a member"
             )
         values = load_file(arguments.config) if arguments.config is not None else _environment()
-        members = values["members"]
+        members = values.get("members", {})
         if not isinstance(members, dict):
             raise ConfigError("members must be a table with the name and endpoint of every member")
         endpoints = ",".join(str(endpoint) for endpoint in members.values())
         cluster, secret, transport = values["name"], values.get("secret"), values.get("transport", "zmq")
         if arguments.secret_file is not None:
             secret = _secret(arguments.secret_file)
+        if values.get("log"):
+            with stored_cluster(values["log"], cluster, secret) as stored:
+                endpoints = ",".join(stored.endpoints())
+            if not endpoints:
+                raise StartError(f"no member of cluster {cluster!r} runs, says {stored.address}: start one")
     else:
         cluster = arguments.cluster or os.environ.get("COORDLIB_CLUSTER")
         if not cluster:
@@ -99,6 +109,13 @@ def client_settings(arguments: argparse.Namespace, name: str) -> ClientSettings:
         name=name,
         timing=Timing(start_timeout_ms=timeout_ms, request_timeout_ms=timeout_ms),
     )
+
+
+def stored_cluster(url: str, cluster: str, secret: object) -> closing[StoredCluster]:
+    with fork.importing_extra("etcd"):
+        from coordlib.node.etcd.move import StoredCluster
+
+    return closing(StoredCluster(url, cluster, secret))
 
 
 def _environment() -> dict[str, Any]:

@@ -76,6 +76,8 @@ def render(*surveys: Survey) -> str:
     ]
     table = format_table([row if len(surveys) > 1 else row[1:] for row in (columns, *rows)])
     lines = [f"cluster {surveys[0].cluster!r}: {headline_of(surveys)}", "", *table]
+    if surveys[0].statuses:
+        lines += ["", f"log: {surveys[0].log}"]
     for title, texts in (
         ("problems:", problems_of(surveys)),
         ("since the members started:", by_shard([survey.incidents() for survey in surveys])),

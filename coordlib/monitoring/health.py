@@ -17,6 +17,7 @@ __all__ = [
     "Survey",
     "by_shard",
     "disk_problem",
+    "etcd_problems",
     "format_duration",
     "format_size",
     "headline_of",
@@ -93,6 +94,24 @@ class Survey:
             return "NO LEADER: only stale reads work, and no writes"
         return f"{self.leader} leads term {self.term}"
 
+    @property
+    def etcd(self) -> Status:
+        """What the leader, or else another member, knows of etcd. Empty if the members keep the log."""
+        found: Status = self.statuses.get(self.leader, self.newest).get("etcd", {})
+        return found
+
+    @property
+    def log(self) -> str:
+        """Who keeps the log, and how it does."""
+        if not (etcd := self.etcd):
+            return "Raft, on the disks of the members"
+        mean_ms = etcd["requests_ms"] / max(1, etcd["requests"])
+        up = [server for server in etcd["servers"].values() if "problem" not in server]
+        return (
+            f"{etcd['address']}; {len(up)} of {len(etcd['servers'])} servers answer; {etcd['failures']:,} of "
+            f"{etcd['requests']:,} requests have failed; the mean one takes {mean_ms:.1f} ms"
+        )
+
     def role(self, name: str) -> str:
         if name not in self.statuses:
             return "no answer"
@@ -113,6 +132,8 @@ class Survey:
                 texts += [f"{name}: {text}" for text in self._member_problems(name)]
             else:
                 texts.append(f"{name} at {endpoint} does not answer: is it running and reachable?")
+        for status in self.statuses.values():
+            texts += etcd_problems(status.get("etcd", {}))
         return list(dict.fromkeys([*texts, *self._clock_problems(), *self._state_problems()]))
 
     def incidents(self) -> Iterator[str]:
@@ -201,6 +222,14 @@ def problems_of(surveys: Sequence[Survey]) -> list[str]:
                 f"a change of member {name} is complete in only some shards. If this lasts, repeat the change"
             )
     return texts
+
+
+def etcd_problems(etcd: Status) -> list[str]:
+    """From the status of a client of etcd."""
+    texts: list[str] = []
+    for name, server in etcd.get("servers", {}).items():
+        texts += [f"etcd at {name}: {server['problem']}"] if "problem" in server else server.get("alarms", ())
+    return list(dict.fromkeys(texts))
 
 
 def disk_problem(free_bytes: int, state_bytes: int = 0) -> str:

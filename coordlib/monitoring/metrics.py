@@ -53,6 +53,10 @@ _NUMBERS: Final = (
     ("late_max_seconds", "late_ms_max", "The longest time for which the node thread did not run."),
     ("disk_free_bytes", "disk.free_bytes", "Free room in the file system of data_dir."),
     ("disk_size_bytes", "disk.size_bytes", "Size of the file system of data_dir."),
+    ("etcd_requests_total", "etcd.requests", "Requests of this member to etcd, without watches."),
+    ("etcd_failures_total", "etcd.failures", "Requests to etcd that have failed."),
+    ("etcd_request_seconds_total", "etcd.requests_ms", "Duration of all requests to etcd."),
+    ("etcd_batches_total", "counters.etcd_batches", "Batches of entries that this member has written to etcd."),
     ("state_bytes", "state.state_bytes", "Size of the replicated state."),
     ("state_limit_bytes", "state.state_bytes_max", "At this size of the state, writes are refused."),
     ("transactions_pending", "transactions.pending", "Decided transactions with unfinished branches."),
@@ -127,6 +131,7 @@ def _of_node(status: Status) -> Iterator[Metric]:
     if "node" in status:
         yield from _numbers(status)
         yield from _families(status)
+        yield from _log(status)
 
 
 def _of_shards(statuses: Iterable[Status]) -> Iterable[Metric]:
@@ -149,7 +154,26 @@ def _numbers(status: Status) -> Iterator[Metric]:
         value = (status.get(section, {}) if section else status).get(key)
         if value is not None:
             kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
-            yield kind(f"coordlib_{name}", text, value / 1000 if name.endswith("_seconds") else value)
+            yield kind(f"coordlib_{name}", text, value / 1000 if "_seconds" in name else value)
+
+
+def _log(status: Status) -> Iterator[Metric]:
+    if not status.get("is_client"):
+        kind = GaugeMetricFamily("coordlib_log_info", "Who keeps the log: raft or etcd.", labels=["log"])
+        kind.add_metric([status.get("log", "raft")], 1)
+        yield kind
+    if "etcd" in status:
+        up = GaugeMetricFamily(
+            "coordlib_etcd_healthy", "1 if this server answers, without an alarm.", labels=["server"]
+        )
+        size = GaugeMetricFamily(
+            "coordlib_etcd_size_bytes", "Size of this server's database.", labels=["server"]
+        )
+        for name, server in status["etcd"]["servers"].items():
+            up.add_metric([name], not (server.get("problem") or server.get("alarms")))
+            if "size_bytes" in server:
+                size.add_metric([name], server["size_bytes"])
+        yield from (up, size)
 
 
 def _families(status: Status) -> Iterator[Metric]:

@@ -90,7 +90,9 @@ def take_overview(observer: Observer, prefix: str = "") -> Overview:
         if survey.newest.get("is_formed"):
             is_stale = survey.leader not in survey.statuses
             try:
-                found[index] = _Tables(observer.shards[index], prefix.encode(), may_be_stale=is_stale).all()
+                found[index] = _Tables(observer.shards[index], prefix.encode(), may_be_stale=is_stale).all(
+                    has_streams=not survey.etcd
+                )
             except CoordError as error:
                 failures[index].append(f"the replicated state cannot be read now: {error.message}")
     tables = found.get(0, []) if len(surveys) == 1 else [_shards(surveys), *_joined(found)]
@@ -105,7 +107,7 @@ def take_overview(observer: Observer, prefix: str = "") -> Overview:
         commit_index=sum(survey.commit_index for survey in surveys),
         totals=_totals(surveys),
         members=[_member(surveys, name, endpoint) for name, endpoint in sorted(endpoints.items())],
-        tables=[table for table in (*tables, _log(surveys)) if table.rows or table.empty],
+        tables=[table for table in (_etcd(surveys[0]), *tables, _log(surveys)) if table.rows or table.empty],
     )
 
 
@@ -131,11 +133,31 @@ def _member(surveys: Sequence[Survey], name: str, endpoint: str) -> Member:
     if disks and disks[0].get("size_bytes"):
         facts["Disk free"] = format_size(disks[0]["free_bytes"])
         disk_used = 1 - disks[0]["free_bytes"] / disks[0]["size_bytes"]
+    if surveys[0].etcd:
+        del facts["Mean write"], facts["Disk free"]
+    if (etcd := statuses[0].get("etcd")) and etcd["requests"]:
+        facts["Mean etcd request"] = f"{etcd['requests_ms'] / etcd['requests']:.1f} ms"
+        facts["Failed requests"] = f"{etcd['failures']:,}"
     roles = [survey.role(name) for survey in surveys]
     role = min(roles, key=lambda role: (role == "follower", role == "leader"))  # the least usual one
     if roles.count(role) < len(roles):
         role = f"{role}, {roles.count(role)} of {len(roles)}"
     return Member(name, role, endpoint, facts, disk_used)
+
+
+def _etcd(survey: Survey) -> Table:
+    rows = [
+        (
+            name,
+            "leader" if server["is_leader"] else "follower",
+            server["version"],
+            format_size(server["size_bytes"]),
+        )
+        if "version" in server
+        else (name, server.get("problem", "-"), "-", "-")
+        for name, server in survey.etcd.get("servers", {}).items()
+    ]
+    return Table("The log is in etcd", ("Server", "State", "Version", ">Size"), rows)
 
 
 def _shards(surveys: Sequence[Survey]) -> Table:
@@ -196,12 +218,11 @@ class _Tables:
         self._may_be_stale = may_be_stale
         self._now_ms: int = self._ask(Transactions.clock.encode())[0]
 
-    def all(self) -> list[Table]:
+    def all(self, *, has_streams: bool) -> list[Table]:
         return [
             self._locks(),
             self._maps(),
-            self._streams(),
-            self._events(),
+            *([self._streams(), self._events()] if has_streams else []),
             self._transactions(),
             self._services(),
             self._groups(),

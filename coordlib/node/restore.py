@@ -42,6 +42,7 @@ from coordlib.storage.identity import IDENTITY_NAME, write_identity
 from coordlib.storage.segments import SegmentStorage
 
 __all__ = [
+    "check_clock",
     "known_endpoints",
     "load_backup",
     "load_directory",
@@ -94,7 +95,7 @@ def restore(
             f"the backup is of a cluster with shards={count}, not with shards={shards}. Nothing was changed. Set "
             f"COORDLIB_SHARDS={count}, or shards in the file of settings"
         )
-    _check_clock(cbor.decode(first)[3], now_ms, not_before_ms)
+    check_clock(cbor.decode(first)[3], now_ms, not_before_ms)
     names = os.listdir(directory) if os.path.isdir(directory) else []
     if IDENTITY_NAME in names or counts_in(names):
         raise UsageError(
@@ -141,7 +142,7 @@ def repair(
     Raises:
         UsageError: The clock is wrong. Nothing was changed.
     """
-    _check_clock(machine.log_time_ms, now_ms, not_before_ms)
+    check_clock(machine.log_time_ms, now_ms, not_before_ms)
     skip_ahead(machine, now_ms, not_before_ms)
     identity = found.identity
     cluster_uuid = successor_of(identity.cluster_uuid, machine.log_time_ms, identity.disk_id)
@@ -228,7 +229,7 @@ def needs_repair(found: Recovered, alive: Iterable[str]) -> bool:
     return vote_result(configuration, dict.fromkeys(alive, True)) is not VoteResult.WON
 
 
-def _check_clock(log_time_ms: int, now_ms: int, not_before_ms: int) -> None:
+def check_clock(log_time_ms: int, now_ms: int, not_before_ms: int) -> None:
     if max(now_ms, not_before_ms) + SLACK_MS < max(log_time_ms, DEFAULT_EPOCH_MS):
         raise UsageError(
             "the clock of this machine is behind the last write, so tokens and ids could repeat. Nothing was changed. Set "

@@ -279,9 +279,9 @@ class EtcdClient:
         """Return at once. The client's thread calls `tell` with each reply."""
         self._loop.call_soon_threadsafe(self._begin, request, tell)
 
-    def ask(self, request: Txn | GrantLease | RenewLease | RevokeLease) -> Any:
+    def ask(self, request: EtcdRequest) -> Any:
         """
-        Wait for the reply.
+        Wait for the reply. Not for a `Watch`.
 
         Raises:
             StartError: It is `Failed`.
@@ -293,7 +293,7 @@ class EtcdClient:
             raise StartError(reply.reason)
         return reply
 
-    def run(self, steps: Generator[Txn, TxnReply, T]) -> T:
+    def run(self, steps: Generator[EtcdRequest, Any, T]) -> T:
         """`ask` each request of a generator, and return its result."""
         try:
             request = next(steps)
@@ -313,6 +313,12 @@ class EtcdClient:
         """Ask all servers for their status now, and wait for that."""
         for server in self._servers:
             asyncio.run_coroutine_threadsafe(self._ask_status(server), self._loop).result()
+
+    def has_all_history(self) -> bool:
+        """Whether etcd answers a read of its first revision: then nothing has ever compacted it."""
+        first = pb.Txn(operations=[{"get": {"key": self.address.prefix, "revision": 1}}])
+        call = self._order[0].call("KV/Txn", first, pb.TxnReply, self._timeout_seconds)
+        return asyncio.run_coroutine_threadsafe(call, self._loop).exception() is None
 
     def close(self) -> None:
         """Open requests get no reply. Idempotent."""

@@ -10,6 +10,7 @@ records/<number>       the log. A record is a batch of entries, or a piece of on
 replica, replica/...   the eventual maps, as an `Archive`
 state, state/...       the newest snapshot, as an `Archive`
 tail                   the `Position` after the last record
+votes/<id>/<name>      only for `move`: where the log on the disk of a former member ends
 =====================  =========================================================================================
 
 Disk: see docs/formats-disk.md. Members read and watch ranges of keys, so the order of the names matters.
@@ -25,7 +26,7 @@ from coordlib import cbor
 from coordlib.node.etcd.keyring import Keyring, damaged
 from coordlib.node.etcd.requests import Delete, Equals, EtcdRequest, Get, Put, Txn
 
-__all__ = ["Archive", "EtcdGen", "Leader", "Member", "Position", "cut", "found_gen", "record_key"]
+__all__ = ["Archive", "EtcdGen", "Leader", "Member", "Position", "cut", "record_key"]
 
 T = TypeVar("T")
 EtcdGen: TypeAlias = Generator[EtcdRequest, Any, T]
@@ -39,6 +40,7 @@ RECORDS: Final = b"records/"
 REPLICA: Final = b"replica"
 STATE: Final = b"state"
 TAIL: Final = b"tail"
+VOTES: Final = b"votes/"
 
 PIECE_SIZE_BYTES: Final = 256 * 1024
 """A request has one piece at most. By default, etcd refuses requests above 1.5 MiB."""
@@ -187,30 +189,3 @@ class Archive:
 
 def _piece_key(folder: bytes, number: int) -> bytes:
     return b"%s/%08x" % (folder, number)
-
-
-def found_gen(
-    keyring: Keyring, cluster_uuid: bytes, index: int, state: Iterable[bytes], changes: Iterable[bytes]
-) -> EtcdGen[bool]:
-    """
-    Make a cluster from existing data. Returns False if the prefix is in use. No member starts with a part of the data.
-
-    Args:
-        index, state: A snapshot without members and events.
-        changes: Of eventual maps: CBOR lists of [map, key, state].
-    """
-    keyring.read(keyring.first(cluster_uuid))
-    text = (
-        b"a move to etcd has not ended. If it was interrupted, delete all keys of this prefix, and move again"
-    )
-    begin = (Put(CLOSED, text), Put(CLUSTER, keyring.value), Put(TAIL, Position().encode()))
-    guard = Equals(CLUSTER, keyring.value)
-    return (
-        (yield Txn((Equals(CLUSTER, b""), Equals(CLOSED, b"")), begin)).is_done
-        and (yield from Archive(REPLICA, keyring).write_gen(guard, changes, [0]))
-        and (
-            yield from Archive(STATE, keyring).write_gen(
-                guard, state, [index, 0, *Position()], [Delete(CLOSED)]
-            )
-        )
-    )

@@ -23,7 +23,7 @@ __all__ = ["decode_items", "encode_txn", "pb"]
 _SCHEMA: Final = {
     "Header": "1 uint64 cluster_id, 2 uint64 member_id, 3 int64 revision",
     "Item": "1 bytes key, 5 bytes value",
-    "Range": "1 bytes key, 2 bytes end, 3 int64 limit",
+    "Range": "1 bytes key, 2 bytes end, 3 int64 limit, 4 int64 revision",
     "Put": "1 bytes key, 2 bytes value, 3 int64 lease",
     "Compare": "2 int32 target, 3 bytes key, 4 int64 version, 7 bytes value",
     "Operation": "1 Range get, 2 Put put, 3 Range delete",

@@ -1,0 +1,289 @@
+"""
+Take a stopped cluster from the members' disks to etcd, or back; or put a backup into etcd. Offline.
+
+The result is a new cluster, as after a restore: see `node.restore` for why no token and no id repeats.
+
+Invariant: the source can no longer run before the target can. So after a crash at most one of them runs, and the same command
+finishes the move.
+
+A move to etcd is the last election of the old cluster. Each member closes its directory for good, and then votes in etcd with
+the end of its log. A member copies its state if a quorum has voted with logs that are not newer. So it has every acknowledged
+write (Raft §5.4.1), and the remaining members are too few to go on.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing
+from itertools import chain
+from typing import Any, Final
+
+from coordlib import cbor
+from coordlib.config import EtcdAddress, check_secrets
+from coordlib.errors import UsageError
+from coordlib.machine import Machine
+from coordlib.machine.members import Members
+from coordlib.machine.streams import Streams
+from coordlib.node.backup import Piece
+from coordlib.node.etcd.client import EtcdClient
+from coordlib.node.etcd.keyring import Keyring, damaged
+from coordlib.node.etcd.layout import (
+    CLOSED,
+    CLUSTER,
+    LEADER,
+    MEMBERS,
+    PIECE_SIZE_BYTES,
+    RECORDS,
+    REPLICA,
+    STATE,
+    TAIL,
+    VOTES,
+    Archive,
+    Member,
+    Position,
+    record_key,
+)
+from coordlib.node.etcd.records import Records
+from coordlib.node.etcd.requests import Delete, Equals, Get, Put, Txn
+from coordlib.node.lineage import successor_of
+from coordlib.node.restore import check_clock, load_backup, needs_repair, restore, skip_ahead
+from coordlib.storage.base import Recovered
+from coordlib.storage.eventual import EventualFile, SavedState
+from coordlib.storage.files import PosixFileSystem
+from coordlib.storage.identity import write_identity
+from coordlib.storage.memory import MemoryEvents
+from coordlib.wire.keys import ClusterKeys
+
+__all__ = ["StoredCluster"]
+
+REQUEST_SECONDS: Final = 30.0
+RECORDS_READ_MAX: Final = 128
+_LOST: Final = b"etcd has lost"  # so members begin the text of `closed`
+_RESTORING: Final = b"a restore has not ended. Run `coordlib restore` again"
+_CHANGED: Final = "another process has used this cluster in etcd meanwhile. Stop it, and try again"
+
+
+class StoredCluster:
+    """
+    The keys of a cluster in etcd, for tools that are no members. Close it afterwards.
+
+    Its methods raise StartError if etcd fails or the secret is wrong, and UsageError if they refuse.
+    """
+
+    def __init__(self, url: str, cluster: str, secret: object) -> None:
+        self.address = EtcdAddress.parse(url, cluster)
+        self.moved_name = f"{cluster} (moved to {self.address})"
+        """The cluster's name in a closed directory. No member starts there, not even one of an older version."""
+        self._cluster = cluster
+        self._keyring = Keyring(ClusterKeys.from_secrets(check_secrets(secret), cluster), os.urandom)
+        self.client = EtcdClient(self.address, timeout_seconds=REQUEST_SECONDS)
+
+    def close(self) -> None:
+        self.client.close()
+
+    def _read(self, *gets: Get) -> dict[bytes, bytes]:
+        return dict(self.client.ask(Txn((), gets)).items)
+
+    def _change(self, conditions: Sequence[Equals], *operations: Put | Delete) -> None:
+        if not self.client.ask(Txn(tuple(conditions), operations)).is_done:
+            raise UsageError(_CHANGED)
+
+    def _closed(self, text: bytes) -> UsageError:
+        return UsageError(f"this cluster in etcd is closed: {text.decode(errors='replace')}")
+
+    def endpoints(self) -> list[str]:
+        """Of the members that run."""
+        found = self._read(Get(CLOSED, RECORDS))
+        if CLOSED in found:
+            raise self._closed(found[CLOSED])
+        if CLUSTER in found:
+            self._keyring.read(found[CLUSTER])
+        members = (self._keyring.open(key, value) for key, value in found.items() if key.startswith(MEMBERS))
+        return [Member(*cbor.decode(member)[:4]).endpoint for member in members]
+
+    # -- to etcd -------------------------------------------------------------------------------------------
+
+    def restore(self, pieces: Iterator[bytes], now_ms: int, not_before_ms: int = 0) -> None:
+        """Fill an unused prefix from a backup. For the times, see `skip_ahead`."""
+        kind, original, *_ = cbor.decode(next(pieces))
+        if kind != Piece.HEADER:
+            raise UsageError("the backup has shards, and a log in etcd has none. Nothing was changed")
+        machine, states = load_backup(pieces, MemoryEvents())
+        _check_state(machine, now_ms, not_before_ms)
+        self._reserve(_RESTORING)
+        skip_ahead(machine, now_ms, not_before_ms)
+        self._fill(_RESTORING, original, machine, states)
+
+    def move_in(
+        self, directory: str, found: Recovered, machine: Machine, now_ms: int, not_before_ms: int = 0
+    ) -> list[str]:
+        """
+        Close the directory of a member, and vote. The caller has it open. Copy its state if it has won.
+
+        Returns the members at which the move can go on; none if it is complete.
+        """
+        identity, group = found.identity, found.groups[0]
+        _check_state(machine, now_ms, not_before_ms)
+        original = identity.cluster_uuid.hex().encode()
+        note = (
+            b"the move of cluster %s has not ended. Run `coordlib move` at its other members, or again"
+            % original
+        )
+        folder = VOTES + original + b"/"
+        all_votes = Get(folder, folder + b"\xff")
+        present = self._read(Get(CLOSED), all_votes)
+        is_complete = bool(present) and CLOSED not in present
+        if not is_complete:
+            self._reserve(note)
+        write_identity(PosixFileSystem(), directory, identity._replace(cluster_name=self.moved_name))
+        if is_complete:
+            return []
+
+        last = group.entries[-1] if group.entries else group.snapshot
+        assert last is not None
+        self._change(
+            [Equals(CLOSED, note)],
+            Put(folder + identity.node_id.encode(), cbor.encode((identity.disk_id, last.term, last.index))),
+        )
+        disks = {name: disk_id for name, _, disk_id in machine.members()}
+        voters = set()
+        for key, value in self._read(all_votes).items():
+            name, (disk_id, term, index) = key.removeprefix(folder).decode(), cbor.decode(value)
+            if disks.get(name) in (disk_id, b"") and (term, index) <= (last.term, last.index):
+                voters.add(name)
+        if needs_repair(found, voters):
+            return sorted(disks.keys() - voters) or [identity.node_id]
+
+        with closing(EventualFile(directory, warn=_refuse)) as file:
+            states, _ = file.load()
+        skip_ahead(machine, now_ms, not_before_ms)
+        self._fill(note, identity.cluster_uuid, machine, states)
+        return []
+
+    def _reserve(self, note: bytes) -> None:
+        """Keep members away from an unused prefix: they would found an empty cluster."""
+        self.client.ask(Txn((Equals(CLUSTER, b""), Equals(CLOSED, b"")), (Put(CLOSED, note),)))
+        if self._read(Get(CLOSED)).get(CLOSED) != note:
+            raise UsageError(
+                f"etcd has a cluster under {self.address.prefix.decode()} already. Nothing was changed. Put another path after "
+                "the servers in the address"
+            )
+
+    def _fill(self, note: bytes, original: bytes, machine: Machine, states: list[SavedState]) -> None:
+        """Replace what an earlier attempt has written. Its further writes are refused. The last step lets members in."""
+        keyring = self._keyring
+        keyring.read(keyring.first(successor_of(original, machine.log_time_ms, os.urandom(2))))
+        first = (Put(CLUSTER, keyring.value), Put(TAIL, Position().encode()))
+        self._change([Equals(CLOSED, note)], Delete(RECORDS, TAIL), *first)
+        machine.kind(Members).found([])
+        guard, notes = Equals(CLUSTER, keyring.value), [machine.applied_index, 0, *Position()]
+        for steps in (
+            Archive(REPLICA, keyring).write_gen(guard, _blocks(states), [0]),
+            Archive(STATE, keyring).write_gen(guard, _snapshot(machine), notes, [Delete(CLOSED)]),
+        ):
+            if not self.client.run(steps):
+                raise UsageError(_CHANGED)
+
+    # -- from etcd -----------------------------------------------------------------------------------------
+
+    def move_out(self, directory: str, node: str, now_ms: int, not_before_ms: int = 0) -> Machine:
+        """Close the cluster in etcd, and fill the empty directory of the first member of a new one. Returns its state."""
+        found = self._read(Get(CLOSED, RECORDS), Get(REPLICA), Get(STATE), Get(TAIL))
+        target = os.fsencode(f"{directory} of member {node}")
+        note = b"a move to %s has begun. If it was interrupted, run `coordlib move` there again" % target
+        closed = found.get(CLOSED, b"")
+        if closed not in (b"", note) and not closed.startswith(_LOST):
+            raise self._closed(closed)
+        if CLUSTER not in found:
+            raise UsageError(
+                f"etcd has no cluster under {self.address.prefix.decode()}: check the address and the cluster's name"
+            )
+        if running := [key.removeprefix(MEMBERS).decode() for key in found if key.startswith(MEMBERS)]:
+            raise UsageError(
+                f"the cluster is running. Nothing was changed. Stop {', '.join(running)}, and wait a few seconds"
+            )
+        PosixFileSystem().make_directory(directory)
+        if set(os.listdir(directory)) - {"lost+found"}:
+            raise UsageError(
+                f"{directory} is not empty. Nothing was changed. If its member starts, an earlier move is complete. "
+                "Otherwise move the directory aside"
+            )
+        self._keyring.read(found[CLUSTER])
+        machine = self._load(found)
+        blocks: list[bytes] = []
+        self._read_archive(REPLICA, found, blocks.append)
+        check_clock(machine.log_time_ms, now_ms, not_before_ms)
+
+        # Only a leader writes, and nobody becomes one while `closed` is there.
+        unchanged = [Equals(key, found.get(key, b"")) for key in (CLOSED, REPLICA, TAIL)]
+        self._change([*unchanged, Equals(LEADER, b"")], Put(CLOSED, note))
+        pieces = chain(
+            [(Piece.HEADER.value, self._keyring.cluster_uuid, machine.applied_index, machine.log_time_ms)],
+            ((Piece.STATE.value, data) for data in _snapshot(machine)),
+            ((Piece.EVENTUAL.value, cbor.decode(block)) for block in blocks),
+        )
+        restored = restore(map(cbor.encode, pieces), directory, self._cluster, node, now_ms, not_before_ms)
+        self._change(
+            [], Put(CLOSED, b"it has moved to %s. Give the members data_dir instead of log" % target)
+        )
+        return restored
+
+    def _read_archive(
+        self, key: bytes, found: dict[bytes, bytes], take: Callable[[bytes], None]
+    ) -> Sequence[Any]:
+        """Returns its notes."""
+        archive = Archive(key, self._keyring)
+        archive.take(found.get(key, b""))
+        if not self.client.run(archive.read_gen(take)):
+            raise UsageError(_CHANGED)
+        return archive.notes
+
+    def _load(self, found: dict[bytes, bytes]) -> Machine:
+        """The state after the last record."""
+        machine, records = Machine(events=MemoryEvents()), Records(self._keyring)
+        if STATE in found:
+            sink = machine.begin_restore()
+            index, term, *position = self._read_archive(STATE, found, sink.feed)
+            sink.finish()
+            records.restart(index, term, Position(*position))
+        values: dict[bytes, bytes] = {}
+        while records.position.encode() != found.get(TAIL):
+            key = records.next_key
+            if key not in values:
+                values = self._read(Get(key, record_key(records.position.number + RECORDS_READ_MAX)))
+            if not records.take(values.get(key, b"")):
+                raise damaged(key)
+            for entry in records.committed:
+                if entry.data:
+                    machine.apply(entry.index, entry.data)
+                else:
+                    machine.skip(entry.index)
+            records.committed.clear()
+        return machine
+
+
+def _check_state(machine: Machine, now_ms: int, not_before_ms: int) -> None:
+    check_clock(machine.log_time_ms, now_ms, not_before_ms)
+    if machine.kind(Streams).next > 1:
+        raise UsageError("this cluster has event streams, which need members with disks. Nothing was changed")
+
+
+def _refuse(problem: str) -> None:
+    raise UsageError(f"{problem}, if you finish the move at one of them")
+
+
+def _snapshot(machine: Machine) -> Iterator[bytes]:
+    with closing(machine.begin_snapshot()) as state:
+        yield from iter(lambda: state.next(PIECE_SIZE_BYTES), None)
+
+
+def _blocks(states: Iterable[SavedState]) -> Iterator[bytes]:
+    rows, size_bytes = [], 0
+    for id, key, _, state in states:
+        rows.append((id, key, state))
+        size_bytes += len(id) + len(key) + len(state)
+        if size_bytes > PIECE_SIZE_BYTES // 2:
+            yield cbor.encode(rows)
+            rows, size_bytes = [], 0
+    yield cbor.encode(rows)

@@ -1,0 +1,144 @@
+"""Members with their log in real etcd servers, as applications and operators see them."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import httpx
+import pytest
+
+from coordlib import Cluster, ConfigError, CoordError, StartError
+from coordlib.cli import main
+from coordlib.cli.http import serving
+from coordlib.testing.etcd import EtcdCluster, free_ports
+from tests.api.conftest import OTHER_SECRET
+from tests.cli.conftest import SECRET, _no_settings
+from tests.etcd.servers import etcdctl, require_etcd, servers, until
+from tests.etcd.test_client import PASSWORD, Secured, secured
+
+__all__ = ["_no_settings", "secured"]  # fixtures
+pytestmark = pytest.mark.slow
+ROOT = Path(__file__).resolve().parents[2]
+
+FORKS = """
+import os, sys, coordlib
+cluster = coordlib.Cluster("shop", log=sys.argv[1], secret=sys.argv[2], bind=sys.argv[3], node="web")
+visits = cluster.counter("visits")
+visits.add(1)
+for _ in range(3):
+    if not os.fork():
+        visits.add(1)
+        sys.exit(0)
+print([os.wait()[1] for _ in range(3)], visits.add(1), cluster.stats()["term"])
+"""
+
+
+def python(*arguments: str) -> str:
+    ended = subprocess.run(
+        [sys.executable, *arguments], cwd=ROOT, capture_output=True, text=True, check=False
+    )
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    assert "Traceback" not in ended.stderr, ended.stderr
+    return ended.stdout
+
+
+def test_a_part_of_the_tests_of_the_api() -> None:
+    """`make test LOG=etcd` runs all."""
+    require_etcd()
+    files = [f"tests/api/test_{name}.py" for name in ("counters", "batches", "endings", "transaction_errors")]
+    python("-m", "pytest", "-p", "tests.etcd.plugin", "-p", "no:cacheprovider", *files)
+
+
+def test_forked_workers_are_further_members(etcd_url: str) -> None:
+    assert python("-c", FORKS, etcd_url, SECRET, f"tcp://127.0.0.1:{free_ports(1)[0]}") == "[0, 0, 0] 5 1\n"
+
+
+def test_the_death_of_etcds_leader_costs_no_lock(etcd: EtcdCluster, etcd_url: str) -> None:
+    first, second = (Cluster("shop", log=etcd_url, secret=SECRET, session_ttl=30) for _ in range(2))
+    with first, second, second.lock("invoice") as grant, second.map("stock").watch() as changes:
+        etcd.leader().kill()
+        try:
+            second.map("stock").put("apples", 1, guard=grant)
+            assert next(changes).key == "apples"
+            assert first.map("stock")["apples"] == 1
+        finally:
+            etcd.start()
+
+
+def test_a_user_needs_only_the_prefix(secured: Secured) -> None:
+    """Also for large values, snapshots and dropped records."""
+    value = os.urandom(900_000)
+    with Cluster("shop", log=secured.url, secret=SECRET) as cluster:
+        snapshots: set[int] = set()
+        while len(snapshots) < 3:
+            cluster.map("files")["large"] = value
+            snapshots.add(cluster.stats()["snapshot_index"])
+        assert PASSWORD not in repr((cluster, cluster.stats(), vars(cluster._node.driver)))
+    with Cluster("shop", log=secured.url, secret=SECRET) as cluster:
+        assert cluster.map("files")["large"] == value
+    with pytest.raises(StartError, match="--prefix readwrite /coordlib/other/"):
+        Cluster("other", log=secured.url, secret=SECRET).start()
+    with pytest.raises(StartError, match="another secret"):
+        Cluster("shop", log=secured.url, secret=OTHER_SECRET).start()
+
+
+def test_a_start_without_etcd_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(StartError, match=r"etcd at 127\.0\.0\.1:1: it refuses connections"):
+        Cluster("shop", log="etcd://127.0.0.1:1", secret=SECRET, start_timeout=1).start()
+    monkeypatch.setitem(sys.modules, "coordlib.node.etcd.driver", None)
+    with pytest.raises(ConfigError, match=r"coordlib\[etcd\]"):
+        Cluster("shop", log="etcd://127.0.0.1:1", secret=SECRET)
+
+
+def test_a_full_etcd_is_named_and_the_advice_helps() -> None:
+    with (
+        servers("--quota-backend-bytes=2000000", count=1) as etcd,
+        Cluster("shop", log=etcd.url, secret=SECRET, request_timeout=2) as cluster,
+    ):
+        stock = cluster.map("stock")
+        stock["apples"] = 1
+        with pytest.raises(subprocess.CalledProcessError):
+            while True:
+                etcdctl(etcd, "put filler", "x" * 400_000)
+        with pytest.raises(CoordError):
+            stock["pears"] = 1
+        assert "etcd is full" in str(cluster.stats()["problems"])
+        until(lambda: "etcd is full" in str(cluster.stats()["etcd"]))
+        revision = json.loads(etcdctl(etcd, "del filler -w json"))["header"]["revision"]
+        for command in (f"compact --physical {revision}", "defrag --cluster", "alarm disarm"):
+            etcdctl(etcd, command)
+        until(lambda: not cluster.stats()["problems"])
+        stock["apples"] += 1
+        assert stock["apples"] == 2
+
+
+def test_the_tools_name_the_log(
+    etcd_url: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def run(command: str, code: int) -> str:
+        assert main([command]) == code, capsys.readouterr()
+        return "".join(capsys.readouterr())
+
+    url, token = etcd_url.replace("//", "//127.0.0.1:1,"), "t" * 16
+    for name, value in {"CLUSTER": "shop", "SECRET": SECRET, "LOG": url}.items():
+        monkeypatch.setenv(f"COORDLIB_{name}", value)
+    assert "no member of cluster 'shop' runs" in run("status", 2)
+    assert "never been compacted" in run("doctor", 0)
+    with (
+        Cluster.from_env() as cluster,
+        serving(cluster.asgi(token=token), "127.0.0.1:0") as site,
+        httpx.Client(base_url=site, trust_env=False, headers={"Authorization": f"Bearer {token}"}) as browser,
+    ):
+        assert f"log: {url}; 3 of 4 servers answer" in run("status", 0)
+        assert "leads term 1" in run("doctor", 0)
+        page, metrics = browser.get("/overview").json(), browser.get("/metrics").text
+    assert page["problems"] == ["etcd at 127.0.0.1:1: it refuses connections: is it running?"]
+    assert [table["title"] for table in page["tables"][:2]] == ["The log is in etcd", "Locks"]
+    assert 'coordlib_log_info{log="etcd"} 1' in metrics
+    assert 'coordlib_etcd_healthy{server="127.0.0.1:1"} 0' in metrics
+    monkeypatch.setenv("COORDLIB_SECRET", OTHER_SECRET)
+    assert "another secret" in run("doctor", 1)
