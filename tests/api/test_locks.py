@@ -17,7 +17,7 @@ from coordlib import GrantState
 from coordlib.api.grants import _Limit
 from coordlib.api.locks import _LockBase
 from coordlib.machine.sessions import Sessions
-from coordlib.node.driver import MemberDriver, monotonic_ms
+from coordlib.node.driver import Driver, monotonic_ms
 from coordlib.node.kernel import MemberKernel
 from coordlib.node.request import Request, SessionState, SessionView
 from coordlib.testing import Simulation
@@ -304,7 +304,7 @@ def test_on_lost_is_called_when_the_session_ends(cluster: coordlib.Cluster) -> N
     grant = lock.acquire()
     assert grant
     driver = cluster._node.driver
-    assert isinstance(driver, MemberDriver) and driver._kernel is not None
+    assert isinstance(driver, Driver) and driver._kernel is not None
     kernel = driver._kernel
     driver.ask(lambda: kernel.session._lose(0), 5)
     assert is_told.wait(10)
@@ -391,7 +391,7 @@ def test_a_condition_does_not_go_on_without_its_lock(cluster: coordlib.Cluster) 
 def lose_session(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> None:
     """End the session in the cluster and in this process. Its locks are free at once."""
     driver = cluster._node.driver
-    assert isinstance(driver, MemberDriver)
+    assert isinstance(driver, Driver)
     kernel = driver._kernel
     assert isinstance(kernel, MemberKernel)
     service = kernel.group.service

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Generator
 from dataclasses import replace
 from typing import Any
 
@@ -18,11 +17,11 @@ import pytest
 from coordlib.api import cluster_base
 from coordlib.config import MemberSettings
 
-STREAMS = "event streams need members with disks"
 SKIPPED = {
-    r"test_(streams|aggregates|consumers|projections\w*)\.py": STREAMS,
+    r"test_(streams|aggregates|consumers|projections\w*)\.py": "event streams need members with disks",
     "a_wiped_directory|not_asked_about_its_disk": "the members have no disks",
-    "without_a_quorum_ends|why_there_is_no_leader": "one member is enough",
+    "without_a_quorum_ends|reads_go_on_without_a_quorum|why_there_is_no_leader": "one member is enough",
+    "local_cluster_is_refused_in_the_child": "here a forked child shares the log of local()",
     "a_wrong_secret_is_reported_on_both_sides": "a member with a wrong secret does not find the others",
 }
 
@@ -31,16 +30,6 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     for pattern, reason in SKIPPED.items():
         if re.search(pattern, item.nodeid):
             pytest.skip(reason)
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_call() -> Generator[None, None, None]:
-    try:
-        return (yield)
-    except Exception as error:
-        if STREAMS in str(error):
-            pytest.skip(STREAMS)
-        raise
 
 
 @pytest.fixture(autouse=True)
