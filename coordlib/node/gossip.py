@@ -64,6 +64,7 @@ SAVE_SIZE_BYTES: Final = 1 << 20  # at a time
 PAST_MAX: Final = 16  # earlier runs that are remembered, for others that were away since
 ANSWERS_MAX: Final = 100  # at a time: others wait until the node has looked at its other input
 CHECKPOINTS: Final = 8  # in the time for which deletions are remembered
+FIRST_CHECK_MS: Final = 5000  # a new member is in sync by then
 
 _NEVER: Final = 1 << 62
 _NOTHING: Final = Place(0, 0)
@@ -172,6 +173,7 @@ class Gossip:
         # The disk:
         self._has_disk = saved is not None
         self._is_saved_elsewhere = False
+        self.wanted_horizon_ms = 0  # then it is saved there, before the replica gets it
         self._past: list[Place] = []  # the ends of earlier runs, as far as they were saved
         self._saved = 0  # number of the last change that is on the disk
         self._known = b""  # what was known of the others when everything was saved
@@ -567,6 +569,7 @@ class Gossip:
     def saved_elsewhere(self, up_to: int) -> None:
         """This member has no disk, but etcd has its changes up to this number."""
         self._is_saved_elsewhere, self._saved = True, up_to
+        self._pass_checkpoints()
         self._end_flushes()
 
     def _restore(self, saved: SavedMaps) -> None:
@@ -582,6 +585,16 @@ class Gossip:
 
     # -- forgetting ----------------------------------------------------------------------------------------
 
+    @property
+    def checkpoints(self) -> tuple[tuple[int, int], ...]:
+        return tuple(self._checkpoints)
+
+    def inherit(self, checkpoints: Iterable[tuple[int, int]]) -> None:
+        """Go on with some checkpoints of earlier members. Check soon: this member may not live for long, either."""
+        clock, step_ms = self.replica.clock, self._memory_ms // CHECKPOINTS
+        self._checkpoints = list({time // step_ms: (time, number) for time, number in checkpoints}.values())
+        self._next_checkpoint = clock.monotonic(clock.now_ms()) + min(step_ms, FIRST_CHECK_MS)
+
     def _check(self) -> None:
         """Note what a majority has, and raise the horizon to the latest such note that is old enough."""
         replica, needed = self.replica, self._quorum() - 1
@@ -591,7 +604,12 @@ class Gossip:
         if self._is_member:
             old = [time for time, _ in self._checkpoints if time <= now_ms - self._memory_ms]
             if old and self._is_current(old[-1], now_ms):
-                self.replica.horizon_ms = max(self.replica.horizon_ms, old[-1])
+                self.wanted_horizon_ms = old[-1]
+                if not self._is_saved_elsewhere:
+                    self.replica.horizon_ms = max(self.replica.horizon_ms, old[-1])
+        self._pass_checkpoints()
+
+    def _pass_checkpoints(self) -> None:
         while self._checkpoints and self._checkpoints[0][0] <= self.replica.horizon_ms:
             self._forgettable = max(self._forgettable, self._checkpoints.pop(0)[1])
 

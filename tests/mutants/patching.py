@@ -43,6 +43,7 @@ class Mutant(NamedTuple):
         edits: All replacements that make the defect.
         tests: Tests to run if simulator and scenarios miss it, as pytest node ids.
         unseen: Why the simulator cannot find it. It then gets only a few seeds. Empty: the simulator must find it.
+        seeds: The first seed that runs its code, and the step to the next one.
     """
 
     name: str
@@ -50,6 +51,7 @@ class Mutant(NamedTuple):
     edits: tuple[Edit, ...]
     tests: tuple[str, ...] = ()
     unseen: str = ""
+    seeds: tuple[int, int] = (0, 1)
 
 
 def replace(target: str, old: str, new: str) -> Edit:

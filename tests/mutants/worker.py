@@ -49,7 +49,7 @@ class Finding:
     seconds: float = 0.0
 
 
-def _simulate(finding: Finding, first: int, count: int, seconds_max: float) -> None:
+def _simulate(finding: Finding, seeds: range, seconds_max: float) -> None:
     from coordlib.testing.simulation.invariants import Violation
     from coordlib.testing.simulation.run import simulate
 
@@ -58,7 +58,7 @@ def _simulate(finding: Finding, first: int, count: int, seconds_max: float) -> N
 
     signal.signal(signal.SIGPROF, expired)
     began = process_time()  # CPU time: other processes may share the processor
-    for seed in range(first, first + count):
+    for seed in seeds:
         if process_time() - began > seconds_max:
             return
         finding.runs += 1
@@ -128,7 +128,9 @@ def main(arguments: dict[str, Any]) -> Finding:
     if tests:
         _test(finding, tests, may_be_gone=arguments.get("may_be_gone", False))
     else:
-        _simulate(finding, arguments["first"], arguments["count"], arguments.get("seconds_max", 1e9))
+        first, step = MUTANTS[name].seeds if name else (0, 1)
+        seeds = range(first, sys.maxsize, step)[arguments["first"] :][: arguments["count"]]
+        _simulate(finding, seeds, arguments.get("seconds_max", 1e9))
     finding.hits = hits.count
     finding.seconds = monotonic() - began
     return finding

@@ -214,6 +214,35 @@ def test_the_stored_changes_of_an_eventual_map_do_not_pile_up(fleet: Fleet) -> N
     assert eventual(fleet.launch())["ann"] == 329
 
 
+def test_deletions_are_forgotten_although_no_member_lives_that_long(fleet: Fleet) -> None:
+    fleet.tuning = Tuning(eventual_memory_ms=80_000)
+    member = fleet.launch()
+    eventual(member).update(ann=1, bob=1)
+    fleet.run(100)  # a deletion from the very moment of a checkpoint is remembered twice as long
+    del eventual(member)["ann"]
+    sizes = []
+    for _ in range(15):
+        fleet.close(member)
+        member = fleet.launch()
+        fleet.run(8000)
+        sizes.append(member.replica.size_bytes)
+    assert sizes[0] == sizes[8] > sizes[-1]
+    assert dict(eventual(member)) == {"bob": 1}
+
+
+def test_a_client_that_outlives_all_members_hears_of_later_changes(fleet: Fleet) -> None:
+    fleet.tuning = Tuning(eventual_memory_ms=4000)
+    first, client = fleet.launch(), fleet.start_client("c1")
+    eventual(client)["ann"] = 1
+    fleet.until(lambda: client.replica.horizon_ms > 0)
+    fleet.etcd.full_until_ms = fleet.now + 5000
+    fleet.run(5000)
+    first.kill()
+    fleet.tuning = Tuning()
+    eventual(fleet.launch(endpoint="memory://n1"))["bob"] = 1
+    fleet.until(lambda: "bob" in eventual(client))
+
+
 # -- secrets, and other writers
 
 

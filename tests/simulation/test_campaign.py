@@ -20,7 +20,7 @@ from coordlib.testing.checkers import check
 from coordlib.testing.history import load
 from coordlib.testing.simulation import campaign
 from coordlib.testing.simulation.campaign import MARKS_FROM_SEEDS, Outcome, main
-from coordlib.testing.simulation.fault_kinds import FAULT_KINDS
+from coordlib.testing.simulation.fault_kinds import ETCD_KINDS, FAULT_KINDS
 from coordlib.testing.simulation.invariants import Violation
 from coordlib.testing.simulation.plan import Plan, draw_plan
 from coordlib.testing.simulation.run import MARKS, Report, simulate
@@ -52,7 +52,7 @@ def good_outcome(seed: int, **more: Any) -> Outcome:
     report = Report(
         seed,
         operations=200,
-        faults=Counter(FAULT_KINDS.keys()),
+        faults=Counter({*FAULT_KINDS, *ETCD_KINDS}),
         leader_changes=5,
         simulated_ms=60_000,
         marks=Counter(MARKS),
@@ -201,7 +201,7 @@ def test_a_fault_that_never_had_an_effect_fails_a_large_campaign(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Such a fault was not tested."""
-    applied = Counter(FAULT_KINDS.keys() - {"old_copy"})
+    applied = Counter({*FAULT_KINDS, *ETCD_KINDS} - {"old_copy"})
     stage(monkeypatch, lambda seed, _: good_outcome(seed, faults=applied))
     assert main(["--seeds", str(MARKS_FROM_SEEDS)]) == 1
     assert "never had an effect: old_copy\n" in capsys.readouterr().out

@@ -29,7 +29,7 @@ from time import monotonic, process_time
 from typing import NamedTuple
 
 from coordlib.testing.history import HistoryWriter
-from coordlib.testing.simulation.fault_kinds import FAULT_KINDS
+from coordlib.testing.simulation.fault_kinds import ETCD_KINDS, FAULT_KINDS
 from coordlib.testing.simulation.invariants import Violation
 from coordlib.testing.simulation.marks import Marks
 from coordlib.testing.simulation.plan import Plan, Reduction, draw_plan, loaded_plan
@@ -272,7 +272,7 @@ def _campaign(options: argparse.Namespace) -> int:
         is_good = False
     missing = total.marks.missing()
     if len(seeds) >= MARKS_FROM_SEEDS and not options.loaded:
-        unapplied = sorted(FAULT_KINDS.keys() - total.faults.keys())
+        unapplied = sorted({*FAULT_KINDS, *ETCD_KINDS} - total.faults.keys())
         if unapplied:
             print(f"never had an effect: {', '.join(unapplied)}")
             is_good = False

@@ -55,8 +55,6 @@ class EtcdInvariants(Invariants):
                 "election safety", f"{leader.name} begins term {leader.term} after {max(self.leaders)}"
             )
         self.leaders[leader.term] = leader.name
-        if self._batch:
-            self._marks.hit("etcd_entry_unfinished")
         self._batch = b""
 
     def _record_written(self, key: bytes, term: int, piece: bytes, is_last: bool) -> None:

@@ -278,7 +278,8 @@ def _stored(etcd: SimulatedEtcd) -> dict[Place, bytes]:
         archive = Archive(REPLICA, keyring)
         archive.take(etcd.values[REPLICA])
         etcd.run(archive.read_gen(blocks.append))
-    return {(id, key): state for block in blocks for id, key, state in cbor.decode(block)}
+    lists = [rows for rows in map(cbor.decode, blocks) if isinstance(rows, list)]
+    return {(id, key): state for rows in lists for id, key, state in rows}
 
 
 def _has(copy: dict[Place, bytes], place: Place, state: bytes) -> bool:
