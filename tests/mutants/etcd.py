@@ -72,6 +72,7 @@ MUTANTS = (
         "etcd.records:Records.take",
         "if index > self.index:",
         "if index > self.index or _mutant_hit():",
+        unseen="simulated batches are small, and are applied in one turn",
     ),
     _mutant(
         "records-after-the-snapshot-are-dropped",

@@ -195,6 +195,17 @@ def test_etcd_keeps_two_snapshots_and_the_records_since_the_older_one(fleet: Fle
     assert fleet.get(fleet.launch()) == 109
 
 
+def test_a_snapshot_may_end_in_the_middle_of_a_batch(fleet: Fleet) -> None:
+    fleet.tuning = Tuning(snapshot_entries=20, apply_max=5, apply_batch=1)
+    first = fleet.launch()
+    puts = [first.start_operation(_MapBase(first, "map")._put_gen("key", n, None)) for n in range(30)]
+    fleet.until(lambda: all(put.is_done for put in puts) and first.kernel.log.snapshot_index > 0)
+    assert first.kernel.log.snapshot_index < first.kernel.log.last_index
+    second = fleet.launch()
+    fleet.until(lambda: second.machine.applied_index == first.machine.applied_index)
+    assert second.machine.digest() == first.machine.digest()
+
+
 def test_a_large_state_is_not_saved_for_a_few_small_writes(fleet: Fleet) -> None:
     fleet.tuning = Tuning(snapshot_entries=20)
     member = fleet.launch()
@@ -296,6 +307,7 @@ def test_a_member_notices_a_restore_after_the_log_has_grown_again(fleet: Fleet) 
     fleet.close(fleet.launch())
     backup, witness = dict(fleet.etcd.values), fleet.launch()
     witness.pause()
+    fleet.run(100)  # its last requests arrive
     fleet.restore(backup)
     fleet.put(fleet.launch(), 1)
     witness.resume()
