@@ -7,7 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from coordlib.testing.simulation import configurations, contents, decisions, invariants, model
+from coordlib.testing.simulation import (
+    configurations,
+    contents,
+    decisions,
+    etcd_invariants,
+    invariants,
+    model,
+)
 from tests.mutants import patching, runner
 from tests.mutants.patching import HIT, Mutant, PatchError, prepare, replace
 from tests.mutants.table import AREAS, INVARIANTS, MUTANTS
@@ -60,7 +67,7 @@ def test_every_global_invariant_is_in_the_table() -> None:
     """A new invariant belongs in `INVARIANTS`, or in the exceptions here if it does not judge from outside."""
     named = {
         node.args[0].value
-        for module in (configurations, contents, decisions, invariants, model)
+        for module in (configurations, contents, decisions, etcd_invariants, invariants, model)
         for node in ast.walk(ast.parse(Path(str(module.__file__)).read_text()))
         if isinstance(node, ast.Call)
         and isinstance(node.func, ast.Name)

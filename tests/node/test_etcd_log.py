@@ -18,6 +18,7 @@ from coordlib.machine.members import Members
 from coordlib.machine.streams import Streams
 from coordlib.node.etcd.keyring import Keyring
 from coordlib.node.etcd.layout import CLOSED, CLUSTER, LEADER, RECORDS, TAIL, record_key
+from coordlib.node.etcd.records import Backlog, Records
 from coordlib.node.etcd.requests import Delete, Put, Txn
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation import plain
@@ -196,14 +197,18 @@ def test_etcd_keeps_two_snapshots_and_the_records_since_the_older_one(fleet: Fle
 
 
 def test_a_snapshot_may_end_in_the_middle_of_a_batch(fleet: Fleet) -> None:
-    fleet.tuning = Tuning(snapshot_entries=20, apply_max=5, apply_batch=1)
-    first = fleet.launch()
-    puts = [first.start_operation(_MapBase(first, "map")._put_gen("key", n, None)) for n in range(30)]
-    fleet.until(lambda: all(put.is_done for put in puts) and first.kernel.log.snapshot_index > 0)
-    assert first.kernel.log.snapshot_index < first.kernel.log.last_index
-    second = fleet.launch()
-    fleet.until(lambda: second.machine.applied_index == first.machine.applied_index)
-    assert second.machine.digest() == first.machine.digest()
+    keyring = Keyring(fleet.etcd.keys, os.urandom)
+    keyring.read(keyring.first(b"id"))
+    writer, reader, backlog = Records(keyring), Records(keyring), Backlog(0, 1000)
+    for batch in ([b"1"], [b"2", b"3", b"4"]):
+        for data in batch:
+            backlog.add(data)
+        record = writer.seal(1, *backlog.next_piece())
+        assert writer.take(record)
+        backlog.written()
+    reader.restart(3, *writer.end_before(3))
+    assert reader.take(record)
+    assert [(entry.index, entry.data) for entry in reader.committed] == [(4, b"4")]
 
 
 def test_a_large_state_is_not_saved_for_a_few_small_writes(fleet: Fleet) -> None:

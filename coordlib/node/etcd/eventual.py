@@ -22,12 +22,18 @@ from coordlib.node.etcd.requests import Equals
 from coordlib.node.gossip import REPLY_SIZE_BYTES, Gossip
 from coordlib.wire.schema import INT_MAX
 
-__all__ = ["StoredMaps"]
+__all__ = ["StoredMaps", "rows_of"]
 
 ADDED_PIECES_MIN: Final = 100
 """The archive is written anew when it has doubled, and has grown by so many pieces."""
 
 _ETCD: Final = Place(1, 1)  # the source of changes from the archive
+
+
+def rows_of(block: bytes) -> list[list[bytes]]:
+    """Map, key and state of each change in a block of the archive."""
+    content = cbor.decode(block)
+    return content if isinstance(content, list) else []
 
 
 class StoredMaps:

@@ -27,6 +27,7 @@ from coordlib.machine.members import Members
 from coordlib.machine.streams import Streams
 from coordlib.node.backup import Piece
 from coordlib.node.etcd.client import EtcdClient
+from coordlib.node.etcd.eventual import rows_of
 from coordlib.node.etcd.keyring import Keyring, damaged
 from coordlib.node.etcd.layout import (
     CLOSED,
@@ -221,7 +222,7 @@ class StoredCluster:
         pieces = chain(
             [(Piece.HEADER.value, self._keyring.cluster_uuid, machine.applied_index, machine.log_time_ms)],
             ((Piece.STATE.value, data) for data in _snapshot(machine)),
-            ((Piece.EVENTUAL.value, cbor.decode(block)) for block in blocks),
+            ((Piece.EVENTUAL.value, rows_of(block)) for block in blocks),
         )
         restored = restore(map(cbor.encode, pieces), directory, self._cluster, node, now_ms, not_before_ms)
         self._change(

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, cast
 
-from coordlib import cbor
 from coordlib.api.base import Runner
 from coordlib.api.codec import decode_value, encode_key
 from coordlib.api.eventual import EventualMap
 from coordlib.eventual.replica import Contents, Replica
 from coordlib.eventual.strategies import STRATEGIES, Causal, Counter, Strategy
+from coordlib.node.etcd.eventual import rows_of
 from coordlib.node.etcd.keyring import Keyring
 from coordlib.node.etcd.layout import CLUSTER, REPLICA, Archive
 from coordlib.node.request import OpGen
@@ -278,8 +278,7 @@ def _stored(etcd: SimulatedEtcd) -> dict[Place, bytes]:
         archive = Archive(REPLICA, keyring)
         archive.take(etcd.values[REPLICA])
         etcd.run(archive.read_gen(blocks.append))
-    lists = [rows for rows in map(cbor.decode, blocks) if isinstance(rows, list)]
-    return {(id, key): state for rows in lists for id, key, state in rows}
+    return {(id, key): state for block in blocks for id, key, state in rows_of(block)}
 
 
 def _has(copy: dict[Place, bytes], place: Place, state: bytes) -> bool:
