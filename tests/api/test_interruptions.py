@@ -324,7 +324,7 @@ def test_a_log_handler_that_raises_stops_no_thread(
     logger.addHandler(handler)
     try:
         lose_session(cluster)
+        assert is_called.wait(10)  # the node logs at the end of its turn
     finally:
         logger.removeHandler(handler)
-    assert is_called.is_set()
     cluster.map("m")["a"] = 1
