@@ -120,7 +120,7 @@ def test_a_watch_on_a_silent_server_ends_and_requests_go_to_another(etcd: EtcdCl
 def test_servers_of_two_clusters_are_noticed(etcd: EtcdCluster) -> None:
     with servers(count=1) as other, client_of(f"{etcd.url},{other.servers[0].address}") as client:
         client.refresh()
-        assert "not the etcd cluster" in str(client.status())
+        assert "another etcd cluster" in client.status()["servers"][other.servers[0].address]["problem"]
 
 
 class Secured:

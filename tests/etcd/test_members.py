@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import httpx
 import pytest
@@ -92,6 +93,12 @@ def test_a_start_without_etcd_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "coordlib.node.etcd.driver", None)
     with pytest.raises(ConfigError, match=r"coordlib\[etcd\]"):
         Cluster("shop", log="etcd://127.0.0.1:1", secret=SECRET)
+
+
+def test_gevent_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "gevent.monkey", SimpleNamespace(is_module_patched=lambda name: True))
+    with pytest.raises(ConfigError, match="gevent"):
+        Cluster("shop", log="etcd://127.0.0.1:1", secret=SECRET).start()
 
 
 def test_a_full_etcd_is_named_and_the_advice_helps() -> None:

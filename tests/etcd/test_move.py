@@ -13,10 +13,9 @@ import pytest
 from coordlib import Cluster, StartError
 from coordlib.cli import main
 from coordlib.node.etcd.client import EtcdClient
-from coordlib.node.etcd.requests import Delete, Get, Put, Txn
+from coordlib.node.etcd.requests import Put, Txn
 from tests.cli.conftest import SECRET, Members, _no_settings, solo, three
-from tests.etcd.servers import until
-from tests.etcd.test_client import client_of
+from tests.etcd.servers import etcdctl, servers, until
 
 __all__ = ["_no_settings", "solo", "three"]  # fixtures
 pytestmark = pytest.mark.slow
@@ -161,16 +160,21 @@ def test_a_backup_is_restored_under_another_path(operator: Operator, tmp_path: P
         work(cluster, done[1:])
 
 
-def test_what_is_left_after_a_loss_in_etcd_can_move_out(operator: Operator, tmp_path: Path) -> None:
+def test_a_restore_of_etcd_is_noticed_and_the_rest_can_move_out(operator: Operator, tmp_path: Path) -> None:
     done: list[Any] = []
-    with operator.member() as cluster, client_of(operator.url) as client:
-        work(cluster, done)
-        backup = client.ask(Txn((), (Get(b"records/", b"z"),))).items
-        work(cluster, done)
-        lost = dict(client.ask(Txn((), (Get(b"records/", b"z"),))).items).keys() - dict(backup).keys()
-        client.ask(Txn((), (*map(Delete, lost), *(Put(*item) for item in backup))))
-        until(lambda: not cluster._node.is_alive())
     target = Members(["solo"], tmp_path)
-    until(lambda: "is running" not in operator.move("from", target))
+    with servers(count=1) as etcd:
+        operator.url, (server,) = etcd.url, etcd.servers
+        with operator.member() as cluster:
+            work(cluster, done)
+            etcdctl(etcd, f"snapshot save {tmp_path}/etcd.db")
+            work(cluster, done)
+            server.kill()
+            shutil.rmtree(server.directory / "data")
+            etcdctl(etcd, f"snapshot restore {tmp_path}/etcd.db --data-dir={server.directory}/data")
+            etcd.start()
+            until(lambda: not cluster._node.is_alive())
+        assert not can_start(operator.member())
+        until(lambda: "is running" not in operator.move("from", target))
     with target.make("solo") as cluster:
         work(cluster, done[1:])

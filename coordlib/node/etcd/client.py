@@ -83,16 +83,36 @@ class _WrongSetting(Exception):
     """Only other settings can help."""
 
 
+class _Identity:
+    """
+    Which etcd cluster is meant: the first one that answers, or later that of most servers.
+
+    A restore may give all servers a new id. The member must then read from them, to notice that writes are lost.
+    """
+
+    def __init__(self, address: EtcdAddress) -> None:
+        self.cluster_id = 0
+        self._ids = dict.fromkeys(address.names, 0)
+
+    def check(self, server: str, cluster_id: int) -> None:
+        self._ids[server] = cluster_id
+        if self.cluster_id not in (0, cluster_id) and 2 * list(self._ids.values()).count(cluster_id) <= len(
+            self._ids
+        ):
+            raise _WrongSetting("it belongs to another etcd cluster than the other servers: correct `log`")
+        self.cluster_id = cluster_id
+
+
 class _Server:
     """One server, and the connection to it. `status` is replaced, never changed: other threads read it."""
 
-    def __init__(self, address: EtcdAddress, number: int, cluster_ids: list[int]) -> None:
+    def __init__(self, address: EtcdAddress, number: int, identity: _Identity) -> None:
         self.name = address.names[number]
         self.status: dict[str, Any] = {}
         self.transport: asyncio.Transport | None = None
         self._address = address
         self._place = address.servers[number]
-        self._cluster_ids = cluster_ids  # shared by all servers; has the id from the first reply
+        self._identity = identity
         self._channel: Channel | None = None
         self._token: str | None = None if address.user else ""
         self._preparing: asyncio.Task[None] | None = None
@@ -152,12 +172,7 @@ class _Server:
             reply = await stream.recv_message()
         if reply is None:
             raise ConnectionError("the reply is empty")
-        if not self._cluster_ids:
-            self._cluster_ids.append(reply.header.cluster_id)
-        if reply.header.cluster_id not in self._cluster_ids:
-            raise _WrongSetting(
-                "it is not the etcd cluster that answered before. Correct `log`, and restart this member"
-            )
+        self._identity.check(self.name, reply.header.cluster_id)
         return reply
 
     async def logged_in(self, ask: Callable[[], Awaitable[T]]) -> T:
@@ -245,7 +260,7 @@ class _Server:
             text = "it refuses connections: is it running?"
         else:
             text = str(error) or type(error).__name__
-            if not self._cluster_ids and not isinstance(error, socket.gaierror):
+            if not self._identity.cluster_id and not isinstance(error, socket.gaierror):
                 has_tls = self._address.has_tls
                 text += (
                     ". Does it use TLS, and accept cert_file?"
@@ -264,8 +279,8 @@ class EtcdClient:
     def __init__(self, address: EtcdAddress, *, timeout_seconds: float = REQUEST_SECONDS) -> None:
         self.address = address
         self._timeout_seconds = timeout_seconds
-        cluster_ids: list[int] = []
-        self._servers = [_Server(address, number, cluster_ids) for number in range(len(address.servers))]
+        identity = _Identity(address)
+        self._servers = [_Server(address, number, identity) for number in range(len(address.servers))]
         self._order = self._servers  # the best one first
         self._counters = {"requests": 0, "failures": 0, "requests_ms": 0.0}
         self._tasks: set[asyncio.Task[None]] = set()

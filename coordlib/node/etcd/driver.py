@@ -7,6 +7,7 @@ import logging
 import os
 import re
 import socket
+import sys
 from collections import deque
 from contextlib import suppress
 from dataclasses import replace
@@ -36,6 +37,12 @@ class EtcdDriver(Driver):
     _reconnect_ms_max = MemberDriver._reconnect_ms_max
 
     def __init__(self, settings: MemberSettings) -> None:
+        gevent = sys.modules.get("gevent.monkey")
+        if gevent is not None and gevent.is_module_patched("threading"):
+            # All greenlets would see the event loop of the client. Django's ORM, for one, then refuses to work.
+            raise ConfigError(
+                "a member with its log in etcd cannot run under gevent. Run `coordlib serve`, and use coordlib.connect() here"
+            )
         super().__init__(settings.node or _new_name(socket.gethostname()), settings)
         self._settings = settings
         self._address = EtcdAddress.parse(settings.log, settings.cluster)
