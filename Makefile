@@ -19,10 +19,13 @@ RUN := $(RUN_$(CORE))
 LOG ?=
 WITH_LOG := $(if $(LOG),--log $(LOG))
 
+# SHARDS=4 runs demo or kill9 with so many shards.
+SHARDS ?= 1
+
 # DB=postgres or DB=mariadb: the demo also starts database servers, from installed binaries.
 DB ?=
 demo: $(STAMP)
-	@$(PY) -m coordlib.cli demo $(WITH_LOG) $(if $(DB),--db $(DB))
+	@$(PY) -m coordlib.cli demo --shards $(SHARDS) $(WITH_LOG) $(if $(DB),--db $(DB))
 
 # Uses all processors. `.venv/bin/pytest` runs the same tests one after another.
 test: $(CORE)
@@ -64,7 +67,7 @@ mutants: $(STAMP)
 	$(PY) -m tests.mutants
 
 kill9: $(STAMP)
-	$(PY) benchmarks/kill9.py $(WITH_LOG)
+	$(PY) benchmarks/kill9.py --shards $(SHARDS) $(WITH_LOG)
 
 # Eight real processes mint IDS ids while they are closed, killed, stopped and forked. No id may occur twice.
 IDS ?= 100000000

@@ -23,7 +23,7 @@ from time import monotonic, perf_counter_ns, sleep
 from typing import Any
 
 import coordlib
-from benchmarks.load import MAP as LOAD_MAP
+from benchmarks.load import MAPS as LOAD_MAPS
 from benchmarks.load import Load
 from coordlib.errors import CoordError
 from coordlib.machine import commands
@@ -361,8 +361,9 @@ class _ThreadApplication:
         return {"errors": self._load.errors}
 
     def contents(self, _: dict[str, Any]) -> dict[str, Any]:
-        """Return the map of `benchmarks.load`, as this member has applied it."""
-        return {"contents": self._cluster.map(LOAD_MAP, consistency="sequential").snapshot()}
+        """Return the items of `benchmarks.load`, as this member has applied them."""
+        maps = [self._cluster.map(name, consistency="sequential") for name in LOAD_MAPS]
+        return {"contents": {key: value for one in maps for key, value in one.items()}}
 
     def tellers(self, request: dict[str, Any]) -> dict[str, Any]:
         """Open the databases of `benchmarks.transacting`. Its driver is imported only here."""
@@ -454,13 +455,14 @@ class _AsyncApplication:
         return self._watches.end()
 
     async def put_in_flight(self, request: dict[str, Any]) -> dict[str, Any]:
-        """`tasks` tasks put at the same time, `count` values in all, over `keys` keys."""
-        put, value, keys = self._map.put, "v" * 100, request.get("keys", 1000)
+        """`tasks` tasks put at the same time, `count` values in all, over `keys` keys of `maps`."""
+        maps, value, keys = request.get("maps", [MAP]), "v" * 100, request.get("keys", 1000)
         tasks = request["tasks"]
         each = request["count"] // tasks
         samples: list[int] = []
 
         async def work(number: int) -> None:
+            put = self._cluster.map(maps[number % len(maps)]).put
             for turn in range(each):
                 start = perf_counter_ns()
                 await put(f"key-{(number + turn * tasks) % keys}", value)

@@ -8,7 +8,10 @@ were killed together. No acknowledged write may be lost, no lock may have two ho
 With --log etcd, three etcd servers keep the log. Further faults then come in turn: kill -9 of etcd's leader, of both leaders at
 once, and a pause of the leading member beyond its lease.
 
-    python -m benchmarks.kill9 [--kills N] [--seed N] [--members N] [--minutes M] [--dir PATH] [--log etcd]
+With --shards, a kill hits all processes of a member, and the states are read from the disks. Further faults come in turn:
+kill -9 of the process that leads a shard, a pause of it, and a pause of all processes of a member.
+
+    python -m benchmarks.kill9 [--kills N] [--seed N] [--members N] [--minutes M] [--dir PATH] [--log etcd] [--shards N]
 """
 
 from __future__ import annotations
@@ -30,20 +33,30 @@ from typing import Any, Final
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from benchmarks.figures import machine
-from benchmarks.load import COUNTERS, LOCKS, Notes, check_notes
+from benchmarks.load import COUNTERS, LOCKS, MAPS, Notes, check_notes
 from benchmarks.processes import Application, Fleet
 from coordlib.cli.demo.records import prove_counters, prove_exclusion
+from coordlib.cli.demo.shards import holder_of, kill_shards, shard_pids, stored_maps
+from coordlib.sharding import directory_of
 from coordlib.testing.etcd import EtcdCluster
 
 __all__ = ["main"]
 
 SESSION_TTL_SECONDS: Final = 3.0
-ETCD_SESSION_TTL_SECONDS: Final = 10.0
+LONG_SESSION_TTL_SECONDS: Final = 10.0
 """The check of locks needs sessions that outlast the pauses."""
 
 PAUSE_SECONDS: Final = 3.0  # beyond a lease of etcd
 CLIENTS: Final = 2
 CATCH_UP_SECONDS: Final = 30.0
+
+
+def _pause(pids: Sequence[int]) -> None:
+    with ExitStack() as stack:
+        for pid in pids:
+            os.kill(pid, signal.SIGSTOP)
+            stack.callback(os.kill, pid, signal.SIGCONT)
+        sleep(PAUSE_SECONDS)
 
 
 class _Killing:
@@ -59,6 +72,7 @@ class _Killing:
         self.etcd_faults = dict.fromkeys(
             ("its leader killed", "both leaders killed", "leading member paused"), 0
         )
+        self.shard_faults = dict.fromkeys(("its leader killed", "its leader paused", "member paused"), 0)
         self.start_seconds: list[float] = []
         for member in fleet.members.values():
             self._load(member)
@@ -79,8 +93,11 @@ class _Killing:
 
     def _kill(self, name: str) -> None:
         member = self._fleet.members[name]
+        if member.has_ended:
+            return
         member.kill()
         self._journal.add(f"killed {monotonic_ns()} {member.pid}")
+        kill_shards(self._fleet.data_dir(name))
         self.kills += 1
 
     def _restart(self, name: str) -> None:
@@ -118,9 +135,7 @@ class _Killing:
         leader = self._fleet.leader(CATCH_UP_SECONDS)
         sleep(self._chance.uniform(0.1, 1.2))
         if fault == "leading member paused":
-            os.kill(leader.pid, signal.SIGSTOP)
-            sleep(PAUSE_SECONDS)
-            os.kill(leader.pid, signal.SIGCONT)
+            _pause([leader.pid])
             return
         etcd.leader().kill()
         if fault == "both leaders killed":
@@ -130,6 +145,22 @@ class _Killing:
         etcd.leader()
         etcd.start()
         self._await_restarts()
+
+    def disturb_shard(self, count: int) -> None:
+        """Apply the next fault for shards. The application of a killed process must start a new one."""
+        fault = min(self.shard_faults, key=self.shard_faults.__getitem__)
+        self.shard_faults[fault] += 1
+        index = self._chance.randrange(count)
+        leader = self._fleet.leader(CATCH_UP_SECONDS, shard=index)
+        directory = self._fleet.data_dir(leader.name)
+        pid = holder_of(Path(directory_of(str(directory), index, count)))
+        assert pid, "the leader has no process"
+        sleep(self._chance.uniform(0.1, 1.2))
+        if fault == "its leader killed":
+            os.kill(pid, signal.SIGKILL)
+            self._fleet.leader(CATCH_UP_SECONDS, shard=index)
+        else:
+            _pause([pid] if fault == "its leader paused" else [leader.pid, *shard_pids(directory)])
 
     def finish(self) -> dict[str, int]:
         """Stop all load. Return the number of errors by type, from the surviving processes."""
@@ -153,14 +184,22 @@ class _Killing:
         self._starting.clear()
 
     def contents(self) -> dict[str, dict[str, int]]:
-        """Wait until all members have applied the same entries, and return the state of each."""
+        """Wait until all members have applied the same entries, and return the state of each. Shards are killed for it."""
         deadline = monotonic() + CATCH_UP_SECONDS
         while True:
             stats = {name: member.do("stats") for name, member in self._fleet.members.items()}
-            if len({one.get("applied_index") for one in stats.values()}) == 1:
-                return {
-                    name: member.do("contents")["contents"] for name, member in self._fleet.members.items()
-                }
+            first, *others = [
+                [shard.get("applied_index") for shard in one.get("shards", [one])] for one in stats.values()
+            ]
+            if all(first) and all(indexes == first for indexes in others):
+                if len(first) == 1:
+                    return {
+                        name: member.do("contents")["contents"]
+                        for name, member in self._fleet.members.items()
+                    }
+                for name in stats:
+                    self._kill(name)
+                return {name: stored_maps(self._fleet.data_dir(name), "bench", name, MAPS) for name in stats}
             if monotonic() > deadline:
                 for name, log in self._fleet.logs().items():
                     print(f"--- {name}\n{log[-3000:]}\n{json.dumps(stats.get(name))}")
@@ -192,17 +231,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the test, print the results, and return the exit code: 1 for any violation."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.kill9", description=__doc__)
     parser.add_argument(
-        "--kills", type=int, help="default: 60, and 16 with etcd, where a restart takes seconds"
+        "--kills", type=int, help="default: 60, and 16 with etcd or shards, where a restart takes seconds"
     )
     parser.add_argument("--log", choices=["etcd"])
     parser.add_argument(
         "--seed", type=int, default=0, help="for the choice of members and moments; 0: a new one"
     )
+    parser.add_argument("--shards", type=int, default=1)
     parser.add_argument("--members", type=int, default=3)
     parser.add_argument("--minutes", type=float, default=5.0, help="fail if it takes longer")
     parser.add_argument("--dir", default="/var/tmp")
     options = parser.parse_args(arguments)
-    options.kills = options.kills or (16 if options.log else 60)
+    options.kills = options.kills or (16 if options.log or options.shards > 1 else 60)
     seed = options.seed or random.SystemRandom().randrange(1, 1 << 31)
     print(f"seed {seed}", flush=True)
     began = monotonic()
@@ -215,7 +255,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         etcd = stack.enter_context(EtcdCluster(directory=scratch)) if options.log else None
         settings: dict[str, Any] = {"session_ttl": SESSION_TTL_SECONDS}
         if etcd is not None:
-            settings.update(log=etcd.url, data_dir=None, session_ttl=ETCD_SESSION_TTL_SECONDS)
+            settings.update(log=etcd.url, data_dir=None, session_ttl=LONG_SESSION_TTL_SECONDS)
+        if options.shards > 1:
+            settings.update(shards=options.shards, session_ttl=LONG_SESSION_TTL_SECONDS)
         with Fleet(scratch, members=options.members, **settings) as fleet:
             killing = _Killing(fleet, notes, seed)
             shown = 0
@@ -223,6 +265,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 killing.kill_some()
                 if etcd is not None:
                     killing.disturb(etcd)
+                if options.shards > 1:
+                    killing.disturb_shard(options.shards)
                 if killing.kills // 10 > shown:
                     shown = killing.kills // 10
                     print(
@@ -248,6 +292,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     }
     if etcd is not None:
         result["etcd_faults"] = killing.etcd_faults
+    if options.shards > 1:
+        result["shard_faults"] = killing.shard_faults
     for violation in violations[:50]:
         print(f"VIOLATION: {violation}")
     print(

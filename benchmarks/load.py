@@ -21,12 +21,13 @@ from time import monotonic_ns, sleep
 import coordlib
 from coordlib.errors import CoordError, DefiniteError, IndeterminateError
 
-__all__ = ["COUNTERS", "LOCKS", "MAP", "Load", "Notes", "check_notes"]
+__all__ = ["COUNTERS", "LOCKS", "MAPS", "Load", "Notes", "check_notes"]
 
-MAP = "kill9"
 COUNTERS = ("cas-0", "cas-1")
 LOCKS = ("lock-0", "lock-1", "lock-2")
 SLOTS = 8
+MAPS = tuple(f"kill9-{{{digit}}}" for digit in range(SLOTS))
+"""The last digit of a key or a lock selects its map, and so its shard."""
 
 
 class Notes:
@@ -45,7 +46,7 @@ class Load:
 
     def __init__(self, cluster: coordlib.Cluster, directory: str, name: str, seed: int) -> None:
         self._cluster = cluster
-        self._map = cluster.map(MAP)
+        self._maps = [cluster.map(name) for name in MAPS]
         self._who = f"{name}-{os.getpid()}"
         self._notes = Notes(os.path.join(directory, self._who))
         self._journal = Notes(os.path.join(directory, "locks"))
@@ -81,30 +82,33 @@ class Load:
             # Leave CPU time for the members, which run on the same cores.
             sleep(0.005)
 
+    def _map(self, key: str) -> coordlib.Map[str, int]:
+        return self._maps[int(key[-1])]
+
     def _put(self, number: int, turn: int, _: random.Random) -> None:
         key = f"{self._who}-{number}-{turn % SLOTS}"
         self._notes.add(f"try {key} {turn}")
-        self._map.put(key, turn)
+        self._map(key).put(key, turn)
         self._notes.add(f"ack {key} {turn}")
 
     def _add(self, _: int, turn: int, chance: random.Random) -> None:
         key = chance.choice(COUNTERS)
-        before = self._map.setdefault(key, 0)
+        before = self._map(key).setdefault(key, 0)
         after = before + 1
         self._notes.add(f"add {key} {after}")
-        if self._map.compare_and_set(key, before, after):
+        if self._map(key).compare_and_set(key, before, after):
             self._notes.add(f"added {key} {after}")
 
     def _hold(self, number: int, turn: int, chance: random.Random) -> None:
         name = chance.choice(LOCKS)
         worker, pid = f"{self._who}-{number}", os.getpid()
-        with self._cluster.lock(name, timeout=5) as grant:
+        with self._cluster.lock(self._map(name).name, timeout=5) as grant:
             self._journal.add(f"enter {monotonic_ns()} {name} {grant.token} {pid} {worker}")
             outcome = "unknown"
             try:
-                count = self._map.get(name) or 0
+                count = self._map(name).get(name) or 0
                 sleep(chance.random() * 0.01)
-                self._map.put(name, count + 1, guard=grant)
+                self._map(name).put(name, count + 1, guard=grant)
                 outcome = "done"
             except IndeterminateError:
                 raise

@@ -15,6 +15,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from benchmarks.links import Links
+from coordlib.cli.demo.processes import free_endpoints
 from coordlib.testing.etcd import free_ports
 from coordlib.wire.keys import generate_secret
 
@@ -58,6 +59,11 @@ class Application:
     @property
     def pid(self) -> int:
         return self._process.pid
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether `kill` or `end` was called."""
+        return self._process.returncode is not None
 
     def _send(self, request: dict[str, Any]) -> None:
         assert self._process.stdin is not None
@@ -143,10 +149,7 @@ class Fleet:
         self._links = links
         names = [f"n{number + 1}" for number in range(members)]
         if links is None:
-            ports = free_ports(members)
-            self.endpoints = {
-                name: f"tcp://127.0.0.1:{port}" for name, port in zip(names, ports, strict=True)
-            }
+            self.endpoints = free_endpoints(names, settings.get("shards", 1))
         else:
             self.endpoints = {name: links.endpoints(name)[name] for name in names}  # their own addresses
         self.members: dict[str, Application] = {}
@@ -183,13 +186,16 @@ class Fleet:
             "node": name,
             "members": self.endpoints if self._links is None else self._links.endpoints(name),
             "secret": self.secret,
-            "data_dir": os.path.join(self._directory, name),
+            "data_dir": str(self.data_dir(name)),
             **self._settings,
         }
         given = {"kind": "member", "api": self._api, "positional": ["bench"], "arguments": arguments}
         return Application(
             name, given, self._log_path(name), program=self._program, environment=self._environment(name)
         )
+
+    def data_dir(self, name: str) -> Path:
+        return Path(self._directory, name)
 
     def _log_path(self, name: str) -> str:
         return os.path.join(self._directory, f"{name}.log")
@@ -215,11 +221,12 @@ class Fleet:
         client.do("start")
         return client
 
-    def leader(self, timeout_seconds: float = 10.0) -> Application:
+    def leader(self, timeout_seconds: float = 10.0, *, shard: int = 0) -> Application:
         """Return the leader, when all running members agree on it."""
         deadline = monotonic() + timeout_seconds
         while True:
-            named = {member.do("stats").get("leader", "") for member in self.members.values()}
+            stats = [member.do("stats") for member in self.members.values()]
+            named = {own.get("shards", [own])[shard].get("leader", "") for own in stats}
             if len(named) == 1 and (name := named.pop()) in self.members:
                 return self.members[name]
             if monotonic() > deadline:

@@ -22,7 +22,7 @@ from typing import Any, Final
 # So that it also runs as a file, from anywhere.
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from benchmarks import consistency, events, locks, log_in_etcd, minting, operating
+from benchmarks import consistency, events, locks, log_in_etcd, minting, operating, shards
 from benchmarks.figures import Line, Report, median, quantile, quantiles
 from benchmarks.floor import Floor, measure_floor
 from benchmarks.processes import Application, Fleet
@@ -452,6 +452,13 @@ class Bench:
         """Many waiters, locks and sessions"""
         locks.measure_scale(self.report, divisor=self.count(1, 10))
 
+    def shards(self) -> None:
+        """CPU time with 1 and 4 shards, and the simulated throughput of 16"""
+        sync_ms = self._floors[-1].preallocated_p50 / 1000
+        shards.measure(
+            self.report, self.directory, sync_ms=sync_ms, scale=self.count(2, 1), rounds=self.rounds
+        )
+
     # -- ids -----------------------------------------------------------------------------------------------
 
     def ids_mint(self) -> None:
@@ -486,6 +493,7 @@ PARTS: Final[dict[str, tuple[str, ...]]] = {
     "lock_queue": (),
     "lock_scale": locks.SCALE_LINES,
     "ids_mint": ("ids_mint_many", "ids_cap"),
+    "shards": shards.LINES,
     "tx_map": (),
     "tx_databases": ("tx_decided", "tx_applied", "tx_8_threads_applied", "tx_8_threads_decided"),
 }

@@ -52,7 +52,8 @@ class Service:
         self.records = records
         self.stopping = threading.Event()
         self.locks_journal = Journal(os.path.join(records, "locks.log"))
-        self.stock = cluster.map("sold")
+        # With shards, the braces keep each map together with the lock that guards it.
+        self.stock = {item: cluster.map(f"sold-{{{item}}}") for item in GOODS}
         self.orders = cluster.map("orders")
         work = [(self.sell, number) for number in range(SELLERS)]
         work += [(self.take_orders, number) for number in range(ORDER_TAKERS)]
@@ -92,8 +93,8 @@ class Service:
         self.locks_journal.note("enter", time.monotonic_ns(), *who)
         outcome = "unknown"
         try:
-            sold = self.stock.get(item, 0)
-            self.stock.put(item, sold + 1, guard=grant)
+            sold = self.stock[item].get(item, 0)
+            self.stock[item].put(item, sold + 1, guard=grant)
             outcome = "done"
         except coordlib.DefiniteError:
             outcome = "refused"
@@ -105,9 +106,9 @@ class Service:
         """A mistake on purpose: use a grant after its release, without a guard."""
         who = (grant.name, grant.token, os.getpid(), number)
         self.locks_journal.note("enter", time.monotonic_ns(), *who)
-        sold = self.stock.get(grant.name, 0)
+        sold = self.stock[grant.name].get(grant.name, 0)
         time.sleep(0.05)
-        self.stock.put(grant.name, sold + 1)
+        self.stock[grant.name].put(grant.name, sold + 1)
         self.locks_journal.note("leave", time.monotonic_ns(), *who, "done")
 
     def take_orders(self, number: int) -> None:

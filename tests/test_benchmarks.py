@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks import consistency, minting
+from benchmarks import consistency, minting, shards
 from benchmarks.bank import prove
 from benchmarks.figures import Line, Report, median, quantile
 from benchmarks.load import check_notes
@@ -65,6 +65,18 @@ def test_lost_and_repeated_writes_are_violations() -> None:
     assert len(check_notes([notes], {"n1": {"k": 2}})) == 1
     assert len(check_notes([notes, ["add c 1", "added c 1"]], {"n1": {"k": 2, "c": 1}})) == 1
     assert len(check_notes([["try k 1"]], {"n1": {"k": 2}})) == 1
+
+
+@pytest.mark.slow
+def test_simulated_shards_add_speed_only_with_cores() -> None:
+    """With 0.05 ms for an entry, one core can do 20,000 a second."""
+    costs = [shards.Cost(write_ms=0.1, entry_ms=0.05)] * 2
+    assert (
+        shards.simulated_rate(2, 1, costs, 0.1, 5000)
+        < 22_000
+        < 30_000
+        < shards.simulated_rate(2, 2, costs, 0.1, 5000)
+    )
 
 
 def test_report_marks_lines_beyond_their_limit() -> None:

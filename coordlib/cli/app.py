@@ -166,6 +166,7 @@ def _parser() -> argparse.ArgumentParser:
         choices=["etcd"],
         help="keep the log in three etcd servers, started from the installed program",
     )
+    demo.add_argument("--shards", metavar="N", type=int, default=1, help="run so many shards; default: 1")
     demo.add_argument("--seconds", type=float, default=12.0, help=argparse.SUPPRESS)
 
     check = command(

@@ -14,10 +14,13 @@ def run(arguments: argparse.Namespace) -> int:
 
     if not 0.5 <= arguments.seconds <= 3600:
         raise UsageError(f"--seconds must be 0.5 to 3600, not {arguments.seconds:g}")
+    if not 1 <= arguments.shards <= (1 if arguments.log else 8):
+        raise UsageError("--shards must be 1 to 8, and 1 with --log")
     return story.run(
         seconds=arguments.seconds,
         has_etcd=bool(arguments.log),
         is_plain=arguments.plain,
         sabotage=arguments.sabotage,
         database=arguments.db,
+        shards=arguments.shards,
     )

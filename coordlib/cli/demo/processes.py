@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import errno
 import importlib.metadata
 import os
+import random
 import select
 import socket
 import subprocess
 import sys
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +22,8 @@ from coordlib.errors import StartError, UsageError
 __all__ = ["Application", "free_endpoints", "program_path"]
 
 PROGRAM: Final = "orders_service.py"
+SHARD_PORTS: Final = range(15_000, 30_000)
+"""Outgoing connections use higher ones. They could take a port of a row while its member is down."""
 
 
 def program_path(name: str = PROGRAM) -> Path:
@@ -52,12 +56,15 @@ def free_endpoints(names: Sequence[str], shards: int = 1) -> dict[str, str]:
         for name in names:
             while name not in endpoints:
                 first = sockets.enter_context(socket.socket())
-                first.bind(("127.0.0.1", 0))
-                port = first.getsockname()[1]
-                with suppress(OSError, OverflowError):
+                try:
+                    first.bind(("127.0.0.1", 0 if shards == 1 else random.SystemRandom().choice(SHARD_PORTS)))
+                    port = first.getsockname()[1]
                     for index in range(1, shards):
                         sockets.enter_context(socket.socket()).bind(("127.0.0.1", port + index))
                     endpoints[name] = f"tcp://127.0.0.1:{port}"
+                except OSError as error:
+                    if error.errno != errno.EADDRINUSE:
+                        raise
     return endpoints
 
 

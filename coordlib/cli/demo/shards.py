@@ -17,7 +17,7 @@ from coordlib.node.restore import load_directory, open_directory
 from coordlib.storage.files import DirectoryLocked, PosixFileSystem
 from coordlib.storage.segments import LOCK_NAME
 
-__all__ = ["kill_shards", "shard_pids", "stored_maps"]
+__all__ = ["holder_of", "kill_shards", "shard_pids", "stored_maps"]
 
 END_SECONDS: Final = 10.0
 
@@ -26,7 +26,7 @@ def _directories(data_dir: Path) -> list[Path]:
     return sorted(data_dir.glob("shard-*"))
 
 
-def _holder(directory: Path) -> int:
+def holder_of(directory: Path) -> int:
     """The process that has locked a directory, or 0."""
     try:
         PosixFileSystem().lock(str(directory / LOCK_NAME)).release()
@@ -38,7 +38,7 @@ def _holder(directory: Path) -> int:
 
 def shard_pids(data_dir: Path) -> list[int]:
     """The running processes of a member's shards."""
-    return [pid for pid in map(_holder, _directories(data_dir)) if pid]
+    return [pid for pid in map(holder_of, _directories(data_dir)) if pid]
 
 
 def kill_shards(data_dir: Path) -> None:

@@ -23,11 +23,14 @@ from coordlib.cli.demo import records
 from coordlib.cli.demo.deposits import make_deposits
 from coordlib.cli.demo.placing import SERVICES, Orders
 from coordlib.cli.demo.processes import Application, free_endpoints, program_path
+from coordlib.cli.demo.shards import kill_shards, stored_maps
 from coordlib.cli.demo.stores import Store, open_store
 from coordlib.cli.demo.view import View
 from coordlib.config import ClientSettings
 from coordlib.errors import StartError
-from coordlib.node.client_driver import ClientDriver
+from coordlib.monitoring.health import headline_of
+from coordlib.monitoring.observer import Observer
+from coordlib.sharding import shard_of
 from coordlib.testing.etcd import EtcdCluster
 from coordlib.wire.keys import generate_secret
 
@@ -39,6 +42,7 @@ SESSION_TTL_SECONDS: Final = 3.0
 ETCD_SESSION_TTL_SECONDS: Final = 8.0  # a change of the leader takes longer
 START_SECONDS: Final = 20.0
 RECOVER_SECONDS: Final = 15.0
+SPREAD_SECONDS: Final = 12.0
 LEAVE_SECONDS: Final = 6.0
 READ_SECONDS: Final = 20.0
 REFRESH_SECONDS: Final = 0.2
@@ -66,7 +70,15 @@ def open_view(names: list[str], *, is_plain: bool = False, out: TextIO | None = 
     return View(names, out)
 
 
-def run(*, seconds: float, is_plain: bool, sabotage: str, database: str = "", has_etcd: bool = False) -> int:
+def run(
+    *,
+    seconds: float,
+    is_plain: bool,
+    sabotage: str,
+    database: str = "",
+    has_etcd: bool = False,
+    shards: int = 1,
+) -> int:
     """
     Run the demo. Return 0 if every proof holds, else 1.
 
@@ -82,7 +94,7 @@ def run(*, seconds: float, is_plain: bool, sabotage: str, database: str = "", ha
     view = open_view(NAMES, is_plain=is_plain)
     previous = {number: signal.signal(number, _terminate) for number in (signal.SIGTERM, signal.SIGHUP)}
     try:
-        with _Demo(view, sabotage, database) as demo:
+        with _Demo(view, sabotage, database, shards) as demo:
             if has_etcd:
                 demo.open_etcd()
             demo.open()
@@ -95,7 +107,8 @@ def run(*, seconds: float, is_plain: bool, sabotage: str, database: str = "", ha
 class _Demo:
     """The directory, the applications and the observer. All are removed at the end of the `with` block."""
 
-    def __init__(self, view: View, sabotage: str, database: str) -> None:
+    def __init__(self, view: View, sabotage: str, database: str, shards: int) -> None:
+        self._shards = shards
         self._view = view
         self._sabotage = sabotage
         self._database = database
@@ -105,7 +118,7 @@ class _Demo:
         self._secret = generate_secret(os.urandom)
         self._endpoints: dict[str, str] = {}
         self._applications: dict[str, Application] = {}
-        self._observer: ClientDriver | None = None
+        self._observer: Observer | None = None
         self._directory = Path()
         self._line_counts: dict[Path, tuple[int, int]] = {}
         self._rate_at = (time.monotonic(), 0, 0)
@@ -139,16 +152,19 @@ class _Demo:
         """Stop all applications at once. Return the names of those that had to be killed."""
         observer, self._observer = self._observer, None
         if observer is not None:
-            observer.stop(0)
+            observer.close()
         applications, self._applications = self._applications, {}
         for application in applications.values():
             application.end_input()
         deadline = time.monotonic() + timeout_seconds
-        return [
+        left_over = [
             name
             for name, application in applications.items()
             if not application.close(max(0.0, deadline - time.monotonic()))
         ]
+        for name in applications:
+            kill_shards(self._directory / name)
+        return left_over
 
     # -- opening -------------------------------------------------------------------------------------------
 
@@ -170,7 +186,7 @@ class _Demo:
                     f"the {store.label} of {name}: process {store.server.pid} in {store.server.directory}"
                 )
         for attempt in range(1, STARTS_MAX + 1):
-            self._endpoints = free_endpoints(NAMES)
+            self._endpoints = free_endpoints(NAMES, self._shards)
             begun = time.monotonic()
             try:
                 for name in NAMES:
@@ -196,9 +212,8 @@ class _Demo:
             secrets=(self._secret,),
             name="demo-observer",
         )
-        observer = ClientDriver(settings, wants_session=False)
-        observer.start()
-        self._observer = observer
+        self._observer = Observer(*(settings.for_shard(index, self._shards) for index in range(self._shards)))
+        self._observer.driver.start()
 
     def _launch(self, name: str) -> Application:
         environment = {
@@ -209,6 +224,7 @@ class _Demo:
             "COORDLIB_DATA_DIR": str(self._directory / name),
             "COORDLIB_SESSION_TTL": str(self._session_ttl),
             "COORDLIB_START_TIMEOUT": str(START_SECONDS),
+            "COORDLIB_SHARDS": str(self._shards),
             "ORDERS_RECORDS": str(self._directory),
         }
         if self._etcd is not None:
@@ -223,8 +239,25 @@ class _Demo:
     # -- watching ------------------------------------------------------------------------------------------
 
     def _statuses(self) -> dict[str, dict[str, Any]]:
+        """Of the shard that has the orders: their writes make the curve."""
         assert self._observer is not None
-        return self._observer.ask_status(0.5)
+        return self._observer.shards[shard_of("orders", self._shards)].driver.ask_status(0.5)
+
+    def _await_spread(self) -> None:
+        """With shards, wait until each living member leads its share."""
+        assert self._observer is not None
+        deadline = time.monotonic() + SPREAD_SECONDS
+        while self._shards > 1:
+            surveys = self._observer.surveys()
+            shares = [[survey.leader for survey in surveys].count(name) for name in self._applications]
+            is_even = sum(shares) == self._shards and max(shares) - min(shares) <= 1
+            if (
+                is_even or time.monotonic() > deadline
+            ):  # on a busy machine, a member that stalls lets others lead
+                text = f"the leaders are {'spread' if is_even else 'not spread yet'}: {headline_of(surveys)}"
+                self._view.event(text, is_good=is_even)
+                return
+            self._watch(REFRESH_SECONDS)
 
     def _count_lines(self, path: Path, word: bytes = b"") -> int:
         """Return the number of lines of a file that begin with `word`. Reads only new data, and adds writes to the curve."""
@@ -293,6 +326,7 @@ class _Demo:
     def run(self, seconds: float) -> int:
         view = self._view
         self._watch(seconds / 3)
+        self._await_spread()
         victim = self._leader()
         died_at = self._last_index
         killed_ns = time.monotonic_ns()
@@ -304,6 +338,7 @@ class _Demo:
             is_good=True,
         )
         self._watch(max(seconds / 3, SESSION_TTL_SECONDS / 2))
+        self._await_spread()
         self._restart(victim, died_at)
         self._watch(seconds / 6)
         if self._etcd is not None:
@@ -311,6 +346,7 @@ class _Demo:
         else:
             self._replace(next(name for name in NAMES if name not in (victim, leader)))
         self._watch(seconds / 6)
+        self._await_spread()
         return self._prove(gap_ms)
 
     def _kill(self, name: str) -> int:
@@ -318,6 +354,7 @@ class _Demo:
         application = self._applications.pop(name)
         self._view.curve.add_kill(time.monotonic_ns())
         application.kill()
+        kill_shards(self._directory / name)
         # Write this line only when the process is certainly dead.
         os.write(self._journal, f"killed {time.monotonic_ns()} {application.pid}\n".encode())
         return application.pid
@@ -411,6 +448,11 @@ class _Demo:
         has_streams = not self._sabotage and self._etcd is None
         deposits = make_deposits(view, self._client_environment(), self._directory) if has_streams else []
         left_over = self._end_applications(LEAVE_SECONDS)
+        if self._shards > 1:
+            writes = self._read_disks(["orders"])
+            counters = self._read_disks(
+                [f"sold-{{{lock}}}" for lock in (*exclusion.done, *exclusion.unknown)]
+            )
 
         findings = [
             (
@@ -507,6 +549,10 @@ class _Demo:
                 return
             time.sleep(0.05)
 
+    def _read_disks(self, maps: list[str]) -> dict[str, dict[str, str]]:
+        stored = {name: stored_maps(self._directory / name, CLUSTER, name, maps) for name in NAMES}
+        return {name: {key: str(value) for key, value in items.items()} for name, items in stored.items()}
+
     def _read_members(
         self, acknowledged: records.Acknowledged, exclusion: records.Exclusion
     ) -> tuple[dict[str, dict[str, str]], dict[str, dict[str, str]]]:
@@ -515,7 +561,7 @@ class _Demo:
         locks = sorted({*exclusion.done, *exclusion.unknown})
         with open(names_path, "w", encoding="utf-8") as names:
             names.writelines(f"orders {key}\n" for key in acknowledged.values)
-            names.writelines(f"sold {lock}\n" for lock in locks)
+            names.writelines(f"sold-{{{lock}}} {lock}\n" for lock in locks)
         for name, application in self._applications.items():
             application.send(f"read {names_path} {self._directory / name}.found")
         found: dict[str, dict[str, dict[str, str]]] = {"orders": {}, "sold": {}}
@@ -526,5 +572,5 @@ class _Demo:
             with open(self._directory / f"{name}.found", encoding="utf-8") as file:
                 for line in file:
                     map_name, key, value = line.split()
-                    found[map_name][name][key] = value
+                    found[map_name.partition("-")[0]][name][key] = value
         return found["orders"], found["sold"]
