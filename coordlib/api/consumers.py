@@ -30,6 +30,8 @@ from coordlib.api.codec import decode_value, encode_value
 from coordlib.api.folders import Folder, Items, Presence, deadline_of, unique_name
 from coordlib.api.groups import Roster
 from coordlib.api.handlers import Background, Handler, Handlers
+from coordlib.api.positions import distance, earliest, index_of, just_before, latest, reaches, storable
+from coordlib.api.shards import shard_for
 from coordlib.api.stream_backends import ReplicatedStreams
 from coordlib.api.streams import Event, ReadingAll, encode_category
 from coordlib.api.subscriptions import _SubscriptionBase
@@ -69,7 +71,8 @@ class Claim(NamedTuple):
 
     @classmethod
     def of(cls, stored: bytes | None) -> Self:
-        return cls() if stored is None else cls(*decode_value(stored))
+        owner, position = ("", 0) if stored is None else decode_value(stored)
+        return cls(owner, int(position))
 
 
 class _Retry(NamedTuple):
@@ -109,6 +112,7 @@ class _GroupBase:
                 raise UsageError(f"{what} is a whole number, {least} at least; got {number!r}")
         self.name = name
         self.error: Exception | None = None
+        node = shard_for(node, name)
         self._node = cast(Runner, node)  # operations need only a `Node`
         self._folder = Folder(node, "consumers", name)
         self._parked = Folder(node, "parked", name)
@@ -127,15 +131,15 @@ class _GroupBase:
 
     def _position_gen(self) -> OpGen[int]:
         _, items = yield from self._folder.read_gen()
-        return max(self._after, min(Claim.of(items.get(partition)).position for partition in ALL))
+        return latest(self._after, earliest(Claim.of(items.get(partition)).position for partition in ALL))
 
     def _lag_gen(self) -> OpGen[int]:
         position = yield from self._position_gen()
-        return max(0, (yield from ReplicatedStreams(self._node).newest_gen()) - position)
+        return distance(position, (yield from ReplicatedStreams(self._node).newest_gen()))
 
     def _wait_gen(self, position: int, timeout: float) -> OpGen[bool]:
         deadline_ms = deadline_of(self._node, timeout)
-        while (yield from self._position_gen()) < position:
+        while not reaches((yield from self._position_gen()), position):
             if self._node.clock() >= deadline_ms:
                 return False
             yield Pause(POLL_SECONDS)
@@ -150,9 +154,9 @@ class _GroupBase:
             raise KeyMissing(
                 f"the group {self.name!r} has no parked event at position {position!r}", key=position
             )
-        events = yield from ReadingAll(
-            self._node, None, position - 1, False, 1, self._handlers.types
-        ).next_gen()
+        reading = ReadingAll(self._node, None, just_before(position), False, 1, self._handlers.types)
+        reading.shards = [index_of(position)]
+        events = yield from reading.next_gen()
         if [event.position for event in events] != [position]:
             raise UsageError(
                 f"the event at position {position} is no longer kept, or has no handler here: discard it"
@@ -184,7 +188,7 @@ class Worker:
         self._events = _SubscriptionBase(group._node, 0, group._handlers.types, group._category)
         # Invariant: some worker has handled or parked all events of the partition up to this position.
         self._done = dict.fromkeys(ALL, group._after)
-        self._retries: dict[str, _Retry] = {}
+        self._retries: dict[tuple[str, int], _Retry] = {}  # by partition and shard
 
     def stop(self) -> None:
         """End the round after the event that is being handled. Any thread may call this."""
@@ -240,7 +244,7 @@ class Worker:
         owners = {}
         for partition in ALL:
             owner, position = Claim.of(self._items.get(partition))
-            self._done[partition] = max(self._done[partition], position)
+            self._done[partition] = latest(self._done[partition], position)
             if partition in share and (owner == self._name or owner not in roster):
                 owners[partition] = self._name
             elif owner == self._name:
@@ -260,7 +264,8 @@ class Worker:
     def _claim_gen(self, owners: Mapping[str, str]) -> OpGen[bool]:
         """Set the owners of partitions, and acknowledge their events. False: it was refused."""
         claims = {
-            partition: encode_value([owner, self._done[partition]]) for partition, owner in owners.items()
+            partition: encode_value([owner, storable(self._done[partition])])
+            for partition, owner in owners.items()
         }
         changes = {
             partition: claim for partition, claim in claims.items() if claim != self._items.get(partition)
@@ -288,30 +293,32 @@ class Worker:
         end_ms = FOREVER_MS
         while (now := self._clock()) < end_ms and not self.is_stopped:
             waiting = {
-                partition: retry.due_ms for partition, retry in self._retries.items() if retry.due_ms > now
+                partition: retry.due_ms
+                for (partition, _), retry in self._retries.items()
+                if retry.due_ms > now
             }
             ready = [partition for partition in mine if partition not in waiting]
             if not ready:
                 yield Pause(ROUND_MS / 1000)
                 return
-            self._events._feed.since = min(self._done[partition] for partition in ready)
+            self._events._feed.since = earliest(self._done[partition] for partition in ready)
             events = yield from self._events._batch_gen(min([end_ms, *waiting.values()]))
             end_ms = min(end_ms, self._clock() + ROUND_MS)
             position = self._events.position
             for event in events:
                 partition = partition_of(event.stream)
-                if partition not in ready or event.position <= self._done[partition]:
+                if partition not in ready or reaches(self._done[partition], event.position):
                     continue
                 if self.is_stopped or not self._is_present or self._clock() >= end_ms:
-                    position, end_ms = event.position - 1, 0
+                    position, end_ms = just_before(event.position), 0
                     break
-                self._done[partition] = event.position - 1
                 if (yield from self._handle_gen(partition, event)):
-                    self._done[partition] = event.position
+                    self._done[partition] = latest(self._done[partition], event.position)
                 else:
+                    self._done[partition] = latest(self._done[partition], just_before(event.position))
                     ready.remove(partition)
             for partition in ready:
-                self._done[partition] = max(self._done[partition], position)
+                self._done[partition] = latest(self._done[partition], position)
 
     def _handle_gen(self, partition: str, event: Event) -> OpGen[bool]:
         """Call the event's function. Returns whether the event is handled or parked."""
@@ -322,7 +329,8 @@ class Worker:
             failure = error
         else:
             return True
-        before = self._retries.get(partition)
+        place = partition, index_of(event.position)
+        before = self._retries.get(place)
         attempts = before.attempts + 1 if before and before.position == event.position else 1
         if attempts >= group._attempts:
             parked = {str(event.position): encode_value([event.stream, event.type, f"{failure!a:.500}"])}
@@ -330,7 +338,7 @@ class Worker:
                 log.error("consumer group %r has parked %r", group.name, event, exc_info=failure)
                 return True
         delay_ms = min(group._delay_ms << min(attempts - 1, 20), max(group._delay_ms, DELAY_MS_MAX))
-        self._retries[partition] = _Retry(event.position, attempts, self._clock() + delay_ms)
+        self._retries[place] = _Retry(event.position, attempts, self._clock() + delay_ms)
         log.warning("consumer group %r tries %r again in %d ms: %r", group.name, event, delay_ms, failure)
         return False
 

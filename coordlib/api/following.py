@@ -15,12 +15,14 @@ from functools import lru_cache
 from typing import Any, Final, Generic, Self, TypeVar
 
 from coordlib.api.base import Node, Runner
+from coordlib.api.positions import latest, part_of, with_part
+from coordlib.api.shards import Root, count_gen
 from coordlib.errors import CoordError, NoQuorum, Overloaded
 from coordlib.machine import commands
-from coordlib.node.request import FOREVER_MS, Interruption, OpGen, Pause, Request
+from coordlib.node.request import FOREVER_MS, Interruption, Join, OpGen, Pause, Request, wake_all
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["AsyncFollower", "Feed", "Follower", "FollowerBase"]
+__all__ = ["AsyncFollower", "Feed", "Follower", "FollowerBase", "ShardsFeed"]
 
 T = TypeVar("T")
 
@@ -43,7 +45,11 @@ class Feed:
     Attributes:
         found: Fetched, and not returned yet.
         since: The place after it.
+        index: Of the shard that it is from, if the feed follows several.
+        others: The parts of all other shards in `since`.
     """
+
+    index = others = 0
 
     def __init__(self, node: Node, question: Callable[[int], bytes], since: int) -> None:
         self._node = node
@@ -51,6 +57,11 @@ class Feed:
         self.since = since
         self.found: deque[Any] = deque()
         self.request: Request | None = None  # waits now
+
+    def interrupt(self, node: Runner) -> None:
+        """End the present wait. Any thread may call this."""
+        if (request := self.request) is not None:
+            node.driver.submit(Interruption(request))
 
     def fetch_gen(self, until_ms: int = FOREVER_MS) -> OpGen[list[Any]]:
         """What comes next. Waits until there is something, but not for ever: then it returns nothing. Raises as `fill_gen`."""
@@ -85,6 +96,81 @@ class Feed:
             self.since, self.found = up_to, found  # without a call between them, where Ctrl-C could come
 
 
+class ShardsFeed(Feed):
+    """
+    Follows all shards. A place has one part for each of them, see `positions`. Each fetch is from one shard.
+
+    A question waits at each shard, also between two fetches. The shards that have answered take turns.
+    """
+
+    def __init__(self, root: Root, question: Callable[[int], bytes], since: int) -> None:
+        super().__init__(root, question, since)
+        self._root = root
+        self._asked: dict[int, Request] = {}  # by shard, the oldest first
+        self._joins: deque[Request] = deque()
+
+    def interrupt(self, node: Runner) -> None:
+        super().interrupt(node)
+        for index, request in self._asked.copy().items():
+            self._root.shard(index).submit(Interruption(request))
+
+    def fill_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
+        deadline_ms = min(until_ms, self._root.clock() + self._root.request_timeout_ms)
+        try:
+            count = yield from count_gen(self._root, Request(RequestKind.LOCAL_QUERY, b"", deadline_ms))
+            if count == 1:
+                yield from super().fill_gen(until_ms)
+                return
+            for index in range(count):
+                self._ask(index, deadline_ms)
+            yield Join(self._add, deadline_ms)
+        except NoQuorum:
+            self._asked = {}  # no node thread has ended them: for example, they are those of the parent process
+            return
+        index = self._answered()
+        if index < 0 or self.found:
+            return  # another task was first
+        request = self._asked.pop(index)
+        if isinstance(request.error, Overloaded):
+            yield Pause(RETRY_SECONDS)
+        elif request.error is not None and not isinstance(request.error, NoQuorum):
+            raise request.error
+        elif request.error is None and request.reply:
+            up_to, rows = _answer(request.reply)
+            since, found = latest(self.since, with_part(0, index, up_to)), deque(rows)
+            self.index, self.others = index, with_part(since, index, 0)
+            self.since, self.found = since, found
+
+    def _ask(self, index: int, deadline_ms: int) -> None:
+        """Ask a shard, unless it has the same question. That of shard 0 ends the wait at its deadline."""
+        shard, before = self._root.shard(index), self._asked.get(index)
+        body = self._question(part_of(self.since, index))
+        if before is not None:
+            if before.body == body and (index or before.reply or before.deadline_ms <= deadline_ms):
+                return
+            before.wake = None
+            shard.submit(Interruption(before))
+        request = Request(RequestKind.LOCAL_QUERY, body, deadline_ms)
+        request.wake = self._wake
+        shard.send(request)
+        self._asked[index] = request
+
+    def _answered(self) -> int:
+        """The index of a shard whose question has ended, or -1."""
+        ended = (index for index, asked in self._asked.items() if asked.reply is not None or asked.error)
+        return next(ended, -1)
+
+    def _add(self, join: Request) -> None:
+        self._joins.append(join)
+        if self._answered() >= 0:
+            self._wake()
+
+    def _wake(self) -> None:
+        with suppress(IndexError):  # several threads may do this at once
+            while True:
+                wake_all([self._joins.popleft()])
+
+
 class FollowerBase(Generic[T]):
     """What followers for threads and for tasks share. `since` is None: from now on."""
 
@@ -97,10 +183,8 @@ class FollowerBase(Generic[T]):
     def close(self) -> None:
         """End it, also for a thread or task that waits in it. Any thread may call this, and more than once."""
         self._is_closed = True
-        request = self._feed.request
-        if request is not None:
-            with suppress(CoordError):  # the node is closed, or the parent's: nothing waits any more
-                self._node.driver.submit(Interruption(request))
+        with suppress(CoordError):  # the node is closed, or the parent's: nothing waits any more
+            self._feed.interrupt(self._node)
 
     def _now_gen(self) -> OpGen[int]:
         """The present place."""

@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
+from itertools import zip_longest
 from typing import Any, Final, NamedTuple, Protocol, Self
 
 from coordlib.api.base import Runner
@@ -23,6 +24,7 @@ from coordlib.api.grants import Grant
 from coordlib.api.handlers import Background, Handler, Handlers
 from coordlib.api.locks import Lock
 from coordlib.api.maps import AsyncMap, Map, _MapBase
+from coordlib.api.positions import distance, latest, parts_of, reaches, storable, with_part
 from coordlib.api.shards import root_of, shard_for
 from coordlib.api.stream_backends import ReplicatedStreams
 from coordlib.api.streams import Event
@@ -118,9 +120,19 @@ class DatabaseView:
         row = found.fetchone()
         return None if row is None else Mark(int(row[0]), bool(row[1]))
 
+    def _other_parts(self) -> dict[int, int]:
+        """The parts of the position for the shards after the first, by index. Each has a row "<name>@<index>"."""
+        rows = self._execute("SELECT name, position FROM coordlib_projections").fetchall()
+        prefix = f"{self._name}@"
+        return {int(row[0].removeprefix(prefix)): int(row[1]) for row in rows if row[0].startswith(prefix)}
+
     def read(self) -> Mark:
         try:
-            return self._select(self._name) or Mark()
+            mark = self._select(self._name)
+            if mark is None:
+                return Mark()
+            others = sum(with_part(0, index, part) for index, part in self._other_parts().items())
+            return mark._replace(position=mark.position + others)
         except Exception:  # of the driver: there is no such table yet
             return Mark()
         finally:
@@ -147,18 +159,35 @@ class DatabaseView:
             )
         if self._select(self._name) is None:
             self._insert(self._name)
+            for index in self._other_parts():  # the view is being rebuilt
+                self._execute(f"DELETE FROM coordlib_projections WHERE name = '{self._name}@{index}'")
         self._connection.commit()
 
     def advance(self, before: Mark, after: Mark, change: Callable[..., object], grant: Grant) -> None:
+        (old, new), *others = zip_longest(parts_of(before.position), parts_of(after.position), fillvalue=0)
         # This comes first, because it locks the row: nobody else changes the view before the commit.
+        if (old, before.is_live) == (new, after.is_live):  # MariaDB would count no row
+            updated = self._execute(
+                f"UPDATE coordlib_projections SET is_live = is_live WHERE name = '{self._name}'"
+            )
+        else:
+            updated = self._move(self._name, Mark(old, before.is_live), Mark(new, after.is_live))
+        for index, (old, new) in enumerate(others, 1):
+            if old != new:
+                if not old and self._select(f"{self._name}@{index}") is None:
+                    self._insert(f"{self._name}@{index}")
+                self._move(f"{self._name}@{index}", Mark(old), Mark(new))
+        change(updated)
+        self._connection.commit()
+
+    def _move(self, row: str, before: Mark, after: Mark) -> Any:
         updated = self._execute(
             f"UPDATE coordlib_projections SET position = {after.position}, is_live = {after.is_live:d} "
-            f"WHERE name = '{self._name}' AND position = {before.position} AND is_live = {before.is_live:d}"
+            f"WHERE name = '{row}' AND position = {before.position} AND is_live = {before.is_live:d}"
         )
         if updated.rowcount != 1:
             raise _overtaken(self._name)
-        change(updated)
-        self._connection.commit()
+        return updated
 
     def close(self) -> None:
         self._connection.close()
@@ -176,7 +205,8 @@ class MapView:
         self._marks: Map[str, list[Any]] = Map(node, "coordlib.projections")
 
     def read(self) -> Mark:
-        return Mark(*self._marks.get(self._name, ()))
+        position, is_live = self._marks.get(self._name, Mark())
+        return Mark(int(position), bool(is_live))
 
     def prepare(self) -> None:
         """There is nothing to do."""
@@ -186,7 +216,7 @@ class MapView:
             if self.read() != before:
                 raise _overtaken(self._name)
             change(self._view)
-            self._marks.put(self._name, list(after), guard=grant)
+            self._marks.put(self._name, [storable(after.position), after.is_live], guard=grant)
 
     def close(self) -> None:
         """There is nothing to do."""
@@ -200,7 +230,7 @@ class NoView(MapView):
     def advance(self, before: Mark, after: Mark, change: Callable[..., object], grant: Grant) -> None:
         grant.ensure_held()
         change()
-        self._marks.put(self._name, list(after), guard=grant)
+        self._marks.put(self._name, [storable(after.position), after.is_live], guard=grant)
 
 
 class Projection(Background):
@@ -265,7 +295,7 @@ class Projection(Background):
 
     def lag(self) -> int:
         """The number of events, of all types, that were appended since then. Any process may ask."""
-        return max(0, self._newest() - self.position())
+        return distance(self.position(), self._newest())
 
     def wait(self, position: int, *, timeout: float = 10.0) -> bool:
         """
@@ -279,7 +309,7 @@ class Projection(Background):
         """
         end = time.monotonic() + timeout
         with closing(self._view()) as view:
-            while view.read().position < position:
+            while not reaches(view.read().position, position):
                 if time.monotonic() > end:
                     return False
                 time.sleep(POLL_SECONDS)
@@ -332,7 +362,7 @@ class Projection(Background):
                 mark = after
                 self.error, self._pause_seconds = None, PAUSE_SECONDS
 
-            if mark.position > self._newest():
+            if not reaches(self._newest(), mark.position):
                 # New events will fill these positions and hide the loss. So the view must remember it.
                 advance(-mark.position, lambda *_: None)
             if mark.position < 0:
@@ -344,12 +374,12 @@ class Projection(Background):
                 events = self._node.run(subscription._batch_gen())
                 while events and not self._is_closed.is_set():
                     batch, events = events[: view.batch_events], events[view.batch_events :]
-                    to = batch[-1].position if events else subscription.position
+                    to = latest(mark.position, batch[-1].position) if events else subscription.position
                     advance(to, partial(self._apply, batch))
                 if self._is_closed.is_set():
                     return
                 position = subscription.position
-                if self._on_live and not mark.is_live and position >= self._newest():
+                if self._on_live and not mark.is_live and reaches(position, self._newest()):
                     advance(position, self._on_live, is_live=True)
                 elif position > mark.position and time.monotonic() - noted > NOTE_SECONDS:
                     advance(position, lambda *_: None)

@@ -14,6 +14,8 @@ from coordlib.api.codec import decode_value, encode_name, encode_value
 from coordlib.api.events import NewEvent, RecordedEvent
 from coordlib.api.grants import EncodedGuard
 from coordlib.api.overlay import Enclosing, Overlay, enclosing
+from coordlib.api.positions import join, with_part
+from coordlib.api.shards import Shard, each_shard_gen
 from coordlib.errors import UsageError, VersionConflict
 from coordlib.ids.uuid7 import uuid7
 from coordlib.machine import commands
@@ -44,6 +46,11 @@ class ReplicatedStreams:
 
     def __init__(self, node: Node) -> None:
         self._node = node
+
+    @property
+    def _index(self) -> int:
+        """Of the shard. It is known after the first reply."""
+        return self._node.index if isinstance(self._node, Shard) else 0
 
     def append_gen(
         self,
@@ -78,7 +85,7 @@ class ReplicatedStreams:
             if [event.id for event in page.events] != [packed[-1][0]]:
                 raise
             return last, page.events[-1].position
-        return version, position
+        return version, with_part(0, self._index, position)
 
     def page_gen(
         self,
@@ -104,12 +111,16 @@ class ReplicatedStreams:
         version, revision, is_more, events = commands.decode_reply(
             (yield Request(kind, body, deadline_ms, sequence=revision))
         )
-        return Page(version, revision, is_more, [unpack(event) for event in events])
+        index = self._index
+        return Page(version, revision, is_more, [unpack(event, index) for event in events])
 
     def newest_gen(self) -> OpGen[int]:
         """The position of the newest event of all streams, or 0."""
-        _, newest, *_ = yield from ask_gen(self._node, RequestKind.QUERY, Streams.span.encode())
-        return int(newest)
+        node = self._node
+        spans = yield from each_shard_gen(
+            node, lambda: ask_gen(node, RequestKind.QUERY, Streams.span.encode())
+        )
+        return join(newest for _, newest, *_ in spans)
 
 
 class TransactionStreams(ReplicatedStreams):
@@ -216,9 +227,10 @@ def _pack(events: Sequence[NewEvent], id: UUID | None, metadata: Mapping[str, An
     ]
 
 
-def unpack(stored: bytes) -> RecordedEvent:
-    """An event as the machine returns it."""
-    return _recorded(fields_of(stored))
+def unpack(stored: bytes, index: int = 0, others: int = 0) -> RecordedEvent:
+    """An event as the shard with this index returns it. Its position gets the other parts of `others`."""
+    event = _recorded(fields_of(stored))
+    return event._replace(position=with_part(others, index, event.position)) if index or others else event
 
 
 def _recorded(event: tuple[Any, ...]) -> RecordedEvent:

@@ -18,7 +18,8 @@ from coordlib.api.codec import encode_name, encode_value
 from coordlib.api.events import NewEvent, RecordedEvent, reader_of, type_of
 from coordlib.api.grants import Guard, guard_of
 from coordlib.api.overlay import Enclosing, enclosing
-from coordlib.api.shards import each_shard_gen, stream_shard
+from coordlib.api.positions import part_of, with_part
+from coordlib.api.shards import count_gen, each_shard_gen, on_shard_gen, stream_shard
 from coordlib.api.stream_backends import ReplicatedStreams, streams_of, unpack
 from coordlib.config import milliseconds
 from coordlib.errors import UsageError
@@ -106,7 +107,7 @@ class Event:
 
     @property
     def position(self) -> int:
-        """Its place among the events of all streams."""
+        """Its place among the events of all streams. With shards it can have more than 64 bits: see docs/shards.md."""
         return self._recorded.position
 
     @property
@@ -232,24 +233,35 @@ class _ReadingOne(_Reading):
 
 
 class ReadingAll(_Reading):
-    """Reads all streams, or those of a category. The bounds are positions."""
+    """Reads all streams, or those of a category. It reads shard after shard. The bounds are positions in one of them."""
 
     def __init__(self, node: Node, category: str | None, *how: Any) -> None:
         super().__init__(*how)
         self._node = node
         self._category = encode_category(category)
         self._count = self._left
+        self._position = self._after  # forward: with all events of the shards that were read
+        self.shards: list[int] = []  # still to be read; at the beginning, none means all
 
     def _page_gen(self) -> OpGen[list[RecordedEvent]]:
+        if not self.shards:
+            self.shards = sorted(range((yield from count_gen(self._node))), reverse=self._is_backward)
+        index = self.shards[0]
+        if not self._revision:
+            self._after, self._before = part_of(self._position, index), UINT_MAX
         body = machine.Streams.scan.encode(
             self._after, self._before, self._is_backward, self._category, self._readers.names, self._count
         )
         kind = RequestKind.LOCAL_QUERY if self._revision else RequestKind.QUERY
-        reply = yield from ask_gen(self._node, kind, body, self._revision)
+        reply = yield from on_shard_gen(self._node, index, ask_gen(self._node, kind, body, self._revision))
         self._revision, self._after, self._before, events = reply
-        self._is_more = self._after + 1 < self._before
+        others = with_part(self._position, index, 0)
+        if self._after + 1 >= self._before:
+            del self.shards[0]
+            self._revision, self._is_more = 0, bool(self.shards)
+            self._position = with_part(self._position, index, self._after)
         self._count = min(8 * self._count, UINT_MAX)  # if this page is not enough, few events are wanted
-        return [unpack(event) for event in events]
+        return [unpack(event, index, others) for event in events]
 
 
 def encode_category(category: str | None) -> bytes | None:

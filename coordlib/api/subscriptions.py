@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache, partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from coordlib.api.base import Runner
-from coordlib.api.following import AsyncFollower, Follower, FollowerBase
+from coordlib.api.following import AsyncFollower, Follower, FollowerBase, ShardsFeed
+from coordlib.api.positions import with_part
+from coordlib.api.shards import Root, may_have_shards, root_of
 from coordlib.api.stream_backends import ReplicatedStreams, unpack
 from coordlib.api.streams import Event, Readers, encode_category
 from coordlib.errors import UsageError
@@ -32,7 +34,10 @@ class _SubscriptionBase(FollowerBase[Event]):
             raise UsageError(f"after is a position, as events and subscriptions have it; got {after!r}")
         self._readers = Readers(types)
         name = encode_category(category)
-        super().__init__(node, partial(_question, name, tuple(self._readers.names)), after)
+        node, question = root_of(node), partial(_question, name, tuple(self._readers.names))
+        super().__init__(node, question, after)
+        if may_have_shards(node):
+            self._feed = ShardsFeed(cast(Root, node), question, after or 0)
 
     @property
     def position(self) -> int:
@@ -41,18 +46,22 @@ class _SubscriptionBase(FollowerBase[Event]):
 
         It also rises with events that are not wanted.
         """
-        return StoredEvent.unpack(self._found[0]).position - 1 if self._found else self._feed.since
+        feed = self._feed
+        if not feed.found:
+            return feed.since
+        return with_part(feed.since, feed.index, StoredEvent.unpack(feed.found[0]).position - 1)
 
     def _now_gen(self) -> OpGen[int]:
         return ReplicatedStreams(self._node).newest_gen()
 
     def _show(self, found: Any) -> Event:
-        return self._readers.read(unpack(found))
+        # With the parts of the other shards, so that the application can go on after it.
+        return self._readers.read(unpack(found, self._feed.index, self._feed.others))
 
     def _batch_gen(self, until_ms: int = FOREVER_MS) -> OpGen[list[Event]]:
         """The next events, as they come together. Waits until there are some, but not for ever: then there are none."""
         found = yield from self._feed.fetch_gen(until_ms)
-        return [self._readers.read(unpack(stored)) for stored in found]
+        return [self._readers.read(unpack(stored, self._feed.index)) for stored in found]
 
 
 class Subscription(_SubscriptionBase, Follower[Event]):

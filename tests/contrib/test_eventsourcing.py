@@ -88,7 +88,7 @@ class Counts(TrackingRecorder, projection.EventCountersView):
     def _count(self, key: str, tracking: Tracking) -> None:
         with self.cluster.transaction():
             self.insert_tracking(tracking)
-            self.cluster.map("counts").add(key, 1)
+            self.cluster.map("{events}counts").add(key, 1)
 
     def incr_created_event_counter(self, tracking: Tracking) -> None:
         self._count("created", tracking)
@@ -97,10 +97,10 @@ class Counts(TrackingRecorder, projection.EventCountersView):
         self._count("subsequent", tracking)
 
     def get_created_event_counter(self) -> int:
-        return int(self.cluster.map("counts").get("created", 0))
+        return int(self.cluster.map("{events}counts").get("created", 0))
 
     def get_subsequent_event_counter(self) -> int:
-        return int(self.cluster.map("counts").get("subsequent", 0))
+        return int(self.cluster.map("{events}counts").get("subsequent", 0))
 
 
 class TestFactory(persistence.InfrastructureFactoryTestCase[Factory]):

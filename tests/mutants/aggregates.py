@@ -80,7 +80,7 @@ MUTANTS = (
         "Axon: a worker that has lost its claim while it was paused handles events that another one has handled",
         (
             replace(
-                _PROJECTIONS + "DatabaseView.advance",
+                _PROJECTIONS + "DatabaseView._move",
                 "if updated.rowcount != 1:",
                 "if updated.rowcount != 1 and not _mutant_hit():",
             ),

@@ -152,7 +152,9 @@ MUTANTS = (
         "a round ends in the middle of a page, and acknowledges all of it",
         (
             replace(
-                _WORKER + "_work_gen", "position, end_ms = event.position - 1, 0", "end_ms = _mutant_hit(0)"
+                _WORKER + "_work_gen",
+                "position, end_ms = just_before(event.position), 0",
+                "end_ms = _mutant_hit(0)",
             ),
         ),
         tests=_CONSUMERS,
@@ -163,7 +165,7 @@ MUTANTS = (
         (
             replace(
                 _WORKER + "_share_gen",
-                "max(self._done[partition], position)",
+                "latest(self._done[partition], position)",
                 "_mutant_hit(self._done[partition])",
             ),
         ),
