@@ -29,7 +29,7 @@ demo: $(STAMP)
 
 # Uses all processors. `.venv/bin/pytest` runs the same tests one after another.
 test: $(CORE)
-	$(RUN) -m pytest --numprocesses auto --dist worksteal -m "not slow" $(if $(LOG),-p tests.$(LOG).plugin tests/api) $(ARGS)
+	$(RUN) -m pytest --numprocesses auto --dist worksteal -m "not slow" $(if $(LOG),-p tests.$(LOG).plugin tests/api) $(if $(SHARDS),--shards $(SHARDS) tests/api tests/contrib) $(ARGS)
 
 # The tests that take many seconds each: real servers, browsers and upgrades.
 test-slow: $(CORE)

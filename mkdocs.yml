@@ -103,6 +103,7 @@ nav:
       - Set up:
           - deployment.md
           - sizing.md
+          - shards.md
           - monitoring.md
           - secrets.md
       - Maintain:

@@ -161,6 +161,7 @@ class ShardsFeed(Feed):
         return next(ended, -1)
 
     def _add(self, join: Request) -> None:
+        join.reply = b""
         self._joins.append(join)
         if self._answered() >= 0:
             self._wake()

@@ -243,12 +243,18 @@ def routed(node: Node, operation: OpGen[T]) -> OpGen[T]:
     if not isinstance(node, Shard) or (node.root.shard_count and node.apart is None):
         return operation
 
+    held: list[Request] = []  # they undo a request: without one that is sent, nobody needs them
+
     def step_gen(step: Step) -> OpGen[Any]:
-        # A detached request undoes an earlier one, and a Join is not sent.
-        if isinstance(step, Request) and not step.is_detached and not isinstance(step, Join):
-            count = yield from count_gen(node, step)
-            if count > 1 and node.apart is not None:
-                raise _apart(node.name, node.apart)
+        if not isinstance(step, Request) or isinstance(step, Join):
+            return (yield step)
+        if step.is_detached and not node.root.shard_count:
+            held.append(step)
+            return b""
+        if not step.is_detached and (yield from count_gen(node, step)) > 1 and node.apart is not None:
+            raise _apart(node.name, node.apart)
+        while held:
+            yield held.pop(0)
         return (yield step)
 
     return _through_gen(step_gen, operation)

@@ -11,6 +11,8 @@ from typing import Any
 import pytest
 
 import coordlib
+from coordlib.api.base import Runner
+from coordlib.api.shards import shard_for
 from coordlib.config import Tuning
 from coordlib.errors import StartError
 from coordlib.wire.keys import generate_secret
@@ -34,6 +36,11 @@ def free_ports(count: int) -> list[int]:
 
 def members_on(ports: list[int]) -> dict[str, str]:
     return {f"n{i}": f"tcp://127.0.0.1:{port}" for i, port in enumerate(ports, 1)}
+
+
+def node_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> Runner:
+    """The node that has the locks and maps, also with `--shards`."""
+    return shard_for(cluster._node, "any")
 
 
 class Trio:

@@ -15,11 +15,12 @@ from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.node.driver import monotonic_ms
 from coordlib.node.request import OpGen, Request
 from coordlib.wire.messages import RequestKind
+from tests.api.conftest import node_of
 
 
 def entries(cluster: coordlib.Cluster) -> int:
     """The number of entries in the log."""
-    _, last = commands.decode_reply(cluster._node.run(_ask()))
+    _, last = commands.decode_reply(node_of(cluster).run(_ask()))
     assert isinstance(last, int)
     return last
 

@@ -33,7 +33,7 @@ class ByHand:
         self.handled: list[int] = []
         self.group = cluster.consumer_group("mails", {"Paid": handle}, **how)
         self.worker = Worker(self.group, name)
-        self.run = cluster._node.run
+        self.run = self.group._node.run
 
     def share(self) -> list[str]:
         return self.run(self.worker._share_gen())

@@ -16,6 +16,7 @@ import coordlib
 from coordlib.api import kept_locks
 from coordlib.node.group import RequestService
 from coordlib.testing import Simulation
+from tests.api.conftest import node_of
 from tests.api.test_locks import Background, lose_session, run_simulated, wait_for_waiters
 
 Make = Callable[..., Any]
@@ -32,7 +33,7 @@ every_kind = pytest.mark.parametrize("make", KINDS.values(), ids=list(KINDS))
 
 def served(cluster: coordlib.Cluster, what: str) -> int:
     """How many requests of a kind the leader has got."""
-    driver: Any = cluster._node.driver
+    driver: Any = node_of(cluster).driver
     return int(getattr(driver, "_process", driver)._kernel.group.service.counters[what])
 
 

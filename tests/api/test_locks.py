@@ -21,7 +21,7 @@ from coordlib.node.driver import Driver, monotonic_ms
 from coordlib.node.kernel import MemberKernel
 from coordlib.node.request import Request, SessionState, SessionView
 from coordlib.testing import Simulation
-from tests.api.conftest import Trio
+from tests.api.conftest import Trio, node_of
 
 
 class Background:
@@ -303,7 +303,7 @@ def test_on_lost_is_called_when_the_session_ends(cluster: coordlib.Cluster) -> N
     lock = cluster.lock("a", on_lost=lost)
     grant = lock.acquire()
     assert grant
-    driver = cluster._node.driver
+    driver = node_of(cluster).driver
     assert isinstance(driver, Driver) and driver._kernel is not None
     kernel = driver._kernel
     driver.ask(lambda: kernel.session._lose(0), 5)
@@ -390,7 +390,7 @@ def test_a_condition_does_not_go_on_without_its_lock(cluster: coordlib.Cluster) 
 
 def lose_session(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> None:
     """End the session in the cluster and in this process. Its locks are free at once."""
-    driver = cluster._node.driver
+    driver = node_of(cluster).driver
     assert isinstance(driver, Driver)
     kernel = driver._kernel
     assert isinstance(kernel, MemberKernel)
@@ -663,7 +663,7 @@ def test_a_caller_that_hangs_before_it_takes_its_grant_loses_it(
     cluster: coordlib.Cluster, has_waited: bool
 ) -> None:
     """For example a task, if its event loop hangs when the lock is granted."""
-    driver = cluster._node.driver
+    driver = node_of(cluster).driver
     first = cluster.lock("a")
     if has_waited:
         first.acquire()

@@ -12,6 +12,7 @@ import pytest
 
 import coordlib
 from coordlib import Put
+from coordlib.api.decisions import all_shards
 from coordlib.errors import (
     FlavourError,
     ForkedError,
@@ -30,11 +31,12 @@ from coordlib.node.request import OpGen, Request
 from coordlib.txn.branches import BranchFailed, BranchHeuristic, Finish, PreparedBranch, Vote
 from coordlib.txn.gtid import BranchName, cluster_tag, join_gtid, resource_tag
 from coordlib.wire.messages import RequestKind
+from tests.api.conftest import node_of
 
 
 def entries(cluster: coordlib.Cluster) -> int:
     """The number of entries in the log."""
-    _, last = commands.decode_reply(cluster._node.run(_ask(Transactions.read.encode())))
+    _, last = commands.decode_reply(node_of(cluster).run(_ask(Transactions.read.encode())))
     assert isinstance(last, int)
     return last
 
@@ -814,7 +816,7 @@ def test_stats_count_branches_in_doubt(cluster: coordlib.Cluster) -> None:
     here = cluster.stats()["transactions_here"]
     assert here["in_doubt"] == 1
     assert here["in_doubt_oldest_ms"] >= 3000
-    assert commands.decode_reply(cluster._node.run(_resolve(gtid)))[0] == TxStatus.ABORTED
+    assert commands.decode_reply(all_shards(cluster._node).run(_resolve(gtid)))[0] == TxStatus.ABORTED
     cluster._coordinator.recover()
     here = cluster.stats()["transactions_here"]
     assert (here["in_doubt"], here["in_doubt_oldest_ms"]) == (0, 0)

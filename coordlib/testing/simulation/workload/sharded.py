@@ -2,6 +2,7 @@
 
 * A name is on one shard, whoever asks, and also if that process has only just started.
 * Names with one tag work together: a lock guards a map, and a transaction writes a map and a stream.
+* A subscription returns the events of all shards once and in order, and another one goes on after any of them.
 * An atomic step with two tags is refused.
 * A transaction has one outcome in its shard and in a database, although recovery does not know the shard.
 """
@@ -114,6 +115,21 @@ class Shop:
             self._working.append(process)
             threading.Thread(target=repeat).start()
 
+        threading.Thread(target=self._follow, args=(cluster,), daemon=True).start()
+
+    def _follow(self, cluster: Cluster, count: int = -1) -> None:
+        """Read so many events, or for ever."""
+        versions: Counter[str] = Counter()
+        events = cluster.subscribe(after=0)
+        while versions.total() != count:
+            event = next(events)
+            versions[event.stream] += 1
+            if event.version != versions[event.stream]:
+                self.broken("subscription", f"{event} came instead of version {versions[event.stream]}")
+            if event.version % 2:
+                events.close()
+                events = cluster.subscribe(after=event.position)
+
     def _put(self, cluster: Cluster, tag: str) -> None:
         site = self._site
         value = site.new_value(tag, "a put")
@@ -190,6 +206,7 @@ class Shop:
                 self._in_streams = [
                     event.data["order"] for tag in TAGS for event in cluster.stream(f"{tag}-events").read()
                 ]
+                self._follow(cluster, len(self._in_streams))
                 self.is_read = True
 
     def judge(self) -> Verdict:
