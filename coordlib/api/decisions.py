@@ -63,6 +63,8 @@ _MERGES: Final[dict[tuple[int, int], Callable[[Replies], list[Any]]]] = {
     (RequestKind.QUERY, Transactions.clock.number): _highest,
     (RequestKind.QUERY, Transactions.listing.number): _listing,
 }
+# A body begins with one byte for its array, and two for these numbers. The rest may have megabytes.
+_BY_HEAD: Final = {(kind, cbor.encode(number)): merge for (kind, number), merge in _MERGES.items()}
 
 
 class _AllShards(Shard):
@@ -78,7 +80,7 @@ class _AllShards(Shard):
     def send(self, request: Request) -> None:
         merge = None
         if request.kind in (RequestKind.COMMAND, RequestKind.QUERY) and self.root.shard_count > 1:
-            merge = _MERGES.get((request.kind, cbor.decode(request.body)[0]))
+            merge = _BY_HEAD.get((request.kind, request.body[1:3]))
         if merge is not None:
             _ask_all(self.root.shards, request, merge)
         elif request.kind != RequestKind.CALL and isinstance(decider := self._decider(), Shard):
