@@ -759,13 +759,18 @@ def test_a_last_resource_decides_for_the_others(
     assert (local.rows, second.rows) == (["row"], [])
 
 
+def all_entries(cluster: coordlib.Cluster) -> int:
+    return sum(shard.driver.stats()["applied_index"] for shard in cluster._node.shards)
+
+
 def test_stats_count_the_outcomes_of_transactions(
     cluster: coordlib.Cluster, stores: tuple[Store, Store]
 ) -> None:
     """Also the kinds of commit, the log entries, and the time of each phase."""
     orders, billing = stores
     stock = cluster.map("stock")
-    before = entries(cluster)
+    shards = len(cluster._node.shards)
+    before = all_entries(cluster)
     with cluster.transaction():
         stock["a"] = 1
     with cluster.transaction() as tx:
@@ -800,8 +805,8 @@ def test_stats_count_the_outcomes_of_transactions(
     }
     assert set(times) == {"apply_ms", "decide_ms", "prepare_ms", "rollback_ms"}
     assert all(time >= 0 for time in times.values())
-    # The other thread's put is an entry, too, and perhaps a `forget`.
-    assert entries(cluster) - before - lazy in (4, 5)
+    # The other thread's put is an entry, too, and perhaps a `forget` in each shard.
+    assert 4 <= all_entries(cluster) - before - lazy * shards <= 4 + shards
     assert (here["in_doubt"], here["in_doubt_oldest_ms"], here["live"]) == (0, 0, 0)
 
 
