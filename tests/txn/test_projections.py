@@ -9,6 +9,7 @@ import psycopg
 import pymysql
 import pytest
 
+from coordlib.api.positions import join
 from coordlib.api.projections import DatabaseView, Mark
 from coordlib.errors import ConditionFailed, UsageError
 from coordlib.testing.databases import MariaDBServer, PostgreSQLServer
@@ -65,3 +66,15 @@ def test_a_connection_that_commits_by_itself_is_refused(connect: Any) -> None:
         for _ in range(2):
             with pytest.raises(UsageError, match="autocommit"):
                 view.prepare()
+
+
+def test_the_mark_has_a_row_for_each_shard(connect: Any) -> None:
+    first, second = Mark(join([0, 0, 2])), Mark(join([1, 0, 3]))
+    with closing(DatabaseView("shards", connect())) as view:
+        view.prepare()
+        view.advance(Mark(), first, id, NO_GRANT)
+        with pytest.raises(ConditionFailed):
+            view.advance(Mark(), first, id, NO_GRANT)
+        assert view.read() == first
+        view.advance(first, second, id, NO_GRANT)
+        assert view.read() == second
