@@ -49,3 +49,20 @@ def test_a_client_counts_with_the_drift_it_was_given(given: dict[str, float], pe
     driver = make_driver()
     assert isinstance(driver, ClientDriver)
     assert driver._settings.timing.drift_percent == percent
+
+
+@pytest.mark.parametrize(
+    ("variables", "words"),
+    [
+        ({"COORDLIB_DATA_DIR": "data"}, "coordlib move"),
+        ({"COORDLIB_MEMBERS": f"a={ENDPOINT}"}, "only tells the endpoint of this member"),
+        ({"COORDLIB_NODE": "a/b"}, "node must be"),
+        ({"COORDLIB_LOG": "redis://host"}, "log must look like"),
+        ({"COORDLIB_SHARDS": "2"}, "shards"),
+    ],
+)
+def test_a_log_in_etcd_needs_three_settings_and_excludes_some(variables: dict[str, str], words: str) -> None:
+    needed = {"COORDLIB_CLUSTER": "shop", "COORDLIB_SECRET": SECRET, "COORDLIB_LOG": "etcd://127.0.0.1"}
+    coordlib.Cluster.from_env(needed)
+    with pytest.raises(coordlib.ConfigError, match=words):
+        coordlib.Cluster.from_env(needed | variables)

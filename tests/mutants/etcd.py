@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordlib.testing.simulation.plan import ETCD_LAST_DIGIT
+from coordlib.testing.simulation.plan import ETCD_SEEDS
 from tests.mutants.patching import Mutant, replace
 
 __all__ = ["MUTANTS"]
@@ -13,7 +13,7 @@ _KEEPS_DATA = "the simulated etcd of a seed loses and changes no data"
 
 def _mutant(name: str, bug: str, target: str, old: str, new: str, unseen: str = "") -> Mutant:
     edit = replace(f"coordlib.node.{target}", old, new)
-    return Mutant(f"etcd-{name}", bug, (edit,), _TESTS, unseen, seeds=(ETCD_LAST_DIGIT, 10))
+    return Mutant(f"etcd-{name}", bug, (edit,), _TESTS, unseen, seeds=(ETCD_SEEDS.start, ETCD_SEEDS.step))
 
 
 MUTANTS = (

@@ -13,9 +13,12 @@ from coordlib.api.locks import _LockBase
 from coordlib.api.maps import _MapBase
 from coordlib.api.operating import transfer_gen
 from coordlib.config import Tuning
-from coordlib.errors import StorageCorrupt, UsageError
+from coordlib.errors import StorageCorrupt, UpgradeNeeded, UsageError
+from coordlib.machine.locks import Locks
 from coordlib.machine.members import Members
 from coordlib.machine.streams import Streams
+from coordlib.machine.transactions import Transactions
+from coordlib.machine.versions import FIRST_FEATURES
 from coordlib.node.etcd.keyring import Keyring
 from coordlib.node.etcd.layout import CLOSED, CLUSTER, LEADER, RECORDS, TAIL, record_key
 from coordlib.node.etcd.records import Backlog, Records
@@ -156,12 +159,30 @@ def test_streams_and_changes_of_members_are_refused_in_words(fleet: Fleet) -> No
     member = fleet.launch()
     for kind, body, words in (
         (RequestKind.COMMAND, Streams.delete.encode(b"orders"), "streams need members with disks"),
+        (
+            RequestKind.COMMAND,
+            Transactions.decide.encode(b"", conditions=[Streams.is_at.part(b"orders", 1)]),
+            "streams need members with disks",
+        ),
         (RequestKind.QUERY, Streams.span.encode(), "streams need members with disks"),
         (RequestKind.LOCAL_QUERY, Streams.feed.encode(0), "streams need members with disks"),
         (RequestKind.COMMAND, Members.request.encode((), ["n1"], (), ()), "Start or stop a process"),
     ):
         with pytest.raises(UsageError, match=words):
             fleet.do(member, ask_gen(member, kind, body))
+
+
+def test_a_command_is_refused_while_an_older_member_runs(fleet: Fleet) -> None:
+    leader, older = fleet.launch(), fleet.launch()
+    profiles = older.kernel.profiles
+    profiles.own = profiles.own._replace(features=FIRST_FEATURES)
+    profiles.set_fit(False)  # so that it tells the leader
+    fleet.run(1000)
+    with pytest.raises(UpgradeNeeded, match=older.name):
+        leader.service.check_known(Locks.tidy.encode())
+    fleet.close(older)
+    fleet.run(1000)
+    leader.service.check_known(Locks.tidy.encode())
 
 
 # -- sizes
@@ -173,6 +194,10 @@ def test_writes_that_come_together_are_one_transaction(fleet: Fleet) -> None:
     puts = [member.start_operation(_MapBase(member, "map")._put_gen(str(n), n, None)) for n in range(64)]
     fleet.until(lambda: all(put.is_done for put in puts))
     assert fleet.etcd.revision == revision + 1
+    member.start_operation(_MapBase(member, "map")._put_gen("first of the next batch", 1, None))
+    fleet.run(0)
+    fleet.put(member, 1)
+    assert fleet.etcd.revision == revision + 2
 
 
 def test_a_large_entry_is_written_in_pieces_and_counts_only_when_complete(fleet: Fleet) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
+from coordlib import cbor
 from coordlib.config import MemberSettings
 from coordlib.errors import UsageError
 from coordlib.eventual.replica import Replica
@@ -12,6 +13,7 @@ from coordlib.machine.commands import COMMANDS, CONDITIONS, WRITES
 from coordlib.machine.limits import Limits
 from coordlib.machine.members import Members
 from coordlib.machine.streams import Streams
+from coordlib.machine.transactions import Transactions
 from coordlib.machine.versions import needed_features
 from coordlib.node.etcd.keyring import Keyring
 from coordlib.node.etcd.log import EtcdLog
@@ -36,6 +38,10 @@ _REFUSED: Final = {
     for declared in table.values()
     if declared.kind in _REFUSALS
 }
+_ALLOWED: Final = {number for number in COMMANDS if (0, number) not in _REFUSED} - {
+    Transactions.decide.number
+}
+"""Commands that need no closer look."""
 
 
 class EtcdKernel(MemberKernel):
@@ -100,9 +106,11 @@ class EtcdKernel(MemberKernel):
         return self._keyring.cluster_uuid
 
     def _check_command(self, command: bytes) -> None:
-        for feature in needed_features(command, self.group.machine.limits):
-            if feature in _REFUSED:
-                raise UsageError(_REFUSED[feature])
+        number = cbor.read(command)[0]  # or a guard
+        if type(number) is not int or number not in _ALLOWED:
+            for feature in needed_features(command, self.group.machine.limits):
+                if feature in _REFUSED:
+                    raise UsageError(_REFUSED[feature])
         self.profiles.check_known(self.group.machine, command)
 
     def _met(self, name: str) -> None:

@@ -72,7 +72,7 @@ LEASE_SECONDS_MIN: Final = 2
 """With its default settings, etcd gives no shorter lease."""
 
 LOOK_MS: Final = 500
-BUSY_LOOK_MS: Final = 100
+BUSY_LOOK_MS: Final = 250
 """While the log grows, a follower looks so often. It watches the records only if somebody waits for news: that costs more."""
 
 RECORDS_READ_MIN: Final = 8
@@ -267,7 +267,8 @@ class EtcdLog:
             self.transfer_leadership(missed[self.term % len(missed)])
 
     def tick(self, now: int) -> None:
-        """Do nothing: `advance` takes the replies before it looks at the time."""
+        """Only note the time: `advance` takes the replies before anything is due."""
+        self._now = now
 
     def advance(self, now: int) -> bool:
         """
@@ -314,8 +315,10 @@ class EtcdLog:
     # -- the log: one request at a time --------------------------------------------------------------------
 
     def _log_due_ms(self) -> int:
+        if self._backlog:
+            return self._backlog.due_ms(self._now)
         if self.is_leader:
-            has_work = bool(self._backlog) or self._may_resign
+            has_work = self._may_resign
         elif self._must_load or len(self.committed) > self._settings.tuning.committed_entries_max:
             return NEVER
         else:

@@ -8,6 +8,7 @@ Disk: a record is [position before it, term, piece, is it the last piece]. The p
 from __future__ import annotations
 
 from collections import deque
+from typing import Final
 
 from coordlib import cbor
 from coordlib.node.etcd.keyring import Keyring
@@ -15,6 +16,8 @@ from coordlib.node.etcd.layout import Position, cut, record_key
 from coordlib.raft.messages import Entry, EntryKind
 
 __all__ = ["Backlog", "Records"]
+
+GATHER_MS: Final = 2  # about the time of one transaction
 
 
 class Records:
@@ -88,13 +91,20 @@ class Backlog:
 
     def __init__(self, index: int, piece_size_bytes: int) -> None:
         self.last_index = self.sent_index = index
-        self.size_bytes = 0
+        self.size_bytes = self._batch_count = self._due_ms = 0
         self._piece_size_bytes = piece_size_bytes
         self._entries: deque[bytes] = deque()
         self._pieces: deque[tuple[bytes, bool]] = deque()
 
     def __bool__(self) -> bool:
         return bool(self._entries or self._pieces)
+
+    def due_ms(self, now: int) -> int:
+        """When to write. After a large batch, the first entry waits a moment for those of the other callers."""
+        if self._pieces or len(self._entries) >= self._batch_count // 4:
+            return 0
+        self._due_ms = self._due_ms or now + GATHER_MS
+        return self._due_ms
 
     def add(self, data: bytes) -> int:
         """Returns the index."""
@@ -113,6 +123,7 @@ class Backlog:
                 size_bytes += len(batch[-1])
             self._pieces += cut(cbor.encode((self.sent_index + 1, batch)), self._piece_size_bytes)
             self.sent_index += len(batch)
+            self._batch_count, self._due_ms = len(batch), 0
             self.size_bytes -= size_bytes
         return self._pieces[0]
 

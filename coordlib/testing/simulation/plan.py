@@ -38,7 +38,7 @@ SHARDED_EVERY = 20  # seeds 10, 30, 50 and so on have shards
 SEPARATE_FOUNDERS_SHARE = 0.1
 OPEN_SNAPSHOTS_SHARE = 0.15
 OPERATOR_SHARE = 0.2
-ETCD_LAST_DIGIT = 7  # of the seeds whose log is in etcd
+ETCD_SEEDS: Final = range(17, 1 << 64, 20)  # their log is in etcd
 ETCD_FAULTS = 8
 RARE_FAULTS: Final = {"mute_leaders": (0.2, 1), "return_leader": (0.2, 4)}
 """
@@ -222,7 +222,7 @@ def draw_plan(seed: int) -> Plan:
         return _add_shards(Choices(seed).stream("shards"), plan)
     plan = _keep_snapshots_open(Choices(seed).stream("open snapshots"), plan)
     plan = _add_rare_faults(Choices(seed).stream("rare faults"), plan)
-    if seed % 10 == ETCD_LAST_DIGIT:
+    if seed in ETCD_SEEDS:
         return _move_to_etcd(Choices(seed).stream("etcd plan"), plan)
     plan = _add_operator(Choices(seed).stream("has operator"), plan)
     return _separate_founders(Choices(seed).stream("founders"), plan)
