@@ -93,6 +93,8 @@ class RaftLog:
             RaftConfig(
                 node_id=membership.node_id,
                 heartbeat_ticks=timing.heartbeat_ms,
+                # Two intervals can also pass after an AppendEntries, so no follower waits longer than that.
+                idle_heartbeat_ticks=min(2 * timing.heartbeat_ms, timing.election_ms_min // 3),
                 election_ticks_min=timing.election_ms_min,
                 election_ticks_max=timing.election_ms_max,
                 reads_by_lease=reads_by_lease,

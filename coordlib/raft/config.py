@@ -20,6 +20,7 @@ class RaftConfig:
 
     node_id: str
     heartbeat_ticks: int = 50
+    idle_heartbeat_ticks: int = 0  # the longer interval while the leader sends nothing else; 0: none
     election_ticks_min: int = 300
     election_ticks_max: int = 600
     append_size_bytes_max: int = 1 << 20  # of one AppendEntries; a larger entry travels alone

@@ -306,6 +306,8 @@ class Leader:
         """Tell the commit index to the followers that have not heard of it by an AppendEntries."""
         notice_index = self._notice_index
         for progress in self.tracker.peers:
+            if progress.is_spare and self._batch_at and progress.next <= self._log.last_index:
+                continue  # its next batch tells it
             if progress.commit_sent < min(notice_index, progress.match):
                 progress.is_notice_due = self.is_send_due = True
         self._notice_at = 0
@@ -462,7 +464,7 @@ class Leader:
         """Send heartbeats and commit notices that are due, end a transfer, confirm reads by lease."""
         config, reads = self._config, self._reads
         if now >= self._heartbeat_at:
-            self._heartbeat_at = now + config.heartbeat_ticks
+            self._heartbeat_at = now + self._heartbeat_interval(now)
             self._start_round()
             for progress in self.tracker.peers:
                 # An AppendEntries that was answered in this interval stands for a heartbeat.
@@ -486,6 +488,14 @@ class Leader:
                 self.transfer_target = ""
         if config.reads_by_lease and reads.waiting and self._is_lease_valid(now):
             reads.confirm_by_lease(self._log.commit_index)
+
+    def _heartbeat_interval(self, now: int) -> int:
+        """The time until the next heartbeats. It is longer if all followers have everything, and get a heartbeat now."""
+        config = self._config
+        for progress in self.tracker.peers:
+            if progress.match < self._log.last_index or now - progress.sent_at < config.heartbeat_ticks:
+                return config.heartbeat_ticks
+        return config.idle_heartbeat_ticks or config.heartbeat_ticks
 
     def _is_lease_valid(self, now: int) -> bool:
         if not self.is_open or self.transfer_target:

@@ -58,6 +58,7 @@ class Simulation:
             "append_entries_max": rng.choice((1, 3, 1024)),
             "inflight_messages_max": rng.choice((1, 4, 64)),
             "commit_notice_ticks": rng.choice((0, 5)),
+            "idle_heartbeat_ticks": rng.choice((0, 10)),
             "spare_batch_ticks": rng.choice((0, 5)),
             "committed_entries_max": rng.choice((2, 4096)),
             "uncommitted_size_bytes_max": rng.choice((400, 1 << 20)),
