@@ -12,14 +12,19 @@ from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 from time import monotonic, sleep, strftime
-from typing import Any
+from typing import Any, Final
 
 from benchmarks.figures import machine
-from benchmarks.peers.report import PAGES, Report
+from benchmarks.peers.report import ABSOLUTE_GOALS, PAGES, RATIO_GOALS, Report
 from benchmarks.peers.rows import ROWS, Measurement
 from benchmarks.peers.systems import SYSTEMS, Running, System
 from benchmarks.processes import ROOT
 from coordlib.compiled import is_compiled
+
+GOAL_SYSTEMS: Final = ["coordlib", "client", "etcd"]
+GOAL_ROWS: Final = [*(row for _, row, _ in RATIO_GOALS), *ABSOLUTE_GOALS]
+GOAL_TURNS: Final = 2
+"""The systems measure these rows so often again, in turns: the speed of a machine drifts."""
 
 
 def _busy_percent() -> int:
@@ -83,7 +88,10 @@ def main() -> int:
         "--dir", default="/var/tmp", help="directory for the logs; decides which disk is measured"
     )
     parser.add_argument("--json", type=Path, help="also write the results to this file")
+    parser.add_argument("--goals", type=Path, metavar="PLOT", help="only the goals against etcd, with a plot")
     options = parser.parse_args()
+    if options.goals:
+        options.systems, options.rows = GOAL_SYSTEMS, GOAL_ROWS
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers are stopped
     effort = {"rounds": 1, "seconds": 0.25} if options.quick else {"rounds": 3, "seconds": 0.4}
     results: dict[str, Any] = {"date": strftime("%Y-%m-%d"), "machine": _machine(), **effort, "systems": {}}
@@ -100,6 +108,11 @@ def main() -> int:
             continue
         results["systems"][name] = {"versions": versions, "rows": rows}
         print(f"measured in {monotonic() - began:.0f} s")
+    has_goals = set(GOAL_SYSTEMS) <= results["systems"].keys() and set(GOAL_ROWS) <= set(options.rows)
+    for name in GOAL_SYSTEMS * GOAL_TURNS if has_goals and not options.quick else ():
+        known = results["systems"][name]["rows"]
+        for row, more in measure(SYSTEMS[name], GOAL_ROWS, options.dir, **effort).items():
+            known[row] = None if more is None or known[row] is None else known[row] + more
     report = Report(results)
     print(
         "",
@@ -115,6 +128,9 @@ def main() -> int:
     if list(results["systems"]) == list(SYSTEMS) and options.rows == list(ROWS) and not options.quick:
         report.publish(ROOT)
         print(f"\nUpdated {', '.join(PAGES)} and docs/assets.")
+    elif options.goals and has_goals:
+        report.save(report.plot_goals, options.goals)
+        print(f"\nThe plot is {options.goals}")
     else:
         print("\nThe run was not complete, so the documentation keeps its figures.")
     return 0 if list(results["systems"]) == options.systems else 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
@@ -158,15 +158,21 @@ class Report:
         (root / RESULTS).write_text(json.dumps(self._results, indent=1) + "\n")
         for name in PAGES:
             (root / name).write_text(self.fill((root / name).read_text("utf-8")), "utf-8")
+        for name, draw in (("comparison", self._plot_rows), ("goals", self.plot_goals)):
+            self.save(draw, (root / RESULTS).with_name(f"{name}.svg"))
+
+    def save(self, draw: Callable[[Any], Any], path: Path) -> None:
+        """Write a plot."""
         pyplot = import_module("matplotlib.pyplot")
         pyplot.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "coordlib", "font.size": 9})
-        for name, figure in (("comparison", self._plot_rows(pyplot)), ("goals", self._plot_goals(pyplot))):
-            for axes in figure.axes:
-                axes.invert_yaxis()
-                axes.spines[["top", "right", "bottom"]].set_visible(False)
-                axes.set_xticks([])
-                axes.margins(x=0.25)
-            figure.savefig((root / RESULTS).with_name(f"{name}.svg"), metadata={"Date": None})
+        figure = draw(pyplot)
+        for axes in figure.axes:
+            axes.invert_yaxis()
+            axes.spines[["top", "right", "bottom"]].set_visible(False)
+            axes.set_xticks([])
+            axes.margins(x=0.25)
+        path.parent.mkdir(exist_ok=True)
+        figure.savefig(path, metadata={"Date": None})
 
     def _plot_rows(self, pyplot: Any) -> Any:
         lines = (len(self._rows) + 1) // 2
@@ -183,7 +189,7 @@ class Report:
             axes.set_title(ROWS[row].title + hint, loc="left", fontsize=9, fontweight="bold", x=-0.2)
         return figure
 
-    def _plot_goals(self, pyplot: Any) -> Any:
+    def plot_goals(self, pyplot: Any) -> Any:
         titles, _, _, ratios, goals = zip(*self._ratio_goals(), strict=True)
         figure, axes = pyplot.subplots(figsize=(8, 2.6), layout="constrained")
         colours = [_TEAL if ratio <= goal else _ORANGE for ratio, goal in zip(ratios, goals, strict=True)]
