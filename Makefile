@@ -19,17 +19,18 @@ RUN := $(RUN_$(CORE))
 LOG ?=
 WITH_LOG := $(if $(LOG),--log $(LOG))
 
-# SHARDS=4 runs demo or kill9 with so many shards.
-SHARDS ?= 1
+# SHARDS=4 runs demo, test or kill9 with so many shards.
+SHARDS ?=
+WITH_SHARDS := $(if $(SHARDS),--shards $(SHARDS))
 
 # DB=postgres or DB=mariadb: the demo also starts database servers, from installed binaries.
 DB ?=
 demo: $(STAMP)
-	@$(PY) -m coordlib.cli demo --shards $(SHARDS) $(WITH_LOG) $(if $(DB),--db $(DB))
+	@$(PY) -m coordlib.cli demo $(WITH_SHARDS) $(WITH_LOG) $(if $(DB),--db $(DB))
 
 # Uses all processors. `.venv/bin/pytest` runs the same tests one after another.
 test: $(CORE)
-	$(RUN) -m pytest --numprocesses auto --dist worksteal -m "not slow" $(if $(LOG),-p tests.$(LOG).plugin tests/api) $(if $(SHARDS),--shards $(SHARDS) tests/api tests/contrib) $(ARGS)
+	$(RUN) -m pytest --numprocesses auto --dist worksteal -m "not slow" $(if $(LOG),-p tests.$(LOG).plugin tests/api) $(if $(SHARDS),$(WITH_SHARDS) tests/api tests/contrib) $(ARGS)
 
 # The tests that take many seconds each: real servers, browsers and upgrades.
 test-slow: $(CORE)
@@ -46,9 +47,11 @@ docs: $(STAMP)
 	NO_MKDOCS_2_WARNING=1 $(PY) -m mkdocs build --strict
 	@echo "Open build/site/index.html"
 
+# Ends with the goals against etcd, which must be installed: a table, and the plot build/goals.svg.
 bench: $(CORE)
-	$(PY) -m pip install --quiet --disable-pip-version-check -e '.[bench]'
+	$(PY) -m pip install --quiet --disable-pip-version-check -e '.[bench,bench-peers]'
 	$(RUN) benchmarks/run.py
+	$(RUN) -m benchmarks.peers --goals "$(CURDIR)/build/goals.svg"
 
 # Compares with installed etcd, ZooKeeper and Redis, and with PySyncObj. Updates the figures in README.md and docs/.
 # For a part of it: ARGS="--quick --systems coordlib etcd --rows lock".
@@ -63,11 +66,11 @@ simulate: $(CORE)
 	$(RUN) -m coordlib.testing.simulation --seeds $(SEEDS) --twice $(TWICE)
 
 # Do the tests find planted bugs? Takes an hour on two cores. See docs/planted-bugs.md.
-mutants: $(STAMP)
-	$(PY) -m tests.mutants
+mutants: $(CORE)
+	$(RUN) -m tests.mutants $(ARGS)
 
 kill9: $(STAMP)
-	$(PY) benchmarks/kill9.py --shards $(SHARDS) $(WITH_LOG)
+	$(PY) benchmarks/kill9.py $(WITH_SHARDS) $(WITH_LOG)
 
 # Eight real processes mint IDS ids while they are closed, killed, stopped and forked. No id may occur twice.
 IDS ?= 100000000
@@ -105,6 +108,7 @@ compiled: wheels
 	$(PY) -m zipfile --extract dist/*-cp3*.whl build/wheel
 	cp -R coordlib transports tests benchmarks examples pyproject.toml build/compiled
 	cp -R build/wheel/coordlib build/wheel/*.so build/compiled
+	cp -R build/wheel/coordlib_zmq build/compiled/transports
 	cd build/compiled && ln -s ../../docs ../../*.md ../../mkdocs.yml ../../Makefile ../../.ci .
 
 # The stamp is written last, so that an interrupted installation starts again.

@@ -17,6 +17,8 @@ from setuptools import setup
 from mypyc.build import mypycify
 
 modules = mypycify(sys.argv[1:], group_name="coordlib", opt_level="2", debug_level="0")
+# Without this, each call between compiled functions goes through a table, and none is inlined.
+modules[0].extra_compile_args = [*modules[0].extra_compile_args, "-fno-semantic-interposition", "-fno-plt"]
 setup(packages=[], ext_modules=modules, script_args=["--quiet", "build_ext", "--inplace"])
 """
 
@@ -28,10 +30,13 @@ class CompileCore(BuildHookInterface):
         self._folder = TemporaryDirectory()
         copy = Path(self._folder.name)
         shutil.copytree(Path(self.root, "coordlib"), copy / "coordlib")
-        files = [f"coordlib/{name}.py" for name in self.config["modules"]]
+        shutil.copytree(Path(self.root, "transports", "coordlib_zmq"), copy / "coordlib_zmq")
+        files = [
+            f"{package}/{name}.py" for package, names in self.config["modules"].items() for name in names
+        ]
         options = ["--follow-imports=silent", "--ignore-missing-imports"]  # extras need not be installed
         subprocess.run([sys.executable, "-c", SETUP, *options, *files], cwd=copy, check=True)
-        for path in [*copy.glob("*.so"), *copy.glob("coordlib/**/*.so")]:
+        for path in [*copy.glob("*.so"), *copy.glob("coordlib*/**/*.so")]:
             build_data["force_include"][str(path)] = str(path.relative_to(copy))
         build_data.update(infer_tag=True, pure_python=False)
 

@@ -13,8 +13,8 @@ import sys
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Awaitable, Callable
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
 
 from coordlib.api.base import AnyPart, NodeDriver, Part, Runner
@@ -22,7 +22,16 @@ from coordlib.api.grants import Grant, GrantCallbacks
 from coordlib.config import ClientSettings, milliseconds
 from coordlib.errors import ClusterClosed, CoordError, ForkedError, NoQuorum, StorageFailed, UsageError
 from coordlib.node.driver import Driver, monotonic_ms
-from coordlib.node.request import Instrument, OpGen, Request, SessionState, run, start, wake_all
+from coordlib.node.request import (
+    Instrument,
+    OpGen,
+    Request,
+    RequestDriver,
+    SessionState,
+    run,
+    start,
+    wake_all,
+)
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -218,10 +227,8 @@ class ClusterNode:
         return result
 
     async def arun(self, operation: OpGen[T]) -> T:
-        from coordlib.node.tasks import arun  # a program without tasks does not load it
-
         self.enter_loop()
-        return await arun(self.driver, self.measured(operation))
+        return await _task_runner()(self.driver, self.measured(operation))
 
     def enter_loop(self) -> None:
         """Note the running event loop, if there is one, for the services."""
@@ -444,3 +451,10 @@ def _at_exit(close: Callable[[None], None]) -> Callable[[], object]:
     from multiprocessing.util import Finalize  # a child of it does not call the functions of `atexit`
 
     return Finalize(None, close, (None,), exitpriority=-1).cancel
+
+
+@cache
+def _task_runner() -> Callable[[RequestDriver, OpGen[T]], Awaitable[T]]:
+    from coordlib.node.tasks import arun  # a program without tasks does not load it
+
+    return arun

@@ -125,6 +125,8 @@ _LASTS: Final = Ending(None, False)
 
 
 def _ending(ttl: float | None, ephemeral: bool) -> Ending:
+    if ttl is None and not ephemeral:
+        return _LASTS
     return Ending(None if ttl is None else milliseconds(ttl, "ttl", high=10**12), bool(ephemeral))
 
 

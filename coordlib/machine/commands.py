@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import (
     Annotated,
     Any,
@@ -36,6 +37,7 @@ from typing import (
 
 from coordlib import errors
 from coordlib.cbor import MALFORMED, CBORError, encode, read
+from coordlib.compiled import mypyc_attr
 from coordlib.errors import (
     CoordError,
     FatalError,
@@ -47,12 +49,14 @@ from coordlib.errors import (
 from coordlib.machine.limits import Limits, exceeded
 
 
+@mypyc_attr(native_class=False)
 class StaleRequest(IndeterminateError):
     """The session has acknowledged the reply to this request before. The request was not executed again."""
 
     code = "stale-request"
 
 
+@mypyc_attr(native_class=False)
 class UnknownCommand(FatalError):
     """The log holds a command of a newer version. It was not applied. Upgrade this member, then restart it."""
 
@@ -232,6 +236,7 @@ Topics: TypeAlias = dict[object, KeyRange | None]
 """What a caller waits for: topic -> which of its keys. None: any change."""
 
 
+@mypyc_attr(native_class=False)
 class Declared(Generic[P, R]):
     """
     A function of a kind of state that can be asked for by its number.
@@ -262,16 +267,17 @@ class Declared(Generic[P, R]):
 
     def part(self, *args: P.args, **kwargs: P.kwargs) -> Part:
         """Number and arguments, as part of a transaction."""
+        if len(args) == len(self.checks):
+            return (self.number, *args)
         values = {**self._defaults, **kwargs}
         return (self.number, *args, *[values[name] for name in self._names[len(args) :]])
 
     def encode(self, *args: P.args, **kwargs: P.kwargs) -> bytes:
         """Number and arguments as bytes."""
-        if len(args) == len(self.checks):
-            return encode((self.number, *args))
         return encode(self.part(*args, **kwargs))
 
 
+@mypyc_attr(native_class=False)
 class Command(Declared[P, Reply]):
     """
     Changes state.
@@ -297,6 +303,7 @@ class Command(Declared[P, Reply]):
         return function
 
 
+@mypyc_attr(native_class=False)
 class Query(Declared[P, Reply]):
     """
     Reads. Changes nothing that is replicated.
@@ -374,7 +381,7 @@ def write(number: int) -> Callable[[Callable[Concatenate[K, Any, P], None]], Dec
     return declare
 
 
-def _declared(items: Any, known: Mapping[int, D], limits: Limits) -> D:
+def _declared(known: dict[int, D], items: Any, limits: Limits) -> D:
     """What is declared with the number that `items` begin with. Checks the arguments that follow."""
     if type(items) is not list or not items or type(items[0]) is not int:
         raise malformed("not an array that begins with a number")
@@ -385,14 +392,17 @@ def _declared(items: Any, known: Mapping[int, D], limits: Limits) -> D:
         )
     if len(items) != len(declared.checks) + 1:
         raise malformed(f"{len(declared.checks)} arguments expected, {len(items) - 1} given")
-    for check, value in zip(declared.checks, items[1:], strict=True):
-        check(value, limits)
+    for place, check in enumerate(declared.checks):
+        check(items[place + 1], limits)
     return declared
 
 
-ConditionPart: TypeAlias = Annotated[Part, lambda value, limits: _declared(value, CONDITIONS, limits)]
-WritePart: TypeAlias = Annotated[Part, lambda value, limits: _declared(value, WRITES, limits)]
-QueryPart: TypeAlias = Annotated[Part, lambda value, limits: _declared(value, QUERIES, limits)]
+_check_condition = partial(_declared, CONDITIONS)
+_check_write = partial(_declared, WRITES)
+_check_query = partial(_declared, QUERIES)
+ConditionPart: TypeAlias = Annotated[Part, _check_condition]
+WritePart: TypeAlias = Annotated[Part, _check_write]
+QueryPart: TypeAlias = Annotated[Part, _check_query]
 
 # --- bytes of commands and queries ------------------------------------------------------------------------
 
@@ -426,7 +436,7 @@ def decode_command(data: bytes, limits: Limits) -> tuple[Command[...], list[Any]
     if type(items) is list and items and type(items[0]) is list:
         _check_guard(items[0], limits)
         guard = tuple(items.pop(0))
-    declared = _declared(items, COMMANDS, limits)
+    declared = _declared(COMMANDS, items, limits)
     return declared, items[1:], guard
 
 
@@ -436,7 +446,7 @@ def decode_query(data: bytes, limits: Limits) -> tuple[Query[...], list[Any]]:
     """
     items = _read(data)
     try:
-        return _declared(items, QUERIES, limits), items[1:]
+        return _declared(QUERIES, items, limits), items[1:]
     except UnknownCommand as error:
         # It is not in the log: the node answers and goes on.
         raise RemoteProtocolError(error.message, **error.details) from error

@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Any, Final, Protocol, cast
 
+from coordlib.compiled import mypyc_attr
 from coordlib.errors import AuthenticationError, CoordError, LocalProtocolError, ProtocolError
 from coordlib.node.effects import LogEvent, Redirect
 from coordlib.transport.base import (
@@ -100,6 +101,7 @@ class MemberListener(PeerListener, Protocol):
     def client_gone(self, route: bytes, unsent: Sequence[tuple[int, Any]]) -> None: ...
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class Links:
     """
     Args:
@@ -108,6 +110,7 @@ class Links:
     Attributes:
         deadline: When `tick` must be called at the latest.
         problems: Peer or endpoint -> why there is no connection, for people.
+        on_send: Sees the messages to each peer: for the simulator.
     """
 
     def __init__(
@@ -140,6 +143,7 @@ class Links:
         self.events: list[LogEvent] = []
         self.problems: dict[str, str] = {}
         self.counters = Counter(frames_received=0, frames_sent=0, sends_dropped=0)
+        self.on_send: Callable[[str, Sequence[tuple[int, Any]]], None] | None = None
 
     # -- connections ---------------------------------------------------------------------------------------
 
@@ -431,6 +435,8 @@ class Links:
 
     def send(self, name: str, messages: Sequence[tuple[int, Any]], *, is_bulk: bool = False) -> bool:
         """Send to a peer. False: there is no connection, or its queue is full. Callers repeat what matters."""
+        if self.on_send is not None:
+            self.on_send(name, messages)
         connection = (self._bulk if is_bulk else self._control).get(name)
         if connection is None:
             self.counters["sends_dropped"] += 1

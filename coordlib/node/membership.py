@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from coordlib import cbor
 from coordlib.machine.members import VOTER, Seat
@@ -111,7 +111,7 @@ class Membership:
         self._take(Seat(name, "", known.get(name, b"")) for name in self.seats)
         return True
 
-    def learn_endpoints(self, endpoints: Iterable[tuple[str, str]]) -> None:
+    def learn_endpoints(self, endpoints: Iterable[Sequence[str]]) -> None:
         """Take the endpoints of members that this node could not find otherwise."""
         lacking = {name: endpoint for name, endpoint in endpoints if self.endpoints.get(name) == ""}
         if lacking:

@@ -311,7 +311,7 @@ class Success(NamedTuple):
 class Failure(NamedTuple):
     """The outcome of one step of a Together that raised."""
 
-    error: Exception
+    error: Any  # an Exception, which mypyc cannot name here
 
 
 Outcome: TypeAlias = Success | Failure

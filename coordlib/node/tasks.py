@@ -41,7 +41,10 @@ async def arun(driver: RequestDriver, operation: OpGen[T]) -> T:
         finally:
             result = None  # an error would keep this frame alive, which is in its traceback
         try:
-            result = await _perform(driver, step)
+            if isinstance(step, Request) and not step.is_detached:
+                result = await _ask(driver, step)
+            else:
+                result = await _perform(driver, step)
             go_on = operation.send
         except GeneratorExit:
             _abandon(driver, operation)
@@ -84,12 +87,10 @@ def _abandon(driver: RequestDriver, operation: OpGen[Any]) -> None:
 
 
 async def _perform(driver: RequestDriver, step: Step) -> Any:
-    """Carry out one step, and return its result."""
+    """Carry out a step that waits for no reply, and return its result."""
     if isinstance(step, Request):
-        if step.is_detached:
-            driver.submit(step)
-            return b""
-        return await _ask(driver, step)
+        driver.submit(step)
+        return b""
     if isinstance(step, Pause):
         return await asyncio.sleep(step.seconds)
     if isinstance(step, Do):

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 from enum import IntEnum
 
 from coordlib.compiled import mypyc_attr
@@ -64,7 +63,6 @@ class Role(IntEnum):
     LEADER = 3
 
 
-@dataclass(slots=True, eq=False)
 class Ready:
     """
     What the caller is to do now. Hand it to `persisted` when it is durable, in order.
@@ -72,21 +70,22 @@ class Ready:
     `messages` may leave at once, before the disk: they are a leader's, whose term and vote are durable.
     """
 
-    term: int
-    leader: str
-    role: Role
-    is_leadership_changed: bool  # term, leader or role differ from the last Ready's
-    messages: list[tuple[str, RaftMessage]] = field(default_factory=list)
-    hard_state: HardState | None = None
-    entries: Sequence[Entry] = ()
-    snapshot: SnapshotMeta | None = None
-    committed: Sequence[Entry] = ()
-    reads: Sequence[tuple[object, int]] = ()
-    failed_reads: Sequence[object] = ()
-    snapshots_wanted: Sequence[str] = ()
-    _messages_after_write: Sequence[tuple[str, RaftMessage]] = ()
-    _log_rewrites: int = 0
-    _made_at: int = 0
+    def __init__(self, term: int, leader: str, role: Role, is_leadership_changed: bool) -> None:
+        self.term = term
+        self.leader = leader
+        self.role = role
+        self.is_leadership_changed = is_leadership_changed  # since the last Ready
+        self.messages: list[tuple[str, RaftMessage]] = []
+        self.hard_state: HardState | None = None
+        self.entries: Sequence[Entry] = ()
+        self.snapshot: SnapshotMeta | None = None
+        self.committed: Sequence[Entry] = ()
+        self.reads: Sequence[tuple[object, int]] = ()
+        self.failed_reads: Sequence[object] = ()
+        self.snapshots_wanted: Sequence[str] = ()
+        self._messages_after_write: Sequence[tuple[str, RaftMessage]] = ()
+        self._log_rewrites = 0
+        self._made_at = 0
 
     @property
     def must_persist(self) -> bool:
@@ -354,7 +353,7 @@ class RawNode:
         """Take everything that is to be done now; it is not offered again."""
         log, reads, leader = self.log, self._reads, self._as_leader
         reported = (self.term, self.leader, self.role)
-        ready = Ready(*reported, reported != self._reported)
+        ready = Ready(self.term, self.leader, self.role, reported != self._reported)
         self._reported = reported
         if leader is not None:
             if leader.is_open and reads.is_round_due:

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from coordlib import errors
 
-__all__ = ["Edit", "Hits", "Mutant", "PatchError", "apply", "replace", "switch_off_invariants"]
+__all__ = ["Edit", "Hits", "Mutant", "PatchError", "apply", "can_plant", "replace", "switch_off_invariants"]
 
 HIT = "_mutant_hit"
 """A defect's text calls this function where it takes effect. It counts the call and returns its argument."""
@@ -135,6 +135,12 @@ def _compile(edits: list[Edit], module: ModuleType, qualified_name: str) -> Code
     if len(code) != 1:
         raise PatchError(f"{qualified_name} is compiled {len(code)} times")
     return code[0]
+
+
+def can_plant(mutant: Mutant) -> bool:
+    """Whether all of its modules run as Python. Compiled code cannot be changed."""
+    modules = [importlib.import_module(edit.target.partition(":")[0]) for edit in mutant.edits]
+    return all(str(module.__file__).endswith(".py") for module in modules)
 
 
 def prepare(mutant: Mutant) -> list[tuple[FunctionType, CodeType]]:

@@ -32,7 +32,7 @@ from pathlib import Path
 from statistics import median_low
 from typing import Any
 
-from tests.mutants.patching import Mutant
+from tests.mutants.patching import Mutant, can_plant
 from tests.mutants.table import AREAS, KINDS, MUTANTS, kind_of
 from tests.mutants.worker import Finding
 
@@ -314,7 +314,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
             say(f"not run yet: {', '.join(missing)}\n")
         (ROOT / "docs" / "planted-bugs.md").write_text(document(current))
         return 0
-    chosen = [MUTANTS[name] for name in names]
+    chosen = [MUTANTS[name] for name in names if can_plant(MUTANTS[name])]
+    if len(chosen) < len(names):
+        say(f"{len(names) - len(chosen)} defects are in compiled modules, and run only on the pure core\n")
     workers = Workers()
     try:
         return _run(options, chosen, workers, _load(), has_scenarios)

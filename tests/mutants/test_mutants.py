@@ -16,7 +16,7 @@ from coordlib.testing.simulation import (
     model,
 )
 from tests.mutants import patching, runner
-from tests.mutants.patching import HIT, Mutant, PatchError, prepare, replace
+from tests.mutants.patching import HIT, Mutant, PatchError, can_plant, prepare, replace
 from tests.mutants.table import AREAS, INVARIANTS, MUTANTS
 
 ALL = [mutant for mutants in AREAS.values() for mutant in mutants]
@@ -78,8 +78,7 @@ def test_every_global_invariant_is_in_the_table() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", QUICK)
-@pytest.mark.patches_core
+@pytest.mark.parametrize("name", [name for name in QUICK if can_plant(MUTANTS[name])])
 def test_a_defect_is_found_from_outside(name: str) -> None:
     """A few seeds are enough, although `invariant()` is switched off."""
     workers = runner.Workers()

@@ -74,6 +74,8 @@ _POLLIN: Final = int(zmq.POLLIN)
 _POLLOUT: Final = int(zmq.POLLOUT)
 _EVENTS: Final = int(zmq.EVENTS)
 
+_send: Final = zmq.backend.Socket.send  # without the Python wrapper of `zmq.Socket`
+
 _SOCKETS_MAX: Final = 4096  # each connection takes three; libzmq's default is 1023
 _WAIT_SECONDS_MAX: Final = 3600.0
 
@@ -277,7 +279,7 @@ class ZmqTransport:
             raise self._frame_size_error(frame)
         self._dirty[known] = None
         try:
-            known.socket.send(frame, _NOBLOCK)
+            _send(known.socket, frame, _NOBLOCK)
         except zmq.Again:
             return self._send_again(known, frame)
         return True
@@ -295,14 +297,13 @@ class ZmqTransport:
         if not 0 < len(frame) <= self._frame_size_bytes_max:
             raise self._frame_size_error(frame)
         self._dirty[router] = None
-        send = router.socket.send
         try:
-            send(route, _SEND_MORE)
+            _send(router.socket, route, _SEND_MORE)
         except zmq.Again:
             # As in `_send_again`: there may be room that this socket does not know of.
             router.socket.getsockopt(_EVENTS)
             try:
-                send(route, _SEND_MORE)
+                _send(router.socket, route, _SEND_MORE)
             except zmq.ZMQError:
                 self._counters["reply_dropped_full"] += 1
                 return False
@@ -310,7 +311,7 @@ class ZmqTransport:
             self._counters["reply_dropped_gone"] += 1
             return False
         # The route was accepted, so the frame is queued, or dropped with the connection.
-        send(frame, _NOBLOCK)
+        _send(router.socket, frame, _NOBLOCK)
         return True
 
     def has_room(self) -> bool:
@@ -395,7 +396,7 @@ class ZmqTransport:
             self._is_closed = True
             waker, self._waker = self._waker, None
         if self._is_forked or self._pid != os.getpid():
-            _NEVER_FINALIZED.append((self.__dict__.copy(), waker))
+            _NEVER_FINALIZED.append((self, waker))
             return
         if self._context is None:
             return
@@ -431,7 +432,7 @@ class ZmqTransport:
         inodes = self._listener_inodes | set(self._raw_connections)
         if not self._is_closed:
             close_inherited(inodes, self._is_ours)
-        _NEVER_FINALIZED.append(self.__dict__.copy())
+        _NEVER_FINALIZED.append((self, self._waker, self._router, self._connections))
         self._is_forked = self._is_closed = True
         self._waker_lock = threading.RLock()  # a thread of the parent may have held the old one
         self._waker = None

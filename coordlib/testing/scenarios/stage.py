@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 import logging
 from collections.abc import Callable, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from hashlib import sha256
 from typing import Any, Final
 
@@ -295,13 +295,7 @@ def _links(process: Actor, is_member: bool, disk_id: bytes) -> Any:
         random_bytes=process.chance.randbytes,
     )
     if is_member:
-        send = links.send
-
-        def watched(name: str, messages: Sequence[tuple[int, Any]], **more: Any) -> Any:
-            stage.invariants.sending(process, name, messages)
-            return send(name, messages, **more)
-
-        links.send = watched  # type: ignore[method-assign]  # adds an observer
+        links.on_send = partial(stage.invariants.sending, process)
     return links
 
 

@@ -369,14 +369,8 @@ class SimulatedProcess(Driver):
             self._kernel,
             random_bytes=self.chance.randbytes,
         )
-        observer, send = self.observer, links.send
-        if observer is not None and is_member:
-
-            def watched(name: str, messages: Sequence[tuple[int, Any]], **more: Any) -> Any:
-                observer.sending(self, name, messages)
-                return send(name, messages, **more)
-
-            links.send = watched  # type: ignore[method-assign]  # observes only
+        if self.observer is not None and is_member:
+            links.on_send = partial(self.observer.sending, self)
         return links
 
     def count_effect(self) -> None:
