@@ -104,6 +104,7 @@ nav:
           - deployment.md
           - sizing.md
           - shards.md
+          - operating-shards.md
           - monitoring.md
           - secrets.md
       - Maintain:

@@ -1,6 +1,6 @@
 """What shards cost and gain: CPU time with real processes, and throughput in simulated time, on machines with more cores.
 
-The CPU time of a put depends on the size of its batch. `shards_cpu` gives each shard the same load, 1,000 puts a second.
+The CPU time of a put depends on the size of its batch. `shards_cpu` gives each shard the same load, 500 puts a second.
 In `shards_cpu_full` the client writes as fast as it can. Four shards then divide its load, so their batches are smaller.
 
 The simulation runs the production kernels, logs and messages. Each write to a log occupies a core of its machine for as
@@ -36,7 +36,7 @@ __all__ = ["LINES", "measure"]
 LINES: Final = ("shards_cpu", "shards_cpu_full", "shards_scale")
 IN_FLIGHT: Final = 256
 BURST: Final = 100
-BURST_SECONDS: Final = 0.1
+BURST_SECONDS: Final = 0.2  # so that two cores keep up with four shards
 SIMULATED_IN_FLIGHT: Final = 1000  # for each shard, so that none runs out of work
 NAMES: Final = 2000  # of maps, for each shard
 
@@ -179,7 +179,7 @@ def measure(report: Report, directory: str, *, sync_ms: float, scale: int, round
     puts = 40 * IN_FLIGHT * scale
     with Fleet(directory, isolation="process") as first, Fleet(directory, shards=4) as second:
         one, four = _Cluster(first, 1), _Cluster(second, 4)
-        paced = [(one.paced_us(20 * scale), four.paced_us(20 * scale)) for _ in range(rounds)]
+        paced = [(one.paced_us(10 * scale), four.paced_us(10 * scale)) for _ in range(rounds)]
         full = [(one.full_us(puts), four.full_us(puts)) for _ in range(rounds)]
         costs = one.costs(puts)
     for name, samples, limit in ((LINES[0], paced, 1.1), (LINES[1], full, None)):

@@ -92,9 +92,10 @@ def test_work_without_the_lock_fails_the_proof(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_lost_write_fails_the_proof(tmp_path: Path) -> None:
+@pytest.mark.parametrize("shards", [1, 2])
+def test_a_lost_write_fails_the_proof(tmp_path: Path, shards: int) -> None:
     """Only this proof fails, and it names the writes."""
-    code, out = run_demo(tmp_path, "--sabotage=ack")
+    code, out = run_demo(tmp_path, "--sabotage=ack", f"--shards={shards}")
     assert code == 1, out
     assert "FAILED: every acknowledged write is on all three members" in out
     assert "was acknowledged, but is None on orders-" in out

@@ -6,11 +6,13 @@ import argparse
 from typing import Any
 
 from coordlib import ANY
+from coordlib.api.positions import with_part
 from coordlib.api.streams import Event
 from coordlib.cli.client import Client
 from coordlib.cli.values import named_rows, parse_json, print_rows, read_argument, to_json
 from coordlib.errors import UsageError
 from coordlib.machine.streams import Streams
+from coordlib.sharding import EVENTS_TAG, shard_of, tag_of
 
 __all__ = ["run"]
 
@@ -24,7 +26,12 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _list(arguments: argparse.Namespace, client: Client) -> None:
     rows = named_rows(client, Streams.listing, ("stream", "version", "position"), arguments.prefix)
-    print_rows(arguments, rows, "no streams")
+
+    def placed(row: dict[str, Any]) -> dict[str, Any]:
+        shard = shard_of(tag_of(row["stream"], EVENTS_TAG), len(client.shards))
+        return {**row, "position": with_part(0, shard, row["position"])}
+
+    print_rows(arguments, map(placed, rows), "no streams")
 
 
 def _read(arguments: argparse.Namespace, client: Client) -> None:

@@ -80,6 +80,7 @@ def test_an_interrupted_change_of_members_can_be_repeated() -> None:
     with coordlib.local(shards=2) as cluster:
         members, first = cluster.members, cluster._node
         members.add("new", "memory://new", timeout=0)
+        until(lambda: all("new" in shard["members"] for shard in cluster.stats()["shards"]))
         with pytest.raises(coordlib.ConditionFailed, match="would both listen"):
             members.add("other", "memory://new-shard-1", timeout=0)
         first.run(ask_gen(first, RequestKind.COMMAND, machine.Members.request.encode((), ["new"], (), ())))
@@ -112,6 +113,7 @@ def test_the_commands_work_on_all_shards(members: Members, command: Command, tmp
     tokens = fill(members.clusters["n1"])
     for listing in (["locks"], ["map", "ls"], ["stream", "ls"]):
         assert len(json.loads(command(members, "n1", *listing, "--json"))) == 2
+    assert str(1 << 64) in command(members, "n1", "stream", "ls")
     assert "2 shards" in command(members, "n1", "backup", file)
 
     command(members, "n1", "members", "add", f"n2={endpoints['n2']}", "--wait", 0)

@@ -372,7 +372,9 @@ def _false_catches(workers: Workers, results: Sequence[Result], unmutated: int, 
     """Return the results whose seed also fails without the defect."""
     by_run: dict[tuple[int, bool], list[Result]] = {}
     for result in results:
-        run = (result.finding.runs - 1, result.stage != "simulator")  # (seed, whether `invariant()` was on)
+        first, step = MUTANTS[result.name].seeds
+        seed = first + step * (result.finding.runs - 1)
+        run = (seed, result.stage != "simulator")  # (seed, whether `invariant()` was on)
         if result.is_by_seed and not (run[0] < unmutated and not run[1]):
             by_run.setdefault(run, []).append(result)
     with ThreadPoolExecutor(jobs) as pool:

@@ -20,6 +20,7 @@ from tests.mutants import (
     sequential,
     sessions,
     settings,
+    shards,
     snapshots,
     streams,
     transactions,
@@ -53,6 +54,7 @@ AREAS: dict[str, tuple[Mutant, ...]] = {
     "calls": calls.MUTANTS,
     "eventual maps": eventual.MUTANTS,
     "watches": watches.MUTANTS,
+    "shards": shards.MUTANTS,
 }
 MUTANTS: dict[str, Mutant] = {mutant.name: mutant for mutants in AREAS.values() for mutant in mutants}
 

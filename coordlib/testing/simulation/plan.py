@@ -231,10 +231,10 @@ def draw_plan(seed: int) -> Plan:
 def _add_shards(chance: Stream, plan: Plan) -> Plan:
     """Each shard costs as much as a cluster. So these plans have few members and few heartbeats."""
     timing = Timing(
-        heartbeat_ms=150,
-        election_ms_min=600,
-        election_ms_max=1200,
-        session_ttl_ms=4000,
+        heartbeat_ms=250,
+        election_ms_min=1000,
+        election_ms_max=1500,
+        session_ttl_ms=5000,
         request_timeout_ms=3000,
     )
     # With "drift", the clients of one process would have different clocks. Transactions need wall clocks that roughly agree.
@@ -243,13 +243,13 @@ def _add_shards(chance: Stream, plan: Plan) -> Plan:
         plan,
         shards=chance.choice((2, 2, 3, 4)),
         members=3,
-        clients=3,
+        clients=2,
         timings=(timing,),
         tunings=(Tuning(snapshot_entries=100, entries_retained=5),),
         limits=Limits(),
         clock=ClockProfile(),
         faults=draw_faults(
-            chance, members=3, clients=3, from_ms=FAULTS_FROM_MS, to_ms=SAFETY_MS, kinds=kinds
+            chance, members=3, clients=2, from_ms=FAULTS_FROM_MS, to_ms=SAFETY_MS, kinds=kinds
         ),
         forming_faults=(),
         bootstrap=(),

@@ -17,17 +17,20 @@ from typing import Any, Final
 
 from coordlib.api.cluster import Cluster
 from coordlib.api.cluster_node import ClusterNode
+from coordlib.node.effects import Effects
 from coordlib.node.leadership import RETRY_MS, STALLS_MS
+from coordlib.node.links import Links
 from coordlib.sharding import SHARDS_MAX, group_of
 from coordlib.testing.history import HistoryWriter
 from coordlib.testing.simulation.application import SimulatedDriver
+from coordlib.testing.simulation.fault_kinds import Fault
 from coordlib.testing.simulation.faults import FaultInjector
 from coordlib.testing.simulation.invariants import Invariants, Violation
 from coordlib.testing.simulation.marks import Marks
 from coordlib.testing.simulation.network import Network
 from coordlib.testing.simulation.plan import Plan
 from coordlib.testing.simulation.processes import ClientProcess, Process
-from coordlib.testing.simulation.report import Report
+from coordlib.testing.simulation.report import FAULTS_MIN, OPERATIONS_MIN, Report
 from coordlib.testing.simulation.standard import Standard
 from coordlib.testing.simulation.threads import Scheduler
 from coordlib.testing.simulation.workload.sharded import Shop
@@ -82,6 +85,14 @@ class _LaterClient(ClientProcess):
         self.offset, self.rate = self._first.offset, self._first.rate
 
 
+class _OlderClient(ClientProcess):
+    """Like a version without shards, it sends to group 0, and takes the answers of shard 0."""
+
+    def _send(self, out: Effects, links: Links) -> None:
+        out.sends = {name: [(0, message) for _, message in sends] for name, sends in out.sends.items()}
+        super()._send(out, links)
+
+
 class ShardedRun:
     """See the module's docstring."""
 
@@ -114,12 +125,15 @@ class ShardedRun:
                 stack.enter_context(world).start_all()
             stack.callback(self._scheduler.end)
             self._await_spread(list(self.world.members))
+            self._try_older_client()
             for injector in self._injectors:
                 injector.schedule()
             for number in range(plan.clients):
                 self._start(f"c{number + 1}", shop.work)
             self.world.run(plan.safety_ms - self.world.now)
+            self._add_faults()
             self._repair()
+            self._await("liveness", lambda: shop.operations >= OPERATIONS_MIN, shop.describe)
             shop.stop()
             self._start("reader", shop.read_back)
             self._await("liveness", lambda: shop.is_read, shop.describe)
@@ -135,6 +149,13 @@ class ShardedRun:
                 checked_keys=verdict.keys,
                 trace=f"{zlib.crc32(repr([world.trace for world in self._worlds]).encode()):08x}",
             )
+
+    def _try_older_client(self) -> None:
+        """It would send all names to shard 0. It must not even get a session."""
+        client = _OlderClient(self.world, "older", list(self.world.members.values()), self.world.group)
+        if self.world.run(500, lambda: bool(client.view.session_id)):
+            raise Violation("one group", "shard 0 serves a client that knows nothing of shards")
+        client.kill()
 
     def _start(self, name: str, main: Callable[[Cluster, Process], None]) -> None:
         """Start an application. Like every client, it has to learn the number of shards."""
@@ -160,8 +181,18 @@ class ShardedRun:
         for world in self._worlds:
             if process.name in world.processes:
                 world.processes[process.name].crash()
-        if process.world is self.world:
+        if process is self.world.processes.get(process.name):
             self.world.after(process.chance.randint(50, 2000), self._start, process.name, self._shop.work)
+
+    def _add_faults(self) -> None:
+        """Kill leaders if too few faults have had a target."""
+        applied = sum(injector.applied.total() for injector in self._injectors)
+        for pick in range(applied, FAULTS_MIN if self._plan.faults else 0):
+            injector = self._injectors[pick % len(self._injectors)]
+            injector.heal()
+            fault = Fault(self.world.now, "kill_leader", pick, 300, 0.5)
+            self._await("liveness", partial(injector.apply, fault), lambda: "a shard has no leader")
+            injector.applied[fault.kind] += 1
 
     def _repair(self) -> None:
         names = list(self.world.members)
