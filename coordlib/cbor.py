@@ -1,6 +1,6 @@
 """CBOR (RFC 8949): encoding, and strict decoding of data from other nodes.
 
-Both the replicated machine and the wire need it, so it imports only `errors`. Message schemas and the codec
+Both the replicated machine and the wire need it, so it is below them. Message schemas and the codec
 of user values live elsewhere.
 
 The decoder refuses tags, indefinite lengths, duplicate map keys, trailing bytes, text that is not UTF-8, and

@@ -21,7 +21,7 @@ ARROWS: dict[str, set[str]] = {
     "errors": set(),
     "descriptors": set(),
     "compiled": set(),
-    "cbor": {"errors"},
+    "cbor": {"errors", "compiled"},
     "sharding": {"errors"},
     "config": {"errors", "sharding"},
     "ids": {"errors"},
