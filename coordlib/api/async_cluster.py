@@ -22,9 +22,9 @@ from coordlib.api.eventual import AsyncEventualMap
 from coordlib.api.grants import GrantCallback
 from coordlib.api.groups import AsyncGroup
 from coordlib.api.ids import AsyncIds, Generators
-from coordlib.api.kept_locks import AsyncKeptLock
+from coordlib.api.kept_locks import AsyncKeptLock, hold_in
 from coordlib.api.lock_kinds import AsyncRLock, AsyncRWLock, AsyncSemaphore
-from coordlib.api.locks import AsyncLock, LockName, LockOptions, hold_in
+from coordlib.api.locks import AsyncLock, LockName, LockOptions
 from coordlib.api.maps import AsyncMap, is_sequential
 from coordlib.api.members import AsyncMembers
 from coordlib.api.operating import backup_gen, transfer_gen
@@ -94,13 +94,12 @@ class AsyncCluster(ClusterBase):
         timeout: float | None = None,
         ttl: float | None = None,
         delay: float = 0,
-        keep: bool = False,
+        keep: bool | None = None,
         on_lost: GrantCallback | None = None,
         on_suspended: GrantCallback | None = None,
     ) -> AsyncLock:
         """The lock `name`, for `async with`. See `Cluster.lock`. Callbacks run on another thread."""
-        kind = AsyncKeptLock if keep else AsyncLock
-        return kind(self._node, name, timeout, on_lost, on_suspended, ttl, delay)
+        return AsyncKeptLock(self._node, name, timeout, on_lost, on_suspended, ttl, delay, keep)
 
     def rlock(self, name: str, **options: Unpack[LockOptions]) -> AsyncRLock:
         """The lock `name`, which the task that holds it may acquire again. For the options, see `lock`."""
@@ -119,7 +118,12 @@ class AsyncCluster(ClusterBase):
         return AsyncSemaphore(self._node, name, permits, **options)
 
     def locked(
-        self, name: LockName, *, timeout: float | None = None, ttl: float | None = None
+        self,
+        name: LockName,
+        *,
+        timeout: float | None = None,
+        ttl: float | None = None,
+        keep: bool | None = None,
     ) -> Callable[[Callable[P, T]], Callable[P, T]]:
         """
         Decorate an `async def` to run only while holding a lock.
@@ -129,7 +133,7 @@ class AsyncCluster(ClusterBase):
         """
 
         def decorate(function: Callable[P, T]) -> Callable[P, T]:
-            held = hold_in(self._node, function, name, timeout, ttl)
+            held = hold_in(self._node, function, name, timeout, ttl, keep)
             if not inspect.iscoroutinefunction(function):
                 raise FlavourError(
                     f"{function.__name__} is no `async def`: use a Cluster to decorate plain functions"

@@ -104,6 +104,10 @@ class LockNode(Node, Protocol):
     kept_locks: OrderedDict[Any, Any]
     """For `kept_locks` alone. It is no part, because finding a part takes a system call."""
 
+    @property
+    def is_worker(self) -> bool:
+        """Whether its process is likely to end without closing the session. See `fork.is_worker`."""
+
     def grant_ended(self, grant: Any) -> None:
         """This grant was broken, or its ttl is over. Called in the node thread."""
 

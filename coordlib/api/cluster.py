@@ -23,9 +23,9 @@ from typing import (
 
 from coordlib.api.cluster_base import ClusterBase
 from coordlib.api.grants import GrantCallback
-from coordlib.api.kept_locks import KeptLock
+from coordlib.api.kept_locks import KeptLock, hold_in
 from coordlib.api.lock_kinds import RLock, RWLock, Semaphore
-from coordlib.api.locks import Lock, LockName, LockOptions, hold_in
+from coordlib.api.locks import Lock, LockName, LockOptions
 from coordlib.api.shards import shard_for
 from coordlib.api.signals import stopped_by_signals
 from coordlib.node import fork
@@ -121,7 +121,7 @@ class Cluster(ClusterBase):
         timeout: float | None = None,
         ttl: float | None = None,
         delay: float = 0,
-        keep: bool = False,
+        keep: bool | None = None,
         on_lost: GrantCallback | None = None,
         on_suspended: GrantCallback | None = None,
     ) -> Lock:
@@ -134,13 +134,13 @@ class Cluster(ClusterBase):
                 lives. None: it is held until it is released, or its process dies.
             delay: If the holder's session expires, nobody gets the lock for so many more seconds. It is for stores that
                 cannot check tokens: late writes of the holder can arrive meanwhile.
-            keep: Nobody waits for a release. If this process takes the lock again and again, it keeps it in between and asks
-                nobody, until another process wants it. Others may see it as held for a second after its last use.
+            keep: After a brief use, nobody waits for the release. If this process takes the lock again and again, it keeps it
+                in between and asks nobody, until another process wants it. False: each acquisition and each release asks the
+                cluster. None: True, except with a `ttl`, and in a forked child or the worker of a pool.
             on_lost: Called with the grant, on a thread of coordlib, when the lock was lost.
             on_suspended: The same, when the cluster does not answer, and the lock may soon be lost.
         """
-        kind = KeptLock if keep else Lock
-        return kind(self._node, name, timeout, on_lost, on_suspended, ttl, delay)
+        return KeptLock(self._node, name, timeout, on_lost, on_suspended, ttl, delay, keep)
 
     def rlock(self, name: str, **options: Unpack[LockOptions]) -> RLock:
         """The lock `name`, which the thread that holds it may acquire again. For the options, see `lock`."""
@@ -159,16 +159,21 @@ class Cluster(ClusterBase):
         return Semaphore(self._node, name, permits, **options)
 
     def locked(
-        self, name: LockName, *, timeout: float | None = None, ttl: float | None = None
+        self,
+        name: LockName,
+        *,
+        timeout: float | None = None,
+        ttl: float | None = None,
+        keep: bool | None = None,
     ) -> Callable[[Callable[P, T]], Callable[P, T]]:
         """
         Decorate a function, `def` or `async def`, to run only while holding a lock.
 
         Args:
             name: The lock's name, or a function of the call's arguments that returns it.
-            timeout, ttl: Those of `lock`. The function cannot extend the ttl.
+            timeout, ttl, keep: Those of `lock`. The function cannot extend the ttl.
         """
-        return lambda function: hold_in(self._node, function, name, timeout, ttl)
+        return lambda function: hold_in(self._node, function, name, timeout, ttl, keep)
 
     @overload
     def map(

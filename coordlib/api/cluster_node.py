@@ -21,6 +21,7 @@ from coordlib.api.base import AnyPart, NodeDriver, Part, Runner
 from coordlib.api.grants import Grant, GrantCallbacks
 from coordlib.config import ClientSettings, milliseconds
 from coordlib.errors import ClusterClosed, CoordError, ForkedError, NoQuorum, StorageFailed, UsageError
+from coordlib.node import fork
 from coordlib.node.driver import Driver, monotonic_ms
 from coordlib.node.request import (
     Instrument,
@@ -143,6 +144,10 @@ class ClusterNode:
     @property
     def fresh_ms(self) -> int | None:
         return self.driver.fresh_ms
+
+    @property
+    def is_worker(self) -> bool:
+        return isinstance(self._driver, Driver) and fork.is_worker()  # a simulated process is none
 
     def grant_ended(self, grant: Grant) -> None:
         self._callbacks.ended(grant)

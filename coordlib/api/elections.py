@@ -101,7 +101,7 @@ class _ElectionBase:
 
     def _announce_gen(self, grant: Grant, payload: Any) -> OpGen[None]:
         """If this raises, the caller must release the grant."""
-        info = yield from self._lock._info_gen()
+        info = yield from self._lock._record_gen()
         value = encode_value([info.owner, grant.token, payload])
         presence = Presence(self._folder, _LEADER, value, guard_of(grant, self._node))
         try:
@@ -123,7 +123,7 @@ class _ElectionBase:
     def _leader_gen(self) -> OpGen[Leader | None]:
         _, items = yield from self._folder.read_gen()
         leader = _leader_of(items)
-        if leader is None or leader.token != (yield from self._lock._info_gen()).token:
+        if leader is None or leader.token != (yield from self._lock._record_gen()).token:
             return None  # an announcement may outlast its grant for a moment
         return leader
 

@@ -97,7 +97,7 @@ class Grant:
 
     @property
     def token(self) -> Token:
-        """The fencing token: greater than that of every earlier grant of this lock. Without `keep`, of any lock."""
+        """The fencing token: greater than that of every earlier grant of this lock."""
         return Token(self._token)
 
     @property
@@ -162,6 +162,8 @@ class Grant:
             raise LockLost(f"lock {self.name!r} was released", token=self._token)
         if self._view.state is SessionState.INHERITED:
             raise LockLost(self._whose(), token=self._token)
+        if self._view.state is SessionState.CLOSED:
+            raise LockLost(f"the handle that held lock {self.name!r} was closed, which released it", token=self._token)
         if state == GrantState.LOST:
             if self._is_broken:
                 text = f"lock {self.name!r} (token {self._token}) was broken, and another process may hold it now"
@@ -192,6 +194,10 @@ class Grant:
         """Release it, without waiting for the cluster. It may be repeated."""
         self._released()
         self._send_release()
+
+    def _leave_briefly(self) -> bool:
+        """Release it, if nobody needs to wait for that by default. Returns whether it did. See `kept_locks`."""
+        return False
 
     def _send_release(self) -> None:
         if self._view.state < SessionState.LOST:

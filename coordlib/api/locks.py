@@ -13,7 +13,8 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, Self, TypedDict, TypeVar, cast
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypedDict, cast
 
 from coordlib.api.base import LockNode, Runner, ask_gen
 from coordlib.api.codec import encode_name
@@ -33,6 +34,7 @@ from coordlib.errors import (
     LockTimeout,
     NoQuorum,
     NotHolder,
+    RemoteProtocolError,
     SessionExpired,
     UsageError,
 )
@@ -57,16 +59,18 @@ if TYPE_CHECKING:
 
     from coordlib.api.grants import Owner
 
-__all__ = ["AsyncLock", "Contender", "Lock", "LockInfo", "LockName", "LockOptions", "hold_in"]
+__all__ = ["AsyncLock", "Contender", "Lock", "LockInfo", "LockName", "LockOptions"]
 
-P = ParamSpec("P")
-T = TypeVar("T")
 log = logging.getLogger("coordlib")
 WITHDRAW_MS: Final = 1000
 WAIT_MS_MAX: Final = 10 * 365 * 86_400_000
 RECALL_MS: Final = 500
 """A caller that does not block still waits so long for a process that keeps the lock: it may be idle."""
 
+RIDE_MS: Final = 100
+"""It waits at most so long for a release that may be on its way."""
+
+SETTLE_LOOK_MS: Final = 2
 BREAK_LOOK_SECONDS: Final = 0.05
 _PLAIN: Final = Terms()
 LockName = str | Callable[..., str]
@@ -97,7 +101,8 @@ class Contender(NamedTuple):
 
     Attributes:
         owner: The name of its process. Empty if the process has died.
-        state: "holding", "waiting", "broken" (it has not confirmed that yet), or "delayed" (it has died, see `delay=`).
+        state: "holding", "waiting", "keeping" (its process takes the lock often, and may not use it now), "broken" (it has
+            not confirmed that yet), or "delayed" (it has died, see `delay=`).
         token, held_seconds: 0 for a waiter.
     """
 
@@ -120,6 +125,7 @@ class _Attempt:
     grant: Grant | None = None
     wake: Callable[[_Attempt], None] | None = None  # ends a wait within this process
     is_cancelled = False
+    is_repeated = False  # it does not wait, and was refused once
 
     def __init__(self, owner: Owner | None = None) -> None:
         self.owner = owner
@@ -141,7 +147,6 @@ class _LockBase:
     """What all kinds of locks share, for threads and for tasks."""
 
     _base: Grant | None = None  # the grant that this handle upgrades or downgrades
-    _is_kept = False
 
     def __init__(
         self,
@@ -152,6 +157,7 @@ class _LockBase:
         on_suspended: GrantCallback | None = None,
         ttl: float | None = None,
         delay: float = 0,
+        keep: bool | None = None,
     ) -> None:
         self.name = name
         self._node = shard_for(node, name)
@@ -165,9 +171,12 @@ class _LockBase:
         self._timeout = timeout
         if timeout is not None:
             _wait_ms(timeout)
-        self._ttl_ms = _ttl_ms(ttl)
-        if ttl is not None and self._is_kept:
-            raise UsageError("a lock with keep=True cannot have a ttl: leave out one of them")
+        self._ttl_ms = None
+        self._keep = keep  # for `kept_locks`
+        if ttl is not None:
+            if keep:
+                raise UsageError("a lock with keep=True cannot have a ttl: leave out one of them")
+            self._ttl_ms, self._keep = _ttl_ms(ttl), False
         if on_lost is not None:
             check_callback("on_lost", on_lost)
         if on_suspended is not None:
@@ -287,13 +296,13 @@ class _LockBase:
         return demand
 
     def _claim_gen(
-        self, timeout: float | None, attempt: _Attempt, terms: Terms
+        self, timeout: float | None, attempt: _Attempt, terms: Terms, spent_ms: int = 0
     ) -> OpGen[tuple[SessionView, int, int]]:
         """Ask the cluster, and wait. Returns the session, the sequence and the token of the grant."""
         node = self._node
         start = node.clock()
         wait_ms = None if timeout is None else _wait_ms(timeout)
-        deadline = FOREVER_MS if wait_ms is None else start + wait_ms
+        deadline = FOREVER_MS if wait_ms is None else start + wait_ms - spent_ms
         # Even `timeout=0` needs time for one round trip.
         ask_deadline = max(
             min(deadline, start + node.request_timeout_ms), start + min(WITHDRAW_MS, node.request_timeout_ms)
@@ -328,11 +337,50 @@ class _LockBase:
             return view, ask.sequence, token
         if wait_ms != 0:
             return view, ask.sequence, (yield from self._wait_gen(ask, view, deadline, timeout, attempt))
-        if not place:
-            raise LockTimeout(f"lock {self.name!r} is held by {self._holder(view)}", lock=self.name)
         if attempt.limit is not None:
             attempt.limit.is_over = True
-        return (yield from self._claim_gen(RECALL_MS / 1000, attempt, terms))
+        if not attempt.is_repeated and self._own_grant(view) is None:
+            attempt.is_repeated = True
+            if place:
+                return (yield from self._claim_gen(RECALL_MS / 1000, attempt, terms))
+            if (yield from self._settle_gen(self._names, terms.permits, ask_deadline, recall=False)):
+                return (yield from self._claim_gen(0, attempt, terms))
+        raise LockTimeout(f"lock {self.name!r} is held by {self._holder(view)}", lock=self.name)
+
+    def _settle_gen(self, names: list[bytes], permits: int, ask_deadline: int, *, recall: bool = True) -> OpGen[bool]:
+        """
+        These locks seem taken. But a holder may have left its block: wait a moment for its release, and recall a kept lock.
+
+        Returns whether the caller should ask again.
+        """
+        clock, body = self._node.clock, Locks.doubts.encode(names, permits)
+        start, limit_ms, doubted = clock(), RIDE_MS, None
+        while True:
+            try:
+                reply = yield Request(RequestKind.QUERY, body, ask_deadline + limit_ms)
+            except RemoteProtocolError:  # an older leader cannot tell
+                yield Pause(RIDE_MS / 1000)
+                return True
+            is_taken, rows = commands.decode_reply(reply)
+            tokens = {token for _, token, _ in rows}
+            if doubted is None:
+                doubted = tokens
+                for name in [name for name, _, needs_recall in rows if needs_recall and recall]:
+                    limit_ms = RECALL_MS
+                    yield from self._recall_gen(name, ask_deadline)
+            spent_ms = clock() - start
+            if not doubted & tokens or spent_ms >= limit_ms:
+                return bool(doubted) or not is_taken
+            yield Pause(min(SETTLE_LOOK_MS + spent_ms, limit_ms - spent_ms) / 1000)
+
+    def _recall_gen(self, name: bytes, deadline: int) -> OpGen[None]:
+        """Every acquisition recalls a kept lock. This one is withdrawn at once."""
+        ask = Request(RequestKind.COMMAND, Locks.acquire.encode(name, False), deadline)
+        try:
+            with suppress(IndeterminateError, SessionExpired):
+                yield ask
+        finally:
+            self._node.submit(Withdrawal(ask, functools.partial(Locks.release.encode, name)))
 
     def _check_cancelled(self, attempt: _Attempt) -> None:
         if attempt.is_cancelled:
@@ -413,7 +461,9 @@ class _LockBase:
 
     def _release_at_once(self, grant: Grant, wait: bool | None) -> bool:
         """Do a release that needs no answer. Returns False if it needs one. Raises as `Lock.release` does."""
-        if not grant._depth and (not self._is_kept if wait is None else wait):
+        if wait is None and grant._leave_briefly():
+            return True
+        if not grant._depth and (wait is None or wait):
             return False
         was_lost = grant._has_ended()
         if was_lost and grant._view.state is SessionState.INHERITED:
@@ -423,24 +473,29 @@ class _LockBase:
         self._check_release(grant, not was_lost)
         return True
 
+    def _own_grant(self, view: SessionView) -> Grant | None:
+        """A grant of these locks that a thread or task of this process has."""
+        users = (grant._user for grant in list(view.grants.values()) if grant._lock_name in self._names)
+        return next(filter(None, users), None)
+
     def _holder(self, view: SessionView) -> str:
         """Who holds the lock that this process does not get, as far as is known here."""
-        for grant in list(view.grants.values()):
-            if grant._lock_name in self._names:
-                owner = (grant._user or grant)._owner
-                if owner is None:
-                    return "this process"
-                if isinstance(owner, threading.Thread):
-                    return f"this process (thread {owner.name!r})"
-                return f"this process (task {owner.get_name()!r})"
-        return "another process"
+        grant = self._own_grant(view)
+        if grant is None:
+            return "another process"
+        owner = grant._owner
+        if owner is None:
+            return "this process"
+        if isinstance(owner, threading.Thread):
+            return f"this process (thread {owner.name!r})"
+        return f"this process (task {owner.get_name()!r})"
 
     # The next three methods end with the one step that changes `_blocks`. Python looks for signals only after calls and in
     # loops. So an interrupt comes before this step, or when the caller has the result.
 
     def _entered(self, owner: Owner, grant: Grant) -> Grant:
         """Remember the grant of a `with` block. The handle may get others before the block ends."""
-        self._blocks[owner] = [*self._blocks.get(owner, ()), grant]
+        self._blocks[owner] = [*self._blocks[owner], grant] if owner in self._blocks else [grant]
         return grant
 
     def _acquired(self, owner: Owner, grant: Grant) -> Grant:
@@ -496,6 +551,21 @@ class _LockBase:
         )
 
     def _info_gen(self) -> OpGen[LockInfo]:
+        deadline = self._node.clock() + self._node.request_timeout_ms
+        info = yield from self._record_gen()
+        if (known := self._known_here(info)) is not None:
+            return known
+        if info.token and (yield from self._settle_gen([self._lock_name], 1, deadline)):
+            return (yield from self._record_gen())
+        return info
+
+    def _known_here(self, record: LockInfo) -> LockInfo | None:
+        """The true state of the lock, if the holder in the cluster's record is known in this process."""
+        grant = self.grant
+        return record if grant is not None and grant._token == record.token else None
+
+    def _record_gen(self) -> OpGen[LockInfo]:
+        """The lock as the cluster has it. Its holder may have left: see `_settle_gen`."""
         holder, _, waiters = yield from ask_gen(
             self._node, RequestKind.QUERY, Locks.info.encode(self._lock_name)
         )
@@ -508,7 +578,10 @@ class _LockBase:
             info = yield from self._info_gen()  # every version knows this query
             return bool(info.token or info.waiters)
         body = Locks.is_taken.encode(self._names, self._terms.permits)
+        deadline = self._node.clock() + self._node.request_timeout_ms
         (is_taken,) = yield from ask_gen(self._node, RequestKind.QUERY, body)
+        if is_taken and (yield from self._settle_gen(self._names, self._terms.permits, deadline)):
+            (is_taken,) = yield from ask_gen(self._node, RequestKind.QUERY, body)
         return bool(is_taken)
 
     def _contenders_gen(self) -> OpGen[list[Contender]]:
@@ -612,7 +685,8 @@ class Lock(_LockBase):
         grant has ended, the end of the block releases the new grant.
 
         Args:
-            blocking: Whether to wait for another holder.
+            blocking: Whether to wait for another holder. If that one may have left already, even False waits a moment for
+                its release: up to 0.1 s, or 0.5 s if its process keeps the lock.
             timeout: Seconds. -1 or None: that of the handle, or without a limit if it has none.
 
         Raises:
@@ -657,7 +731,8 @@ class Lock(_LockBase):
         Give the lock back. Without contact to the cluster, the release is retried in the background.
 
         Args:
-            wait: Whether to return only when other processes see the release. By default it waits, except with `keep`.
+            wait: Whether to return only when other processes see the release. By default it waits, except after a brief
+                use of a `Cluster.lock`: see `keep` there.
 
         Raises:
             NotHolder: This handle does not hold it.
@@ -817,47 +892,3 @@ def _current_task() -> Task[Any]:
     from asyncio import current_task  # a program without tasks does not load it
 
     return cast("Task[Any]", current_task())
-
-
-def hold_in(
-    node: Runner, function: Callable[P, T], name: LockName, timeout: float | None, ttl: float | None
-) -> Callable[P, T]:
-    """
-    The same function, `def` or `async def`, that runs only while it holds the lock.
-
-    Raises:
-        UsageError: It is no function, because the decorator was used without a name.
-        FlavourError: It is a generator.
-    """
-    import inspect
-
-    if not callable(function):
-        raise UsageError(
-            f'locked decorates a function; got {function!r}. It needs the name of a lock: @cluster.locked("name")'
-        )
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise FlavourError(
-            f"{function.__name__} is a generator: it would run after the lock was released. Use a `with` block inside it"
-        )
-    if timeout is not None:
-        _wait_ms(timeout)  # raises if it is wrong: now, and not at the first call
-    _ttl_ms(ttl)
-
-    def name_for(*args: P.args, **kwargs: P.kwargs) -> str:
-        return name if isinstance(name, str) else name(*args, **kwargs)
-
-    if inspect.iscoroutinefunction(function):
-
-        @functools.wraps(function)
-        async def awrapper(*args: P.args, **kwargs: P.kwargs) -> Any:
-            async with AsyncLock(node, name_for(*args, **kwargs), timeout, ttl=ttl):
-                return await function(*args, **kwargs)
-
-        return cast(Callable[P, T], awrapper)
-
-    @functools.wraps(function)
-    def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
-        with Lock(node, name_for(*args, **kwargs), timeout, ttl=ttl):
-            return function(*args, **kwargs)
-
-    return wrapper

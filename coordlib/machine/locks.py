@@ -50,6 +50,9 @@ DELAY_MS_MAX: Final = 3_600_000
 TOKENS_MAX: Final = 65_536
 _DELAYS_ENDED_MAX: Final = 256  # by one command
 
+_YOUNG_MS = (
+    100  # only so long after its grant may a holder's release be on its way: see `api.kept_locks.BRIEF_MS`
+)
 _CONTENDERS_SHOWN = 100
 _LOCKS_SHOWN = 1000
 
@@ -116,6 +119,13 @@ class Acquisition:
         self.since_ms = 0
         self.demand = Demand.NONE
         self.until_ms = 0  # the end of its delay; 0: its session is alive
+
+    @property
+    def state(self) -> str:
+        """Of a holder, for people. Only its process knows whether a lock that it keeps is in use."""
+        if self.until_ms:
+            return "delayed"
+        return "broken" if self.demand == Demand.BREAK else "keeping" if self.terms.tokens > 1 else "holding"
 
 
 # Stays empty. Most locks never have a waiter, and each object makes a garbage collection longer.
@@ -484,18 +494,20 @@ class Locks(Kind):
             if len(rows) == limit:
                 return rows, True
             if held.holder is not None:
-                rows.append((name, *self._row(held.holder), len(held.waiters)))
+                session, owner, token, since_ms = self._row(held.holder)
+                shown = f"{owner} (keeping)" if held.holder.state == "keeping" else owner
+                rows.append((name, session, shown, token, since_ms, len(held.waiters)))
         return rows, False
 
     @query(19)
     def contenders(self, lock: Name) -> Reply:
         """Reply: [[owner, state, token, ms held], ...] of the first holders, and then of the first waiters."""
         context, held = self.context, self.table.get(lock) or Lock()
-        now_ms = context.now_ms if context.leader_clock is None else context.leader_clock()
-        rows = []
-        for each in islice(held.holders.values(), _CONTENDERS_SHOWN):
-            state = "delayed" if each.until_ms else "broken" if each.demand == Demand.BREAK else "holding"
-            rows.append((context.owner_of(each.session), state, each.token, now_ms - each.since_ms))
+        now_ms = self._read_clock()
+        rows = [
+            (context.owner_of(each.session), each.state, each.token, now_ms - each.since_ms)
+            for each in islice(held.holders.values(), _CONTENDERS_SHOWN)
+        ]
         rows += [
             (context.owner_of(each.session), "waiting", 0, 0)
             for each in islice(held.waiters, _CONTENDERS_SHOWN)
@@ -507,6 +519,31 @@ class Locks(Kind):
         """Reply: would an acquisition with these permits have to wait."""
         found = filter(None, map(self.table.get, locks))
         return (any(lock.waiters or not lock.has_room(permits) for lock in found),)
+
+    @query(21)
+    def doubts(self, locks: Sequence[Name], permits: Uint) -> Reply:
+        """
+        `is_taken`, for a caller that must not count a holder that has left without waiting for its release.
+
+        Reply: is it taken for certain; if not, [[lock, token, does it need a recall], ...] of the holders that may have left.
+        """
+        rows, young_ms = [], self._read_clock() - _YOUNG_MS
+        for name in locks:
+            lock = self.table.get(name)
+            if lock is None or (not lock.waiters and lock.has_room(permits)):
+                continue
+            holder = lock.holder
+            if lock.waiters or holder is None or holder.terms.permits > 1 or len(holder.names) > 1:
+                return True, []
+            is_kept = holder.state == "keeping"
+            if not is_kept and holder.since_ms <= young_ms:
+                return True, []
+            rows.append((name, holder.token, is_kept and not holder.demand))
+        return False, rows
+
+    def _read_clock(self) -> int:
+        context = self.context
+        return context.now_ms if context.leader_clock is None else context.leader_clock()
 
     def demands(self, session: int) -> list[LockDemanded]:
         """For the leader, which repeats them: the demands that a session has not met yet."""

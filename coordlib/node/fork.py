@@ -11,6 +11,7 @@ from __future__ import annotations
 # need this lock, and our hook waits for the import.
 import logging  # noqa: F401
 import os
+import sys
 import threading
 import weakref
 from collections.abc import Iterator
@@ -19,7 +20,7 @@ from typing import Protocol
 
 from coordlib.errors import ConfigError
 
-__all__ = ["importing", "importing_extra", "register", "starting", "unregister"]
+__all__ = ["importing", "importing_extra", "is_worker", "register", "starting", "unregister"]
 
 
 class _Forkable(Protocol):
@@ -28,6 +29,7 @@ class _Forkable(Protocol):
 
 # Process-wide on purpose: a fork copies the process, whoever holds the handles.
 _live: weakref.WeakSet[_Forkable] = weakref.WeakSet()
+_FIRST_PID = os.getpid()
 
 
 starting = threading.RLock()
@@ -57,6 +59,16 @@ def importing_extra(extra: str) -> Iterator[None]:
             yield
     except ModuleNotFoundError as error:
         raise ConfigError(f"{error.name} is not installed: pip install 'coordlib[{extra}]'") from error
+
+
+def is_worker() -> bool:
+    """
+    Whether this process is a forked child, or a child of multiprocessing or of Celery's billiard.
+
+    Such a process often ends by `os._exit` or by a signal, right after its last task.
+    """
+    modules = filter(None, map(sys.modules.get, ("multiprocessing.process", "billiard.process")))
+    return os.getpid() != _FIRST_PID or any(module.current_process()._parent_pid for module in modules)
 
 
 def register(node: _Forkable) -> None:

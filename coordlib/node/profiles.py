@@ -5,6 +5,7 @@ Wire: a profile travels as a `StatusReply` that nobody has asked for, just befor
 version ignore it. They would drop a new kind of message together with its whole batch.
 
 Invariant: the leader appends no command that would stop a connected member, or so many known members that no quorum is left.
+A process keeps locks without being told to. So that alone must not stop any member, nor close the way back from an upgrade.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ from typing import Final, NamedTuple
 from coordlib import cbor
 from coordlib.errors import UpgradeNeeded
 from coordlib.machine import Machine
+from coordlib.machine.commands import decode_command
+from coordlib.machine.locks import Locks, Terms
 from coordlib.machine.versions import FIRST_FEATURES, Feature, known_features, needed_features
 from coordlib.node.effects import Effects
 from coordlib.node.peers import Peers
@@ -28,6 +31,7 @@ class Profile(NamedTuple):
     priority: int = 1
     is_fit: bool = True  # False: it keeps stalling, or is closing
     features: frozenset[Feature] = FIRST_FEATURES
+    has_met_first: bool = False  # its process has run beside a member of the first version
 
     @property
     def rank(self) -> tuple[bool, bool, int]:
@@ -36,6 +40,7 @@ class Profile(NamedTuple):
 
 
 _FIRST: Final = Profile()
+_CLAIM: Final = Locks.claim.number
 
 
 class Profiles:
@@ -56,10 +61,18 @@ class Profiles:
     def set_fit(self, is_fit: bool) -> None:
         """Tell all peers if this member's fitness to lead has changed."""
         if is_fit != self.own.is_fit:
-            self.own = self.own._replace(is_fit=is_fit)
-            self._publish()
-            for name in self._peers.known:
-                self.tell(name)
+            self._change(self.own._replace(is_fit=is_fit))
+
+    def announced(self, name: str) -> None:
+        """A peer has announced itself. If it has a profile, that came first."""
+        if self.of(name) is _FIRST and not self.own.has_met_first:
+            self._change(self.own._replace(has_met_first=True))
+
+    def _change(self, own: Profile) -> None:
+        self.own = own
+        self._publish()
+        for name in self._peers.known:
+            self.tell(name)
 
     def tell(self, name: str) -> None:
         """Send this member's profile again, if the peer understands it."""
@@ -85,7 +98,7 @@ class Profiles:
         try:
             fields = cbor.decode(body)
             features = frozenset((sort, number) for sort, number in fields["features"])
-            profile = Profile(int(fields["priority"]), bool(fields["is_fit"]), features)
+            profile = Profile(int(fields["priority"]), bool(fields["is_fit"]), features, bool(fields.get("has_met_first")))
         except (cbor.CBORError, LookupError, TypeError, ValueError, OverflowError):
             return False
         self._note(name, body, profile)
@@ -107,6 +120,8 @@ class Profiles:
         Raises:
             UpgradeNeeded: It names the members.
         """
+        if command[1] == _CLAIM:  # the first item of its array
+            self._check_keeping(machine, command)
         if not self._lacking:
             return
         needed = needed_features(command, machine.limits)
@@ -131,6 +146,16 @@ class Profiles:
                 "Upgrade all members before you use new features",
                 members=names,
             )
+
+    def _check_keeping(self, machine: Machine, claim: bytes) -> None:
+        """Refuse a block of tokens while a member may have the first version, or may go back to it."""
+        profiles = [self.own, *map(self.of, self._peers.known)]
+        if (
+            any(each is _FIRST or each.has_met_first for each in profiles)
+            and all((0, number) in FIRST_FEATURES for number in machine.applied_commands)
+            and Terms(*decode_command(claim, machine.limits)[1][2:]).tokens > 1
+        ):
+            raise UpgradeNeeded("no lock is kept until the upgrade of all members is complete")
 
     def status(self, name: str) -> dict[str, object]:
         """What `stats()` shows of a member."""

@@ -109,6 +109,7 @@ QUERIES: dict[commands.Query[...], bytes] = {
     Maps.versions: Maps.versions.encode(b"m", b"k", 5),
     Locks.info: Locks.info.encode(b"lock"),
     Locks.contenders: Locks.contenders.encode(b"lock"),
+    Locks.doubts: Locks.doubts.encode([b"lock"], 2),
     Locks.is_taken: Locks.is_taken.encode([b"lock"], 2),
     Locks.listing: Locks.listing.encode(),
     Locks.acquisition: Locks.acquisition.encode(b"lock", 1, 2),

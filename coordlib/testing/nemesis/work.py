@@ -294,13 +294,17 @@ class _Locks(_Worker):
         try:
             self._hold(name, grant)
         finally:
-            self.note(
-                "release",
-                f"lock/{name}",
-                {"token": int(grant.token)},
-                lambda: _release(lock),
-                lambda was_held: {"ok": was_held},
-            )
+            if self.rng.random() < 0.5:
+                # It may take effect much later. For the history that is the same as a grant that expires.
+                _release(lock, wait=None)
+            else:
+                self.note(
+                    "release",
+                    f"lock/{name}",
+                    {"token": int(grant.token)},
+                    lambda: _release(lock, wait=True),
+                    lambda was_held: {"ok": was_held},
+                )
         if self.is_sabotaged("two-holders", 1):
             # Claim to hold the lock after its release.
             began = monotonic_ns()
@@ -340,9 +344,9 @@ class _Visits(_Worker):
             note(visits=self.client, safe=self._count)
 
 
-def _release(lock: coordlib.Lock) -> bool:
+def _release(lock: coordlib.Lock, wait: bool | None) -> bool:
     try:
-        lock.release()
+        lock.release(wait=wait)
     except coordlib.LockLost:
         return False
     return True

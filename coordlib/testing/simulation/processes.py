@@ -282,6 +282,7 @@ class SimulatedProcess(Driver):
         self._submitted: deque[Request] = deque()
         self._questions: deque[Callable[[], None]] = deque()
         self.kept_locks: OrderedDict[Any, Any] = OrderedDict()
+        self.is_worker = False
         callbacks = GrantCallbacks()
         self.grant_ended = callbacks.ended
         self._listeners: list[SessionListener] = [callbacks.session_changed]

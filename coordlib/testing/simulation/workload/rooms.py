@@ -98,7 +98,7 @@ class Rooms(Service):
         try:
             self._entered(stay, floor)
             yield from self._use_gen(stay, stream)
-            if not grant._is_released and stream.random() < (0.05 if lock._is_kept else 0.5):
+            if not grant._is_released and stream.random() < (0.05 if isinstance(lock, _Kept) else 0.5):
                 yield from lock._release_gen(grant)
         finally:
             if not grant._is_released:
@@ -111,14 +111,19 @@ class Rooms(Service):
         permits, chance = lock._terms.permits, stream.random()
         if chance < 0.1:
             yield from self._write_gen(stay, stream)
-        if chance > 0.5 or not lock._is_kept:
-            is_long = stream.random() < (0.1 if lock._is_kept else 0.6)
+        if chance > 0.5 or not isinstance(lock, _Kept):
+            is_long = stream.random() < (0.1 if isinstance(lock, _Kept) else 0.6)
             yield Pause(stream.randint(1, self.site.load.hold_ms_max if is_long else 20) / 1000)
         if 0.5 < chance < 0.55 and not self.site.is_stopped:
             yield from self._break_gen(lock)
         if chance > 0.9:
             self._write(stay, stream)  # another thread, which the release does not wait for
-        if permits in (1, SHARED) and len(lock._names) == 1 and not lock._is_kept and stream.random() < 0.3:
+        if (
+            permits in (1, SHARED)
+            and len(lock._names) == 1
+            and not isinstance(lock, _Kept)
+            and stream.random() < 0.3
+        ):
             other = _LockBase(worker.process, lock.name)._permitting(SHARED if permits == 1 else 1, grant)
             if lock._base is None:
                 with suppress(UpgradeConflict):
@@ -131,7 +136,7 @@ class Rooms(Service):
         if is_lent:
             site.marks.hit("kept_lock_lent_again")
         # The cluster does not see a loan: only the clock of its process tells that the session is alive.
-        if grant.token <= floor and (site.are_clocks_bounded or not lock._is_kept):
+        if grant.token <= floor and (site.are_clocks_bounded or not isinstance(lock, _Kept)):
             site.broken("lock tokens", f"{stay} got {lock.name}, but {floor} was given before it asked")
         for name in lock._names:
             self._tokens[name] = max(self._tokens[name], grant.token)
