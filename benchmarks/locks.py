@@ -34,12 +34,12 @@ def cycle(cluster: coordlib.Cluster, request: dict[str, Any]) -> dict[str, Any]:
     """In an application: take and release locks from `begin` to `end`, and count the cycles."""
     name, keep, end, is_new = request["name"], request["way"] == "keep", request["end"], request["is_new"]
     etcd = _etcd_locks(request["etcd"]) if request["way"] == "etcd" else None
-    lock, count = cluster.lock(name, keep=keep), 0
+    count = 0
     sleep(max(0, request["begin"] - monotonic()))
     while monotonic() < end:
         count += 1
         if etcd is None:
-            with cluster.lock(f"{name}-{count}", keep=keep) if is_new else lock:
+            with cluster.lock(f"{name}-{count}" if is_new else name, keep=keep):
                 pass
         elif is_new:
             etcd.cycle_free_lock(f"{name}-{count}")
@@ -116,7 +116,7 @@ async def stand_in_queue(cluster: coordlib.AsyncCluster, tasks: int, waiters: in
             async with lock:
                 pass
 
-    lock = cluster.lock("queue")
+    lock = cluster.lock("queue", keep=False)  # each token is a hand-over in the cluster
     _tasks.extend(asyncio.create_task(work()) for _ in range(tasks))
     async with asyncio.timeout(30):
         while (before := await lock.info()).waiters < waiters:

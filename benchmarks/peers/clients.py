@@ -77,11 +77,11 @@ class Coordlib:
         with self._cluster.lock(name):
             pass
 
-    def lock_kept(self, name: str) -> None:
-        with self._cluster.lock(name, keep=True):
+    def lock_waited(self, name: str) -> None:
+        with self._cluster.lock(name, keep=False):
             pass
 
-    lock_again = lock_kept
+    lock_again = lock
     put_in_outage = put
 
     def watch(self, key: str, heard: Callable[..., None]) -> None:
@@ -135,7 +135,7 @@ class Etcd:
         assert is_taken
         self._etcd.delete(name)
 
-    lock_kept = lock_again = lock
+    lock_waited = lock_again = lock
 
     @contextmanager
     def held(self, name: str) -> Iterator[None]:
@@ -178,7 +178,7 @@ class ZooKeeper:
         self._zk.create(name, ephemeral=True)
         self._zk.delete(name)
 
-    lock_kept = lock_again = lock
+    lock_waited = lock_again = lock
 
     def held(self, name: str) -> Any:
         if name not in self._locks:
@@ -209,7 +209,7 @@ class Redis:
         with self.held(name):
             pass
 
-    lock_kept = lock_again = lock
+    lock_waited = lock_again = lock
 
     def held(self, name: str) -> Any:
         return self._redis.lock(name, timeout=10, sleep=POLL_SECONDS)
@@ -255,7 +255,7 @@ class PySyncObj:
         with self.held(name):
             pass
 
-    lock_kept = lock_again = lock
+    lock_waited = lock_again = lock
 
     @contextmanager
     def held(self, name: str) -> Iterator[None]:

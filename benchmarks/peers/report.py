@@ -24,7 +24,6 @@ RATIO_GOALS: Final = (
     ("coordlib", "put_follower", 0.8),
     ("client", "put_follower", 0.8),
     ("coordlib", "lock", 0.5),
-    ("coordlib", "lock_kept", 0.5),
     ("coordlib", "tasks", 0.35),
     ("coordlib", "threads", 0.4),
 )

@@ -33,8 +33,8 @@ ROWS: Final = {
     "put_leader": Row("Put at the leader"),
     "put_follower": Row("Put at a follower"),
     "lock": Row("Lock and unlock"),
-    "lock_kept": Row("A new lock each time, keep=True"),
-    "lock_again": Row("The same lock again, keep=True"),
+    "lock_waited": Row("Lock and unlock, keep=False"),
+    "lock_again": Row("The same lock again"),
     "tasks": Row("64 puts in flight, asyncio", "/s"),
     "threads": Row("64 puts in flight, threads", "/s"),
     "read_leader": Row("Read the latest value at the leader"),
@@ -107,8 +107,8 @@ class Measurement:
     def lock(self) -> list[float]:
         return self._at_leader("lock")
 
-    def lock_kept(self) -> list[float]:
-        return self._at_leader("lock_kept")
+    def lock_waited(self) -> list[float]:
+        return self._at_leader("lock_waited")
 
     def lock_again(self) -> list[float]:
         return self._at_leader("lock_again")

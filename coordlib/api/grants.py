@@ -163,7 +163,9 @@ class Grant:
         if self._view.state is SessionState.INHERITED:
             raise LockLost(self._whose(), token=self._token)
         if self._view.state is SessionState.CLOSED:
-            raise LockLost(f"the handle that held lock {self.name!r} was closed, which released it", token=self._token)
+            raise LockLost(
+                f"the handle that held lock {self.name!r} was closed, which released it", token=self._token
+            )
         if state == GrantState.LOST:
             if self._is_broken:
                 text = f"lock {self.name!r} (token {self._token}) was broken, and another process may hold it now"

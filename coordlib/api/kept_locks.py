@@ -188,7 +188,10 @@ class _Loan(Grant):
     """One use of a stock."""
 
     def __init__(self, lock: _Kept, stock: _Stock, attempt: _Attempt, now: int) -> None:
-        Grant.__init__(self, lock, stock._view, stock._sequence, 0)
+        # As `Grant.__init__`: each call counts in a use of five microseconds.
+        self.name, self._lock, self._token = lock.name, lock, 0
+        self._view, self._sequence = stock._view, stock._sequence
+        self._is_released = self._is_lost = False
         self._since_ms = now
         self._owner = attempt.owner
         self._stock = stock
@@ -239,11 +242,9 @@ class _Kept(_LockBase):
 
     def _take_at_once(self, attempt: _Attempt) -> Grant | None:
         queue = self._node.kept_locks.get((self._lock_name, self._terms.delay_ms))
-        if queue is None or queue.waiters or self._keep is False:
+        if queue is None or self._keep is False or (queue.waiters and queue.next() is not attempt):
             return None
-        return self._borrow(queue.stock, attempt)
-
-    def _borrow(self, stock: _Stock | None, attempt: _Attempt) -> Grant | None:
+        stock = queue.stock
         if stock is None or stock.is_closed or not stock._view.is_valid(now := self._node.clock()):
             return None
         grant = stock.lend(self, attempt, now)
@@ -260,7 +261,7 @@ class _Kept(_LockBase):
             queue.waiters.append(attempt)
             if queue.next() is not attempt:
                 yield from self._sleep_gen(queue, attempt, timeout, start)
-            grant = self._borrow(queue.stock, attempt) or (
+            grant = self._take_at_once(attempt) or (
                 yield from self._stock_gen(queue, attempt, timeout, start)
             )
             queue.leave(attempt)  # not in a `finally`: an interrupt in it would leave the waiter behind
@@ -277,7 +278,9 @@ class _Kept(_LockBase):
         def sleep(join: Request) -> None:
             queue.sleep(attempt, join)
             # A Join alone ends up to half a second after its deadline.
-            _set_timer(self._node, lambda _: end if join.reply is None else FOREVER_MS, partial(queue.wake, attempt))
+            _set_timer(
+                self._node, lambda _: end if join.reply is None else FOREVER_MS, partial(queue.wake, attempt)
+            )
 
         while queue.next() is not attempt:
             self._check_cancelled(attempt)

@@ -119,6 +119,7 @@ class _TimeoutTooLarge(ConfigError, OverflowError):
 class _Attempt:
     """One call of `acquire`, as `cancel` and the clean-up after an interrupt see it."""
 
+    owner: Owner | None = None
     ask: Request | None = None
     wait: Request | None = None
     limit: _Limit | None = None  # only with a ttl
@@ -126,9 +127,6 @@ class _Attempt:
     wake: Callable[[_Attempt], None] | None = None  # ends a wait within this process
     is_cancelled = False
     is_repeated = False  # it does not wait, and was refused once
-
-    def __init__(self, owner: Owner | None = None) -> None:
-        self.owner = owner
 
 
 def _wait_ms(timeout: float) -> int:
@@ -160,7 +158,9 @@ class _LockBase:
         keep: bool | None = None,
     ) -> None:
         self.name = name
-        self._node = shard_for(node, name)
+        self._node = (
+            node if getattr(node, "shard_count", 1) == 1 else shard_for(node, name)
+        )  # saves two calls
         # Only a str is surely hashable. Anything else gets the error of `encode_name`.
         encode = _encode_cached if type(name) is str else encode_name
         self._lock_name = encode(name, "lock")
@@ -347,7 +347,9 @@ class _LockBase:
                 return (yield from self._claim_gen(0, attempt, terms))
         raise LockTimeout(f"lock {self.name!r} is held by {self._holder(view)}", lock=self.name)
 
-    def _settle_gen(self, names: list[bytes], permits: int, ask_deadline: int, *, recall: bool = True) -> OpGen[bool]:
+    def _settle_gen(
+        self, names: list[bytes], permits: int, ask_deadline: int, *, recall: bool = True
+    ) -> OpGen[bool]:
         """
         These locks seem taken. But a holder may have left its block: wait a moment for its release, and recall a kept lock.
 
@@ -515,7 +517,8 @@ class _LockBase:
                     "are. Give each of them its own handle: cluster.lock(...)"
                 )
             owner = next(iter(self._blocks))
-        *others, grant = self._blocks[owner]
+        grants = self._blocks[owner]
+        grant, others = grants[-1], grants[:-1]
         if self._grant is grant:
             self._grant = None
         if others:
@@ -618,11 +621,9 @@ class _LockBase:
 class _Block:
     """One run of a `with` block of a `Lock`. Nothing refers to it any more when the interpreter has left the block."""
 
+    lock: Lock
     grant: Grant | None = None
     has_left = False
-
-    def __init__(self, lock: Lock) -> None:
-        self.lock = lock
 
     def __del__(self) -> None:
         if self.grant is not None and not self.grant._is_released:
@@ -655,13 +656,14 @@ class _Exit:
 
     def __get__(self, lock: Lock | None, kind: type[Lock]) -> Callable[..., None]:
         if lock is None:
-            return Lock._exit
+            return lambda lock, *exception: lock._exit(None, *exception)
         caller = sys._getframe(1)
         if caller.f_code.co_code[caller.f_lasti] != _WITH_OPCODE:
-            return functools.partial(Lock._exit, lock)
-        block = _Block(lock)
+            return functools.partial(Lock._exit, lock, None)
+        block = _Block()
+        block.lock = lock
         _entering.block = weakref.ref(block)
-        return functools.partial(Lock._exit, lock, block=block)
+        return functools.partial(Lock._exit, lock, block)
 
 
 class Lock(_LockBase):
@@ -712,8 +714,8 @@ class Lock(_LockBase):
 
     def _acquire(self, timeout: float | None, keep: Callable[[Owner, Grant], Grant]) -> Grant:
         """Acquire it, and `keep` the grant. If a signal handler raises an exception meanwhile, nobody has the lock."""
-        owner = threading.current_thread()
-        attempt = _Attempt(owner)
+        attempt = _Attempt()
+        owner = attempt.owner = threading.current_thread()
         try:
             grant = self._take_at_once(attempt) or self._node.run(self._acquire_gen(timeout, attempt))
             return keep(owner, grant)
@@ -762,13 +764,11 @@ class Lock(_LockBase):
 
     __exit__ = _Exit()
 
-    def _exit(
-        self, kind: object, error: BaseException | None, trace: object, block: _Block | None = None
-    ) -> None:
+    def _exit(self, block: _Block | None, kind: object, error: BaseException | None, trace: object) -> None:
         grant = None
         try:
             grant = self._left(threading.current_thread())
-            if not grant._is_released:
+            if not (grant._is_released or grant._leave_briefly()):
                 self._release(grant)
         except CoordError as failure:
             self._check_exit(error, failure)
@@ -838,8 +838,8 @@ class AsyncLock(_LockBase):
             return None
 
     async def _acquire(self, timeout: float | None, keep: Callable[[Owner, Grant], Grant]) -> Grant:
-        owner = _current_task()
-        attempt = _Attempt(owner)
+        attempt = _Attempt()
+        owner = attempt.owner = _current_task()
         return keep(
             owner, self._take_at_once(attempt) or await self._node.arun(self._acquire_gen(timeout, attempt))
         )

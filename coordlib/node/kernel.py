@@ -353,12 +353,12 @@ class MemberKernel:
         """Note the run of a member's process. If it is a new one, forget everything that the last run has announced."""
         peer = self.peers.known[name]
         if peer.incarnation != incarnation:
+            self.profiles.restarted(name)  # first: it reads the last announcement
             peer.incarnation = incarnation
             peer.announce = None
             peer.is_trusted = False
             peer.status = None
             peer.offered_disk = b""
-            self.profiles.restarted(name)
             self.calls.source_gone(name)
             self.gossip.source_gone(name, self._now)
             self.group.service.source_gone(name)

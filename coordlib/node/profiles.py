@@ -63,11 +63,6 @@ class Profiles:
         if is_fit != self.own.is_fit:
             self._change(self.own._replace(is_fit=is_fit))
 
-    def announced(self, name: str) -> None:
-        """A peer has announced itself. If it has a profile, that came first."""
-        if self.of(name) is _FIRST and not self.own.has_met_first:
-            self._change(self.own._replace(has_met_first=True))
-
     def _change(self, own: Profile) -> None:
         self.own = own
         self._publish()
@@ -84,6 +79,8 @@ class Profiles:
 
     def restarted(self, name: str) -> None:
         """A peer runs in a new process, which may have any version."""
+        if self._peers.known[name].announce is not None and self.of(name) is _FIRST:
+            self._change(self.own._replace(has_met_first=True))
         self._note(name, b"", _FIRST)
 
     def forget(self, name: str) -> None:
@@ -98,7 +95,9 @@ class Profiles:
         try:
             fields = cbor.decode(body)
             features = frozenset((sort, number) for sort, number in fields["features"])
-            profile = Profile(int(fields["priority"]), bool(fields["is_fit"]), features, bool(fields.get("has_met_first")))
+            profile = Profile(
+                int(fields["priority"]), bool(fields["is_fit"]), features, bool(fields.get("has_met_first"))
+            )
         except (cbor.CBORError, LookupError, TypeError, ValueError, OverflowError):
             return False
         self._note(name, body, profile)

@@ -190,7 +190,7 @@ def test_a_killed_parent_restarts_while_its_child_lives(tmp_path: Path) -> None:
 def test_a_child_does_not_use_the_locks_that_its_parent_keeps_or_owns() -> None:
     """Neither kind asks the node, so each must notice the fork by itself."""
     with coordlib.local() as cluster, cluster.rlock("owned"):
-        kept = cluster.lock("kept", keep=True)
+        kept = cluster.lock("kept")
         for _ in range(3):
             with kept:
                 pass
@@ -200,3 +200,10 @@ def test_a_child_does_not_use_the_locks_that_its_parent_keeps_or_owns() -> None:
             refused(cluster.rlock("owned").acquire)
 
         in_child(check)
+
+
+def test_a_child_that_ends_without_a_word_leaves_no_lock_behind(tmp_path: Path) -> None:
+    with member(tmp_path / "d", free_ports(1)[0]) as cluster:
+        task = cluster.locked("a")(lambda: None)
+        in_child(lambda: [task() for _ in range(5)])
+        assert cluster.lock("a").contenders() == []

@@ -222,21 +222,21 @@ def _is_launching(frame: FrameType) -> bool:
 def test_an_interrupted_block_releases_its_lock(cluster: coordlib.Cluster) -> None:
     """A signal handler raises KeyboardInterrupt at one point after the other, from `with` to the end of the block."""
     for nth in count(1):
-        is_reached = _interrupt_block(cluster.lock("a"), nth)
-        with cluster.lock("a", timeout=5):
+        is_reached = _interrupt_block(cluster.lock("a", keep=False), nth)
+        with cluster.lock("a", keep=False, timeout=5):
             pass
         if not is_reached:
             break
     assert nth > 50
 
 
-@pytest.mark.parametrize("uses_before", [1, 2])
+@pytest.mark.parametrize("uses_before", [0, 1, 2])
 def test_an_interrupted_block_leaves_a_kept_lock_to_others(
     cluster: coordlib.Cluster, uses_before: int
 ) -> None:
     """While it gets its tokens, and while it borrows one. The next holder of the process really has the lock."""
     for nth in count(1):
-        lock = cluster.lock(str(nth), keep=True, timeout=5)
+        lock = cluster.lock(str(nth), timeout=5)
         for _ in range(uses_before):
             with lock:
                 pass
@@ -244,8 +244,20 @@ def test_an_interrupted_block_leaves_a_kept_lock_to_others(
             break
         with lock as grant:
             cluster.map("m").put("k", 1, guard=grant)
-        assert cluster.lock(str(nth)).acquire(timeout=5)
+        assert cluster.lock(str(nth), keep=False).acquire(timeout=5)
     assert nth > 20
+
+
+def test_an_interrupted_long_block_releases_its_lock(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It waits for its release."""
+    monkeypatch.setattr("coordlib.api.kept_locks.BRIEF_MS", 0)
+    for nth in count(1):
+        if not _interrupt_block(cluster.lock(str(nth)), nth):
+            break
+        assert cluster.lock(str(nth), keep=False).acquire(timeout=5)
+    assert nth > 50
 
 
 def test_an_interrupted_block_of_a_reentrant_lock_counts_once(cluster: coordlib.Cluster) -> None:

@@ -22,7 +22,7 @@ from tests.api.test_locks import Background, lose_session, run_simulated, wait_f
 Make = Callable[..., Any]
 KINDS: dict[str, Make] = {
     "lock": lambda cluster, **options: cluster.lock("a", **options),
-    "kept": lambda cluster, **options: cluster.lock("a", keep=True, **options),
+    "not kept": lambda cluster, **options: cluster.lock("a", keep=False, **options),
     "rlock": lambda cluster, **options: cluster.rlock("a", **options),
     "reader": lambda cluster, **options: cluster.rwlock("a", **options).read(),
     "semaphore": lambda cluster, **options: cluster.semaphore("a", 2, **options),
@@ -39,7 +39,7 @@ def served(cluster: coordlib.Cluster, what: str) -> int:
 
 def kept(cluster: coordlib.Cluster) -> coordlib.Lock:
     """A lock that the process keeps now, with tokens left."""
-    lock = cluster.lock("a", keep=True)
+    lock = cluster.lock("a")
     for _ in range(2):
         with lock:
             pass
@@ -80,7 +80,7 @@ def test_no_writer_comes_between_an_upgrade_and_a_downgrade(cluster: coordlib.Cl
 
 
 def test_a_multilock_takes_all_or_none_with_one_command(cluster: coordlib.Cluster) -> None:
-    with cluster.lock("b"):
+    with cluster.lock("b", keep=False):
         assert cluster.multilock(["a", "b"]).acquire(timeout=0.01) is None
         assert not cluster.lock("a").locked()
     before = served(cluster, "commands")
@@ -227,7 +227,7 @@ def test_the_next_holder_does_not_ask_for_its_grant() -> None:
     async def main(cluster: Any) -> None:
         async def work() -> None:
             for _ in range(10):
-                async with cluster.lock("a"):
+                async with cluster.lock("a", keep=False):
                     await asyncio.sleep(0.01)
 
         await asyncio.gather(work(), work())
@@ -297,13 +297,14 @@ def test_a_kept_lock_asks_nobody_and_comes_back_when_it_is_idle() -> None:
     def main(cluster: coordlib.Cluster) -> None:
         tokens = []
         for _ in range(1000):
-            with cluster.lock("a", keep=True) as grant:
+            with cluster.lock("a") as grant:
                 tokens.append(grant.token)
         assert tokens == list(range(1, 1001))
         assert served(cluster, "commands") < 10
-        assert cluster.lock("a").locked() and not cluster.lock("a", keep=True).locked()
-        time.sleep(1.1)
         assert not cluster.lock("a").locked()
+        assert [each.state for each in cluster.lock("a").contenders()] == ["keeping"]
+        time.sleep(1.1)
+        assert not cluster.lock("a").contenders()
 
     run_simulated(main)
 
@@ -311,14 +312,76 @@ def test_a_kept_lock_asks_nobody_and_comes_back_when_it_is_idle() -> None:
 def test_an_idle_kept_lock_does_not_look_taken() -> None:
     def main(cluster: coordlib.Cluster) -> None:
         with kept(cluster):
-            assert cluster.lock("a").acquire(False) is None
+            assert cluster.lock("a", keep=False).acquire(False) is None
         lock = kept(cluster)
         lock.acquire()
         lock.release(wait=True)
-        assert not cluster.lock("a").locked()
+        assert not cluster.lock("a").contenders()
         kept(cluster)
-        assert cluster.lock("a").locked()
-        assert cluster.lock("a").acquire(False)
+        assert cluster.lock("a").contenders()
+        assert cluster.lock("a", keep=False).acquire(False)
+
+    run_simulated(main)
+
+
+LOOKS: dict[str, Make] = {
+    **{kind: lambda cluster, make=make: make(cluster).acquire(False) for kind, make in KINDS.items()},
+    "locked": lambda cluster: not cluster.lock("a").locked(),
+    "locked for readers": lambda cluster: not cluster.rwlock("a").read().locked(),
+}
+
+
+@pytest.mark.parametrize("uses", [1, 3])
+@pytest.mark.parametrize("finds_free", LOOKS.values(), ids=list(LOOKS))
+def test_another_process_finds_the_lock_free_after_a_block(
+    monkeypatch: pytest.MonkeyPatch, finds_free: Make, uses: int
+) -> None:
+    """The release is slow, so the other process surely asks first."""
+    send, has_left = kept_locks._Stock._send_release, []
+
+    def send_late(stock: Any) -> None:
+        due = stock._node.clock() + 30
+        kept_locks._set_timer(stock._node, lambda now: due, lambda: send(stock))
+
+    def holder(cluster: coordlib.Cluster) -> None:
+        time.sleep(1)
+        for use in range(uses):
+            with cluster.lock("a"):
+                if use == uses - 1:
+                    monkeypatch.setattr(kept_locks._Stock, "_send_release", send_late)
+        has_left.append(True)
+        time.sleep(5)
+
+    def other(cluster: coordlib.Cluster) -> None:
+        while not has_left:
+            time.sleep(0.005)
+        assert cluster.lock("a").contenders()
+        assert finds_free(cluster)
+
+    with Simulation(1, members=1) as sim:
+        sim.start("n1", holder)
+        application = sim.start("other", other)
+        sim.run_until(lambda: application.is_done, seconds=30)
+
+
+def test_a_long_use_is_in_no_doubt_and_keeps_nothing() -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        for token in (1, 2, 3):
+            with cluster.lock("a") as grant:
+                time.sleep(0.2)
+                began = time.monotonic()
+                assert cluster.rlock("a").locked() and time.monotonic() - began < 0.01
+            assert grant.token == token and not cluster.lock("a").contenders()
+
+    run_simulated(main)
+
+
+def test_a_commit_releases_a_kept_lock() -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        with kept(cluster) as grant, cluster.transaction() as transaction:
+            transaction.release(grant)
+        with cluster.rlock("a", timeout=0):
+            assert cluster.lock("a").acquire(False) is None
 
     run_simulated(main)
 
@@ -343,7 +406,7 @@ def test_a_kept_lock_is_lent_again_only_after_its_guarded_writes() -> None:
 
 def test_waiters_for_a_kept_lock_time_out_are_cancelled_and_outlive_its_holder() -> None:
     async def main(cluster: coordlib.AsyncCluster) -> None:
-        lock, began = cluster.lock("a", keep=True), time.monotonic()
+        lock, began = cluster.lock("a"), time.monotonic()
         await lock.acquire()
         assert await lock.acquire(timeout=0.05) is None
         asyncio.get_running_loop().call_later(0.05, lock.cancel)
@@ -356,7 +419,7 @@ def test_waiters_for_a_kept_lock_time_out_are_cancelled_and_outlive_its_holder()
 
 def test_processes_in_a_tight_loop_take_short_turns() -> None:
     def main(cluster: coordlib.Cluster) -> None:
-        lock = cluster.lock("a", keep=True)
+        lock = cluster.lock("a")
         with lock:
             time.sleep(2)  # until the other one waits
         for _ in range(100):
@@ -382,8 +445,8 @@ def test_closing_ends_the_wait_for_a_kept_lock(cluster: coordlib.Cluster) -> Non
 def test_a_process_keeps_a_limited_number_of_locks(monkeypatch: pytest.MonkeyPatch) -> None:
     def main(cluster: coordlib.Cluster) -> None:
         kept(cluster)
-        with cluster.lock("b", keep=True):
-            assert not cluster.lock("a").locked()
+        with cluster.lock("b"):
+            assert not cluster.lock("a").contenders()
 
     monkeypatch.setattr(kept_locks, "QUEUES_MAX", 1)
     run_simulated(main)

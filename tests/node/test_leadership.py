@@ -9,6 +9,7 @@ import pytest
 
 from coordlib import cbor
 from coordlib.api.base import ask_gen
+from coordlib.api.kept_locks import _Kept
 from coordlib.api.maps import _MapBase
 from coordlib.api.operating import transfer_gen
 from coordlib.config import Tuning, load_environment
@@ -237,6 +238,30 @@ def test_a_command_is_refused_while_a_member_cannot_apply_it(
     # It comes back too late, and must not end a feature that is in use.
     make_old(world, monkeypatch, "n3")
     assert run(leader, ask_gen(leader, RequestKind.COMMAND, ADD)) == [2]
+
+
+def test_no_lock_is_kept_while_a_member_may_go_back(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    def is_kept(name: str) -> bool:
+        leader = leader_of(world)
+        lock = _Kept(leader, name)
+        run(leader, lock._acquire_gen(5))._give_back()
+        run(leader, lock._acquire_gen(5))
+        return bool(run(leader, lock._contenders_gen())[0].state == "keeping")
+
+    start(world, n1=2, n2=1, n3=1)
+    make_old(world, monkeypatch, "n3")
+    assert not is_kept("beside an older member")
+    world.member("n3").kill()
+    world.run(100)
+    assert not is_kept("while it is down")
+    world.start_member("n3")
+    world.run(1000)
+    for name in ("n1", "n2"):
+        assert not is_kept(f"while {name} remembers it")
+        world.member(name).kill()
+        world.start_member(name)
+        world.run(5000)
+    assert is_kept("in the end")
 
 
 def test_older_members_that_are_down_count_if_a_quorum_needs_them(

@@ -103,6 +103,8 @@ class Rooms(Service):
         finally:
             if not grant._is_released:
                 grant._give_back()
+        if grant.token % 32 == 0:  # a look from outside, which recalls a kept lock
+            yield from _LockBase(process, lock.name)._locked_gen()
         if stream.random() < 0.1:  # a careless write, too late
             site.world.after(stream.randint(0, 50), lambda: self._write(stay, stream))
 
