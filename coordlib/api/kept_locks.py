@@ -200,7 +200,8 @@ class _Loan(Grant):
     def _guard(self) -> EncodedGuard:
         # Before the check: a release in another thread sees it, or the check fails.
         self._open_guards.append(None)
-        self.ensure_held()
+        if self._is_released or self._is_broken or self._view.state is SessionState.INHERITED:
+            self.ensure_held()  # the cluster cannot tell these from a holder
         guard = OpenGuard((self._lock_name, self._token))
         guard.resolve = self._open_guards.pop
         return guard
@@ -244,7 +245,7 @@ class _Kept(_LockBase):
         queue = self._node.kept_locks.get((self._lock_name, self._terms.delay_ms))
         if queue is None or self._keep is False or (queue.waiters and queue.next() is not attempt):
             return None
-        stock = queue.stock
+        stock: _Stock | None = queue.stock
         if stock is None or stock.is_closed or not stock._view.is_valid(now := self._node.clock()):
             return None
         grant = stock.lend(self, attempt, now)
