@@ -327,9 +327,9 @@ class _Kept(_LockBase):
         queue.stock = stock
         return grant
 
-    def _release_gen(self, grant: Grant) -> OpGen[bool]:
-        if not isinstance(grant, _Loan) or grant._view.state is SessionState.INHERITED:
-            return (yield from super()._release_gen(grant))
+    def _return_gen(self, grant: Grant) -> OpGen[bool]:
+        if not isinstance(grant, _Loan):
+            return (yield from super()._return_gen(grant))
         stock = grant._stock
         stock.close()
         if stock._user is not grant:  # another thread has released it meanwhile
@@ -337,7 +337,7 @@ class _Kept(_LockBase):
         try:
             stock._released()  # so the loan sends no release of its own
             grant._released()
-            return (yield from super()._release_gen(stock))
+            return (yield from super()._return_gen(stock))
         except BaseException:
             grant._released()
             stock._send_release()

@@ -437,6 +437,10 @@ class _LockBase:
         """Release it, and wait for the cluster. Returns whether the lock was still held."""
         if grant._view.state is SessionState.INHERITED:
             raise ForkedError(grant._whose())
+        return (yield from self._return_gen(grant))
+
+    def _return_gen(self, grant: Grant) -> OpGen[bool]:
+        """The part of `_release_gen` that a kind of lock may replace. Metrics have the name of that one."""
         grant._released()
         view, body = grant._view, self._release_body(grant._sequence)
         try:
