@@ -235,6 +235,15 @@ class ClientKernel:
             self.out.say(logging.ERROR, "cluster.differs", text, peer=name)
             self.peer_down(name)
             return False
+        if is_other and not replaces(own, cluster_uuid):
+            text = (
+                f"member {name!r} belongs to another cluster of the same name, and no member of the former one answers. "
+                "This client uses it now, with a new session. Data and fencing tokens may have gone back: check the data_dir "
+                "of the members, and restart this process"
+            )
+            self.out.say(logging.ERROR, "cluster.differs", text, peer=name)
+            self._term, self._leader = 0, ""
+            self.session.abandon(self._now)
         self._cluster_of[name] = cluster_uuid
         if cluster_uuid and not replaces(self.cluster_uuid, cluster_uuid):
             self.cluster_uuid = cluster_uuid

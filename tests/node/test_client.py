@@ -7,7 +7,10 @@ import time
 import pytest
 
 import coordlib
+from coordlib.node.client import ClientKernel
+from coordlib.node.request import SessionState
 from coordlib.testing import Simulation
+from coordlib.wire.messages import LeaderInfo
 
 SESSION_TTL = 2.0
 
@@ -86,3 +89,15 @@ def test_a_client_leaves_a_member_that_has_lost_the_others() -> None:
         assert lost in members.followers
         members.separate(lost, *(name for name in sim.world.members if name != lost))
         sim.run_until(lambda: application.is_done, seconds=9)
+
+
+def test_a_client_that_finds_only_another_cluster_loses_its_session() -> None:
+    with Simulation(1, members=1) as sim:
+        client = sim.world.start_client("c1", list(sim.world.members.values()))
+        kernel = client.kernel
+        assert isinstance(kernel, ClientKernel)
+        sim.run_until(lambda: kernel.has_usable_leader, seconds=15)
+        view = kernel.session.view
+        kernel.peer_messages("n1", [(0, LeaderInfo(1, "n1", (), b"x" * 16))], client.clock())
+        assert view.state is SessionState.LOST
+        assert "tokens may have gone back" in str(kernel.out.events)
