@@ -11,6 +11,7 @@ from typing import Any, Literal, ParamSpec, Self, TypeVar, Unpack, overload
 
 from coordlib.api.aggregates import A, AsyncAggregates
 from coordlib.api.barriers import AsyncBarrier, AsyncLatch
+from coordlib.api.base import AsyncBlock
 from coordlib.api.batches import AsyncBatch, Equals, Unchanged
 from coordlib.api.cluster_base import ClusterBase
 from coordlib.api.codec import Codec
@@ -56,7 +57,7 @@ R2 = TypeVar("R2")
 T = TypeVar("T")
 
 
-class AsyncCluster(ClusterBase):
+class AsyncCluster(ClusterBase, AsyncBlock):
     """
     A member of a cluster (or a client of one), for asyncio. Takes the same arguments as `Cluster`.
 

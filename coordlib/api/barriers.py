@@ -18,7 +18,7 @@ from functools import partial
 from inspect import isawaitable, iscoroutinefunction
 from typing import ClassVar, Final
 
-from coordlib.api.base import Node, Runner
+from coordlib.api.base import AsyncBlock, Node, Runner
 from coordlib.api.codec import decode_value, encode_name, encode_value
 from coordlib.api.folders import Folder, Items, Mirror, Presence, deadline_of, unique_name
 from coordlib.api.shards import shard_for
@@ -247,7 +247,7 @@ class Barrier(_BarrierBase):
         return self._node.run(self._is_broken_gen())
 
 
-class AsyncBarrier(_BarrierBase):
+class AsyncBarrier(_BarrierBase, AsyncBlock):
     """
     `Barrier` for tasks, like `asyncio.Barrier`: it raises `asyncio.BrokenBarrierError`, and `async with` waits.
 

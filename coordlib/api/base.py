@@ -10,6 +10,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NewType, Protocol, TypeVar
 
+from coordlib.errors import FlavourError
 from coordlib.machine import commands
 from coordlib.machine.maps import Maps
 from coordlib.node.effects import InboundCall
@@ -25,6 +26,7 @@ __all__ = [
     "ABSENT",
     "Absent",
     "AnyPart",
+    "AsyncBlock",
     "LockNode",
     "Node",
     "NodeDriver",
@@ -58,6 +60,19 @@ Revision = NewType("Revision", int)
 
 Token = NewType("Token", int)
 """Fencing token: restore epoch (15 bits) above a replicated grant counter (48 bits)."""
+
+
+class AsyncBlock:
+    """A handle for `async with`. A plain `with` gets an error that says so."""
+
+    __slots__ = ()
+
+    if not TYPE_CHECKING:  # a type checker still finds the mistake
+
+        def __enter__(self, *exception: object) -> None:
+            raise FlavourError(f"{type(self).__name__} is for asyncio: use `async with` instead of `with`")
+
+        __exit__ = __enter__
 
 
 class Node(Protocol):

@@ -25,7 +25,7 @@ from itertools import count
 from typing import Any, Final, NamedTuple, Self, cast
 from zlib import crc32
 
-from coordlib.api.base import Node, Runner
+from coordlib.api.base import AsyncBlock, Node, Runner
 from coordlib.api.codec import decode_value, encode_value
 from coordlib.api.folders import Folder, Items, Presence, deadline_of, unique_name
 from coordlib.api.groups import Roster
@@ -403,7 +403,7 @@ _working: Final = contextvars.ContextVar[Worker]("coordlib.worker")
 """The worker that has called the present function. Each call runs in a task of its own."""
 
 
-class AsyncConsumerGroup(_GroupBase):
+class AsyncConsumerGroup(_GroupBase, AsyncBlock):
     """
     `ConsumerGroup` for tasks. Its functions may be `async def`. They run in the event loop, one at a time.
 

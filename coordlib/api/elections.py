@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, ExitStack, suppress
 from typing import Any, ClassVar, Final, NamedTuple, ParamSpec, TypeVar, overload
 
-from coordlib.api.base import Node, Runner, Token, ask_gen
+from coordlib.api.base import AsyncBlock, Node, Runner, Token, ask_gen
 from coordlib.api.codec import decode_value, encode_key, encode_name, encode_value
 from coordlib.api.folders import AsyncObserver, Folder, Items, Observer, Presence
 from coordlib.api.grants import Grant, GrantCallback, GrantState, cancel_task, check_callback, guard_of
@@ -215,7 +215,7 @@ class Election(_ElectionBase):
         return Observer(self._node, self._folder, _leader_of)
 
 
-class AsyncElection(_ElectionBase):
+class AsyncElection(_ElectionBase, AsyncBlock):
     """
     `Election` for tasks, and for `async with`. A cancelled campaign is withdrawn.
 

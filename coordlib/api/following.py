@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final, Generic, Self, TypeVar
 
-from coordlib.api.base import Node, Runner
+from coordlib.api.base import AsyncBlock, Node, Runner
 from coordlib.api.positions import latest, part_of, with_part
 from coordlib.api.shards import Root, count_gen
 from coordlib.errors import CoordError, NoQuorum, Overloaded
@@ -246,7 +246,7 @@ class Follower(FollowerBase[T], Iterator[T]):
         self.close()
 
 
-class AsyncFollower(FollowerBase[T], AsyncIterator[T]):
+class AsyncFollower(FollowerBase[T], AsyncIterator[T], AsyncBlock):
     """For tasks."""
 
     async def __anext__(self) -> T:

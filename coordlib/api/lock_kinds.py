@@ -193,6 +193,15 @@ class _RWLockBase(Generic[L]):
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
 
+    if not TYPE_CHECKING:  # a type checker still finds the mistake
+
+        def __enter__(self, *exception: object) -> None:
+            raise UsageError(
+                f"rwlock {self.name!r} has two modes: use its read() or its write() for the block"
+            )
+
+        __exit__ = __aenter__ = __aexit__ = __enter__
+
     def read(self) -> L:
         """The lock for readers, always the same handle. It is not reentrant: a second read waits behind a waiting writer."""
         return self._reader

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypedDict, cast
 
-from coordlib.api.base import LockNode, Runner, ask_gen
+from coordlib.api.base import AsyncBlock, LockNode, Runner, ask_gen
 from coordlib.api.codec import encode_name
 from coordlib.api.grants import Grant, GrantCallback, GrantState, _Limit, cancel_task, check_callback
 from coordlib.api.shards import shard_for, together
@@ -36,6 +36,7 @@ from coordlib.errors import (
     NotHolder,
     RemoteProtocolError,
     SessionExpired,
+    UpgradeNeeded,
     UsageError,
 )
 from coordlib.machine import commands
@@ -596,11 +597,17 @@ class _LockBase:
         return [Contender(owner, state, token, held_ms / 1000) for owner, state, token, held_ms, *_ in rows]
 
     def _break_gen(self, timeout: float, force: bool) -> OpGen[bool]:
-        node, command = self._node, Locks.break_ if force else Locks.revoke
+        node, command = self._node, Locks.seize if force else Locks.revoke
         deadline = node.clock() + _wait_ms(timeout)
         tokens = {}
         for name in self._names:
-            *_, tokens[name] = yield from ask_gen(node, RequestKind.COMMAND, command.encode(name))
+            try:
+                *_, tokens[name] = yield from ask_gen(node, RequestKind.COMMAND, command.encode(name))
+            except (UpgradeNeeded, RemoteProtocolError):
+                if not force:
+                    raise
+                body = Locks.break_.encode(name)  # every version knows this one
+                *_, tokens[name] = yield from ask_gen(node, RequestKind.COMMAND, body)
         for name, token in tokens.items():
             while token and not force and not (yield from self._has_passed_gen(name, token)):
                 if node.clock() >= deadline:
@@ -824,7 +831,7 @@ class Lock(_LockBase):
         return self._node.run(self._break_gen(timeout, force))
 
 
-class AsyncLock(_LockBase):
+class AsyncLock(_LockBase, AsyncBlock):
     """
     `Lock` for tasks. Cancelling a waiting acquire raises CancelledError; the request is withdrawn in the background.
 

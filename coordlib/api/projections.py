@@ -19,7 +19,7 @@ from functools import partial
 from itertools import zip_longest
 from typing import Any, Final, NamedTuple, Protocol, Self
 
-from coordlib.api.base import Runner
+from coordlib.api.base import AsyncBlock, Runner
 from coordlib.api.grants import Grant
 from coordlib.api.handlers import Background, Handler, Handlers
 from coordlib.api.locks import Lock
@@ -397,7 +397,7 @@ class Projection(Background):
                 raise
 
 
-class AsyncProjection:
+class AsyncProjection(AsyncBlock):
     """
     `Projection` for an AsyncCluster. Its functions are plain ones, and run on a thread of their own.
 

@@ -26,7 +26,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, ParamSpec, Self, TypedDict, TypeVar, cast
 
-from coordlib.api.base import Node, Revision, Runner, ask_gen
+from coordlib.api.base import AsyncBlock, Node, Revision, Runner, ask_gen
 from coordlib.api.codec import Codec
 from coordlib.api.coordinator import Coordinator
 from coordlib.api.counters import AsyncCounter, Counter, _CounterBase
@@ -789,7 +789,7 @@ class Transaction(_TransactionBase):
         return _connection_of(branch)
 
 
-class AsyncTransaction(_TransactionBase):
+class AsyncTransaction(_TransactionBase, AsyncBlock):
     """
     `Transaction` for tasks. If its task is cancelled before the decision, it is rolled back. Later it keeps its outcome.
 

@@ -106,7 +106,7 @@ class Kind:
     Disk: names of classes, `FIELDS` and `TABLES` are in snapshots.
 
     Attributes:
-        FIELDS: Names of attributes that a snapshot holds as they are: numbers, or dicts of names and numbers.
+        FIELDS: Names of attributes that a snapshot holds as they are: numbers, or small lists or dicts of them.
         TABLES: Names of attributes that are tables or ledgers, which a snapshot holds record by record.
     """
 

@@ -231,7 +231,7 @@ Epoch: TypeAlias = Annotated[int, _check_epoch]
 class Locks(Kind):
     """All locks that are held or waited for."""
 
-    FIELDS = ("epoch", "grants")
+    FIELDS = ("epoch", "grants", "seized")
     TABLES = ("table",)
 
     def __init__(self, context: Context) -> None:
@@ -240,8 +240,7 @@ class Locks(Kind):
         # Derived from the table: session -> sequence -> acquisition. Sorted before a command iterates it.
         self._by_session: dict[int, dict[int, Acquisition]] = {}
         self._delayed: list[tuple[int, int, int]] = []  # derived, and sorted: until ms, session, sequence
-        # Session -> sequence -> token: taken by force, and not released yet. Only for `demands`, and in no snapshot.
-        self._forced: dict[int, dict[int, int]] = {}
+        self.seized: list[list[int]] = []  # session, sequence, token: taken by force, and not released yet
         self.acquisitions = 0  # each counts once for each of its locks
         self.grants = 0  # tokens so far
         self.epoch = 0  # number of the last restore from a backup
@@ -363,8 +362,8 @@ class Locks(Kind):
                 self.context.effects.append(LockWithdrawn(found.session, found.sequence))
             self._remove(found)
             self._pass_on(found.names)
-        else:
-            self._forced.get(self.context.session, {}).pop(acquisition, None)
+        elif self.seized:
+            self.seized = [each for each in self.seized if each[:2] != [self.context.session, acquisition]]
         if acquisition < self.context.sequence:
             self.context.withdraw(acquisition)
         return state
@@ -372,11 +371,18 @@ class Locks(Kind):
     @command(18)
     def break_(self, lock: Name) -> Reply:
         """Take a lock from its holders at once, although they may still rely on it. Reply: was it held, oldest token."""
+        return self._take_from(self._holders(lock))
+
+    @command(22)
+    def seize(self, lock: Name) -> Reply:
+        """`break_`, and remember the holders until they confirm. So every later leader can tell them."""
         holders = self._holders(lock)
+        self.seized += [[each.session, each.sequence, each.token] for each in holders if not each.until_ms]
+        return self._take_from(holders)
+
+    def _take_from(self, holders: list[Acquisition]) -> Reply:
         for holder in holders:
             self._demand(holder, Demand.BREAK)
-            if not holder.until_ms:
-                self._forced.setdefault(holder.session, {})[holder.sequence] = holder.token
         self._evict(holders)
         return (True, holders[0].token) if holders else (False, 0)
 
@@ -414,8 +420,8 @@ class Locks(Kind):
 
     def end_sessions(self, sessions: list[int]) -> None:
         ended: list[Acquisition] = []
+        self.seized = [each for each in self.seized if each[0] not in sessions]
         for session in sessions:
-            self._forced.pop(session, None)
             has_expired = session != self.context.session  # otherwise its own command ends it
             for sequence, each in sorted(self._by_session.get(session, {}).items()):
                 if has_expired and each.token and each.terms.delay_ms:
@@ -549,8 +555,11 @@ class Locks(Kind):
         """For the leader, which repeats them: the demands that a session has not met yet."""
         mine = self._by_session.get(session, {}).values()
         held = [LockDemanded(session, each.sequence, each.token, each.demand) for each in mine if each.demand]
-        forced = self._forced.get(session, {}).items()
-        return held + [LockDemanded(session, sequence, token, Demand.BREAK) for sequence, token in forced]
+        return held + [
+            LockDemanded(who, sequence, token, Demand.BREAK)
+            for who, sequence, token in self.seized
+            if who == session
+        ]
 
     def _row(self, each: Acquisition) -> tuple[int, str, int, int]:
         return each.session, self.context.owner_of(each.session), each.token, each.since_ms

@@ -480,3 +480,14 @@ def test_a_callback_that_would_never_run_is_refused(cluster: coordlib.Cluster, k
             getattr(cluster, kind)("a", **{name: asyncio.sleep})
         with pytest.raises(coordlib.UsageError, match="takes the grant"):
             getattr(cluster, kind)("a", **{name: threading.Event()})
+
+
+def test_the_wrong_kind_of_block_says_what_to_do() -> None:
+    async def main(cluster: Any) -> None:
+        for handle in (cluster, cluster.lock("a"), cluster.election("a"), cluster.transaction()):
+            with pytest.raises(coordlib.FlavourError, match="use `async with`"), handle:
+                pass
+        with pytest.raises(coordlib.UsageError, match="two modes"), cluster.rwlock("a"):
+            pass
+
+    run_simulated(main)

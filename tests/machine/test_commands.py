@@ -46,6 +46,7 @@ COMMANDS: dict[commands.Command[...], bytes] = {
     Locks.acquire: Locks.acquire.encode(b"lock"),
     Locks.release: Locks.release.encode(b"lock", 1),
     Locks.claim: Locks.claim.encode([b"lock", b"other"], permits=3, delay_ms=1000),
+    Locks.seize: Locks.seize.encode(b"lock"),
     Locks.revoke: Locks.revoke.encode(b"lock"),
     Locks.tidy: Locks.tidy.encode(),
     Locks.break_: Locks.break_.encode(b"lock"),

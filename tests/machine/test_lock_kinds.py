@@ -63,7 +63,7 @@ def test_random_commands_agree_with_the_model_and_with_snapshots(
         elif what < 17:
             driver.apply(claim.session, Locks.claim.encode([name], permits=other, beside=claim.sequence))
         elif what == 17:
-            driver.run(session, chance.choice((Locks.revoke, Locks.break_)).encode(name))
+            driver.run(session, chance.choice((Locks.revoke, Locks.break_, Locks.seize)).encode(name))
         elif what == 18:
             driver.run(0, Locks.tidy.encode())
         else:
@@ -157,3 +157,15 @@ def test_impossible_terms_are_refused_before_append_and_when_applied(wrong: dict
         driver.machine.check(session, 1, 0, command)
     with pytest.raises(UsageError):
         driver.run(session, command)
+
+
+def test_a_snapshot_has_a_forced_break_until_the_holder_confirms() -> None:
+    driver = Driver()
+    holder = driver.open()
+    driver.run(holder, Locks.acquire.encode(b"a"))
+    sequence = driver.last(holder)
+    driver.run(driver.open(), Locks.seize.encode(b"a"))
+    restored = restore(snapshot(driver.machine)).kind(Locks)
+    assert restored.demands(holder) == [LockDemanded(holder, sequence, 1, Demand.BREAK)]
+    driver.run(holder, Locks.release.encode(b"a", sequence))
+    assert b"seized" not in snapshot(driver.machine)

@@ -99,6 +99,7 @@ SITUATIONS: dict[str, Situation] = {
     "a lock is free again": lambda s: (s.holder, Locks.release.encode(b"gate", 3)),
     "a waiter gives up": lambda s: (s.waiter, Locks.release.encode(b"door", 1)),
     "a lock is broken": lambda s: (s.quiet, Locks.break_.encode(b"desk")),
+    "a lock is seized": lambda s: (s.quiet, Locks.seize.encode(b"desk")),
     "a lock is demanded back": lambda s: (s.quiet, Locks.revoke.encode(b"desk")),
     "a multilock queues": lambda s: (s.quiet, Locks.claim.encode([b"door", b"free"])),
     "a kept lock is recalled": lambda s: (s.quiet, Locks.acquire.encode(b"kept", False)),

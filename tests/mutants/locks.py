@@ -127,7 +127,7 @@ MUTANTS = (
         "Curator: a failed release leaves a lock that nobody uses",
         (
             replace(
-                _API + "_release_gen",
+                _API + "_return_gen",
                 "                return False\n            # Sent again in the background",
                 "                return False\n            if _mutant_hit():\n"
                 "                return True\n            # Sent again in the background",
@@ -207,6 +207,14 @@ MUTANTS = (
                 "and each.terms.delay_ms:",
                 "and each.terms.delay_ms and not _mutant_hit():",
             ),
+        ),
+    ),
+    Mutant(
+        "forced-break-is-not-told",
+        "a holder relies for ever on a lock that was taken by force",
+        (
+            replace(_LOCKS + "seize", "if not each.until_ms", "if not _mutant_hit()"),
+            replace(_LOCKS + "_take_from", "self._demand(holder, Demand.BREAK)", "_mutant_hit()"),
         ),
     ),
     Mutant(

@@ -15,7 +15,7 @@ from coordlib.machine.locks import Locks
 __all__ = ["SOMETIMES", "Marks", "during_snapshot"]
 
 UNUSED = (Locks.break_, Locks.begin_epoch)
-"""Commands that the workload does not send."""
+"""Commands that the workload does not send. `Locks.seize` has replaced the first one."""
 
 
 def during_snapshot(number: int) -> str:

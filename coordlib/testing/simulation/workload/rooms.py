@@ -20,6 +20,7 @@ __all__ = ["Rooms"]
 MAP: Final = "rooms"
 NAMES: Final = ("room-a", "room-b", "room-c")
 QUIET_NAME: Final = "room-d"  # mostly for kept locks: they are kept only while nobody else wants them
+FORCED_NAME: Final = "room-e"  # broken by force, so two holders may rely on it
 KINDS: Final = ("read", "read", "write", "semaphore", "multi", "kept", "kept")
 DELAY_SECONDS: Final = 1.5
 
@@ -83,6 +84,23 @@ class Rooms(Service):
         for _ in range(stream.choice((3, 6, 20)) if kind == "kept" else 1):
             if not self.site.is_stopped:
                 yield from self._break_gen(lock) if kind == "break" else self._visit_gen(worker, stream, lock)
+        if kind == "break" and not self.site.is_stopped:
+            yield from self._force_gen(worker)
+
+    def _force_gen(self, worker: Worker) -> OpGen[None]:
+        """The holder learns of a break by force, also if the first notice is lost."""
+        site, process = self.site, worker.process
+        lock = _LockBase(process, FORCED_NAME)
+        grant = yield from lock._acquire_gen(2.0)
+        try:
+            yield from lock._break_gen(3.0, force=True)
+            deadline = process.clock() + 3 * process.timing.session_ttl_ms
+            while not grant.lost:
+                if process.clock() > deadline:
+                    site.broken("lock holders", f"{worker.name} was never told of the break of {grant}")
+                yield Pause(0.1)
+        finally:
+            grant._give_back()
 
     def _visit_gen(self, worker: Worker, stream: Stream, lock: _LockBase) -> OpGen[None]:
         site, process = self.site, worker.process
@@ -186,7 +204,7 @@ class Rooms(Service):
         """Nobody asks for the locks, because that would recall them: idle ones must come back by themselves."""
         limit_ms = 2 * max(timing.session_ttl_ms for timing in self.site.world.timings) + 10_000
         deadline = self.site.world.now + limit_ms
-        for name in (*NAMES, QUIET_NAME):
+        for name in (*NAMES, QUIET_NAME, FORCED_NAME):
             while left := (yield from _LockBase(worker.process, name)._contenders_gen()):
                 if self.site.world.now > deadline:
                     self.site.broken("lock release", f"{name} is not free after {limit_ms} ms: {left}")
