@@ -194,7 +194,7 @@ def test_order_service_runs_until_its_input_ends(tmp_path: Path) -> None:
         journal = tmp_path / "records" / "locks.log"
         while not journal.exists() or journal.stat().st_size < 1000:
             assert process.poll() is None
-        (tmp_path / "keys").write_text("sold apples\norders nobody\n")
+        (tmp_path / "keys").write_text("sold-{apples} apples\norders nobody\n")
         for command, answer in (("stop", "stopped"), (f"read {tmp_path}/keys {tmp_path}/found", "read")):
             process.stdin.write(f"{command}\n")
             process.stdin.flush()
@@ -206,7 +206,7 @@ def test_order_service_runs_until_its_input_ends(tmp_path: Path) -> None:
         process.communicate()
     sold, unknown = (tmp_path / "found").read_text().splitlines()
     leaves = [line.split() for line in journal.read_text().splitlines() if line.startswith("leave")]
-    assert sold == f"sold apples {sum(words[2] == 'apples' for words in leaves)}"
+    assert sold == f"sold-{{apples}} apples {sum(words[2] == 'apples' for words in leaves)}"
     assert unknown == "orders nobody None"
 
 
