@@ -70,6 +70,7 @@ REFUSED_MS: Final = 10_000
 """If older members cannot grant a block of tokens, it is not asked for again within this time."""
 
 _USER: Final = 0
+_CONNECTED: Final = SessionState.CONNECTED
 
 
 def _set_timer(node: LockNode, due_ms: Callable[[int], int], ring: Callable[[], None]) -> None:
@@ -246,7 +247,10 @@ class _Kept(_LockBase):
         if queue is None or self._keep is False or (queue.waiters and queue.next() is not attempt):
             return None
         stock: _Stock | None = queue.stock
-        if stock is None or stock.is_closed or not stock._view.is_valid(now := self._node.clock()):
+        # Not while the session is suspended: `on_suspended` would not tell the new holder.
+        if stock is None or stock.is_closed or stock._view.state is not _CONNECTED:
+            return None
+        if (now := self._node.clock()) >= stock._view.valid_until_ms:
             return None
         grant = stock.lend(self, attempt, now)
         if grant is not None:

@@ -376,6 +376,26 @@ def test_a_long_use_is_in_no_doubt_and_keeps_nothing() -> None:
     run_simulated(main)
 
 
+def test_a_kept_lock_is_not_lent_without_contact_to_the_cluster() -> None:
+    """Its new holder would get no `on_suspended`, and might have only a millisecond."""
+
+    def main(cluster: coordlib.Cluster) -> None:
+        lock = cluster.lock("a")
+        for _ in range(300):
+            with lock:
+                pass
+        sim.crash("n1")
+        with pytest.raises(coordlib.CoordError):
+            while True:
+                with lock as grant:
+                    assert grant.state == "held"
+                time.sleep(0.2)
+
+    with Simulation(1, members=1) as sim:
+        application = sim.start("one", main)
+        sim.run_until(lambda: application.is_done, seconds=100)
+
+
 def test_a_commit_releases_a_kept_lock() -> None:
     def main(cluster: coordlib.Cluster) -> None:
         with kept(cluster) as grant, cluster.transaction() as transaction:
