@@ -407,9 +407,9 @@ def _member_node(
         if member.log:
             return EtcdDriver(settings)
         if member.data_dir is not None:
-            from coordlib.node.shared import check_shards, member_driver
+            from coordlib.node.shared import make_shard_directories, member_driver
 
-            check_shards(member.data_dir, count)
+            make_shard_directories(member.data_dir, count)
             if is_shared:
                 return member_driver(settings, in_own_process=in_own_process or count > 1)
         return MemberDriver(settings, lambda: _storage_of(settings))

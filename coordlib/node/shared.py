@@ -29,6 +29,7 @@ import threading
 import time
 from dataclasses import asdict
 from functools import partial
+from itertools import filterfalse
 from typing import IO, Any, Final
 
 from coordlib.config import MemberSettings
@@ -38,7 +39,7 @@ from coordlib.node import fork
 from coordlib.node.client import ClientKernel
 from coordlib.node.client_driver import ClientDriver
 from coordlib.node.driver import Driver, MemberDriver, log
-from coordlib.sharding import counts_in
+from coordlib.sharding import counts_in, directory_of, place_of
 from coordlib.storage.base import check_identity
 from coordlib.storage.files import DirectoryLocked, PosixFileSystem, PosixLock
 from coordlib.storage.identity import IDENTITY_NAME, read_identity
@@ -49,6 +50,7 @@ __all__ = [
     "HostDriver",
     "check_shards",
     "is_anybody_attached",
+    "make_shard_directories",
     "member_driver",
     "open_presence",
     "storage_of",
@@ -84,8 +86,9 @@ def member_driver(settings: MemberSettings, *, in_own_process: bool) -> Driver:
 def check_shards(directory: str, count: int) -> None:
     """
     Raises:
-        StartError: The member of this directory has run with another number of shards.
+        StartError: The member of this directory has run with another number of shards, or has lost one.
     """
+    paths = [directory_of(directory, index, count) for index in range(count)]
     try:
         names = os.listdir(directory)
     except OSError:
@@ -96,11 +99,33 @@ def check_shards(directory: str, count: int) -> None:
             f"cluster forms: give shards={found}. Only if this member has never joined a cluster, empty the directory",
             path=directory,
         )
+    if any(os.path.exists(f"{path}/{IDENTITY_NAME}") for path in paths):
+        for path in filterfalse(os.path.isdir, paths):
+            raise StartError(
+                f"{path} is missing, but other shards of this member have data. An empty shard could give the same tokens "
+                f"again. Put it back. Or empty {directory}, and run `coordlib members replace` or `coordlib restore`",
+                path=path,
+            )
+
+
+def make_shard_directories(directory: str, count: int) -> None:
+    """Invariant: all shards have a directory before the first one has data. Raises as `check_shards`."""
+    check_shards(directory, count)
+    if count > 1:
+        try:
+            for index in range(count):
+                PosixFileSystem().make_directory(directory_of(directory, index, count))
+        except OSError as error:
+            raise StartError(
+                f"{directory} cannot be written: {error}. Correct data_dir", path=directory
+            ) from error
 
 
 def _take_lock(settings: MemberSettings) -> PosixLock:
     assert settings.data_dir is not None
     files = PosixFileSystem()
+    if settings.group and not os.path.isdir(settings.data_dir):
+        make_shard_directories(os.path.dirname(settings.data_dir), place_of(settings.group)[1])
     files.make_directory(settings.data_dir)
     return files.lock(f"{settings.data_dir}/{LOCK_NAME}")
 

@@ -253,6 +253,17 @@ def test_a_directory_keeps_its_number_of_shards(tmp_path: Path, first: int, late
         member(tmp_path, later, members, transport="memory").start()
 
 
+@pytest.mark.parametrize("index", [0, 1])
+def test_a_lost_shard_does_not_begin_empty(tmp_path: Path, index: int) -> None:
+    members = {"a": f"memory://{tmp_path}"}
+    with member(tmp_path, 2, members, transport="memory"):
+        pass
+    (tmp_path / f"a/shard-{index}-of-2").rename(tmp_path / "lost")
+    for _ in range(2):
+        with pytest.raises(StartError, match=f"shard-{index}-of-2 is missing"):
+            member(tmp_path, 2, members, transport="memory").start()
+
+
 def test_members_that_count_differently_form_no_cluster(tmp_path: Path) -> None:
     members = {name: f"memory://{tmp_path}/{name}" for name in "ab"}
     with (
@@ -308,6 +319,18 @@ def test_the_processes_are_shared_restarted_and_never_left_behind(tmp_path: Path
             os.kill(pids[1], signal.SIGKILL)
             assert counters[1].add(1, guard=grant) == 3
     assert not any(map(is_running, locks))
+
+
+@pytest.mark.slow
+def test_a_shard_is_not_restarted_without_its_directory(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with member(tmp_path, 2, free_endpoints("a", 2)) as cluster:
+        lost = (tmp_path / "a/shard-1-of-2").rename(tmp_path / "lost")
+        os.kill(int((lost / "lock").read_text().split()[1]), signal.SIGKILL)
+        until(lambda: "shard-1-of-2 is missing" in caplog.text)
+        cluster.close(timeout=1)
+    assert os.listdir(tmp_path / "a") == ["shard-0-of-2"]
 
 
 @pytest.mark.slow
