@@ -6,9 +6,12 @@ import logging
 import os
 import re
 import signal
+import socket
+import threading
 from collections.abc import Iterator
 from contextlib import closing
 from queue import SimpleQueue
+from typing import Any
 
 import pytest
 import trustme
@@ -194,3 +197,19 @@ def test_a_wrong_setting_is_named(
     assert advice in failure.reason
     assert PASSWORD not in failure.reason
     assert failure.is_final == is_final
+
+
+@pytest.mark.slow
+def test_the_late_answer_of_a_name_server_is_used(etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    answers, look_up = threading.Semaphore(0), socket.getaddrinfo
+
+    def look_up_late(*arguments: Any, **options: Any) -> Any:
+        answers.acquire(timeout=10)
+        return look_up(*arguments, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up_late)
+    with client_of(f"etcd://{etcd.servers[0].address}/late".replace("127.0.0.1", "localhost")) as client:
+        with pytest.raises(StartError, match="in time"):
+            client.ask(PUT)
+        answers.release()
+        assert client.ask(PUT).is_done

@@ -37,6 +37,19 @@ for _ in range(3):
 print([os.wait()[1] for _ in range(3)], visits.add(1), cluster.stats()["term"])
 """
 
+OUTLIVES_MAIN = """
+import sys, threading, coordlib
+cluster = coordlib.Cluster("shop", log=sys.argv[1], secret=sys.argv[2])
+cluster.start()
+def work():
+    threading.main_thread().join()
+    client = cluster._node.driver._client
+    for server in client._servers:
+        client._loop.call_soon_threadsafe(server.disconnect)
+    print(cluster.counter("visits").add(1))
+threading.Thread(target=work).start()
+"""
+
 
 def python(*arguments: str) -> str:
     ended = subprocess.run(
@@ -56,6 +69,10 @@ def test_a_part_of_the_tests_of_the_api() -> None:
 
 def test_forked_workers_are_further_members(etcd_url: str) -> None:
     assert python("-c", FORKS, etcd_url, SECRET, f"tcp://127.0.0.1:{free_ports(1)[0]}") == "[0, 0, 0] 5 1\n"
+
+
+def test_host_names_are_found_after_the_main_thread_has_ended(etcd_url: str) -> None:
+    assert python("-c", OUTLIVES_MAIN, etcd_url.replace("127.0.0.1", "localhost"), SECRET) == "1\n"
 
 
 def test_the_death_of_etcds_leader_costs_no_lock(etcd: EtcdCluster, etcd_url: str) -> None:

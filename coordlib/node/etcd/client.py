@@ -83,6 +83,38 @@ class _WrongSetting(Exception):
     """Only other settings can help."""
 
 
+class _Loop(asyncio.SelectorEventLoop):
+    """
+    Looks up host names without an executor: Python shuts those down when the main thread ends, and other threads may go on.
+
+    If an attempt to connect gives up, the next one gets its answer. So a slow name server does not fail them all.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._lookups: dict[tuple[Any, Any], Future[Any]] = {}
+
+    async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
+        def look_up() -> None:
+            try:
+                lookup.set_result(socket.getaddrinfo(host, port, **options))
+            except Exception as error:
+                lookup.set_exception(error)
+
+        lookup = self._lookups.pop((host, port), None) or Future()
+        if not (lookup.running() or lookup.done()):
+            lookup.set_running_or_notify_cancel()  # now it cannot be cancelled
+            try:
+                threading.Thread(target=look_up, name="coordlib-etcd-lookup", daemon=True).start()
+            except RuntimeError:  # Python 3.12 starts no thread while it exits
+                look_up()
+        try:
+            return await asyncio.wrap_future(lookup)
+        except asyncio.CancelledError:
+            self._lookups[host, port] = lookup
+            raise
+
+
 class _Identity:
     """
     Which etcd cluster is meant: the first one that answers, or later that of most servers.
@@ -286,7 +318,7 @@ class EtcdClient:
         self._tasks: set[asyncio.Task[None]] = set()
         self._watch: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
-        self._loop = asyncio.SelectorEventLoop()  # whatever kind of loop the application uses
+        self._loop = _Loop()  # whatever kind of loop the application uses
         self._thread = threading.Thread(target=self._main, name=THREAD_NAME, daemon=True)
         self._thread.start()
 
