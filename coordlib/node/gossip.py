@@ -160,6 +160,7 @@ class Gossip:
         self._from_clients = 0  # number of the latest change that came from a client
         self._flushes: list[tuple[int, Request]] = []  # (number that must be safe, request)
         self._was_alone = False  # a flush has waited in vain
+        self._is_sealed = False
         # By member:
         self._places: dict[str, Place] = {}  # up to which this replica has its changes
         self._has: dict[str, int] = {}  # up to which it has those of this replica
@@ -289,6 +290,8 @@ class Gossip:
         peer = self._peers.get(source)
         if peer is None or reply.number != peer.asked:
             return  # it was asked again meanwhile
+        if self._is_sealed and reply.changes:
+            return
         peer.asked = 0
         if isinstance(source, str):
             self._compare_clocks(source, reply.time_ms, now - peer.asked_ms)
@@ -374,6 +377,7 @@ class Gossip:
             return
         coming: dict[int, int] = {}
         if self._is_member and isinstance(source, str):
+            is_over |= self._is_sealed and not self.is_kept_by(source)  # its next query says what it has
             # The peer gets the changes of other members from there. Its query does not say so of those that came here later.
             if (
                 replica.log.last > peer.latest
@@ -427,6 +431,15 @@ class Gossip:
     def is_safe(self) -> bool:
         """Whether everything that this process has written outlives it."""
         return self.replica.written <= self._safe
+
+    def seal(self) -> None:
+        """This member has no disk, and closes. It takes no more changes, and passes on the others without delay."""
+        self._is_sealed = True
+        self._due.update(dict.fromkeys(self._peers))
+
+    def is_kept_by(self, name: str) -> bool:
+        """Whether all changes of this replica are saved, or that member has them."""
+        return self.replica.log.last <= max(self._saved, self._has.get(name, 0))
 
     def _end_flushes(self) -> None:
         waiting, self._flushes = self._flushes, []

@@ -122,6 +122,20 @@ def test_members_that_close_leave_their_data_and_nothing_else(fleet: Fleet) -> N
     assert dict(eventual(fleet.launch())) == {"n1": 1, "n2": 1, "n3": 1}
 
 
+@pytest.mark.parametrize("is_client", [False, True])
+def test_the_last_member_saves_the_flushed_writes_of_others(fleet: Fleet, is_client: bool) -> None:
+    leader, follower = fleet.launch(), fleet.launch()
+    writer = fleet.start_client("c1", ["memory://n2"]) if is_client else leader
+    for value in range(3):  # the leader saves the first one at once
+        eventual(writer)["ann"] = value
+        fleet.do(writer, eventual(writer)._flush_gen(None))
+    for process in dict.fromkeys((leader, writer)):
+        process.crash()
+    follower.leave(5000)
+    fleet.until(lambda: not follower.is_up)
+    assert eventual(fleet.launch())["ann"] == 2
+
+
 def test_there_may_be_more_members_than_raft_allows(fleet: Fleet) -> None:
     members = [fleet.launch() for _ in range(17)]
     fleet.close(members[0])

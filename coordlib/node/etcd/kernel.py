@@ -70,6 +70,7 @@ class EtcdKernel(MemberKernel):
     ) -> None:
         self.run_id = random_bytes(16)
         self._settings = settings
+        self._are_maps_kept = False
         self._keyring = Keyring(keys, random_bytes)
         super().__init__(
             node_id=settings.node,
@@ -128,7 +129,13 @@ class EtcdKernel(MemberKernel):
     def _reconfigure(self, now: int) -> None:
         """Do nothing: the members have no votes."""
 
+    def begin_close(self, now: int, deadline_ms: int) -> None:
+        self.gossip.seal()
+        super().begin_close(now, deadline_ms)
+
     def has_left(self, now: int) -> bool:
+        """Invariant: a member leaves its eventual maps to etcd or to the leader. Another follower may be closing, too."""
         if now >= self._close_deadline:
             return True
-        return self.gossip.is_safe and super().has_left(now) and self.log.leave()
+        self._are_maps_kept |= self._is_closing and self.gossip.is_kept_by(self.log.leader)
+        return self._are_maps_kept and super().has_left(now) and self.log.leave()
