@@ -23,7 +23,7 @@ import cbor2
 from coordlib.compiled import mypyc_attr
 from coordlib.errors import RemoteProtocolError
 
-__all__ = ["MALFORMED", "CBORError", "decode", "encode", "encode_canonical", "read"]
+__all__ = ["MALFORMED", "CBORError", "decode", "encode", "encode_canonical", "encode_interruptibly", "read"]
 
 DEPTH_MAX = 16
 
@@ -74,6 +74,15 @@ runs entirely in C, for hot paths.
 
 encode = cbor2.dumps
 """Encode arrays, ints, bytes, str, bool, None, float and dict. Deterministic, except for the order of dict keys."""
+
+encode_interruptibly: Callable[[Any], bytes] = functools.partial(
+    cbor2.dumps, encoders=dict.fromkeys((list, tuple), cbor2.CBOREncoder.encode_array)
+)
+"""
+`encode` for the application's threads. It takes twice as long.
+
+`encode` runs Python code to see whether an array is a mapping. If Ctrl-C comes there, cbor2 prints it and goes on.
+"""
 
 
 def encode_canonical(value: object) -> bytes:

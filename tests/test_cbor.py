@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from hypothesis import strategies as st
 
 from coordlib import cbor
 from coordlib.errors import ProtocolError, RemoteProtocolError
+from coordlib.machine.locks import Locks
 
 VECTORS: dict[str, Any] = json.loads(
     (Path(__file__).parent / "wire/vectors/cbor_appendix_a.json").read_text()
@@ -169,3 +171,14 @@ def test_canonical_encoding_does_not_depend_on_the_order_of_keys(value: dict[str
 
 def test_nan_is_read_back_as_nan() -> None:
     assert math.isnan(cbor.decode(cbor.encode(math.nan)))
+
+
+def test_a_request_is_encoded_without_a_call_that_would_swallow_ctrl_c() -> None:
+    called: list[str] = []
+    sys.setprofile(lambda frame, *_: called.append(frame.f_code.co_name))
+    try:
+        bodies = {Locks.doubts.encode([b"a"], 1), Locks.revoke.encode_guarded((b"a", 1), b"a")}
+    finally:
+        sys.setprofile(None)
+    assert "__instancecheck__" not in called
+    assert cbor2.dumps(Locks.doubts.part([b"a"], 1)) in bodies

@@ -36,7 +36,7 @@ from typing import (
 )
 
 from coordlib import errors
-from coordlib.cbor import MALFORMED, CBORError, encode, read
+from coordlib.cbor import MALFORMED, CBORError, encode, encode_interruptibly, read
 from coordlib.compiled import mypyc_attr
 from coordlib.errors import (
     CoordError,
@@ -274,7 +274,7 @@ class Declared(Generic[P, R]):
 
     def encode(self, *args: P.args, **kwargs: P.kwargs) -> bytes:
         """Number and arguments as bytes."""
-        return encode(self.part(*args, **kwargs))
+        return encode_interruptibly(self.part(*args, **kwargs))
 
 
 @mypyc_attr(native_class=False)
@@ -295,7 +295,7 @@ class Command(Declared[P, Reply]):
     def encode_guarded(self, guard: Guard, /, *args: P.args, **kwargs: P.kwargs) -> bytes:
         """The same as `encode`, for a command that is refused unless the guard holds when it is applied."""
         part = self.part(*args, **kwargs)
-        return encode(part if guard is None else (guard, *part))
+        return encode_interruptibly(part if guard is None else (guard, *part))
 
     def before_append(self, function: F) -> F:
         """Decorate the function that refuses the command before it is appended. It changes nothing."""
