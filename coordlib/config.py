@@ -449,7 +449,7 @@ class ClientSettings:
             check_endpoint(endpoint, "the endpoint to connect to")
 
     def for_shard(self, index: int, count: int) -> ClientSettings:
-        """The settings of a client of one shard. These here must have the endpoints of the members, not their sockets."""
+        """The settings of a client of one shard. `endpoints` must name the members' first ports, not their local sockets."""
         endpoints = tuple(endpoint_of(endpoint, index) for endpoint in self.endpoints)
         return replace(self, endpoints=endpoints, group=group_of(index, count))
 

@@ -101,8 +101,8 @@ class ClusterBase:
             bind: Where to listen, if that differs from this member's endpoint (behind NAT): "tcp://0.0.0.0:7400".
             isolation: "thread" runs the member on a thread of the first process that needs it. "process" runs it in a
                 process of its own, for applications with CPU-bound threads.
-            shards: For more writes than one leader can order. Each shard has a process of its own, and the port after that of
-                the shard before it. The number is the same on all members, and never changes. See docs/shards.md.
+            shards: For more writes than one leader can order. Each shard has its own process and its own port: 7400, 7401
+                and so on. The number is the same on all members, and never changes. See docs/shards.md.
             bootstrap: Form a new cluster as soon as a quorum of empty members is connected, not only when all are.
                 Several members may have it, and form one cluster. Use it only for a new cluster, never to replace lost
                 directories of an old one: the missing members must be empty, too.
@@ -212,6 +212,11 @@ class ClusterBase:
         """
         known = client_environment() if None in (endpoints, cluster, secret) else {}
         endpoints = endpoints or known.get("endpoints", ())
+        if not endpoints and os.environ.get("COORDLIB_LOG"):
+            raise ConfigError(
+                "a client does not look for members in etcd, so COORDLIB_LOG is not enough. Give the members a fixed port "
+                "with `bind`, and set COORDLIB_ENDPOINTS=tcp://HOST:PORT here"
+            )
         addresses = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
         timing = Timing(
             drift_percent=drift_percent(drift_bound),
@@ -258,7 +263,7 @@ class ClusterBase:
         It runs the code of a real member, with storage and transport in memory.
 
         Args:
-            shards: With 2, it refuses all that any cluster with shards refuses. They run on threads.
+            shards: Give 2 to find the calls that a cluster with shards refuses. The shards run on threads.
         """
         settings = MemberSettings(
             cluster="local",

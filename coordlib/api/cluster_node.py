@@ -381,8 +381,13 @@ class ClusterNode:
 
     def wait_for_start(self, driver: NodeDriver) -> None:
         """Wait until this driver has started, and then those of the other shards. Raises as `Cluster.start`."""
-        driver.start()
-        for other in [shard.launch() for shard in self.shards[1:]]:
+        others = [shard.launch() for shard in self.shards[1:]]
+        if others and isinstance(driver, Driver):
+            driver.start(tuple(other for other in others if isinstance(other, Driver)))
+        else:
+            driver.start()
+            others = [shard.launch() for shard in self.shards[1:]]  # a client knows them only now
+        for other in others:
             other.start()
 
     def stop(self, driver: NodeDriver, timeout_seconds: float = 0) -> None:

@@ -125,7 +125,7 @@ def all_shards(node: Runner) -> Runner:
 
 
 def to_all_shards(node: Node, operation: OpGen[T]) -> OpGen[T]:
-    """The operation as the result of `all_shards` runs it, for any other runner."""
+    """Let any runner run an operation whose requests go through `node`, a result of `all_shards`."""
     return relayed(node.send, operation) if isinstance(node, _AllShards) else operation
 
 

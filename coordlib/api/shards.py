@@ -247,7 +247,7 @@ def routed(node: Node, operation: OpGen[T]) -> OpGen[T]:
     if not isinstance(node, Shard) or (node.root.shard_count and node.apart is None):
         return operation
 
-    held: list[Request] = []  # they undo a request: without one that is sent, nobody needs them
+    held: list[Request] = []  # detached requests only undo others, so they wait until another is sent
 
     def step_gen(step: Step) -> OpGen[Any]:
         if not isinstance(step, Request) or isinstance(step, Join):

@@ -141,11 +141,14 @@ def _member_with_etcd(cluster: Cluster, values: dict[str, Any]) -> list[Finding]
             findings.append(
                 (WARN, "log: etcd has never been compacted. Without --auto-compaction-retention, it fills up")
             )
-    if not values.get("members") and (host := own_host(stored.address)).strip("[]") in LOCAL_HOSTS:
+    bound = _address(values.get("bind") or "")
+    has_address = values.get("members") or (bound and bound[0] not in LOCAL_HOSTS)
+    if not has_address and (host := own_host(stored.address)).strip("[]") in LOCAL_HOSTS:
         findings.append(
             (
                 WARN,
-                f"members: etcd is reached from {host}. For members on other machines, `bind` must name this one",
+                f"members: etcd is reached from {host}. If members run on other machines, give the address of "
+                "this machine in `bind`",
             )
         )
     if not endpoints:

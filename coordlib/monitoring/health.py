@@ -109,7 +109,7 @@ class Survey:
         up = [server for server in etcd["servers"].values() if "problem" not in server]
         return (
             f"{etcd['address']}; {len(up)} of {len(etcd['servers'])} servers answer; {etcd['failures']:,} of "
-            f"{etcd['requests']:,} requests have failed; the mean one takes {mean_ms:.1f} ms"
+            f"{etcd['requests']:,} requests have failed; a request takes {mean_ms:.1f} ms on average"
         )
 
     def role(self, name: str) -> str:
@@ -148,10 +148,12 @@ class Survey:
                         "another cluster, or a port probe"
                     )
             if status.get("late_ms_max", 0) > LATE_MS_MAX:
-                yield (
-                    f"{name}: once did not run for {status['late_ms_max']:,} ms. Look for a slow disk, a CPU limit, or "
-                    'busy threads in its process (isolation="process" helps against these)'
+                causes = (
+                    "a CPU limit, or busy threads in its process (then make it a client)"
+                    if "etcd" in status
+                    else 'a slow disk, a CPU limit, or busy threads in its process (isolation="process" helps against these)'
                 )
+                yield f"{name}: once did not run for {status['late_ms_max']:,} ms. Look for {causes}"
 
     def _member_problems(self, name: str) -> Iterator[str]:
         status = self.statuses[name]

@@ -39,7 +39,7 @@ from coordlib.node.gossip import SavedMaps
 from coordlib.node.kernel import MemberKernel
 from coordlib.node.links import Links
 from coordlib.node.request import Request, SessionListener, SessionState, SessionView, wake_all
-from coordlib.sharding import describe
+from coordlib.sharding import describe, place_of
 from coordlib.storage.base import LogStorage
 from coordlib.transport.base import Transport, TransportEvent, TransportKeys, TransportSettings
 from coordlib.transport.registry import find_transport
@@ -148,6 +148,7 @@ class Driver:
         self.fatal: CoordError | None = None  # stopped the node after its start
         self.late_ms_max = 0
         self._name = name
+        self._shard_text = f" (shard {place_of(settings.group)[0]})" if settings.group else ""
         self._start_timeout_ms = settings.timing.start_timeout_ms
         # Before anything is opened: an error here leaves no port and no file open.
         self._keys = ClusterKeys.from_secrets(settings.secrets, settings.cluster)
@@ -188,16 +189,27 @@ class Driver:
         fork.register(self)
         thread.start()
 
-    def start(self) -> None:
+    def start(self, others: tuple[Driver, ...] = ()) -> None:
         """
         Begin, unless it has begun, and wait until a leader is known and a session is open.
+
+        Args:
+            others: The drivers of the other shards. If one of them cannot start, this one stops with its error.
 
         Raises:
             StartError, ConfigError, FatalError: The node has stopped, and everything is closed again.
         """
         if self._thread is None:
             self.begin()
-        if not self._started.wait(self._start_timeout_ms / 1000):
+        deadline_ms = monotonic_ms() + self._start_timeout_ms
+        while (left_ms := deadline_ms - monotonic_ms()) > 0:
+            if self._started.wait(min(left_ms / 1000, SIGNAL_LATENCY_SECONDS)):
+                break
+            for other in others:
+                if other._start_error is not None:
+                    self._start_error = other._start_error
+                    self.stop(0)
+        if not self._started.is_set():
             try:
                 why = "\n  - ".join(self.ask(self._why_no_quorum, START_GRACE_SECONDS))
             except CoordError as silence:
@@ -437,11 +449,16 @@ class Driver:
         if not self._started.is_set():
             self._start_error = error
             log.error(
-                "%s: the node could not start: %s", self._name, error, extra={"event": "node.not-started"}
+                "%s: the node could not start: %s", self._label, error, extra={"event": "node.not-started"}
             )
         else:
             self.fatal = error if isinstance(error, FatalError) else FatalError(str(error))
-            log.critical("the node has stopped: %s", error, extra={"event": "node.fatal", "code": error.code})
+            log.critical(
+                "the node%s has stopped: %s",
+                self._shard_text,
+                error,
+                extra={"event": "node.fatal", "code": error.code},
+            )
         if self._kernel is not None:
             self._deliver(self._kernel.fail(error))
 
@@ -560,7 +577,7 @@ class Driver:
             self._late_warned_ms = now
             log.warning(
                 "%s: the node thread did not run for %d ms: this process or its machine was paused, or %s",
-                self._name,
+                self._label,
                 late_ms,
                 self._busy,
                 extra={"event": "node.late", "late_ms": late_ms},
@@ -592,13 +609,18 @@ class Driver:
             else:
                 handler(inbound)
 
+    @property
+    def _label(self) -> str:
+        """Begins each line in the log. Each shard has its own terms and leaders, so a line must name its shard."""
+        return self._name + self._shard_text
+
     def _log(self, events: list[LogEvent]) -> None:
         for event in events:
             text = event.message.encode(errors="replace").decode()  # a path may have bytes that CBOR refuses
             self._recent_log.append((self.clock(), text))
             fields = {f"coordlib_{name}": value for name, value in event.fields.items()}
             extra = {"event": event.name, "node": self._name, **fields}
-            log.log(event.level, "%s: %s", self._name, event.message, extra=extra)
+            log.log(event.level, "%s: %s", self._label, event.message, extra=extra)
 
 
 class MemberDriver(Driver):

@@ -272,6 +272,13 @@ def check_identity(identity: DiskIdentity, directory: str, node_id: str, cluster
     Raises:
         StartError: It belongs to another one.
     """
+    if identity.cluster_name.startswith(f"{cluster_name} (moved to "):  # see `StoredCluster.moved_name`
+        raise StartError(
+            f"`coordlib move` has closed {directory} of cluster {identity.cluster_name}. When the move is complete, give "
+            "that address as log, instead of node, members and data_dir",
+            path=directory,
+            found=identity.cluster_name,
+        )
     for what, found, expected in (
         ("cluster", identity.cluster_name, cluster_name),
         ("node", identity.node_id, node_id),

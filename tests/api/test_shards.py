@@ -344,3 +344,21 @@ def test_a_taken_port_of_a_later_shard_fails_the_start(tmp_path: Path) -> None:
             cluster.start()
         cluster.start()
         assert cluster.is_ready()
+
+
+@pytest.mark.slow
+def test_a_taken_port_fails_the_start_while_shard_0_waits_for_a_quorum(tmp_path: Path) -> None:
+    members = free_endpoints("abc", 2)
+    with (
+        closing(member(tmp_path, 2, members)) as cluster,
+        socket.create_server(("127.0.0.1", int(members["a"].rpartition(":")[2]) + 1)),
+        pytest.raises(StartError, match="taken"),
+    ):
+        cluster.start()
+
+
+def test_each_line_in_the_log_names_its_shard(caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level("INFO", "coordlib"), coordlib.local(shards=2):
+        pass
+    labels = {text.partition(":")[0] for text in caplog.messages if text.startswith("local")}
+    assert labels == {"local (shard 0)", "local (shard 1)"}

@@ -151,7 +151,13 @@ def test_the_tools_name_the_log(
     for name, value in {"CLUSTER": "shop", "SECRET": SECRET, "LOG": url}.items():
         monkeypatch.setenv(f"COORDLIB_{name}", value)
     assert "no member of cluster 'shop' runs" in run("status", 2)
-    assert "never been compacted" in run("doctor", 0)
+    findings = run("doctor", 0)
+    assert "never been compacted" in findings and "`bind`" in findings
+    with monkeypatch.context() as patch:
+        patch.setenv("COORDLIB_BIND", "tcp://192.0.2.1:7400")
+        assert "`bind`" not in run("doctor", 0)
+    with pytest.raises(ConfigError, match="set COORDLIB_ENDPOINTS"):
+        Cluster.connect()
     with (
         Cluster.from_env() as cluster,
         serving(cluster.asgi(token=token), "127.0.0.1:0") as site,

@@ -68,7 +68,7 @@ def can_start(cluster: Cluster) -> bool:
         with cluster:
             return True
     except StartError as error:
-        assert "moved to" in str(error) or "is closed" in str(error)
+        assert "give that address as log" in str(error) or "is closed" in str(error)
         return False
 
 

@@ -50,6 +50,11 @@ def test_a_late_answer_is_no_wrong_clock() -> None:
     assert Survey("shop", {"a": WELL | {"wall_ms": 2900}, "b": WELL}, duration_ms=3000).problems() == []
 
 
+def test_a_member_with_etcd_gets_no_advice_that_it_would_refuse() -> None:
+    (text,) = Survey("shop", {"a": WELL | {"late_ms_max": 900, "etcd": {}}}).incidents()
+    assert "make it a client" in text and "isolation" not in text
+
+
 def test_an_old_pause_is_no_problem_now() -> None:
     survey = Survey("shop", {"a": WELL | {"late_ms_max": 900}, "b": WELL})
     assert (survey.problems(), len(list(survey.incidents()))) == ([], 1)

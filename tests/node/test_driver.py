@@ -57,6 +57,7 @@ class OutOfService:
 
 def driver_on(disk: Disk) -> MemberDriver:
     driver = MemberDriver.__new__(MemberDriver)  # a driver without keys, transport and thread
+    driver._shard_text = ""
     driver._listeners = []
     driver._name = "n1"
     driver._links = cast(Any, OutOfService())
