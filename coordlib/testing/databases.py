@@ -322,9 +322,13 @@ class MariaDBServer(DatabaseServer):
         self._options = options
         super().__init__()
 
+    def _places(self) -> list[str]:
+        # A server that starts removes all temporary tables in its tmpdir, also those of other servers.
+        return [f"--datadir={self.directory / 'data'}", f"--tmpdir={self.directory}"]
+
     def _create(self) -> None:
         # Creating a log file of the default size, 96 MiB, would take most of the time.
-        common = [f"--datadir={self.directory / 'data'}", "--innodb-log-file-size=8M"]
+        common = [*self._places(), "--innodb-log-file-size=8M"]
         fixed = ["--auth-root-authentication-method=normal", "--skip-test-db", "--skip-name-resolve"]
         self._run([self._installer, "--no-defaults", *common, *fixed])
 
@@ -332,7 +336,7 @@ class MariaDBServer(DatabaseServer):
         return [
             self._server,
             "--no-defaults",
-            f"--datadir={self.directory / 'data'}",
+            *self._places(),
             f"--socket={self.socket}",
             f"--pid-file={self.directory / 'pid'}",
             "--skip-networking",
