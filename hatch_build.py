@@ -16,7 +16,7 @@ import sys
 from setuptools import setup
 from mypyc.build import mypycify
 
-modules = mypycify(sys.argv[1:], group_name="coordlib", opt_level="2", debug_level="0")
+modules = mypycify(sys.argv[1:], group_name="coordlib", opt_level="1", debug_level="0")
 # Without this, each call between compiled functions goes through a table, and none is inlined.
 modules[0].extra_compile_args = [*modules[0].extra_compile_args, "-fno-semantic-interposition", "-fno-plt"]
 setup(packages=[], ext_modules=modules, script_args=["--quiet", "build_ext", "--inplace"])

@@ -47,7 +47,7 @@ AppliedListener = Callable[[Entry, Applied], None]
 
 HOUSEKEEPING_EVERY_MS: Final = 100
 TIDY_EVERY_MS: Final = 100
-APPLY_DELAY_MS: Final = 5
+APPLY_DELAY_MS: Final = 25
 """If nobody waits for news at a follower, it applies entries in batches, at the latest after this time."""
 
 ENTRY_OVERHEAD_BYTES: Final = 32
