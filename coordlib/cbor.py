@@ -75,7 +75,7 @@ runs entirely in C, for hot paths.
 encode = cbor2.dumps
 """Encode arrays, ints, bytes, str, bool, None, float and dict. Deterministic, except for the order of dict keys."""
 
-encode_interruptibly: Callable[[Any], bytes] = functools.partial(
+encode_interruptibly: Callable[..., bytes] = functools.partial(
     cbor2.dumps, encoders=dict.fromkeys((list, tuple), cbor2.CBOREncoder.encode_array)
 )
 """

@@ -14,6 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordlib import cbor
+from coordlib.api.codec import encode_value
 from coordlib.errors import ProtocolError, RemoteProtocolError
 from coordlib.machine.locks import Locks
 
@@ -178,6 +179,7 @@ def test_a_request_is_encoded_without_a_call_that_would_swallow_ctrl_c() -> None
     sys.setprofile(lambda frame, *_: called.append(frame.f_code.co_name))
     try:
         bodies = {Locks.doubts.encode([b"a"], 1), Locks.revoke.encode_guarded((b"a", 1), b"a")}
+        encode_value([1, {"a": [0.5], "b": 2}])
     finally:
         sys.setprofile(None)
     assert "__instancecheck__" not in called

@@ -97,6 +97,7 @@ class _Walk:
     """
 
     is_canonical = True
+    has_arrays = False
     _size = 0  # encoded, at least
 
     def convert(self, value: Any, depth: int = 0) -> Any:
@@ -151,6 +152,7 @@ class _Walk:
         return converted
 
     def _convert_all(self, items: Iterable[Any], depth: int) -> list[Any]:
+        self.has_arrays = True
         if depth == DEPTH_MAX:
             raise Unfit(_TOO_DEEP)
         converted = []
@@ -228,7 +230,8 @@ def encode_value(value: Any, root: str = "value") -> bytes:
         converted = walk.convert(value)
     except Unfit as unfit:
         raise unfit.refusal(root) from None
-    data = cbor.encode(converted) if walk.is_canonical else cbor.encode_canonical(converted)
+    encode = cbor.encode_interruptibly if walk.has_arrays else cbor.encode
+    data = encode(converted, canonical=not walk.is_canonical)
     if len(data) > VALUE_SIZE_BYTES_MAX:
         raise _too_large("the value", "value_size_bytes_max", len(data), VALUE_SIZE_BYTES_MAX)
     return data

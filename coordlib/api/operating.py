@@ -28,10 +28,12 @@ def transfer_gen(node: Node, to: str | None) -> OpGen[str]:
     """See `Cluster.transfer_leadership`."""
     target = "" if to is None else check_name(to, "the member that is to lead")
     deadline_ms = node.clock() + node.request_timeout_ms
-    look = cbor.encode((0, ""))
+    look = cbor.encode_interruptibly((0, ""))
     term, before, _ = yield from ask_gen(node, RequestKind.TRANSFER, look)
     # With the term, so that a request that is sent again does not depose the next leader.
-    _, leader, is_under_way = yield from ask_gen(node, RequestKind.TRANSFER, cbor.encode((term, target)))
+    _, leader, is_under_way = yield from ask_gen(
+        node, RequestKind.TRANSFER, cbor.encode_interruptibly((term, target))
+    )
     while is_under_way and node.clock() < deadline_ms:
         yield Pause(LOOK_SECONDS)
         _, leader, is_under_way = yield from ask_gen(node, RequestKind.TRANSFER, look)
@@ -53,7 +55,7 @@ def backup_gen(node: Node, path: str | os.PathLike[str]) -> OpGen[Revision]:
 def _file_gen(node: Node, path: str) -> OpGen[Revision]:
     with closing(BackupWriter(path)) as file:
         if (count := (yield from count_gen(node))) > 1:
-            file.write(cbor.encode((Piece.SHARDS.value, count)))
+            file.write(cbor.encode_interruptibly((Piece.SHARDS.value, count)))
         revisions = yield from each_shard_gen(node, partial(pieces_gen, node, file.write))
         yield Do(file.finish)
     return revisions[0]
@@ -62,10 +64,10 @@ def _file_gen(node: Node, path: str) -> OpGen[Revision]:
 def pieces_gen(node: Node, write: Callable[[bytes], None]) -> OpGen[Revision]:
     """Fetch all pieces of one backup, and return its revision. Raises ConditionFailed if the leader changes."""
     number = 0
-    name, piece = yield from ask_gen(node, RequestKind.BACKUP, cbor.encode((number, "")))
+    name, piece = yield from ask_gen(node, RequestKind.BACKUP, cbor.encode_interruptibly((number, "")))
     _, _, index, _ = cbor.decode(piece)
     while piece:
         yield Do(partial(write, piece))
         number += 1
-        _, piece = yield from ask_gen(node, RequestKind.BACKUP, cbor.encode((number, name)))
+        _, piece = yield from ask_gen(node, RequestKind.BACKUP, cbor.encode_interruptibly((number, name)))
     return Revision(index)

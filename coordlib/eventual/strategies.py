@@ -195,7 +195,7 @@ class Causal(Strategy):
 
 def _encode(seen: _Seen, values: _Values) -> bytes:
     rows = [[*dot, value] for dot, value in sorted(values.items())]
-    return cbor.encode([[[*pair] for pair in sorted(seen.items())], rows])
+    return cbor.encode_interruptibly([[[*pair] for pair in sorted(seen.items())], rows])
 
 
 def _decode(state: bytes) -> tuple[_Seen, _Values]:
@@ -293,7 +293,7 @@ class Counter(Strategy):
 
 
 def _encode_counts(counts: _Counts) -> bytes:
-    return cbor.encode([[[*writer, *numbers] for writer, numbers in sorted(counts.items())]])
+    return cbor.encode_interruptibly([[[*writer, *numbers] for writer, numbers in sorted(counts.items())]])
 
 
 def _decode_counts(state: bytes) -> _Counts:
