@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -55,14 +56,13 @@ class Server:
     def __init__(self, command: str, directory: Path) -> None:
         for name, text in (("shop", APPLICATION), ("started", STARTED), ("tasks", TASKS)):
             (directory / f"{name}.py").write_text(text)
-        for name in ("queue", "results"):
+        for name in ("outbox", "queue", "results"):
             (directory / name).mkdir()
         queue = {
             "broker_url": "filesystem://localhost",
             "broker_transport_options": {
-                **dict.fromkeys(
-                    ("data_folder_in", "data_folder_out", "control_folder"), f"{directory}/queue"
-                ),
+                **dict.fromkeys(("data_folder_in", "control_folder"), f"{directory}/queue"),
+                "data_folder_out": f"{directory}/outbox",
                 "polling_interval": 0.02,
             },
             "result_backend": f"file://{directory}/results",
@@ -70,6 +70,8 @@ class Server:
         self._celery = Celery() if command.startswith("celery") else None
         if self._celery:
             self._celery.conf.update(queue)
+        self._directory = directory
+        self._sending = threading.Lock()
         self._address = f"{directory}/http"
         self.data_dir = directory / "data"
         with socket.socket(socket.AF_UNIX) as listener:
@@ -98,7 +100,12 @@ class Server:
     def visit(self, _: int = 0) -> tuple[int, int]:
         """The number of the visit, and the worker that answered."""
         if self._celery:
-            text = self._celery.send_task("visit").get(timeout=20, interval=0.02)
+            # Celery's worker dies if it finds a message whose file is still empty. So it gets only complete files.
+            with self._sending:
+                result = self._celery.send_task("visit")
+                for path in self._directory.glob("outbox/*"):
+                    path.rename(self._directory / "queue" / path.name)
+            text = result.get(timeout=20, interval=0.02)
         else:
             with socket.socket(socket.AF_UNIX) as client:
                 client.settimeout(20)
