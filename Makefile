@@ -28,13 +28,14 @@ DB ?=
 demo: $(STAMP)
 	@$(PY) -m coordlib.cli demo $(WITH_SHARDS) $(WITH_LOG) $(if $(DB),--db $(DB))
 
-# Uses all processors. `.venv/bin/pytest` runs the same tests one after another.
+# One process more than there are processors, because tests often wait. `.venv/bin/pytest` runs them one after another.
+WORKERS ?= $(shell expr $$(getconf _NPROCESSORS_ONLN) + 1)
 test: $(CORE)
-	$(RUN) -m pytest --numprocesses auto --dist worksteal -m "not slow" $(if $(LOG),-p tests.$(LOG).plugin tests/api) $(if $(SHARDS),$(WITH_SHARDS) tests/api tests/contrib) $(ARGS)
+	$(RUN) -m pytest --numprocesses $(WORKERS) --dist worksteal -m "not slow" $(if $(LOG),-p tests.$(LOG).plugin tests/api) $(if $(SHARDS),$(WITH_SHARDS) tests/api tests/contrib) $(ARGS)
 
 # The tests that take many seconds each: real servers, browsers and upgrades.
 test-slow: $(CORE)
-	$(RUN) -m pytest --numprocesses auto --dist worksteal -m slow
+	$(RUN) -m pytest --numprocesses $(WORKERS) --dist worksteal -m slow
 
 lint: $(STAMP)
 	$(PY) -m ruff check .
