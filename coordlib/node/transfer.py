@@ -40,6 +40,7 @@ RETRY_MS: Final = 20
 HOLE_MS: Final = 200
 """Send a lost chunk again at most so often. All chunks behind it report the same loss."""
 
+RESEND_MS_MIN: Final = 500  # if the last answer came quickly
 RESEND_MS: Final = 3000
 """Send all unacknowledged chunks again after so long without progress."""
 
@@ -82,7 +83,7 @@ class SnapshotSaver:
 class _Transfer:
     __slots__ = (
         *("acked", "events_sent", "lacks", "last_heard_ms"),
-        *("meta", "offset", "progress_ms", "retry_ms", "size"),
+        *("meta", "offset", "patience_ms", "progress_ms", "retry_ms", "size"),
     )
 
     def __init__(self, now: int) -> None:
@@ -95,6 +96,12 @@ class _Transfer:
         self.retry_ms = 0  # send nothing before; 0: send now
         self.last_heard_ms = now
         self.progress_ms = now  # last time that it got on, or went back
+        self.patience_ms = RESEND_MS  # without progress for so long, it goes back
+
+    def note_progress(self, now: int) -> None:
+        """On a fast connection, a lost message is noticed sooner."""
+        self.patience_ms = min(RESEND_MS, RESEND_MS_MIN + 4 * (now - self.progress_ms))
+        self.progress_ms = now
 
 
 class SnapshotSenders:
@@ -143,13 +150,13 @@ class SnapshotSenders:
         elif ack.lacks:
             if ack.lacks > transfer.lacks:
                 transfer.lacks = ack.lacks
-                transfer.progress_ms = now
+                transfer.note_progress(now)
         elif ack.offset >= transfer.size:
             self._end(follower)
             self._raft.report_snapshot(follower, SnapshotStatus(transfer.meta.index, True))
         elif ack.offset > transfer.acked:
             transfer.acked = ack.offset
-            transfer.progress_ms = now
+            transfer.note_progress(now)
         elif ack.offset == transfer.acked and ack.offset:
             # The chunk at this offset was lost, and a later one arrived.
             if now - transfer.progress_ms >= HOLE_MS:
@@ -175,7 +182,8 @@ class SnapshotSenders:
                 continue
             if now < transfer.retry_ms:
                 continue
-            if now - transfer.progress_ms >= RESEND_MS:
+            if now - transfer.progress_ms >= transfer.patience_ms:
+                transfer.patience_ms = RESEND_MS
                 self._go_back(transfer, now)
             transfer.retry_ms = 0
             if transfer.lacks:
@@ -204,7 +212,7 @@ class SnapshotSenders:
     def deadline(self) -> int:
         return min(
             (
-                t.retry_ms or min(t.last_heard_ms + SILENCE_MS_MAX + 1, t.progress_ms + RESEND_MS)
+                t.retry_ms or min(t.last_heard_ms + SILENCE_MS_MAX + 1, t.progress_ms + t.patience_ms)
                 for t in self.transfers.values()
             ),
             default=_NEVER,

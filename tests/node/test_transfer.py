@@ -338,3 +338,18 @@ def test_a_snapshot_comes_from_one_member() -> None:
     assert receiver.receive("b", chunk_of(10, 0, b"CLSN")) == SnapshotAck(2, 10, 4, False)
     assert receiver.receive("c", chunk_of(10, 4, b"\0")) == SnapshotAck(2, 10, 0, False)
     assert receiver.receive("c", chunk_of(10, 0, b"CLS")) == SnapshotAck(2, 10, 3, False)
+
+
+@pytest.mark.parametrize(("answer_ms", "patience_ms"), [(10, 540), (2000, 3000)])
+def test_a_lost_piece_is_sent_again_sooner_on_a_fast_connection(answer_ms: int, patience_ms: int) -> None:
+    out = Effects(0)
+    senders = SnapshotSenders(cast(RawNode, Core()), out, 100)
+    senders.start("b", 0)
+    senders.chunk_sent("b", chunk_of(10))
+    senders.step(0)
+    senders.acknowledged("b", SnapshotAck(2, 10, 200, False), answer_ms)
+    out.disk.clear()
+    assert senders.deadline == answer_ms + patience_ms
+    senders.step(senders.deadline)
+    assert out.disk == [SendChunk("b", 2, 200, 100)]
+    assert senders.deadline == answer_ms + patience_ms + 3000
