@@ -84,7 +84,7 @@ def test_the_whole_cluster_restarts_from_its_disks(trio: Trio) -> None:
 
 
 def test_a_follower_far_behind_catches_up_by_a_snapshot(make_trio: Callable[..., Trio]) -> None:
-    """The others have removed the part of the log that it needs."""
+    """The leader has removed the part of the log that it needs."""
     trio = make_trio(tuning=Tuning(snapshot_entries=40, entries_retained=5, chunk_size_bytes=5000))
     gone = next(name for name in trio.nodes if name != trio.leader)
     trio.nodes.pop(gone).close()
@@ -93,7 +93,7 @@ def test_a_follower_far_behind_catches_up_by_a_snapshot(make_trio: Callable[...,
     for i in range(100):
         expected[i] = "x" * 500
         writer.map("m")[i] = expected[i]
-    assert writer.stats()["first_index"] > 50
+    assert trio.nodes[trio.leader].stats()["first_index"] > 50
     trio.start_together([gone])
     back = trio.nodes[gone]
     eventually(lambda: back.map("m", consistency="sequential").get(99) == expected[99])
