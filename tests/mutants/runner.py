@@ -154,12 +154,12 @@ def _examine(
     if known is not None and known.kind in ("scenario", "unit test"):
         # The test that found it before. It may have another name by now.
         stages.append((known.stage, {"tests": [known.finding.message], "may_be_gone": True}))
-    if has_scenarios:
+    if has_scenarios and not mutant.unseen:
         stages.append(("scenarios", {"tests": [SCENARIOS]}))
     if mutant.tests:
         stages.append(("tests", {"tests": list(mutant.tests)}))
     if mutant.unseen:
-        stages = [stage for stage in stages if stage[0] not in ("simulator with invariant()", "scenarios")]
+        stages = [stage for stage in stages if stage[0] != "simulator with invariant()"]
     result = Result(mutant.name, Finding(), fingerprint=_fingerprint(mutant))
     for stage, arguments in stages:
         finding = workers.run(mutant=mutant.name, **arguments)
