@@ -21,6 +21,7 @@ from typing import (
     overload,
 )
 
+from coordlib import fork
 from coordlib.api.cluster_base import ClusterBase
 from coordlib.api.grants import GrantCallback
 from coordlib.api.kept_locks import KeptLock, hold_in
@@ -28,7 +29,6 @@ from coordlib.api.lock_kinds import RLock, RWLock, Semaphore
 from coordlib.api.locks import Lock, LockName, LockOptions
 from coordlib.api.shards import shard_for
 from coordlib.api.signals import stopped_by_signals
-from coordlib.node import fork
 
 if TYPE_CHECKING:
     from coordlib.api.aggregates import A, Aggregates

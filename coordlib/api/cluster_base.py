@@ -17,6 +17,7 @@ from typing import (
     cast,
 )
 
+from coordlib import fork
 from coordlib.api.base import NodeDriver
 from coordlib.api.cluster_node import ClusterNode
 from coordlib.config import (
@@ -35,7 +36,6 @@ from coordlib.errors import (
     ConfigError,
     UsageError,
 )
-from coordlib.node import fork
 from coordlib.node.driver import MemberDriver
 from coordlib.sharding import check_count
 from coordlib.storage.base import LogStorage

@@ -17,11 +17,11 @@ from collections.abc import Awaitable, Callable
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
 
+from coordlib import fork
 from coordlib.api.base import AnyPart, NodeDriver, Part, Runner
 from coordlib.api.grants import Grant, GrantCallbacks
 from coordlib.config import ClientSettings, milliseconds
 from coordlib.errors import ClusterClosed, CoordError, ForkedError, NoQuorum, StorageFailed, UsageError
-from coordlib.node import fork
 from coordlib.node.driver import Driver, monotonic_ms
 from coordlib.node.request import (
     Instrument,

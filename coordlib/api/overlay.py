@@ -16,6 +16,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from coordlib import fork
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.codec import EVERYTHING, Span
 from coordlib.api.shards import root_of, together
@@ -24,7 +25,6 @@ from coordlib.machine.commands import Part
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.transactions import Transactions
-from coordlib.node import fork
 from coordlib.node.request import OpGen
 from coordlib.wire.messages import RequestKind
 

@@ -11,10 +11,10 @@ from contextlib import ExitStack
 from types import FrameType
 from typing import cast
 
+from coordlib import fork
 from coordlib.api.cluster import Cluster
 from coordlib.cli.settings import member_arguments
 from coordlib.errors import ConfigError
-from coordlib.node import fork
 from coordlib.node.driver import Driver
 
 __all__ = ["run"]

@@ -7,6 +7,7 @@ import os
 from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
+from coordlib import fork
 from coordlib.config import (
     ClientSettings,
     Timing,
@@ -16,7 +17,6 @@ from coordlib.config import (
     milliseconds,
 )
 from coordlib.errors import ConfigError, StartError
-from coordlib.node import fork
 
 if TYPE_CHECKING:
     from coordlib.node.etcd.move import StoredCluster

@@ -6,12 +6,12 @@ import argparse
 import json
 import os
 
+from coordlib import fork
 from coordlib.cli.client import format_table
 from coordlib.cli.settings import client_settings
 from coordlib.errors import StartError
 from coordlib.monitoring.health import Survey, by_shard, headline_of, problems_of
 from coordlib.monitoring.observer import Observer
-from coordlib.node import fork
 
 __all__ = ["render", "run"]
 

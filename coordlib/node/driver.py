@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from coordlib import fork
 from coordlib.config import ClientSettings, MemberSettings
 from coordlib.errors import (
     ClusterClosed,
@@ -30,7 +31,6 @@ from coordlib.eventual.clock import HybridClock
 from coordlib.eventual.replica import Replica
 from coordlib.machine.limits import Limits
 from coordlib.machine.maps import Maps
-from coordlib.node import fork
 from coordlib.node.calls import CallHandler, check_answer
 from coordlib.node.disk import DiskAgent
 from coordlib.node.effects import Effects, InboundCall, LogEvent, SaveStates

@@ -17,8 +17,8 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar, cast
 
+from coordlib import fork
 from coordlib.errors import CallTimeout, CommitTimeout, CoordError, NoQuorum
-from coordlib.node import fork
 from coordlib.wire.messages import RequestKind
 
 if TYPE_CHECKING:

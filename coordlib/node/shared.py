@@ -32,10 +32,10 @@ from functools import partial
 from itertools import filterfalse
 from typing import IO, Any, Final
 
+from coordlib import fork
 from coordlib.config import MemberSettings
 from coordlib.errors import CoordError, StartError
 from coordlib.machine import commands
-from coordlib.node import fork
 from coordlib.node.client import ClientKernel
 from coordlib.node.client_driver import ClientDriver
 from coordlib.node.driver import Driver, MemberDriver, log

@@ -23,8 +23,8 @@ import threading
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
+from coordlib import fork
 from coordlib.errors import StorageCorrupt, StorageFailed, invariant
-from coordlib.node import fork
 from coordlib.txn.branches import BranchFailed, BranchHeuristic, Finish, PreparedBranch, Vote
 from coordlib.txn.gtid import BranchName, resource_tag
 
