@@ -150,7 +150,7 @@ def test_an_interrupted_demo_leaves_no_database(tmp_path: Path) -> None:
     line = process.stdout.readline()
     process.send_signal(signal.SIGINT)
     _, err = process.communicate(timeout=30)
-    if "is not installed" in err and os.environ.get("COORDLIB_REQUIRE_DATABASES") != "1":
+    if "is not installed" in err and os.environ.get("REQUIRE_DATABASES") != "1":
         pytest.skip(err)
     assert "the PostgreSQL of inventory: process " in line, err
     assert (process.returncode, "interrupted" in err) == (130, True), err

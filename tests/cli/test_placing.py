@@ -20,7 +20,7 @@ from coordlib.cli.demo.view import View
 from coordlib.testing.databases import ServerMissing
 from tests.cli.conftest import Members
 
-IS_REQUIRED = os.environ.get("COORDLIB_REQUIRE_DATABASES") == "1"
+IS_REQUIRED = os.environ.get("REQUIRE_DATABASES") == "1"
 
 
 @contextmanager
@@ -61,7 +61,7 @@ def test_an_order_over_services_with_databases_is_atomic(solo: Members) -> None:
             assert desk.place_and_kill_after_the_decision() == []
     except ServerMissing as missing:
         if IS_REQUIRED:
-            pytest.fail(f"COORDLIB_REQUIRE_DATABASES=1, but {missing}")
+            pytest.fail(f"REQUIRE_DATABASES=1, but {missing}")
         pytest.skip(str(missing))
     assert "inventory with its PostgreSQL" in output.getvalue()
     assert output.getvalue().count("is dead as well") == 2

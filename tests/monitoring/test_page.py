@@ -16,7 +16,7 @@ from tests.monitoring.conftest import TOKEN, Site, site_of
 from tests.programs import until
 
 pytestmark = pytest.mark.slow
-IS_REQUIRED = os.environ.get("COORDLIB_REQUIRE_BROWSER") == "1"
+IS_REQUIRED = os.environ.get("REQUIRE_BROWSER") == "1"
 
 
 @pytest.fixture(scope="module")

@@ -18,7 +18,7 @@ from tests.nemesis.pods import MEMBERS, Pods
 from tests.programs import until
 
 pytestmark = pytest.mark.slow
-IS_REQUIRED = os.environ.get("COORDLIB_REQUIRE_FAULTS") == "1"
+IS_REQUIRED = os.environ.get("REQUIRE_FAULTS") == "1"
 
 WRITER = """
 import select, sys, time, coordlib

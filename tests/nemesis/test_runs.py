@@ -17,7 +17,7 @@ RUNS: dict[str, tuple[str, ...]] = {
     "healthy": ("--faults", "kill-leader,pause,cut-two-way", "--seed", "3"),
     "sabotaged": ("--faults", "cut-two-way", "--sabotage", "lost-write,stale-read,two-holders,no-effect"),
 }
-IS_REQUIRED = os.environ.get("COORDLIB_REQUIRE_FAULTS") == "1"
+IS_REQUIRED = os.environ.get("REQUIRE_FAULTS") == "1"
 if IS_REQUIRED:
     # This seed cuts the power before it kills the processes.
     RUNS["no-fsync"] = ("--faults", "power-cut-all", "--sabotage", "no-fsync", "--seed", "11")
@@ -82,7 +82,7 @@ def test_planted_defects_are_found(runs: dict[str, _Done]) -> None:
     assert (evidence / "data" / "n1" / "identity").exists()
 
 
-@pytest.mark.skipif(not IS_REQUIRED, reason="power cuts need root: COORDLIB_REQUIRE_FAULTS=1 demands them")
+@pytest.mark.skipif(not IS_REQUIRED, reason="power cuts need root: REQUIRE_FAULTS=1 demands them")
 def test_a_power_cut_finds_an_fsync_that_does_nothing(runs: dict[str, _Done]) -> None:
     """This also proves that the power cuts lose unsynced data."""
     code, text, _ = runs["no-fsync"]

@@ -157,7 +157,7 @@ def test_the_shim_shifts_the_wall_clock_and_fails_syncs_of_a_running_process(tmp
     try:
         library = build(tmp_path)
     except ShimError as error:
-        if os.environ.get("COORDLIB_REQUIRE_FAULTS") == "1":
+        if os.environ.get("REQUIRE_FAULTS") == "1":
             raise
         pytest.skip(str(error))
     shim = Shim(library, tmp_path / "control")

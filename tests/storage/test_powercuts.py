@@ -18,7 +18,7 @@ def _cut(*arguments: str) -> tuple[int, str]:
     command = [sys.executable, str(SCRIPT), *arguments]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
     if done.returncode == IMPOSSIBLE:
-        if os.environ.get("COORDLIB_REQUIRE_FAULTS") == "1":
+        if os.environ.get("REQUIRE_FAULTS") == "1":
             pytest.fail(f"power cuts were required: {done.stderr}")
         pytest.skip(f"NO POWER WAS CUT: {done.stderr.strip()}")
     return done.returncode, done.stdout

@@ -1,6 +1,6 @@
 """Database servers, one of each kind for all tests here.
 
-Tests are skipped if a server is not installed. With COORDLIB_REQUIRE_DATABASES=1 they fail instead.
+Tests are skipped if a server is not installed. With REQUIRE_DATABASES=1 they fail instead.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from coordlib.txn.resources import watchdog
 
 S = TypeVar("S", bound=DatabaseServer)
 
-IS_REQUIRED = os.environ.get("COORDLIB_REQUIRE_DATABASES") == "1"
+IS_REQUIRED = os.environ.get("REQUIRE_DATABASES") == "1"
 
 
 @contextlib.contextmanager
@@ -28,7 +28,7 @@ def _running(kind: type[S]) -> Iterator[S]:
         server = kind()
     except ServerMissing as exc:
         if IS_REQUIRED:
-            pytest.fail(f"COORDLIB_REQUIRE_DATABASES=1, but {exc}")
+            pytest.fail(f"REQUIRE_DATABASES=1, but {exc}")
         pytest.skip(str(exc))
     with server:
         yield server

@@ -101,7 +101,7 @@ async def _main(options: argparse.Namespace, workspace: Workspace) -> int:
     asked = _chosen(options.faults, known, "fault")
     sabotage = _chosen(options.sabotage, [*SABOTAGES, *OWN_SABOTAGES], "sabotage")
     network = "proxy" if options.log else options.network
-    is_required = options.require == "all" or os.environ.get("COORDLIB_REQUIRE_FAULTS") == "1"
+    is_required = options.require == "all" or os.environ.get("REQUIRE_FAULTS") == "1"
     wanted = [
         what
         for what in capabilities.ALL

@@ -1,6 +1,6 @@
 /* Replaces functions of libc by LD_PRELOAD: fsync and fdatasync that fail or are slow, and a shifted wall clock.
  *
- * COORDLIB_NEMESIS_SHIM names a file that is mapped into memory and read at each call. Another process that maps it can change
+ * NEMESIS_SHIM names a file that is mapped into memory and read at each call. Another process that maps it can change
  * the behaviour, and read the counters. The layout is `_LAYOUT` in shim.py. Only CLOCK_REALTIME is shifted, not the clocks
  * that measure durations.
  */
@@ -31,7 +31,7 @@ static struct control *control = &nothing;
 
 __attribute__((constructor)) static void map_control(void)
 {
-    const char *path = getenv("COORDLIB_NEMESIS_SHIM");
+    const char *path = getenv("NEMESIS_SHIM");
     if (path == NULL)
         return;
     int fd = open(path, O_RDWR | O_CLOEXEC);

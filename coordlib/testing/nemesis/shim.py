@@ -63,7 +63,7 @@ class Shim:
     @property
     def environment(self) -> dict[str, str]:
         """Environment variables for the application."""
-        return {"LD_PRELOAD": str(self.library), "COORDLIB_NEMESIS_SHIM": str(self._path)}
+        return {"LD_PRELOAD": str(self.library), "NEMESIS_SHIM": str(self._path)}
 
     def get(self, field: str) -> int:
         (value,) = _NUMBER.unpack_from(self._map, _FIELDS.index(field) * _NUMBER.size)
