@@ -231,13 +231,7 @@ def main() -> int:
     directory = Path(os.environ.get("ORDERS_RECORDS", "records"), who)
     directory.mkdir(parents=True, exist_ok=True)
     hold = Hold()
-    cluster = coordlib.connect(
-        os.environ["COORDLIB_ENDPOINTS"],
-        cluster=os.environ["COORDLIB_CLUSTER"],
-        secret=os.environ["COORDLIB_SECRET"],
-        session_ttl=float(os.environ.get("COORDLIB_SESSION_TTL", "10")),
-        name=who,
-    )
+    cluster = coordlib.connect(name=who)
     with cluster:
         if len(rest) == 3:
             database = cluster.resource(Stoppable(open_database(*rest), hold))

@@ -26,6 +26,7 @@ ARROWS: dict[str, set[str]] = {
     "cbor": {"errors", "compiled"},
     "sharding": {"errors"},
     "config": {"errors", "sharding"},
+    "settings": {"errors", "config"},
     "ids": {"errors"},
     "raft": BASE,
     "machine": BASE,
@@ -37,10 +38,10 @@ ARROWS: dict[str, set[str]] = {
     "txn": BASE | {"config", "machine", "wire", "node"},
     "monitoring": BASE | {"config", "machine", "wire", "node", "txn"},
     "api": BASE
-    | {"monitoring"}
+    | {"monitoring", "settings"}
     | {"config", "machine", "eventual", "wire", "storage", "transport", "node", "ids", "txn"},
     "cli": BASE
-    | {"monitoring"}
+    | {"monitoring", "settings"}
     | {"config", "machine", "wire", "storage", "transport", "node", "txn", "api", "ids", "testing", "<top>"},
     "testing": BASE
     | {

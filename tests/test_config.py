@@ -31,7 +31,7 @@ def test_the_drift_bound_is_rounded_up(bound: float, percent: int) -> None:
     assert timing.drift_percent == percent
 
 
-@pytest.mark.parametrize("bound", [-0.01, 0.21, float("nan"), float("inf"), "0.01", None, True])
+@pytest.mark.parametrize("bound", [-0.01, 0.21, float("nan"), float("inf"), "0.01", [], True])
 def test_a_drift_bound_that_cannot_be_is_refused(bound: object) -> None:
     """By members and clients alike, at construction, by its name."""
     with pytest.raises(coordlib.ConfigError, match="drift_bound"):

@@ -220,4 +220,4 @@ def test_order_service_reports_missing_configuration() -> None:
         check=False,
     )
     assert done.returncode == 2
-    assert "missing environment variables: COORDLIB_CLUSTER, COORDLIB_NODE, COORDLIB_MEMBERS" in done.stderr
+    assert "Set COORDLIB_CLUSTER, COORDLIB_NODE, COORDLIB_MEMBERS" in done.stderr

@@ -26,17 +26,13 @@ from coordlib.config import (
     Timing,
     Tuning,
     check_secrets,
-    client_environment,
-    drift_percent,
-    load_environment,
-    load_file,
-    milliseconds,
 )
 from coordlib.errors import (
     ConfigError,
     UsageError,
 )
 from coordlib.node.driver import MemberDriver
+from coordlib.settings import load_client, load_member, make_client_settings
 from coordlib.sharding import check_count
 from coordlib.storage.base import LogStorage
 from coordlib.transport.registry import find_transport
@@ -76,7 +72,6 @@ class ClusterBase:
         shards: int = 1,
         bootstrap: bool = False,
         reads: str = "lease",
-        follower_reads: bool = False,
         priority: int = 1,
         heartbeat: float = 0.05,
         election_timeout: tuple[float, float] = (0.3, 0.6),
@@ -109,8 +104,6 @@ class ClusterBase:
             reads: With "lease" the leader alone answers linearizable reads while its lease lasts. This needs clocks whose
                 rates differ by less than `drift_bound`. With "quorum" it asks a majority for each batch of reads, and
                 needs no clocks.
-            follower_reads: Let a follower answer this process's reads of keys and counters. They stay linearizable.
-                It relieves the leader of many or large reads; a single read takes longer.
             priority: 0 to 100. The healthy member with the highest one leads. With 0, a member leads only while no other
                 one can.
             session_ttl: Locks and ephemeral keys of a process that crashed or was cut off are free after so many seconds.
@@ -142,7 +135,7 @@ class ClusterBase:
             transport=transport,
             bootstrap=bool(bootstrap),
             reads=reads,
-            tuning=Tuning(priority=priority, follower_reads=follower_reads),
+            tuning=Tuning(priority=priority),
             timing=timing,
         )
         _check_secrets_and_transport(settings)
@@ -172,17 +165,17 @@ class ClusterBase:
         Raises:
             ConfigError: A variable is missing, unknown or wrong.
         """
-        return cls(**load_environment(environment))
+        return cls(**load_member({}, environment=environment))
 
     @classmethod
     def from_file(cls, path: str | os.PathLike[str]) -> Self:
         """
-        A member as described by a TOML file whose keys are this class's arguments.
+        A member as described by a TOML file whose keys are this class's arguments. COORDLIB_* variables add what it lacks.
 
         Raises:
             ConfigError: It cannot be read, or a key is missing, unknown or wrong.
         """
-        return cls(**load_file(path))
+        return cls(**load_member({}, path))
 
     @classmethod
     def connect(
@@ -191,48 +184,31 @@ class ClusterBase:
         *,
         cluster: str | None = None,
         secret: str | bytes | Sequence[str | bytes] | None = None,
-        transport: str = "zmq",
-        session_ttl: float = 10.0,
-        request_timeout: float = 10.0,
-        start_timeout: float = 10.0,
-        drift_bound: float = 0.01,
-        follower_reads: bool = False,
+        transport: str | None = None,
+        heartbeat: float | None = None,
+        election_timeout: tuple[float, float] | None = None,
+        session_ttl: float | None = None,
+        drift_bound: float | None = None,
+        request_timeout: float | None = None,
+        start_timeout: float | None = None,
         name: str = "",
     ) -> Self:
         """
         A client, without a vote and a disk: for hosts that have no member. Nothing is started.
 
-        Endpoints, cluster and secret that are not given come from the environment: COORDLIB_ENDPOINTS (or _MEMBERS), _CLUSTER,
-        and _SECRET (or _SECRET_FILE).
+        A setting that is not given comes from its COORDLIB_* variable, or else has the same default as for members.
 
         Args:
-            endpoints: Of some members ("tcp://10.0.0.1:7400,tcp://10.0.0.2:7400"). They tell it the others.
-            drift_bound, follower_reads: The same as for the members.
+            endpoints: Of some members ("tcp://10.0.0.1:7400,tcp://10.0.0.2:7400"). They tell it the others. By default
+                COORDLIB_ENDPOINTS, or those in COORDLIB_MEMBERS.
+            heartbeat, election_timeout: Those of the members. `session_ttl` must outlast an election.
+            start_timeout: By default 10 seconds.
             name: For `coordlib status` and the owners of locks; by default made from the process id.
+
+        Raises:
+            ConfigError: A setting is missing or wrong, or a COORDLIB_* variable is unknown.
         """
-        known = client_environment() if None in (endpoints, cluster, secret) else {}
-        endpoints = endpoints or known.get("endpoints", ())
-        if not endpoints and os.environ.get("COORDLIB_LOG"):
-            raise ConfigError(
-                "a client does not look for members in etcd, so COORDLIB_LOG is not enough. Give the members a fixed port "
-                "with `bind`, and set COORDLIB_ENDPOINTS=tcp://HOST:PORT here"
-            )
-        addresses = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
-        timing = Timing(
-            drift_percent=drift_percent(drift_bound),
-            session_ttl_ms=milliseconds(session_ttl, "session_ttl"),
-            request_timeout_ms=milliseconds(request_timeout, "request_timeout"),
-            start_timeout_ms=milliseconds(start_timeout, "start_timeout"),
-        )
-        settings = ClientSettings(
-            cluster=cluster or known.get("cluster", ""),
-            endpoints=tuple(address.strip() for address in addresses if address.strip()),
-            secrets=check_secrets(secret or known.get("secret")),
-            transport=transport,
-            name=name,
-            timing=timing,
-            tuning=Tuning(follower_reads=follower_reads),
-        )
+        settings = make_client_settings(load_client(locals()), name)
         _check_secrets_and_transport(settings)
         return cls._client(settings)
 

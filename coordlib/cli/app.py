@@ -18,6 +18,7 @@ from typing import Final
 import coordlib
 from coordlib.errors import CoordError
 from coordlib.ids import LAYOUTS
+from coordlib.settings import FLAG, MEMBER, SETTINGS, option_of
 
 __all__ = ["main"]
 
@@ -25,7 +26,7 @@ EXIT_ERROR: Final = 2
 EXIT_INTERRUPTED: Final = 130
 
 _ENVIRONMENT: Final = (
-    "Settings that are not given come from the environment: COORDLIB_CLUSTER, COORDLIB_NODE, COORDLIB_MEMBERS, "
+    "Settings that are neither options nor in --config come from the environment: COORDLIB_CLUSTER, COORDLIB_MEMBERS, "
     "COORDLIB_SECRET or COORDLIB_SECRET_FILE, COORDLIB_DATA_DIR, and so on. The secret cannot be an argument, because "
     "other users of the machine can read the arguments."
 )
@@ -66,27 +67,10 @@ def _parser() -> argparse.ArgumentParser:
         sub.set_defaults(module=f"coordlib.cli.{name}")
         return sub
 
-    config_help = "a TOML file; its keys are the arguments of coordlib.Cluster"
     serve = command(
         "serve", "run a member without an application, until SIGTERM or SIGINT", epilog=_ENVIRONMENT
     )
-    serve.add_argument("--config", metavar="FILE", help=config_help)
-    serve.add_argument("--cluster", help="name of the cluster")
-    serve.add_argument("--node", help="name of this member")
-    serve.add_argument("--members", metavar="NAME=ENDPOINT,...", help="all members, including this one")
-    serve.add_argument("--data-dir", metavar="DIR", help="a directory that no other node uses")
-    serve.add_argument(
-        "--log", metavar="etcd://HOST:PORT,...", help="keep the log in etcd, not in a directory"
-    )
-    serve.add_argument("--bind", metavar="ENDPOINT", help="listen here instead of at this member's endpoint")
-    serve.add_argument(
-        "--secret-file", metavar="FILE", help="a file with the secret, or several, newest first"
-    )
-    serve.add_argument("--bootstrap", action="store_true", help="form a new cluster with a quorum of members")
-    serve.add_argument(
-        "--shards", metavar="N", type=int, help="the same on all members, for ever; default: 1"
-    )
-    serve.add_argument("--start-timeout", metavar="SECONDS", type=float, help="default: one day")
+    _setting_arguments(serve, *(name for name, row in SETTINGS.items() if row.help and row.roles >= MEMBER))
     serve.add_argument(
         "--http",
         metavar="[HOST]:PORT",
@@ -100,7 +84,7 @@ def _parser() -> argparse.ArgumentParser:
     status = command(
         "status",
         "show the members, with or without a leader",
-        epilog="The exit code is 0 if there is a leader, and each member answers that --endpoint or the settings name. "
+        epilog="The exit code is 0 if there is a leader, and each member answers that --endpoints or the settings name. "
         + _ENVIRONMENT,
     )
     _attach_arguments(status)
@@ -144,7 +128,7 @@ def _parser() -> argparse.ArgumentParser:
     doctor = command(
         "doctor", "check this machine, the settings of a member, and its running cluster", epilog=_ENVIRONMENT
     )
-    doctor.add_argument("--config", metavar="FILE", help=config_help)
+    _setting_arguments(doctor)
 
     demo = command("demo", "run three applications, kill the leader, and prove that nothing was lost")
     demo.add_argument("--plain", action="store_true", help="print plain lines, even on a terminal")
@@ -262,9 +246,7 @@ def _operating_commands(command: Callable[..., argparse.ArgumentParser]) -> None
     )
     move.add_argument("--not-before", metavar="TIME", help=not_before)
     for sub in (restore, repair, move):
-        sub.add_argument("--config", metavar="FILE", help="this member's TOML file")
-        sub.add_argument("--node", help="name of this member")
-        sub.add_argument("--data-dir", metavar="DIR", help="directory of this member")
+        _setting_arguments(sub, "node", "data_dir")
         sub.add_argument(
             "--timeout",
             metavar="SECONDS",
@@ -423,11 +405,18 @@ def _restore_arguments(parser: argparse.ArgumentParser, not_before: str) -> None
     parser.add_argument("--not-before", metavar="TIME", help=not_before)
 
 
+def _setting_arguments(parser: argparse.ArgumentParser, *names: str) -> None:
+    """Add --config, and an option for each of these settings. `cli.settings` converts their texts."""
+    parser.add_argument("--config", metavar="FILE", help="a TOML file of settings, for example a member's")
+    for name in names:
+        kind, _, text, default = SETTINGS[name]
+        if kind is FLAG:
+            parser.add_argument(option_of(name), action="store_const", const="1", help=text)
+        else:
+            text = text if default is None else f"{text}; default: {default}"
+            parser.add_argument(option_of(name), metavar=kind.form, help=text)
+
+
 def _attach_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--config", metavar="FILE", help="a member's TOML file; the command asks its members")
-    parser.add_argument(
-        "--endpoint", metavar="ENDPOINT,...", help="some members, for example tcp://10.0.0.1:7400"
-    )
-    parser.add_argument("--cluster", help="name of the cluster")
-    parser.add_argument("--secret-file", metavar="FILE", help="a file with the secret")
+    _setting_arguments(parser, "endpoints", "cluster", "secret_file")
     parser.add_argument("--timeout", metavar="SECONDS", type=float, default=3.0, help="default: 3")

@@ -81,9 +81,7 @@ def _is_client(arguments: argparse.Namespace) -> bool:
 
 
 def _client() -> list[Finding]:
-    arguments = argparse.Namespace(
-        endpoint=None, config=None, cluster=None, secret_file=None, timeout=CONNECT_SECONDS
-    )
+    arguments = argparse.Namespace(config=None, timeout=CONNECT_SECONDS)
     settings = client_settings(arguments, f"doctor-{os.getpid()}")
     with closing(Observer(settings)) as observer:
         survey, *others = observer.surveys()

@@ -18,7 +18,7 @@ __all__ = ["render", "run"]
 
 def run(arguments: argparse.Namespace) -> int:
     """
-    Return 0 if there is a leader, and all members answer that the settings or --endpoint name; else 1. Each shard counts.
+    Return 0 if there is a leader, and all members answer that the settings or --endpoints name; else 1. Each shard counts.
 
     So a probe of one member does not fail because another one is down. Raise if no member answers.
     """

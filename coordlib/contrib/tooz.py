@@ -144,7 +144,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
             [f"tcp://{address}" for address in self._url.netloc.split(",") if address] or None,
             cluster=self._url.path.strip("/") or None,
             secret=self._options.get("secret"),
-            session_ttl=float(self._options.get("timeout", 10)),
+            session_ttl=float(self._options["timeout"]) if "timeout" in self._options else None,
         )
         cluster.start()
         self._cluster, self._joined, self._elections = cluster, {}, {}

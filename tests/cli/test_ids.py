@@ -62,7 +62,7 @@ def test_minting_with_a_worker_needs_no_cluster(
         (["inspect", "il", "--form", "base32"], "13"),
         (["mint", "--worker", "2000"], "1023"),
         (["mint", "-n", "-1", "--worker", "1"], "-n"),
-        (["mint"], "--endpoint"),
+        (["mint"], "--endpoints"),
         (["mint", "--worker", "1", "--name", "orders"], "--name"),
         (["inspect", "1", "--layout", "js53", "--name", "orders"], "--layout"),
         (["skip"], "--original-is-stopped"),

@@ -57,10 +57,10 @@ def test_status_shows_every_member_of_a_healthy_cluster(
 def test_status_learns_the_other_members_from_one_endpoint(
     three: Members, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """--endpoint, --cluster and a secret file are enough. With --json it prints the members' complete status."""
+    """--endpoints, --cluster and a secret file are enough. With --json it prints the members' complete status."""
     (tmp_path / "secret").write_text(f"# of the tests\n{three.secret}\n")
     monkeypatch.setenv("COORDLIB_SECRET", OTHER_SECRET)  # the argument overrides it
-    arguments = ["--endpoint", three.endpoints["b"], "--cluster", "shop"]
+    arguments = ["--endpoints", three.endpoints["b"], "--cluster", "shop"]
     until(lambda: all(m["is_up"] for c in three.clusters.values() for m in c.stats()["members"].values()))
     assert main(["status", "--json", *arguments, "--secret-file", str(tmp_path / "secret")]) == 0
     answer = json.loads(capsys.readouterr().out)
@@ -96,10 +96,10 @@ def test_status_needs_no_leader(environment: Members, capsys: pytest.CaptureFixt
 def test_a_probe_of_one_member_does_not_depend_on_the_others(
     environment: Members, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """With --endpoint, the exit code is about the members there. The output still names the one that is down."""
+    """With --endpoints, the exit code is about the members there. The output still names the one that is down."""
     lost = environment.endpoints["c"]
     environment.close("c")
-    probe = ["status", "--cluster", "shop", "--endpoint"]
+    probe = ["status", "--cluster", "shop", "--endpoints"]
     assert main([*probe, environment.endpoints["a"]]) == 0
     assert f"c at {lost} does not answer" in capsys.readouterr().out
     assert main([*probe, f"{environment.endpoints['a']},{lost}"]) == 1
@@ -136,16 +136,16 @@ def test_without_an_answering_member_status_fails_within_the_timeout(
 ) -> None:
     endpoint = free_endpoint()
     monkeypatch.setenv("COORDLIB_SECRET", OTHER_SECRET)
-    assert main(["status", "--endpoint", endpoint, "--cluster", "shop", "--timeout", "0.3"]) == 2
+    assert main(["status", "--endpoints", endpoint, "--cluster", "shop", "--timeout", "0.3"]) == 2
     assert f"nobody answers at {endpoint}" in capsys.readouterr().err
 
 
 def test_missing_settings_are_named(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["status"]) == 2
-    assert "--endpoint" in capsys.readouterr().err
-    assert main(["status", "--endpoint", "tcp://127.0.0.1:1"]) == 2
+    assert "--endpoints" in capsys.readouterr().err
+    assert main(["status", "--endpoints", "tcp://127.0.0.1:1"]) == 2
     assert "--cluster" in capsys.readouterr().err
-    assert main(["locks", "--endpoint", "tcp://127.0.0.1:1", "--cluster", "shop"]) == 2
+    assert main(["locks", "--endpoints", "tcp://127.0.0.1:1", "--cluster", "shop"]) == 2
     assert "secret is missing" in capsys.readouterr().err
 
 
@@ -347,12 +347,10 @@ def test_serve_explains_why_it_cannot_start(
 ) -> None:
     """Missing settings, an unknown key, a port in use: one message each, and exit code 2."""
     assert main(["serve"]) == 2
-    assert "missing environment variables: COORDLIB_CLUSTER" in capsys.readouterr().err
+    assert "Set COORDLIB_CLUSTER" in capsys.readouterr().err
     (tmp_path / "bad.toml").write_text('cluster = "shop"\ncolour = "red"\n')
     assert main(["serve", "--config", str(tmp_path / "bad.toml")]) == 2
     assert "colour" in capsys.readouterr().err
-    assert main(["serve", "--config", str(tmp_path / "bad.toml"), "--node", "a"]) == 2
-    assert "not both" in capsys.readouterr().err
     for name, value in solo.environment.items():
         monkeypatch.setenv(name, value)
     assert main(["serve", "--node", "solo", "--data-dir", str(tmp_path / "other")]) == 2

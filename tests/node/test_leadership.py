@@ -12,7 +12,7 @@ from coordlib.api.base import ask_gen
 from coordlib.api.kept_locks import _Kept
 from coordlib.api.maps import _MapBase
 from coordlib.api.operating import transfer_gen
-from coordlib.config import Tuning, load_environment
+from coordlib.config import Tuning
 from coordlib.errors import CommitTimeout, ConditionFailed, ConfigError, RemoteProtocolError, UpgradeNeeded
 from coordlib.machine.counters import Counters
 from coordlib.machine.versions import FIRST_FEATURES
@@ -166,10 +166,7 @@ def test_members_connect_at_once_to_one_that_has_restarted(world: World) -> None
     assert world.run(100, lambda: all(other.kernel.can_reach(away.name) for other in others))
 
 
-def test_the_settings_come_from_the_environment_and_are_checked() -> None:
-    given = {"CLUSTER": "c", "NODE": "a", "MEMBERS": "a=tcp://a:1", "PRIORITY": "0", "FOLLOWER_READS": "1"}
-    values = load_environment({f"COORDLIB_{name}": value for name, value in given.items()})
-    assert (values["priority"], values["follower_reads"]) == (0, True)
+def test_a_priority_out_of_range_is_refused() -> None:
     with pytest.raises(ConfigError, match="0 to 100"):
         Tuning(priority=-1)
 

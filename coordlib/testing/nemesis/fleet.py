@@ -108,7 +108,6 @@ class Fleet:
             "session_ttl": SESSION_TTL_SECONDS,
             "request_timeout": REQUEST_TIMEOUT_SECONDS,
             "start_timeout": START_SECONDS_MAX,
-            "follower_reads": self._incarnations % 2 == 0,
         }
         endpoints = self.network.endpoints(name)
         if name in self.clients:
