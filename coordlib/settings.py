@@ -15,18 +15,6 @@ from typing import Any, Final, NamedTuple
 from coordlib.config import ClientSettings, Timing, check_secrets
 from coordlib.errors import ConfigError
 
-__all__ = [
-    "FLAG",
-    "MEMBER",
-    "SETTINGS",
-    "Setting",
-    "convert",
-    "load_client",
-    "load_member",
-    "make_client_settings",
-    "option_of",
-]
-
 
 class Kind(NamedTuple):
     """A type of value."""
@@ -113,7 +101,15 @@ SETTINGS: Final = {
 _SECRET: Final = ("secret", "secret_file")
 _ADDRESSES: Final = ("endpoints", "members", "log")
 
-_CLIENT_START_SECONDS: Final = 10.0
+_TIMES: Final = (
+    "heartbeat",
+    "election_timeout",
+    "session_ttl",
+    "drift_bound",
+    "request_timeout",
+    "start_timeout",
+)
+_CLIENT_DEFAULTS: Final = {name: row.default for name, row in SETTINGS.items()} | {"start_timeout": 10.0}
 _SERVICE_LINK: Final = re.compile(
     r"COORDLIB(_.+)?_(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT_\d+_(TCP|UDP|SCTP)(_PROTO|_PORT|_ADDR)?)\Z"
 )
@@ -160,7 +156,7 @@ def make_client_settings(given: Mapping[str, Any], name: str) -> ClientSettings:
     Raises:
         ConfigError: A setting is wrong or contradicts another.
     """
-    values = {key: given.get(key, setting.default) for key, setting in SETTINGS.items()}
+    values: dict[str, Any] = {**_CLIENT_DEFAULTS, **given}
     endpoints = given.get("endpoints", given.get("members", {}).values())
     if not endpoints and "log" in given:
         raise ConfigError(
@@ -173,15 +169,12 @@ def make_client_settings(given: Mapping[str, Any], name: str) -> ClientSettings:
         secrets=check_secrets(values["secret"]),
         transport=values["transport"],
         name=name,
-        timing=Timing.from_seconds(
-            heartbeat=values["heartbeat"],
-            election_timeout=values["election_timeout"],
-            session_ttl=values["session_ttl"],
-            drift_bound=values["drift_bound"],
-            request_timeout=values["request_timeout"],
-            start_timeout=given.get("start_timeout", _CLIENT_START_SECONDS),
-        ),
+        timing=timing_of(values),
     )
+
+
+def timing_of(values: Mapping[str, Any]) -> Timing:
+    return Timing.from_seconds(**{name: values[name] for name in _TIMES})
 
 
 def convert(name: str, value: object, where: str) -> Any:

@@ -20,19 +20,13 @@ from typing import (
 from coordlib import fork
 from coordlib.api.base import NodeDriver
 from coordlib.api.cluster_node import ClusterNode
-from coordlib.config import (
-    ClientSettings,
-    MemberSettings,
-    Timing,
-    Tuning,
-    check_secrets,
-)
+from coordlib.config import ClientSettings, MemberSettings, Timing, Tuning, check_secrets
 from coordlib.errors import (
     ConfigError,
     UsageError,
 )
 from coordlib.node.driver import MemberDriver
-from coordlib.settings import load_client, load_member, make_client_settings
+from coordlib.settings import load_client, load_member, make_client_settings, timing_of
 from coordlib.sharding import check_count
 from coordlib.storage.base import LogStorage
 from coordlib.transport.registry import find_transport
@@ -116,14 +110,6 @@ class ClusterBase:
         """
         if isolation not in ("thread", "process"):
             raise ConfigError(f"isolation is 'thread' or 'process'; got {isolation!r}")
-        timing = Timing.from_seconds(
-            heartbeat=heartbeat,
-            election_timeout=election_timeout,
-            session_ttl=session_ttl,
-            drift_bound=drift_bound,
-            request_timeout=request_timeout,
-            start_timeout=start_timeout,
-        )
         settings = MemberSettings(
             cluster=name,
             node=node,
@@ -136,7 +122,7 @@ class ClusterBase:
             bootstrap=bool(bootstrap),
             reads=reads,
             tuning=Tuning(priority=priority),
-            timing=timing,
+            timing=timing_of(locals()),
         )
         _check_secrets_and_transport(settings)
         self._node = _member_node(
