@@ -18,8 +18,8 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import Generic, Protocol, TypeVar
+from contextlib import ExitStack, contextmanager
+from typing import Any, Generic, Protocol, TypeVar
 
 from coordlib.errors import ConfigError
 
@@ -29,6 +29,7 @@ __all__ = [
     "importing",
     "importing_extra",
     "is_worker",
+    "keep",
     "process",
     "register",
     "starting",
@@ -39,22 +40,35 @@ T = TypeVar("T")
 
 
 class Process:
-    """Identifies one process. Compare it with `is`: unlike a process id, it is never used again."""
+    """
+    Identifies one process. Compare it with `is`: unlike a process id, it is never used again.
 
-    __slots__ = ("pid",)
+    Attributes:
+        starts_program: The thread that held `starting` has forked it, so it is about to execute a program. `subprocess`
+            calls no hooks in such a child, but its replacement by gevent does.
+    """
 
-    def __init__(self) -> None:
-        self.pid = os.getpid()
+    __slots__ = ("pid", "starts_program")
+
+    def __init__(self, pid: int, *, starts_program: bool = False) -> None:
+        self.pid = pid
+        self.starts_program = starts_program
 
 
 class _Inherited(Protocol):
     def after_fork_in_child(self) -> None:
-        """Close inherited descriptors and forget keys, without disturbing the parent. Must not wait or raise."""
+        """
+        Close inherited descriptors and forget keys, without disturbing the parent. Must not wait or raise.
+
+        The hooks of different owners run in any order.
+        """
 
 
 # Process-wide on purpose: a fork copies the process, whoever holds the handles.
-_first = _current = Process()
+_first = _current = Process(os.getpid())
 _registered: weakref.WeakSet[_Inherited] = weakref.WeakSet()
+_kept: weakref.WeakSet[object] = weakref.WeakSet()
+_entering: dict[int, threading.RLock] = {}  # by process id: a lock of the parent may be held for ever
 
 starting = threading.RLock()
 """
@@ -83,9 +97,8 @@ class PerProcess(Generic[T]):
 
     def __init__(self, make: Callable[[], T]) -> None:
         self._make = make
-        self._values: dict[
-            Process, T
-        ] = {}  # those of ancestors stay: finalisers would close what they still use
+        # The values of ancestors stay: their finalisers would close what the ancestors still use.
+        self._values: dict[Process, T] = {}
 
     def get(self) -> T:
         here = process()
@@ -95,14 +108,34 @@ class PerProcess(Generic[T]):
             return self._values.setdefault(here, self._make())  # one step: of two threads, the first wins
 
 
-def register(owner: _Inherited) -> None:
-    """Call `owner.after_fork_in_child` once in each child that is forked from now on. `owner` is not kept alive."""
+def register(owner: _Inherited, *, is_kept: bool = True) -> None:
+    """
+    Call `owner.after_fork_in_child` once in each child that is forked from now on. `owner` is not kept alive here.
+
+    Args:
+        is_kept: Also `keep` it. False if its finalisers do no harm in a child.
+    """
     process()
     _registered.add(owner)
+    if is_kept:
+        keep(owner)
 
 
-def unregister(owner: _Inherited) -> None:
+def keep(owner: object) -> None:
+    """
+    Never finalise `owner` in a forked child, not even at the exit of the interpreter. It is not kept alive here.
+
+    Closing inherited ZeroMQ objects would wait for threads that the child does not have. SQLite would delete the parent's
+    write-ahead log.
+    """
+    process()
+    _kept.add(owner)
+
+
+def unregister(owner: Any) -> None:
+    """Undo `register` and `keep`. Idempotent."""
     _registered.discard(owner)
+    _kept.discard(owner)
 
 
 @contextmanager
@@ -130,19 +163,28 @@ def is_worker() -> bool:
     return process() is not _first or any(module.current_process()._parent_pid for module in modules)
 
 
-def _enter_child() -> None:
+def _enter_child(*, starts_program: bool = False) -> None:
+    """Run the hooks. Other threads of a child without hooks wait here until that is done."""
     global _current
-    _current = Process()
-    inherited = list(_registered)
-    _registered.clear()
-    if inherited:
-        import ctypes  # a process that does not fork does not load it
+    pid = os.getpid()
+    with _entering.setdefault(pid, threading.RLock()):
+        if abs(_current.pid) == pid:
+            return  # another thread has run them, or a hook is calling
+        _current = Process(-pid, starts_program=starts_program)
+        with ExitStack() as hooks:  # an error of one hook does not skip the others
+            hooks.callback(setattr, _current, "pid", pid)
+            for owner in _take_all(_registered):
+                hooks.callback(owner.after_fork_in_child)
+            for kept in _take_all(_kept):
+                import ctypes  # a process that does not fork does not load it
 
-    for owner in inherited:
-        # Never finalised, not even at the exit of the interpreter. Closing inherited ZeroMQ objects would wait for threads
-        # that are not here, and SQLite would delete the parent's write-ahead log.
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(owner))
-        owner.after_fork_in_child()
+                ctypes.pythonapi.Py_IncRef(ctypes.py_object(kept))
+
+
+def _take_all(owners: weakref.WeakSet[T]) -> list[T]:
+    taken = list(owners)
+    owners.clear()
+    return taken
 
 
 def _before_fork() -> None:
@@ -157,7 +199,8 @@ def _after_fork() -> None:
 
 def _after_fork_in_child() -> None:
     _after_fork()
-    process()
+    _current.pid = 0  # in a new pid namespace, the child may have the id of its parent
+    _enter_child(starts_program=starting._is_owned())  # type: ignore[attr-defined]
 
 
 if hasattr(os, "register_at_fork"):

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 from collections.abc import Callable
 
 
-def in_child(check: Callable[[], object]) -> None:
+def fork_without_hooks() -> int:
+    """Fork in C, as uWSGI does. Only for a process whose other threads do not run Python code."""
+    return int(ctypes.PyDLL(None).fork())
+
+
+def in_child(check: Callable[[], object], fork: Callable[[], int] = os.fork) -> None:
     """Run a check in a forked child. Fail if it fails."""
     reader, writer = os.pipe()
-    child = os.fork()
+    child = fork()
     if not child:
         try:
             check()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import pkgutil
 import re
-from collections.abc import Iterator, Set
+from collections.abc import Callable, Iterator, Set
 from pathlib import Path
 
 import pytest
@@ -19,20 +19,19 @@ PACKAGE = ROOT / "coordlib"
 BASE = {"errors", "cbor", "compiled", "sharding", "fork", "system"}
 ARROWS: dict[str, set[str]] = {
     "errors": set(),
-    "descriptors": set(),
     "fork": {"errors"},
-    "system": {"errors"},
+    "system": {"errors", "fork"},
     "compiled": set(),
     "cbor": {"errors", "compiled"},
     "sharding": {"errors"},
     "config": {"errors", "sharding"},
     "settings": {"errors", "config"},
-    "ids": {"errors"},
+    "ids": {"errors", "fork", "system"},
     "raft": BASE,
     "machine": BASE,
     "eventual": BASE,
     "wire": BASE | {"raft", "machine", "eventual"},
-    "storage": BASE | {"descriptors", "raft", "wire"},
+    "storage": BASE | {"raft", "wire"},
     "transport": {"errors"},
     "node": BASE | {"config", "raft", "machine", "eventual", "wire", "storage", "transport"},
     "txn": BASE | {"config", "machine", "wire", "node"},
@@ -226,10 +225,60 @@ def test_the_pure_parts_touch_no_clock_randomness_io_or_threads(folder: Path) ->
 
 def test_transports_import_only_the_contract() -> None:
     """They are laid out as a third party's would be."""
-    allowed = {"coordlib.transport.base", "coordlib.errors", "coordlib.descriptors"}
+    allowed = {
+        "coordlib.transport.base",
+        "coordlib.errors",
+        "coordlib.compiled",
+        "coordlib.fork",
+        "coordlib.system",
+    }
     for path in _sources(ROOT / "transports"):
         found = {m for m in _imports(path) if m.split(".")[0] == "coordlib"}
         assert found <= allowed, path
+
+
+def _find(is_found: Callable[[ast.AST], object], *exempt: str) -> list[str]:
+    """The places of such nodes in the library and the transports, except in these parts of the package."""
+    return [
+        f"{path.relative_to(ROOT)}:{getattr(node, 'lineno', 0)}"
+        for path in [*_sources(PACKAGE), *_sources(ROOT / "transports")]
+        if not any(path.is_relative_to(PACKAGE / part) for part in exempt)
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+        if is_found(node)
+    ]
+
+
+def test_only_one_module_handles_forks() -> None:
+    """No other has a hook of the interpreter, calls another object's hook, or keeps or compares its process id."""
+
+    def handles_forks(node: ast.AST) -> bool:
+        if isinstance(node, ast.Attribute):
+            return node.attr in ("register_at_fork", "after_fork_in_child")
+        if isinstance(node, ast.Compare | ast.Assign | ast.AnnAssign):
+            return any(ast.unparse(part) == "os.getpid()" for part in ast.iter_child_nodes(node))
+        return False
+
+    assert _find(handles_forks, "fork.py") == []
+
+
+def test_only_one_module_depends_on_the_system() -> None:
+    """No other asks for the platform, looks whether a system call exists, or uses what only some systems have."""
+    pattern = re.compile(
+        r"(import|from) (fcntl|resource|platform|pwd|grp|termios|msvcrt)\b.*|from sys import .*platform.*"
+        r"|sys\.platform|os\.(name|uname|fsync|fdatasync|posix_\w+|eventfd|getuid)|time\.(clock_gettime|CLOCK_)\w*"
+        r"|select\.e?poll|(has|get)attr\((os|time|select|socket|signal|errno), .*|'/proc/.*"
+    )
+    kinds = ast.Import | ast.ImportFrom | ast.Attribute | ast.Call | ast.Constant
+
+    def depends(node: ast.AST) -> object:
+        text = ast.unparse(node) if isinstance(node, kinds) else ""
+        return (
+            pattern.fullmatch(text) and text != "hasattr(os, 'register_at_fork')"
+        )  # `system` imports `fork`
+
+    only_for_linux = ("testing/nemesis", "testing/databases.py")
+    replaces_the_clocks = "testing/simulation/standard.py"
+    assert _find(depends, "system.py", replaces_the_clocks, *only_for_linux) == []
 
 
 def test_kinds_of_state_do_not_import_each_other() -> None:

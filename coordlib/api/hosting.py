@@ -25,6 +25,7 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, cast
 
+from coordlib import fork
 from coordlib.api.base import Runner, ask_gen
 from coordlib.api.codec import decode_value, encode_value
 from coordlib.api.coordinator import Coordinator, decider_service
@@ -110,7 +111,7 @@ class JoinedTransaction(Transaction):
 
     @property
     def _active(self) -> Record:
-        if self._pid != os.getpid():
+        if self._process is not fork.process():
             raise ForkedError("this transaction belongs to the parent process")
         if self._has_returned:
             raise UsageError("the call has returned: it can no longer use its caller's transaction")

@@ -10,7 +10,6 @@ Keys and values are encoded here: see `maps`. The commit is in `transactions`.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import partial
@@ -135,7 +134,7 @@ class Overlay:
         self._writes: dict[Place, bytes | None] = {}
         self._parts: dict[Part, Part] = {}  # writes to anything but maps
         self._guards: dict[tuple[bytes, int], None] = {}
-        self._pid = os.getpid()
+        self._process = fork.process()
 
     def use(self, node: Node) -> None:
         """
@@ -295,7 +294,7 @@ class Overlay:
         self._parts[part] = part
 
     def check_open(self) -> None:
-        if self._pid != os.getpid():
+        if self._process is not fork.process():
             raise ForkedError(
                 "this transaction belongs to the parent process, where it goes on; begin another one here"
             )

@@ -17,7 +17,6 @@ import functools
 import inspect
 import itertools
 import logging
-import os
 import random
 import sys
 import threading
@@ -26,6 +25,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, ParamSpec, Self, TypedDict, TypeVar, cast
 
+from coordlib import fork
 from coordlib.api.base import AsyncBlock, Node, Revision, Runner, ask_gen
 from coordlib.api.codec import Codec
 from coordlib.api.coordinator import Coordinator
@@ -193,7 +193,7 @@ class _TransactionBase:
         self._is_block = False
         self._naming = threading.RLock()
         self._is_calling = False  # a service
-        self._pid = os.getpid()
+        self._process = fork.process()
         self._hooks: dict[str, list[Hook]] = {"before_commit": [], "on_commit": [], "on_abort": []}
         self._result: CommitResult | None = None
         self._grants: list[Grant] = []  # released by the commit
@@ -250,7 +250,7 @@ class _TransactionBase:
         if self._joined is not None:
             return self._joined._active
         record = self._record
-        if self._pid != os.getpid():
+        if self._process is not fork.process():
             raise ForkedError("this transaction belongs to the parent process")
         if record is None:
             raise UsageError("the transaction has not begun: use it in a `with` block")
@@ -361,7 +361,7 @@ class _TransactionBase:
         is_implicit = self._options.is_implicit
         found = enclosing(self._node) if is_implicit else None
         outer: _TransactionBase | None = None if found is None else found.transaction
-        if outer is not None and outer._pid != os.getpid():
+        if outer is not None and outer._process is not fork.process():
             outer = None  # this is a forked child, and the transaction is the parent's
         propagation = self._options.propagation
         if outer is None and propagation == "mandatory":
@@ -428,7 +428,7 @@ class _TransactionBase:
             if error is not None:
                 self._outermost._doom_by_inner(error)
             return True
-        if self._pid == os.getpid():
+        if self._process is fork.process():
             return self.has_ended
         self._leave()
         if error is None:

@@ -5,16 +5,15 @@ from __future__ import annotations
 import argparse
 import errno
 import os
-import resource
 import shutil
 import socket
 import tempfile
 import time
 from contextlib import closing
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, Final
 
+from coordlib import system
 from coordlib.api.cluster import Cluster
 from coordlib.cli.settings import client_settings, member_arguments, stored_cluster
 from coordlib.compiled import is_compiled
@@ -167,8 +166,8 @@ def _curve() -> Finding:
 
 
 def _open_files() -> list[Finding]:
-    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if 0 <= limit < OPEN_FILES_MIN:
+    limit = system.open_files_max()
+    if limit < OPEN_FILES_MIN:
         return [
             (WARN, f"open files: at most {limit}, and each client needs one. Raise the limit (ulimit -Hn)")
         ]
@@ -297,7 +296,7 @@ def _disk(values: dict[str, Any], surveys: list[Survey]) -> list[Finding]:
             for _ in range(SYNCS):
                 start = time.perf_counter()
                 os.write(file.fileno(), b"\0" * SYNC_SIZE_BYTES)
-                os.fdatasync(file.fileno())
+                system.sync_data(file.fileno())
                 times_ms.append((time.perf_counter() - start) * 1000)
     except OSError as exc:
         return [(FAIL, f"data_dir {directory}: {existing} cannot be used: {exc.strerror or exc}")]
@@ -330,11 +329,5 @@ def _has_joined(values: dict[str, Any], directory: str) -> bool:
 
 
 def _file_system_problem(directory: str) -> str:
-    try:
-        mounts = [line.split() for line in Path("/proc/mounts").read_text(errors="replace").splitlines()]
-    except OSError:
-        return ""  # not Linux
-    kinds = {Path(point): kind for _, point, kind, *_ in mounts}
-    path = Path(directory).resolve()
-    kind = next((kinds[folder] for folder in (path, *path.parents) if folder in kinds), "")
+    kind = system.file_system_of(directory)
     return f"it is on {kind}, so {UNFIT_FILE_SYSTEMS[kind]}" if kind in UNFIT_FILE_SYSTEMS else ""

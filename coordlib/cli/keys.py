@@ -21,12 +21,12 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from coordlib import system
 from coordlib.cli.client import format_table
 from coordlib.cli.settings import client_settings
 from coordlib.errors import ConfigError, UsageError
 from coordlib.monitoring.health import Survey, by_shard
 from coordlib.monitoring.observer import Observer
-from coordlib.storage.files import PosixFileSystem
 from coordlib.wire.keys import ClusterKeys, generate_secret
 
 __all__ = ["run"]
@@ -136,6 +136,6 @@ def _replace(path: Path, secrets: Sequence[str]) -> None:
             print(*comments, *secrets, sep="\n", file=file, flush=True)
             os.fchown(file.fileno(), before.st_uid, before.st_gid)
             os.fchmod(file.fileno(), stat.S_IMODE(before.st_mode))
-            os.fsync(file.fileno())
+            system.sync(file.fileno())
         os.replace(file.name, path)
-    PosixFileSystem().sync_directory(str(path.parent))
+    system.sync_directory(str(path.parent))

@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 from collections import deque
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
+from coordlib import system
 from coordlib.cli.client import PAGE, Client, format_table
 from coordlib.cli.ids import time_ms
 from coordlib.errors import ConditionFailed, KeyMissing, UsageError
@@ -81,7 +81,7 @@ class _State(NamedTuple):
 class _TxClient(Client):
     """A client with the queries of this command."""
 
-    who = f"{os.environ.get('USER') or f'uid {os.getuid()}'} by coordlib tx"
+    who = f"{system.user_name()} by coordlib tx"
 
     def tag(self) -> bytes:
         """Return the mark of this cluster's branches in databases."""

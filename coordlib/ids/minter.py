@@ -20,17 +20,15 @@ This module neither grants windows nor waits. `NeedsWindow` and `NeedsWait` ask 
 
 from __future__ import annotations
 
-import functools
-import os
 import sys
 import threading
 import time
-import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from operator import length_hint
 from typing import Final, Literal, TypeVar, TypeVarTuple, Unpack, overload
 
+from coordlib import fork, system
 from coordlib.errors import ClusterClosed, ForkedError, IdOverflow, UsageError
 from coordlib.ids.layout import Layout
 
@@ -52,11 +50,7 @@ _EMPTY: Final[Iterator[int]] = iter(range(0))
 _T = TypeVar("_T")
 _Arguments = TypeVarTuple("_Arguments")
 
-# Not time.monotonic_ns: a lease must also run out while the machine is suspended. A partial takes half the time of a
-# Python function.
-local_clock_ns: Final[Callable[[], int]] = functools.partial(
-    time.clock_gettime_ns, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-)
+local_clock_ns: Final = system.nanosecond_clock()
 """Nanoseconds of a clock that never steps back and also runs during suspend. Its origin is arbitrary."""
 
 
@@ -304,7 +298,7 @@ class Minter:
 
         locked = _interpreter_needs_lock() if lock_every_call is None else lock_every_call
         self.mint, self._publish = (_make_locked_mint if locked else _make_unlocked_mint)(self)
-        _minters.add(self)
+        fork.register(self, is_kept=False)
 
     # -- windows ---------------------------------------------------------------------------------------------
 
@@ -405,6 +399,7 @@ class Minter:
         self._is_running = False
         if self._on_forked is not None and not self._is_stopped:
             self._stop(lambda: NeedsWindow("none"))
+            fork.register(self, is_kept=False)  # for the children of this child
             self._on_forked()
             return
         self._is_stopped = True
@@ -474,6 +469,7 @@ class Minter:
         self._on_exhausted(need)
 
     def _run_locked(self, step: Callable[[Unpack[_Arguments]], _T], *arguments: *_Arguments) -> _T:
+        fork.process()  # notices a fork without hooks; once for each chunk, because `mint` has no time for it
         with self._lock:
             # With a lock that is not reentrant, this call and the interrupted one would wait for each other.
             if self._is_running:
@@ -631,16 +627,3 @@ class Minter:
 
     def _schedule_renewal(self, now: int) -> None:
         self._renew_at_unit = now + max(0, self._until_unit - now) // _RENEW_AFTER
-
-
-# Global, because a fork copies all minters of the process.
-_minters: weakref.WeakSet[Minter] = weakref.WeakSet()
-
-
-def _after_fork_in_child() -> None:
-    for minter in list(_minters):
-        minter.after_fork_in_child()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork_in_child)

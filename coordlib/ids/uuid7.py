@@ -18,11 +18,11 @@ import os
 import threading
 import time
 import uuid
-import weakref
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
+from coordlib import fork
 from coordlib.errors import IdOverflow, UsageError
 
 __all__ = ["uuid7", "uuid7_time"]
@@ -52,7 +52,7 @@ class Source:
         self._needs_seed = False
         # Time and counter of the last UUID as one number, so that adding 1 carries.
         self._last = -1
-        _sources.add(self)
+        fork.register(self, is_kept=False)
 
     def _seed(self, time_ms: int) -> int:
         # The top bit is zero, to leave room for counting.
@@ -95,10 +95,9 @@ class Source:
         self._lock = threading.RLock()
         self._is_running = False
         self._needs_seed = True
+        fork.register(self, is_kept=False)  # for the children of this child
 
 
-# Global, because a fork copies all sources of the process.
-_sources: weakref.WeakSet[Source] = weakref.WeakSet()
 _source = Source()
 
 
@@ -131,12 +130,3 @@ def uuid7_time(value: uuid.UUID) -> datetime:
         raise UsageError(
             f"the time of {value}, {value.int >> 80} ms since 1970, is after the year 9999"
         ) from exc
-
-
-def _after_fork_in_child() -> None:
-    for source in list(_sources):
-        source.after_fork_in_child()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork_in_child)

@@ -41,6 +41,7 @@ from coordlib.node.links import Links
 from coordlib.node.request import Request, SessionListener, SessionState, SessionView, wake_all
 from coordlib.sharding import describe, place_of
 from coordlib.storage.base import LogStorage
+from coordlib.system import CLOCK, monotonic_ms
 from coordlib.transport.base import Transport, TransportEvent, TransportKeys, TransportSettings
 from coordlib.transport.registry import find_transport
 from coordlib.wire.channel import ChannelIdentity
@@ -72,9 +73,6 @@ SIGNAL_LATENCY_SECONDS: Final = 0.25
 RECENT_LOG_MAX: Final = 20  # lines of the log that the status has
 NO_SESSION: Final = SessionView(0)  # of a node that is still opening its files
 
-# CLOCK_BOOTTIME goes on while the machine is suspended: a lease must run out then as well.
-CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-
 
 def _handle(record: logging.LogRecord) -> None:
     """`Logger.handle` of our logger. An error of the application's log handlers must not stop a thread of ours."""
@@ -87,11 +85,6 @@ def _handle(record: logging.LogRecord) -> None:
 
 
 log.handle = _handle  # type: ignore[method-assign]
-
-
-def monotonic_ms() -> int:
-    """Whole milliseconds of a clock that never goes back, rounded down. Its origin means nothing."""
-    return time.clock_gettime_ns(CLOCK) // 1_000_000
 
 
 def wall_ms() -> int:
@@ -272,8 +265,6 @@ class Driver:
 
     def after_fork_in_child(self) -> None:
         """In a forked child: close what the parent had opened, and forget its keys. This driver is of no more use."""
-        if self._transport is not None:
-            self._transport.after_fork_in_child()
         if self._links is not None:
             self._links.wipe()
         if self._kernel is not None:
@@ -807,11 +798,6 @@ class MemberDriver(Driver):
         if self._saver is not None and self._kernel is not None:
             self._saver.finish(self._kernel.gossip.unsaved(), SAVE_SECONDS_MAX)
         super()._close()
-
-    def after_fork_in_child(self) -> None:
-        super().after_fork_in_child()
-        if self._storage is not None:
-            self._storage.after_fork_in_child()
 
 
 def _random_ticks(low: int, high: int) -> int:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import queue
 import threading
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final, Protocol, TypeAlias
 
+from coordlib import fork
 from coordlib.errors import CoordError
 from coordlib.node.polling import Polled, poll_all
 
@@ -56,7 +56,7 @@ def do_all(steps: Mapping[int, Work]) -> dict[int, Ended]:
         blocking = [place for place in steps if place not in polled]
         here = [] if polled else blocking[:1]
         for place in blocking[len(here) :]:
-            helped.append(_helpers.submit(partial(do, place)))
+            helped.append(_helpers.get().submit(partial(do, place)))
         for place in here:
             do(place)
         if polled:
@@ -83,7 +83,6 @@ class _Helpers:
     """
 
     def __init__(self) -> None:
-        self._pid = os.getpid()
         self._lock = threading.RLock()
         self._idle: list[queue.SimpleQueue[Callable[[], None]]] = []
 
@@ -98,9 +97,6 @@ class _Helpers:
             finally:
                 ended.release()
 
-        if self._pid != os.getpid():
-            # After a fork: the threads are the parent's, and one of them may hold the lock.
-            self._pid, self._lock, self._idle = os.getpid(), threading.RLock(), []
         with self._lock:
             idle = self._idle.pop() if self._idle else None
         if idle is not None:
@@ -127,4 +123,4 @@ class _Helpers:
                 work = inbox.get()  # work arrived at this very moment
 
 
-_helpers: Final = _Helpers()
+_helpers: Final = fork.PerProcess(_Helpers)

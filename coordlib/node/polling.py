@@ -5,16 +5,17 @@ A thread for each would be slower than most databases: switching threads takes l
 
 from __future__ import annotations
 
-import select
 from collections.abc import Generator, Iterable
 from time import monotonic
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, cast
 
+from coordlib import system
+
 __all__ = ["READABLE", "WRITABLE", "Polled", "Wait", "poll", "poll_all"]
 
 T = TypeVar("T")
-READABLE: Final = 1
-WRITABLE: Final = 2
+READABLE: Final = system.POLLIN
+WRITABLE: Final = system.POLLOUT
 
 INTERRUPTED_SECONDS: Final = 5.0
 """How long interrupted generators may take to end. Then they are interrupted again."""
@@ -113,25 +114,8 @@ class _Run:
 
 def _ready(waits: dict[int, Wait], until: float | None) -> list[int]:
     """The places whose files are ready. Empty if none is until then."""
-    seconds = None if until is None else max(0.0, until - monotonic())
-    if not _HAS_POLL:
-        wait = waits.values()
-        readable, writable, broken = select.select(
-            [one.file for one in wait if one.events & READABLE],
-            [one.file for one in wait if one.events & WRITABLE],
-            [one.file for one in wait],
-            seconds,
-        )
-        found = {*readable, *writable, *broken}
-    else:
-        poller = select.poll()
-        for one in waits.values():
-            poller.register(one.file, _POLL_EVENTS[one.events])
-        found = {file for file, _ in poller.poll(None if seconds is None else seconds * 1000)}
+    poller = system.open_poll()
+    for one in waits.values():
+        poller.register(one.file, one.events)
+    found = dict(poller.poll(None if until is None else max(0.0, until - monotonic()) * 1000))
     return [place for place, one in waits.items() if one.file in found]
-
-
-_HAS_POLL: Final = hasattr(select, "poll")
-_POLL_EVENTS: Final = (
-    (0, select.POLLIN, select.POLLOUT, select.POLLIN | select.POLLOUT) if _HAS_POLL else (0, 0, 0, 0)
-)

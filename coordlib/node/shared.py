@@ -25,7 +25,6 @@ import re
 import subprocess
 import sys
 import sysconfig
-import threading
 import time
 from dataclasses import asdict
 from functools import partial
@@ -155,11 +154,6 @@ class HostDriver(MemberDriver):
         if self._lock is not None:
             self._lock.release()  # if the storage did not get so far
 
-    def after_fork_in_child(self) -> None:
-        super().after_fork_in_child()
-        if self._lock is not None:
-            self._lock.after_fork_in_child()
-
 
 class AttachedDriver(ClientDriver):
     """
@@ -237,7 +231,7 @@ class AttachedDriver(ClientDriver):
                 with fork.starting:
                     self._answer = _start_process(self._member, self._lock)
             finally:
-                self._lock.after_fork_in_child()  # without unlocking it: the new process has inherited it
+                self._lock.hand_over()
                 self._lock = None
         except DirectoryLocked as error:
             self._problem = f"{self._member.data_dir}: {error}"  # or it is about to host it
@@ -277,11 +271,6 @@ class AttachedDriver(ClientDriver):
         for file in (self._presence, self._answer):
             if file is not None:
                 file.close()
-        # The node thread itself forks only to start the member's process, which inherits the lock. `subprocess` calls no
-        # hooks then, but its replacement by gevent does.
-        is_node_thread = self._thread is not None and self._thread.ident == threading.get_ident()
-        if self._lock is not None and not is_node_thread:
-            self._lock.after_fork_in_child()
 
     def wait_for_member(self, timeout_seconds: float) -> None:
         """After the stop: if nobody else is attached to the process of a shard, wait until it has ended."""

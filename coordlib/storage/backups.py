@@ -16,9 +16,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
+from coordlib import system
 from coordlib.errors import UsageError
 from coordlib.storage.base import FORMAT_VERSION, check_format
-from coordlib.storage.files import PosixFileSystem
 
 __all__ = ["BackupWriter", "read_backup"]
 
@@ -51,9 +51,9 @@ class BackupWriter:
         self.write(b"")
         self._file.write(self._hash.digest())
         self._file.flush()
-        os.fsync(self._file.fileno())
+        system.sync(self._file.fileno())
         os.replace(self._temporary, self._path)
-        PosixFileSystem().sync_directory(self._directory)
+        system.sync_directory(self._directory)
 
     def close(self) -> None:
         """Remove an unfinished file. Never raises."""

@@ -1,6 +1,6 @@
 """The contract between a node and its durable storage.
 
-One node owns a storage and uses it from one thread at a time. The exception is `after_fork_in_child`.
+One node owns a storage and uses it from one thread at a time. A forked child does not use it.
 A storage reads no clock and draws no random numbers. It does not judge entries: Raft decides which ones are
 right, the storage keeps them through crashes.
 
@@ -246,9 +246,6 @@ class LogStorage(Protocol):
 
     def close(self) -> None:
         """Release the directory. Idempotent, never raises, and writes nothing after a failure."""
-
-    def after_fork_in_child(self) -> None:
-        """Close the inherited descriptors in a forked child. The parent keeps its files and its lock."""
 
     @property
     def stats(self) -> dict[str, int]:

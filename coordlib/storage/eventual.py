@@ -12,6 +12,7 @@ import sqlite3
 from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias
 
+from coordlib import fork
 from coordlib.errors import StorageFailed
 
 __all__ = ["EventualFile", "SavedState"]
@@ -37,6 +38,7 @@ class EventualFile:
         self._path = os.path.join(directory, NAME)
         self._warn = warn
         self._connection: sqlite3.Connection | None = None
+        fork.keep(self)
 
     def load(self) -> tuple[list[SavedState], bytes]:
         """
@@ -64,8 +66,8 @@ class EventualFile:
         self._connection = connection = sqlite3.connect(
             self._path, isolation_level=None, check_same_thread=False
         )
-        # The directory is locked already. FULL: what was committed survives a power cut.
-        for setting in ("locking_mode=EXCLUSIVE", "journal_mode=WAL", "synchronous=FULL"):
+        # The directory is locked already. FULL and fullfsync: what was committed survives a power cut.
+        for setting in ("locking_mode=EXCLUSIVE", "fullfsync=ON", "journal_mode=WAL", "synchronous=FULL"):
             connection.execute(f"PRAGMA {setting}")
         (version,) = connection.execute("PRAGMA user_version").fetchone()
         if not version and not connection.execute("SELECT count(*) FROM sqlite_schema").fetchone()[0]:

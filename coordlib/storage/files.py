@@ -7,16 +7,14 @@ This module does not know what the bytes mean. Paths are strings with "/" betwee
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import stat
-import sys
 import threading
 import time
 from contextlib import suppress
 from typing import Protocol, TypeAlias
 
-from coordlib.descriptors import with_reserve
+from coordlib import fork, system
 
 __all__ = [
     "DirectoryLock",
@@ -68,9 +66,6 @@ class File(Protocol):
 class DirectoryLock(Protocol):
     def release(self) -> None:
         """Unlock, also for forked children that inherited the descriptor. Idempotent."""
-
-    def after_fork_in_child(self) -> None:
-        """Close the inherited descriptor. The parent keeps its lock."""
 
 
 class FileSystem(Protocol):
@@ -154,14 +149,13 @@ def replace_file(fs: FileSystem, path: str, data: bytes, *, size: int = 0) -> No
 # would show a second storage object pages that never reached the disk.
 _failed_directories: dict[str, str] = {}
 
-_FULL_SYNC = getattr(fcntl, "F_FULLFSYNC", None)  # macOS: fsync does not flush the drive's cache
-
 
 class _PosixFile:
-    __slots__ = ("_fd",)
+    __slots__ = ("__weakref__", "_fd")
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
+        fork.register(self, is_kept=False)
 
     def pread(self, size: int, offset: int) -> bytes:
         data = os.pread(self._fd, size, offset)
@@ -187,27 +181,11 @@ class _PosixFile:
                 raise OSError(errno.EIO, "write made no progress")
             done += count
 
-    if sys.platform == "linux":
-
-        def datasync(self) -> None:
-            os.fdatasync(self._fd)
-    else:
-
-        def datasync(self) -> None:
-            if _FULL_SYNC is not None:
-                fcntl.fcntl(self._fd, _FULL_SYNC)
-            else:
-                os.fsync(self._fd)
+    def datasync(self) -> None:
+        system.sync_data(self._fd)
 
     def allocate(self, size: int) -> None:
-        if sys.platform == "linux":
-            try:
-                os.posix_fallocate(self._fd, 0, size)
-                return
-            except OSError as exc:
-                if exc.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
-                    raise  # this file system can reserve space, but has none
-        os.ftruncate(self._fd, max(size, self.size()))
+        system.allocate(self._fd, size)
 
     def size(self) -> int:
         return os.fstat(self._fd).st_size
@@ -230,19 +208,23 @@ class _PosixFile:
         if fd >= 0:
             os.close(fd)
 
+    after_fork_in_child = close  # or the child would keep the space of deleted files
+
 
 class PosixLock:
     """
-    The lock of a directory, by its descriptor. A process that inherits the descriptor has the lock, too.
+    The lock of a directory, by its descriptor. A program that is given the descriptor has the lock, too.
+    A forked child closes it.
 
     With `is_kept` it is never released: it lasts as long as this process.
     """
 
-    __slots__ = ("_fd", "is_kept")
+    __slots__ = ("__weakref__", "_fd", "is_kept")
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
         self.is_kept = False
+        fork.register(self, is_kept=False)
 
     def fileno(self) -> int:
         return self._fd
@@ -253,36 +235,38 @@ class PosixLock:
         os.pwrite(self._fd, f"pid {os.getpid()}\nboot {_boot_id()}\n".encode(), 0)
 
     def release(self) -> None:
+        fork.process()  # after a fork without hooks, this closes the descriptor: the lock is the parent's
         if self.is_kept:
             return
         fd, self._fd = self._fd, -1
         if fd >= 0:
             # close() alone is not enough: a forked child that has the descriptor would keep the lock.
             try:
-                fcntl.flock(fd, fcntl.LOCK_UN)
+                system.unlock(fd)
             finally:
                 os.close(fd)
 
-    def after_fork_in_child(self) -> None:
+    def hand_over(self) -> None:
+        """Close the descriptor without unlocking. Other processes that have it keep the lock. Idempotent."""
         fd, self._fd = self._fd, -1
         if fd >= 0:
-            # No LOCK_UN: parent and child share the open file description, so it would unlock the parent.
             os.close(fd)
+
+    def after_fork_in_child(self) -> None:
+        if not fork.process().starts_program:  # the program gets the descriptor only if it is passed to it
+            self.hand_over()
 
     def __del__(self) -> None:
         # An exception of a signal handler may have come before anybody could release it.
         if not self.is_kept:
-            self.after_fork_in_child()
+            self.hand_over()
 
 
 def _free(file: int) -> None:
     """Close a deleted file. Shorten it in steps first: a disk that discards it at once stalls the log meanwhile."""
     with suppress(OSError):
         status = os.fstat(file)
-        if sys.platform == "linux" and not status.st_nlink:
-            # The lease is refused if somebody still reads the file. Then it must stay whole.
-            fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)
-            fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+        if not status.st_nlink and system.is_only_user(file):  # for a reader, it must stay whole
             for size in range(status.st_size, 0, -FREE_STEP_BYTES):
                 os.ftruncate(file, size)
                 time.sleep(FREE_PAUSE_SECONDS)
@@ -323,10 +307,10 @@ class PosixFileSystem:
         self.sync_directory(parent)
 
     def open(self, path: str, *, create: bool = False) -> File:
-        flags = os.O_RDWR | os.O_CLOEXEC
+        flags = os.O_RDWR
         if create:
             flags |= os.O_CREAT | os.O_EXCL
-        return _PosixFile(with_reserve(lambda: os.open(path, flags, 0o600)))
+        return _PosixFile(system.with_reserve(lambda: os.open(path, flags, 0o600)))
 
     def names(self, directory: str) -> list[str]:
         return sorted(os.listdir(directory))
@@ -339,7 +323,7 @@ class PosixFileSystem:
             os.unlink(path)
             return
         # The last close frees the file. Another thread does it, so that the node need not wait.
-        file = with_reserve(lambda: os.open(path, os.O_RDWR | os.O_CLOEXEC))
+        file = system.with_reserve(lambda: os.open(path, os.O_RDWR))
         try:
             os.unlink(path)
         finally:
@@ -349,21 +333,17 @@ class PosixFileSystem:
                 os.close(file)
 
     def sync_directory(self, path: str) -> None:
-        fd = with_reserve(lambda: os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+        system.sync_directory(path)
 
     def lock(self, path: str) -> PosixLock:
         if self._held is not None:
             self._held.sign()
             return self._held
-        lock = PosixLock(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
-        try:
-            fcntl.flock(lock.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise DirectoryLocked(_describe_holder(os.pread(lock.fileno(), 256, 0))) from None
+        lock = PosixLock(os.open(path, os.O_RDWR | os.O_CREAT, 0o600))
+        if not system.try_lock(lock.fileno()):
+            holder = _describe_holder(os.pread(lock.fileno(), 256, 0))
+            lock.hand_over()
+            raise DirectoryLocked(holder)
         lock.sign()
         return lock
 
@@ -380,8 +360,7 @@ class PosixFileSystem:
 
 def _boot_id() -> str:
     try:
-        with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
-            return file.read().strip()
+        return system.boot_id()
     except OSError:
         return "unknown"
 
@@ -392,15 +371,11 @@ def _describe_holder(content: bytes) -> str:
     pid = fields.get("pid", "")
     if not pid.isdigit():
         return "another process uses it; stop that process, or give each node its own directory"
-    if int(pid) == os.getpid():
+    if pid == str(fork.process().pid):
         return (
             "this process has it open already; close that cluster first, or give each node its own directory"
         )
-    if (
-        fields.get("boot") == _boot_id()
-        and not os.path.exists(f"/proc/{pid}")
-        and os.path.exists("/proc/self")
-    ):
+    if fields.get("boot") == _boot_id() and system.is_gone(int(pid)):
         return (
             f"process {pid}, which locked it, has ended, but a process forked from it still holds the lock; "
             "stop that child (lsof or fuser shows it)"

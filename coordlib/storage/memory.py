@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NoReturn
 
-from coordlib.errors import CoordError, ForkedError, NotStarted, StartError, StorageCorrupt, invariant
+from coordlib.errors import CoordError, NotStarted, StartError, StorageCorrupt, invariant
 from coordlib.raft.messages import Entry, HardState, SnapshotMeta
 from coordlib.storage.base import (
     FORMAT_VERSION,
@@ -152,8 +152,6 @@ class MemoryStorage:
     def open(self) -> Recovered:
         if self._is_open:
             raise StartError("this storage is open already")
-        if isinstance(self._refusal, ForkedError):
-            self._refuse()
         is_new = self._identity is None
         if self._identity is None:
             self._identity = DiskIdentity(
@@ -263,10 +261,6 @@ class MemoryStorage:
         if self._is_open:
             self._is_open = False
             self._refusal = NotStarted("this storage was closed; call open() first")
-
-    def after_fork_in_child(self) -> None:
-        self._is_open = False
-        self._refusal = ForkedError("this storage belongs to the parent process")
 
     @property
     def stats(self) -> dict[str, int]:

@@ -33,7 +33,6 @@ from coordlib.compiled import mypyc_attr
 from coordlib.errors import (
     CoordError,
     FatalError,
-    ForkedError,
     InvariantViolation,
     NotStarted,
     StartError,
@@ -187,7 +186,7 @@ class SegmentStorage:
     def open(self) -> Recovered:
         if self._lock is not None:
             raise StartError(f"{self._directory} is open already", path=self._directory)
-        if isinstance(self._refusal, FatalError | ForkedError):
+        if isinstance(self._refusal, FatalError):
             self._refuse()
         reason = self._fs.failure_of(self._directory)
         if reason is not None:
@@ -731,13 +730,6 @@ class SegmentStorage:
         lock, self._lock = self._lock, None
         if lock is not None:
             lock.release()
-
-    def after_fork_in_child(self) -> None:
-        self._close_files()
-        lock, self._lock = self._lock, None
-        if lock is not None:
-            lock.after_fork_in_child()
-        self._refusal = ForkedError("this storage belongs to the parent process")
 
     def _close_files(self) -> None:
         files = [*self._snapshot_files.values(), *([] if self._file is None else [self._file])]

@@ -1,15 +1,19 @@
 """Tests for applications that use coordlib: a simulated cluster in one thread, with virtual time, repeatable by a seed."""
 
-from coordlib.testing.aggregates import given, stored
-from coordlib.testing.simulation.application import (
-    Application,
-    Simulation,
-    SimulationFailed,
-    Summary,
-    simulate,
-)
-from coordlib.testing.simulation.fault_kinds import FAULT_KINDS
-from coordlib.testing.simulation.threads import NotSimulated
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from coordlib.testing.aggregates import given, stored
+    from coordlib.testing.simulation.application import (
+        Application,
+        Simulation,
+        SimulationFailed,
+        Summary,
+        simulate,
+    )
+    from coordlib.testing.simulation.fault_kinds import FAULT_KINDS
+    from coordlib.testing.simulation.threads import NotSimulated
 
 __all__ = [
     "FAULT_KINDS",
@@ -22,3 +26,22 @@ __all__ = [
     "simulate",
     "stored",
 ]
+
+# Imported on first use: pytest imports this package for the plugin at each start.
+_MODULES = {
+    "aggregates": "given stored",
+    "simulation.application": "Application Simulation SimulationFailed Summary simulate",
+    "simulation.fault_kinds": "FAULT_KINDS",
+    "simulation.threads": "NotSimulated",
+}
+
+
+def __getattr__(name: str) -> object:
+    for module, names in _MODULES.items():
+        if name in names.split():
+            return getattr(import_module(f"{__name__}.{module}"), name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return __all__

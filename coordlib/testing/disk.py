@@ -173,9 +173,6 @@ class _SimulatedLock:
             self._generation = -1
             self._fs._locks.discard(self._path)
 
-    def after_fork_in_child(self) -> None:
-        self._generation = -1
-
 
 class SimulatedFileSystem:
     """

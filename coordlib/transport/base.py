@@ -1,9 +1,11 @@
 """The contract between a node and the transport that carries its frames.
 
 A transport moves frames of bytes and never decodes them. It keeps no cluster state, and starts no Python
-thread except to look up host names. One thread uses it; `wake` may be called from any thread, and
-`after_fork_in_child` from a forked child. Frames of one connection arrive in order; there is no order across
-connections.
+thread except to look up host names. One thread uses it; `wake` may be called from any thread. Frames of one
+connection arrive in order; there is no order across connections.
+
+A forked child does not use it. A transport with descriptors closes them there by itself (`coordlib.fork.register`), so
+that peers notice when the parent dies.
 
 As with ZeroMQ's DEALER and ROUTER, there are two kinds of ends:
 
@@ -151,9 +153,6 @@ class Transport(Protocol):
 
     def close(self) -> None:
         """Close everything at once. Unsent frames may be lost. Idempotent."""
-
-    def after_fork_in_child(self) -> None:
-        """Close inherited descriptors in a forked child, so that peers notice when the parent dies."""
 
     def counters(self) -> dict[str, int]:
         """Counts of dropped and refused input, by stable names."""

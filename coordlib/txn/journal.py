@@ -171,16 +171,14 @@ class SqliteJournal:
         except BaseException:
             self._connection.close()
             raise
-        fork.register(self)
-
-    def after_fork_in_child(self) -> None:
-        """Do nothing. The journal is the parent's."""
+        fork.keep(self)
 
     def _open(self) -> None:
         run = self._connection.execute
         try:
             # Keep the file locked. Two processes with one journal would both run the handlers.
             run("PRAGMA locking_mode=EXCLUSIVE")
+            run("PRAGMA fullfsync=ON")  # see `system.sync`
             (mode,) = run("PRAGMA journal_mode=WAL").fetchone()
             run("PRAGMA synchronous=FULL")
             (version,) = run("PRAGMA user_version").fetchone()

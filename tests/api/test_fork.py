@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import coordlib
-from coordlib import descriptors
+from coordlib import system
 from coordlib.txn.resources.sqlite import SQLite
 from tests.api.conftest import SECRET, free_ports
 from tests.forking import in_child
@@ -49,7 +49,7 @@ def test_a_fork_while_a_thread_raises_the_limit_of_files_does_no_harm() -> None:
     is_held, ends = threading.Event(), threading.Event()
 
     def hold() -> None:
-        with descriptors._lock:
+        with system._limit_lock.get():
             is_held.set()
             ends.wait()
 
@@ -57,7 +57,7 @@ def test_a_fork_while_a_thread_raises_the_limit_of_files_does_no_harm() -> None:
     thread.start()
     is_held.wait()
     try:
-        in_child(lambda: (signal.alarm(10), descriptors.raise_limit()))
+        in_child(lambda: (signal.alarm(10), system.raise_limit()))
     finally:
         ends.set()
         thread.join()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import functools
-import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -14,6 +13,7 @@ from typing import Any, TypeVar
 import pytest
 
 import coordlib
+from coordlib import fork
 from coordlib.errors import (
     ClusterClosed,
     FlavourError,
@@ -406,14 +406,13 @@ def test_a_forked_child_cannot_end_its_parent_s_transaction(
 ) -> None:
     """Neither at the end of the block nor by an exception. Hooks are not called."""
     orders, heard = stores[0], []
-    pid = os.getpid()
     for error in (None, ValueError("of the child")):
         tx = cluster.transaction().__enter__()
         tx.enlist(orders).append("row")
         for hook in (tx.before_commit, tx.on_commit, tx.on_abort):
             hook(lambda: heard.append("called"))
         with monkeypatch.context() as child:
-            child.setattr(os, "getpid", lambda: pid + 1)
+            child.setattr(fork, "process", lambda: fork.Process(0))
             if error is None:
                 with pytest.raises(ForkedError):
                     tx.__exit__(None, None, None)

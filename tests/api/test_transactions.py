@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -32,6 +31,7 @@ from coordlib.txn.branches import BranchFailed, BranchHeuristic, Finish, Prepare
 from coordlib.txn.gtid import BranchName, cluster_tag, join_gtid, resource_tag
 from coordlib.wire.messages import RequestKind
 from tests.api.conftest import node_of
+from tests.forking import in_child
 
 
 def entries(cluster: coordlib.Cluster) -> int:
@@ -331,20 +331,20 @@ def test_begin_and_commit_work_without_a_block(cluster: coordlib.Cluster) -> Non
     assert stock["a"] == 1
 
 
-def test_a_forked_child_is_not_in_its_parent_s_transaction(
-    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
+def test_a_forked_child_is_not_in_its_parent_s_transaction(cluster: coordlib.Cluster) -> None:
     """A write there raises, because the child cannot commit it."""
     stock = cluster.map("stock")
-    with cluster.transaction() as tx:
-        stock["a"] = 1
-        pid = os.getpid()
-        monkeypatch.setattr(os, "getpid", lambda: pid + 1)
+
+    def child() -> None:
         with pytest.raises(ForkedError):
             stock["b"] = 1
         with pytest.raises(ForkedError):
             tx.remaining()
-        monkeypatch.undo()
+
+    with cluster.transaction() as tx:
+        stock["a"] = 1
+        in_child(child)
     assert stock.snapshot() == {"a": 1}
 
 

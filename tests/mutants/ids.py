@@ -258,7 +258,7 @@ MUTANTS = (
         (
             replace(
                 _MINTER + "__init__",
-                "        _minters.add(self)\n",
+                "        fork.register(self, is_kept=False)\n",
                 "        _mutant_hit()\n",
             ),
         ),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import select
 import socket
 from collections.abc import Iterator
 from typing import Any
@@ -27,7 +28,7 @@ def pair() -> Iterator[Pair]:
 def how(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run the test with `poll` and with `select`."""
     if request.param == "select":
-        monkeypatch.setattr(polling, "_HAS_POLL", False)
+        monkeypatch.delattr(select, "poll")
 
 
 def receive(end: socket.socket) -> Polled[bytes]:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from coordlib.errors import ForkedError, StartError, StorageFailed, StorageFull
+from coordlib.errors import StartError, StorageFailed, StorageFull
 from coordlib.raft.messages import HardState
 from coordlib.storage import files
 from coordlib.storage.base import DiskIdentity, Persist
@@ -23,7 +23,7 @@ from coordlib.storage.files import File, PosixFileSystem
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow, SimulatedFileSystem
 from coordlib.testing.suites.storage import make_entries, make_meta, write_snapshot
-from tests.forking import in_child
+from tests.forking import fork_without_hooks, in_child
 from tests.programs import no_free_descriptors
 from tests.storage.model import make_storage
 
@@ -209,12 +209,7 @@ def test_a_forked_child_closes_its_files_and_leaves_the_parents_lock(tmp_path: P
     storage.open()
 
     def child() -> None:
-        open_files = len(os.listdir("/proc/self/fd"))
-        storage.after_fork_in_child()
-        assert len(os.listdir("/proc/self/fd")) == open_files - 2
-        for action in (storage.open, lambda: storage.write([]), lambda: storage.open_snapshot(0)):
-            with pytest.raises(ForkedError):
-                action()
+        assert not [link for link in Path("/proc/self/fd").iterdir() if link.resolve().parent == tmp_path]
         storage.close()
         with pytest.raises(StartError, match="locked by process"):
             make(tmp_path).open()
@@ -240,9 +235,7 @@ def test_a_forked_child_keeps_a_dead_parents_lock_unless_it_closed_its_files(
     if pid == 0:
         storage = make(tmp_path)
         storage.open()
-        if os.fork() == 0:
-            if closes_files:
-                storage.after_fork_in_child()
+        if (os.fork if closes_files else fork_without_hooks)() == 0:
             os.close(end_write)
             os.write(ready_write, b"x")
             os.read(end_read, 1)  # until the test closes its end

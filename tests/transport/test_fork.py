@@ -45,7 +45,6 @@ child = os.fork()
 if child == 0:
     error = "none"
     if closes:
-        transport.after_fork_in_child()
         try:
             transport.poll(0)
         except ForkedError:
@@ -134,7 +133,6 @@ def test_an_unused_transport_can_be_closed_in_a_child(transport: ZmqTransport | 
     if child == 0:
         status = 1
         try:
-            transport.after_fork_in_child()
             transport.poll(0)
         except ForkedError:
             status = 0
@@ -154,8 +152,8 @@ def test_memory_transports_of_a_child_do_not_reach_the_parent() -> None:
     if child == 0:
         status = 1
         try:
-            parent.transport.after_fork_in_child()
-            assert not parent.transport.send(connection, b"x")
+            with pytest.raises(ForkedError):
+                parent.transport.poll(0)
             fresh = Endpoint(MemoryTransport(_SETTINGS))
             other = fresh.transport.connect(fresh.transport.bind("memory://parent"))
             pump(fresh, until=lambda: fresh.saw(ConnectionUp(other)))

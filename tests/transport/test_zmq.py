@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from coordlib.errors import ConfigError, StartError
+from coordlib.system import Waker
 from coordlib.testing.suites.transport import Endpoint, cluster_keys, pump
 from coordlib.transport.base import (
     ConnectionDown,
@@ -28,7 +29,6 @@ from coordlib_zmq import ZmqTransport
 from coordlib_zmq.listen import Endpoint as Address
 from coordlib_zmq.listen import parse_endpoint
 from coordlib_zmq.raw import identify
-from coordlib_zmq.waiting import Waker
 from tests.programs import no_free_descriptors
 
 

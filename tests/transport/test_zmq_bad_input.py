@@ -20,7 +20,7 @@ import zmq
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordlib.descriptors import raise_limit
+from coordlib.system import raise_limit
 from coordlib.testing.suites.transport import Endpoint, cluster_keys, pump
 from coordlib.transport.base import ConnectionDown, ConnectionUp, TransportKeys, TransportSettings
 from coordlib_zmq import ZmqTransport

@@ -19,6 +19,7 @@ from coordlib.txn.resources.common import ResourceBusy
 from coordlib.txn.resources.mariadb import MariaDB
 from coordlib.txn.resources.postgresql import PostgreSQL
 from coordlib.txn.resources.watchdog import Watchdog
+from tests.forking import in_child
 from tests.txn.conftest import Clock, Names, stopped
 from tests.txn.test_postgresql import _backend, _rows, _written, look, orders
 
@@ -43,7 +44,7 @@ def test_a_socket_is_shut_down_at_its_timeout(pair: tuple[socket.socket, socket.
 
 
 def test_only_watched_sockets_are_shut_down(pair: tuple[socket.socket, socket.socket]) -> None:
-    """Not after `unwatch`, not another file with the same number, and not in a forked child."""
+    """Not after `unwatch`, and not another file with the same number."""
     ours, theirs = pair
     watchdog = Watchdog()
     number = watchdog.watch(ours.fileno(), 3600)
@@ -56,11 +57,6 @@ def test_only_watched_sockets_are_shut_down(pair: tuple[socket.socket, socket.so
         assert file.read() == ""
     theirs.send(b"x")
     assert ours.recv(1) == b"x"
-    watchdog.watch(ours.fileno(), 3600)
-    watchdog._pid += 1
-    watchdog.watch(ours.fileno(), 3600)
-    assert len(watchdog._watched) == 1
-    watchdog._forget_all()
 
 
 @pytest.mark.parametrize("phase", ["prepare", "commit_one_phase", "rollback"])
@@ -137,10 +133,15 @@ def test_connecting_to_a_silent_server_ends_in_time(tmp_path: Any, names: Names)
     assert PostgreSQL("orders", "dbname=shop connect_timeout=9")._parameters == {}
 
 
-def test_a_forked_child_does_not_wait_for_a_lock_that_its_parent_held() -> None:
-    """The thread that held it does not exist in the child."""
-    watchdog = Watchdog()
-    watchdog._pid = -1  # as in a child
-    watchdog._lock.acquire()
-    watchdog.unwatch(1)
-    assert watchdog._pid == os.getpid()
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
+def test_a_forked_child_has_its_own_watchdog(pair: tuple[socket.socket, socket.socket]) -> None:
+    """It does not watch its parent's connections, or wait for a lock that its parent held."""
+    parents = module.watchdog.get()
+    number = parents.watch(pair[0].fileno(), 3600)
+
+    def child() -> None:
+        assert module.watchdog.get()._watched == {}
+        assert module.watchdog.get()._lock is not parents._lock
+
+    in_child(child)
+    parents.unwatch(number)

@@ -9,12 +9,12 @@ event of its end, and none after it.
 
 from __future__ import annotations
 
-import os
 import threading
 from collections import deque
 from time import monotonic
 from typing import Final
 
+from coordlib import fork
 from coordlib.errors import ClusterClosed, ConfigError, ForkedError, LocalProtocolError, StartError
 from coordlib.transport.base import (
     ConnectionDown,
@@ -66,7 +66,7 @@ class _Hub:
                 return endpoint
 
 
-_hub = _Hub()
+_hub: Final = fork.PerProcess(_Hub)
 
 
 class _Queue:
@@ -118,8 +118,8 @@ class MemoryTransport:
 
     def __init__(self, settings: TransportSettings) -> None:
         self._settings = settings
-        self._pid = os.getpid()
-        self._hub = _hub
+        self._process = fork.process()
+        self._hub = _hub.get()
         self._bell = threading.Lock()  # released: `poll` need not wait
         self._counters = dict.fromkeys(_COUNTERS, 0)
         self._inbox: deque[tuple[_Queue | None, TransportEvent]] = deque()
@@ -224,7 +224,7 @@ class MemoryTransport:
     # -- waiting -----------------------------------------------------------------------------------
 
     def poll(self, timeout_seconds: float) -> list[TransportEvent]:
-        if self._is_closed or self._pid != os.getpid():
+        if self._is_closed or self._process is not fork.process():
             self._check_open()
         deadline = monotonic() + min(timeout_seconds, _WAIT_SECONDS_MAX)
         events: list[TransportEvent] = []
@@ -261,7 +261,7 @@ class MemoryTransport:
     # -- ending ------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        if self._is_closed or self._pid != os.getpid():
+        if self._is_closed or self._process is not fork.process():
             return
         with self._hub.lock:
             self._is_closed = True
@@ -275,18 +275,6 @@ class MemoryTransport:
             self._links.clear()
             self._inbox.clear()
             self._ring()
-
-    def after_fork_in_child(self) -> None:
-        """Leave the hub in a forked child. Its memory is a copy, so the parent continues undisturbed."""
-        global _hub
-        if self._hub is _hub and self._pid != os.getpid():
-            _hub = _Hub()  # its lock may be held by a thread that only the parent has
-        self._hub = _hub
-        self._bell = threading.Lock()
-        self._is_closed = True
-        self._links = {}
-        self._routes = {}
-        self._inbox = deque()
 
     def counters(self) -> dict[str, int]:
         return dict(self._counters)
@@ -344,7 +332,7 @@ class MemoryTransport:
         return any(keys in theirs for keys in ours) or not (ours or theirs)
 
     def _check_open(self) -> None:
-        if self._pid != os.getpid():
+        if self._process is not fork.process():
             raise ForkedError("this transport belongs to the parent process; open a new one")
         if self._is_closed:
             raise ClusterClosed("this transport is closed; open a new one")

@@ -16,11 +16,11 @@ import errno
 import os
 import socket
 import stat
-import sys
 from typing import Final, NamedTuple
 
 import zmq
 
+from coordlib import system
 from coordlib.errors import ConfigError, StartError
 from coordlib_zmq.names import find_addresses
 from coordlib_zmq.options import BACKLOG
@@ -41,8 +41,6 @@ __all__ = [
 
 KEY_ATTEMPTS: Final = 8
 """Handshakes without a pause between them. With two listeners, all of them reach the wrong one in 1 of 256 cases."""
-
-PATH_SIZE_MAX: Final = 103  # of a Unix socket: Linux allows 107 bytes, macOS 103
 
 
 class Endpoint(NamedTuple):
@@ -97,34 +95,25 @@ def parse_endpoint(endpoint: str) -> Endpoint:
     )
 
 
-def short_endpoint(endpoint: str, folders: list[int]) -> str:
+def short_endpoint(endpoint: str, cleanup: contextlib.ExitStack) -> str:
     """
-    Return the same endpoint, short enough for the system: on Linux, a long `ipc` path goes through a descriptor of its folder.
-
-    The descriptor is added to `folders`. It must stay open as long as the endpoint is in use.
+    Return the same endpoint, with an `ipc` path that is short enough for the system. It works until `cleanup` is closed.
 
     Raises:
-        ConfigError: The path is too long, or its folder does not exist.
+        ConfigError: The path is long, and its folder does not exist.
     """
-    folder, _, name = endpoint.removeprefix("ipc://").rpartition("/")
-    if not endpoint.startswith("ipc://") or len(os.fsencode(f"{folder}/{name}")) <= PATH_SIZE_MAX:
+    if not endpoint.startswith("ipc://"):
         return endpoint
-    if sys.platform != "linux":
-        raise ConfigError(
-            f"{endpoint}: the system allows only {PATH_SIZE_MAX} characters in the path of a socket; choose a shorter data_dir",
-            endpoint=endpoint,
-        )
     try:
-        folders.append(os.open(folder, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC))
+        return f"ipc://{system.short_socket_path(endpoint.removeprefix('ipc://'), cleanup)}"
     except OSError as exc:
         raise ConfigError(f"{endpoint}: {exc.strerror}", endpoint=endpoint) from exc
-    return f"ipc:///proc/self/fd/{folders[-1]}/{name}"
 
 
 def is_other_end(where: Endpoint, twin: socket.socket) -> bool:
     """Whether a socket is connected to this endpoint. A host name matches every address."""
     peer = twin.getpeername()
-    if twin.family == socket.AF_UNIX:
+    if isinstance(peer, str):  # a Unix socket
         # The listener may have another path to the same folder: see `short_endpoint`.
         return where.scheme == "ipc" and os.path.basename(peer) == os.path.basename(where.path)
     if where.scheme != "tcp" or twin.family not in (socket.AF_INET, socket.AF_INET6):
@@ -151,7 +140,7 @@ def addresses_of(where: Endpoint) -> list[Endpoint]:
 
 def can_share_port(where: Endpoint) -> bool:
     """Whether the kernel distributes the connections of a port among several listeners."""
-    return sys.platform == "linux" and where.scheme == "tcp"
+    return system.CAN_SHARE_PORTS and where.scheme == "tcp"
 
 
 def share_port(where: Endpoint, count: int) -> tuple[list[socket.socket], int]:

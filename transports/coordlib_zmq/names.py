@@ -10,7 +10,7 @@ from __future__ import annotations
 import socket
 import threading
 
-from coordlib_zmq.waiting import Waker
+from coordlib.system import Waker
 
 __all__ = ["Names", "find_addresses"]
 

@@ -5,27 +5,21 @@ arrived. It cannot close one peer of a ROUTER, and it leaves its descriptors ope
 module does these things on the connection's own descriptor, whose number libzmq reports.
 
 Rule: a number does not identify a connection. libzmq may have closed the descriptor, and the system may have
-reused its number. So every function works on a duplicate, and compares its inode first.
+reused its number. So every function works on a duplicate, and compares its inode first. Where sockets have no
+inode, `system.identify_socket` gives a replacement.
 """
 
 from __future__ import annotations
 
-import fcntl
 import os
 import socket
 import stat
-import struct
-import sys
 from collections.abc import Callable, Collection
 from typing import Final
 
-from coordlib.descriptors import with_reserve
+from coordlib import system
 
 __all__ = ["RawConnection", "close_inherited", "identify"]
-
-_IS_LINUX: Final = sys.platform == "linux"
-_TCP_INFO_BYTES_RECEIVED: Final = 128  # offset of tcpi_bytes_received in struct tcp_info, since Linux 4.1
-_FIONREAD: Final = 0x541B
 
 # An idle connection receives heartbeats and acknowledgements. An unfinished message that grows more slowly
 # than this is harmless.
@@ -77,21 +71,19 @@ class RawConnection:
         """Add the bytes that libzmq has read since the last sample. Works only for TCP on Linux."""
         elapsed = now - self.sampled_at
         self.sampled_at = now
-        if not (_IS_LINUX and self._is_tcp):
+        if not self._is_tcp:
             return
         twin = self._twin()
         if twin is None:
             return
         try:
-            info = twin.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES_RECEIVED + 8)
-            waiting = _waiting_bytes(twin)
+            consumed = system.read_byte_count(twin)
         except OSError:
             return  # the connection has ended; libzmq will report it
         finally:
             twin.close()
-        if len(info) < _TCP_INFO_BYTES_RECEIVED + 8:
-            return  # an older kernel does not count received bytes
-        consumed = struct.unpack_from("=Q", info, _TCP_INFO_BYTES_RECEIVED)[0] - waiting
+        if consumed is None:
+            return
         grown = consumed - self._consumed - int(elapsed * _IDLE_BYTES_PER_SECOND)
         self._consumed = consumed
         self.undelivered = max(0, self.undelivered + grown)
@@ -111,13 +103,13 @@ class RawConnection:
 
     def _twin(self) -> socket.socket | None:
         try:
-            twin_fd = with_reserve(lambda: os.dup(self.fd))
+            twin = system.duplicate_socket(self.fd)
         except OSError:
             return None
-        if os.fstat(twin_fd).st_ino != self.inode:
-            os.close(twin_fd)
+        if system.identify_socket(twin.fileno()) != self.inode:
+            twin.close()
             return None
-        return socket.socket(fileno=twin_fd)
+        return twin
 
 
 def identify(fd: int, belongs: Callable[[socket.socket], bool], now: float) -> RawConnection | None:
@@ -128,27 +120,13 @@ def identify(fd: int, belongs: Callable[[socket.socket], bool], now: float) -> R
         belongs: Decides by the socket's addresses whether it is ours.
     """
     try:
-        twin_fd = with_reserve(lambda: os.dup(fd))
-    except OSError:
-        return None
-    try:
-        status = os.fstat(twin_fd)
-        if not stat.S_ISSOCK(status.st_mode):
-            os.close(twin_fd)
-            return None
-        twin = socket.socket(fileno=twin_fd)
-    except OSError:
-        os.close(twin_fd)
-        return None
-    with twin:
-        try:
+        with system.duplicate_socket(fd) as twin:
             if not belongs(twin):
                 return None
             is_tcp = twin.family in (socket.AF_INET, socket.AF_INET6)
-            address = _peer_name(twin)
-        except OSError:
-            return None
-    return RawConnection(fd, status.st_ino, address, is_tcp, now)
+            return RawConnection(fd, system.identify_socket(twin.fileno()), _peer_name(twin), is_tcp, now)
+    except OSError:
+        return None
 
 
 def close_inherited(inodes: Collection[int], belongs: Callable[[socket.socket], bool]) -> int:
@@ -159,36 +137,22 @@ def close_inherited(inodes: Collection[int], belongs: Callable[[socket.socket], 
     The numbers stay allocated, so that inherited objects cannot damage new descriptors.
     """
     replaced = 0
-    for fd in _open_descriptors():
+    for fd in system.open_descriptors():
         try:
-            status = os.fstat(fd)
-            if not stat.S_ISSOCK(status.st_mode):
+            if not stat.S_ISSOCK(os.fstat(fd).st_mode):
                 continue
-            is_ours = status.st_ino in inodes
+            is_ours = system.identify_socket(fd) in inodes
             if not is_ours:
-                with socket.socket(fileno=os.dup(fd)) as twin:
+                with system.duplicate_socket(fd) as twin:
                     is_ours = belongs(twin)
             if is_ours:
-                null = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
+                null = os.open(os.devnull, os.O_RDWR)
                 os.dup2(null, fd, inheritable=False)
                 os.close(null)
                 replaced += 1
         except OSError:
             continue  # closed already, or an unknown address family
     return replaced
-
-
-def _open_descriptors() -> list[int]:
-    for folder in ("/proc/self/fd", "/dev/fd"):
-        try:
-            return [int(name) for name in os.listdir(folder)]
-        except OSError:
-            continue
-    return []
-
-
-def _waiting_bytes(twin: socket.socket) -> int:
-    return int(struct.unpack("=i", fcntl.ioctl(twin.fileno(), _FIONREAD, b"\0\0\0\0"))[0])
 
 
 def _peer_name(twin: socket.socket) -> str:

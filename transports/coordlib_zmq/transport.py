@@ -28,18 +28,18 @@ from __future__ import annotations
 
 import errno
 import math
-import os
 import random
-import select
 import socket as os_socket
 import threading
 from collections.abc import Callable
+from contextlib import ExitStack
 from time import monotonic
 from typing import Any, Final, TypeAlias, TypeVar
 
 import zmq
 
-from coordlib.descriptors import raise_limit
+from coordlib import fork, system
+from coordlib.compiled import mypyc_attr
 from coordlib.errors import ClusterClosed, ConfigError, ForkedError, LocalProtocolError, StartError
 from coordlib.transport.base import (
     ConnectionDown,
@@ -58,7 +58,6 @@ from coordlib_zmq.names import Names
 from coordlib_zmq.options import FRAME_OVERHEAD
 from coordlib_zmq.raw import RawConnection, close_inherited, identify
 from coordlib_zmq.room import Room
-from coordlib_zmq.waiting import Waker, open_selector
 from coordlib_zmq.zap import KeyAdmission
 
 __all__ = ["BYTES_MAX", "FRAMES_MAX", "ZmqTransport"]
@@ -85,8 +84,7 @@ _FLOOD_CHECK_SECONDS: Final = 0.25
 _FLOOD_CHECK_SUSPECT_SECONDS: Final = 0.02
 _FLOOD_CHECKS_MAX: Final = 16
 
-# Objects that a forked child has inherited. They must not be finalized: libzmq would signal threads of the parent.
-_NEVER_FINALIZED: list[object] = []
+system.eventfd_writer()  # here, so that the polling thread imports nothing
 
 
 class _Source:
@@ -148,6 +146,7 @@ class _Connection(_Source):
         return raw
 
 
+@mypyc_attr(weakrefs=True)
 class ZmqTransport:
     """
     See `coordlib.transport.base.Transport`.
@@ -169,12 +168,12 @@ class ZmqTransport:
         self._frame_size_bytes_max = settings.frame_size_bytes_max
         self._undelivered_bytes_max = settings.frame_size_bytes_max + _UNDELIVERED_SLACK
         self._counters = dict.fromkeys(COUNTERS, 0)
-        self._pid = os.getpid()
+        self._process = fork.process()
         self._is_closed = False
-        self._is_forked = False
+        self._inherited: object = None  # in a forked child: objects that must not be finalised
         # Guards the creation of the waker: any thread may call `wake` first.
         self._waker_lock = threading.RLock()
-        self._waker: Waker | None = None
+        self._waker: system.Waker | None = None
         self._context: zmq.Context[_Socket] | None = None
         self._selector: Any = None
         self._data: dict[int, _Source] = {}  # descriptor -> socket with frames
@@ -194,7 +193,7 @@ class ZmqTransport:
         self._router: _Source | None = None
         self._admission: KeyAdmission | None = None
         self._listening: list[Endpoint] = []
-        self._folders: list[int] = []  # descriptors of folders with long paths
+        self._short_paths = ExitStack()
         self._listener_inodes: set[int] = set()
         self._accepted: dict[int, RawConnection] = {}  # by descriptor
         self._room = Room(0)
@@ -215,7 +214,7 @@ class ZmqTransport:
         (mode 0700): otherwise other users can attempt connections, though without a key they fail.
         """
         try:
-            endpoint = listen.short_endpoint(endpoint, self._folders)
+            endpoint = listen.short_endpoint(endpoint, self._short_paths)
             where = listen.parse_endpoint(endpoint)
         except ConfigError as exc:
             raise StartError(str(exc), endpoint=endpoint) from exc
@@ -249,7 +248,7 @@ class ZmqTransport:
         """
         if lane not in (Lane.CONTROL, Lane.BULK):
             raise ConfigError(f"unknown lane {lane!r}; there are {Lane.CONTROL!r} and {Lane.BULK!r}")
-        endpoint = listen.short_endpoint(endpoint, self._folders)
+        endpoint = listen.short_endpoint(endpoint, self._short_paths)
         where = listen.parse_endpoint(endpoint)
         self._open()
         self._connection_last += 1
@@ -331,7 +330,7 @@ class ZmqTransport:
         Raises:
             ClusterClosed, ForkedError: The transport is closed, or belongs to the parent process.
         """
-        if self._pid != os.getpid() or self._is_forked:
+        if self._process is not fork.process():
             raise ForkedError("this transport belongs to the parent process; open a new one")
         if self._context is None or self._is_closed:
             self._open()
@@ -384,20 +383,19 @@ class ZmqTransport:
             with self._waker_lock:
                 if self._is_closed:
                     return
-                waker = self._waker = self._waker or Waker()
+                waker = self._waker = self._waker or system.Waker()
         waker.wake()
 
     # -- ending ------------------------------------------------------------------------------------
 
     def close(self) -> None:
+        if self._process is not fork.process():
+            return
         with self._waker_lock:
             if self._is_closed:
                 return
             self._is_closed = True
-            waker, self._waker = self._waker, None
-        if self._is_forked or self._pid != os.getpid():
-            _NEVER_FINALIZED.append((self, waker))
-            return
+            self._waker = None
         if self._context is None:
             return
         for connection in self._connections.values():
@@ -416,24 +414,19 @@ class ZmqTransport:
         self._clear_tables()
         self._selector.close()
         self._context.destroy(linger=0)
-        for folder in self._folders:
-            os.close(folder)
+        self._short_paths.close()
+        fork.unregister(self)
 
     def after_fork_in_child(self) -> None:
         """
         Close inherited descriptors in a forked child, so that peers notice when the parent dies.
 
-        The transport is closed in the child and works on in the parent. A fork hook may call this: it takes
-        no lock and does not wait.
+        The transport is closed in the child and works on in the parent.
         """
-        if self._is_forked or self._context is None:
-            self._is_forked = self._is_closed = True
-            return
-        inodes = self._listener_inodes | set(self._raw_connections)
         if not self._is_closed:
-            close_inherited(inodes, self._is_ours)
-        _NEVER_FINALIZED.append((self, self._waker, self._router, self._connections))
-        self._is_forked = self._is_closed = True
+            close_inherited(self._listener_inodes | set(self._raw_connections), self._is_ours)
+        self._inherited = (self._waker, self._router, self._connections)
+        self._is_closed = True
         self._waker_lock = threading.RLock()  # a thread of the parent may have held the old one
         self._waker = None
         self._router = None
@@ -446,16 +439,17 @@ class ZmqTransport:
     # -- sockets -----------------------------------------------------------------------------------
 
     def _open(self) -> None:
-        if self._is_forked or self._pid != os.getpid():
+        if self._process is not fork.process():
             raise ForkedError("this transport belongs to the parent process; open a new one")
         if self._is_closed:
             raise ClusterClosed("this transport is closed; open a new one")
         if self._context is not None:
             return
         with self._waker_lock:
-            waker = self._waker = self._waker or Waker()
-        self._selector = open_selector()
-        self._selector.register(waker.fileno, select.POLLIN)
+            waker = self._waker = self._waker or system.Waker()
+        fork.register(self)
+        self._selector = system.open_selector()
+        self._selector.register(waker.fileno, system.POLLIN)
         self._context = zmq.Context(io_threads=1)
         self._context.set(zmq.MAX_SOCKETS, _SOCKETS_MAX)
         self._due = monotonic() + _FLOOD_CHECK_SECONDS
@@ -477,7 +471,7 @@ class ZmqTransport:
 
     def _open_router(self) -> _Source:
         assert self._context is not None
-        self._room = Room(raise_limit())
+        self._room = Room(system.raise_limit())
         self._admission = KeyAdmission(self._context, {keys.client_public for keys in self._keys})
         self._watch(self._admission.fileno, self._on_admission)
         router = self._open_source(
@@ -626,11 +620,11 @@ class ZmqTransport:
             self._names.look_up(connection.where.host)
 
     def _watch(self, fd: int, handler: Callable[[list[TransportEvent]], None]) -> None:
-        self._selector.register(fd, select.POLLIN)
+        self._selector.register(fd, system.POLLIN)
         self._reports[fd] = handler
 
     def _watch_data(self, source: _Source) -> None:
-        self._selector.register(source.fileno, select.POLLIN)
+        self._selector.register(source.fileno, system.POLLIN)
         self._data[source.fileno] = source
         self._dirty[source] = None
 
@@ -966,11 +960,9 @@ class ZmqTransport:
 
     def _is_local(self, twin: os_socket.socket) -> bool:
         name = twin.getsockname()
-        if twin.family == os_socket.AF_UNIX:
-            return any(where.path == name for where in self._listening if where.scheme == "ipc")
         if twin.family in (os_socket.AF_INET, os_socket.AF_INET6):
             return any(where.port == name[1] for where in self._listening if where.scheme == "tcp")
-        return False
+        return any(where.path == name for where in self._listening if where.scheme == "ipc")
 
     def _is_ours(self, twin: os_socket.socket) -> bool:
         if self._is_local(twin):

@@ -26,6 +26,7 @@ from grpclib.client import Channel, Stream
 from grpclib.const import Cardinality, Status
 from grpclib.exceptions import GRPCError
 
+from coordlib import fork
 from coordlib.config import EtcdAddress
 from coordlib.errors import StartError
 from coordlib.node.etcd.messages import decode_items, encode_txn, pb
@@ -320,6 +321,7 @@ class EtcdClient:
         self._closing = asyncio.Event()
         self._loop = _Loop()  # whatever kind of loop the application uses
         self._thread = threading.Thread(target=self._main, name=THREAD_NAME, daemon=True)
+        fork.register(self)
         self._thread.start()
 
     def send(self, request: EtcdRequest, tell: Callable[[EtcdReply], None]) -> None:
@@ -372,6 +374,8 @@ class EtcdClient:
         with suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(self._closing.set)
         self._thread.join(CLOSE_SECONDS)
+        if not self._thread.is_alive():
+            fork.unregister(self)
 
     def after_fork_in_child(self) -> None:
         """Let go of the parent's connections. Closing their objects would change the parent's epoll."""

@@ -140,11 +140,6 @@ class EtcdDriver(Driver):
     def _resources(self) -> list[Any]:
         return [*super()._resources(), self._client]
 
-    def after_fork_in_child(self) -> None:
-        super().after_fork_in_child()
-        if self._client is not None:
-            self._client.after_fork_in_child()
-
 
 def _new_name(stem: str) -> str:
     letters = re.sub("[^A-Za-z0-9-]", "", stem.partition(".")[0])[-50:].strip("-")

@@ -22,7 +22,6 @@ from coordlib.errors import (
     NotStarted,
     StartError,
     StorageCorrupt,
-    UsageError,
 )
 from coordlib.raft.messages import Configuration, Entry, EntryKind, HardState, SnapshotMeta
 from coordlib.storage.base import LogCut, LogStorage, Persist, RecoveredGroup
@@ -144,14 +143,6 @@ class StorageSuite(ABC):
         with pytest.raises(StartError):
             self.storage.open()
         self.append(make_entries(1, 1))
-
-    def test_after_a_fork_the_child_cannot_use_it(self) -> None:
-        self.storage.open()
-        self.storage.after_fork_in_child()
-        with pytest.raises(UsageError):
-            self.append(make_entries(1, 1))
-        with pytest.raises(UsageError):
-            self.storage.open()
 
     # -- log ------------------------------------------------------------------------------------------
 

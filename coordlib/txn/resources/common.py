@@ -7,13 +7,13 @@ method returned. `run`, `polled` and `arun` run it.
 from __future__ import annotations
 
 import logging
-import os
 import re
 import threading
 import time
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
+from coordlib import fork
 from coordlib.errors import UsageError, invariant
 from coordlib.node.polling import Polled, Wait
 from coordlib.txn.gtid import BranchName, resource_tag, text_of
@@ -272,39 +272,35 @@ class IdleConnections(Generic[C]):
     def __init__(self, idle_max: int, close: Callable[[C], object]) -> None:
         self._idle_max = idle_max
         self._close: Final = close
-        self._lock = threading.RLock()
-        self._idle: list[tuple[AbstractEventLoop | None, C]] = []
-        self._pid = os.getpid()
+        self._pool: fork.PerProcess[tuple[threading.RLock, list[tuple[AbstractEventLoop | None, C]]]] = (
+            fork.PerProcess(lambda: (threading.RLock(), []))
+        )
 
     def take(self, loop: AbstractEventLoop | None = None) -> C | None:
-        self._reset_after_fork()
-        with self._lock:
-            for entry in reversed(self._idle):
+        lock, idle = self._pool.get()
+        with lock:
+            for entry in reversed(idle):
                 if entry[0] is loop or (entry[0] is not None and entry[0].is_closed()):
-                    self._idle.remove(entry)
+                    idle.remove(entry)
                     return entry[1]
         return None
 
     def give(self, connection: C, loop: AbstractEventLoop | None = None) -> None:
-        self._reset_after_fork()
-        with self._lock:
-            self._idle.append((loop, connection))
-            surplus = self._idle[: -self._idle_max or None]
-            del self._idle[: len(surplus)]
-        for _, oldest in surplus:
-            self._close(oldest)
+        lock, idle = self._pool.get()
+        with lock:
+            idle.append((loop, connection))
+        self._close_oldest(self._idle_max)
 
     def clear(self) -> None:
-        self._reset_after_fork()
-        with self._lock:
-            idle, self._idle = self._idle, []
-        for _, connection in idle:
-            self._close(connection)
+        self._close_oldest(0)
 
-    def _reset_after_fork(self) -> None:
-        if self._pid != os.getpid():
-            # Closing the connections would end the parent's sessions. A thread of the parent may hold the lock.
-            self._pid, self._lock, self._idle = os.getpid(), threading.RLock(), []
+    def _close_oldest(self, kept_count: int) -> None:
+        lock, idle = self._pool.get()
+        with lock:
+            surplus = idle[: -kept_count or None]
+            del idle[: len(surplus)]
+        for _, oldest in surplus:
+            self._close(oldest)
 
 
 class PooledResource(ResourceBase, Generic[C, B]):
@@ -389,11 +385,11 @@ class PooledResource(ResourceBase, Generic[C, B]):
 
     def _watched(self, connection: C, work: Callable[[C], T]) -> T:
         """Call `work`. If the server does not answer in time, the driver raises an OperationalError."""
-        watched = watchdog.watch(self._file(connection), _RECOVERY_S)
+        watched = watchdog.get().watch(self._file(connection), _RECOVERY_S)
         try:
             return work(connection)
         finally:
-            watchdog.unwatch(watched)
+            watchdog.get().unwatch(watched)
 
     def _warn_of_late_use(self) -> None:
         """An idle connection is in a transaction: the application has kept it, and used it after its transaction."""

@@ -397,11 +397,11 @@ class MariaDBBranch(BranchBase[MariaDB, _Connection]):
         self._owns_connection = owns_connection  # give it back to the resource at the end
         self._xid = resource._xid(gtid, bqual)
         self._lock = _lock_name(gtid, bqual)
-        self._watched = watchdog.watch(resource._file(connection), remaining_s() + GRACE_SECONDS)
+        self._watched = watchdog.get().watch(resource._file(connection), remaining_s() + GRACE_SECONDS)
         try:
             self._begin()
         except BaseException:
-            watchdog.unwatch(self._watched)
+            watchdog.get().unwatch(self._watched)
             raise
 
     def _begin(self) -> None:
@@ -590,7 +590,7 @@ class MariaDBBranch(BranchBase[MariaDB, _Connection]):
     def _end(self) -> None:
         self._state = "ended"
         self._watch.end()
-        watchdog.unwatch(self._watched)
+        watchdog.get().unwatch(self._watched)
         if self.connection.open:
             try:
                 self._set_timeouts(self._timeouts_before, ", @coordlib = RELEASE_LOCK(%s)", self._lock)

@@ -463,7 +463,7 @@ class _Branch(BranchBase[PostgreSQL, Any]):
                 f"a connection to {self.resource.name!r} is {TransactionStatus(status).name}, in a transaction of its own: "
                 "commit or roll back before enlisting"
             )
-        self._watched = watchdog.watch(connection.fileno(), self._remaining_s() + GRACE_SECONDS)
+        self._watched = watchdog.get().watch(connection.fileno(), self._remaining_s() + GRACE_SECONDS)
         info = self.resource._infos.get(connection)
         if info is None:
             self.resource._adapt(connection)
@@ -588,14 +588,14 @@ class _Branch(BranchBase[PostgreSQL, Any]):
             except psycopg.OperationalError:
                 yield self._pause(ATTEMPT_PAUSE_S)
                 continue
-            watched = watchdog.watch(connection.fileno(), GRACE_SECONDS)
+            watched = watchdog.get().watch(connection.fileno(), GRACE_SECONDS)
             try:
                 finish = yield from _how_it_ended_gen(connection, self._evidence, True)
             except (ResourceBusy, psycopg.OperationalError):
                 yield self._pause(ATTEMPT_PAUSE_S)  # the server still works on it, or is gone again
                 continue
             finally:
-                watchdog.unwatch(watched)
+                watchdog.get().unwatch(watched)
                 yield connection.close()
             if finish is Finish.ALREADY:
                 return
@@ -616,7 +616,7 @@ class _Branch(BranchBase[PostgreSQL, Any]):
         if connection.closed:
             reconnected = connection = yield self._reconnect()
             self._unwatch()
-            self._watched = watchdog.watch(connection.fileno(), GRACE_SECONDS)
+            self._watched = watchdog.get().watch(connection.fileno(), GRACE_SECONDS)
         try:
             finish = yield from _finish_gen(connection, self._gid, self.bqual, commit)
         finally:
@@ -659,7 +659,7 @@ class _Branch(BranchBase[PostgreSQL, Any]):
 
     def _unwatch(self) -> None:
         watched, self._watched = self._watched, 0
-        watchdog.unwatch(watched)
+        watchdog.get().unwatch(watched)
 
     def _end(self) -> None:
         self._state = "ended"

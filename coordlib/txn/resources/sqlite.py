@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -302,8 +301,7 @@ class SQLite(ResourceBase):
             raise
         try:
             connection.failures = Failures()
-            if sys.platform == "darwin":
-                connection.execute("PRAGMA fullfsync = ON")
+            connection.execute("PRAGMA fullfsync = ON")  # see `system.sync`
             journal = _value(connection, "PRAGMA journal_mode")
             connection.execute(f"PRAGMA synchronous = {_EXTRA if journal == 'delete' else _FULL}")
             if self._configure is not None:

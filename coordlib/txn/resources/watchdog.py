@@ -11,11 +11,13 @@ from __future__ import annotations
 
 import itertools
 import logging
-import os
 import socket
 import threading
+from contextlib import suppress
 from time import monotonic
 from typing import Final, NamedTuple
+
+from coordlib import fork, system
 
 __all__ = ["GRACE_SECONDS", "Watchdog", "watchdog"]
 
@@ -30,18 +32,14 @@ _IDLE_CHECKS_MAX: Final = 20  # without any connection to watch; then the thread
 
 class _Watched(NamedTuple):
     file: int
-    inode: int  # file numbers are reused; this tells whether it is still the same socket
+    identity: int  # file numbers are reused; this tells whether it is still the same socket
     until: float
 
 
 class Watchdog:
-    """Thread-safe. A forked child does not watch its parent's connections. The thread ends when there is nothing to watch."""
+    """Thread-safe. The thread ends when there is nothing to watch."""
 
     def __init__(self) -> None:
-        self._forget_all()
-
-    def _forget_all(self) -> None:
-        self._pid = os.getpid()
         self._lock = threading.RLock()
         self._watched: dict[int, _Watched] = {}
         self._numbers = itertools.count(1)
@@ -54,8 +52,7 @@ class Watchdog:
         Raises:
             OSError: The socket is closed.
         """
-        self._reset_after_fork()
-        watched = _Watched(file, os.fstat(file).st_ino, monotonic() + seconds)
+        watched = _Watched(file, system.identify_socket(file), monotonic() + seconds)
         number = next(self._numbers)
         with self._lock:
             if self._thread is None:
@@ -67,14 +64,8 @@ class Watchdog:
 
     def unwatch(self, number: int) -> None:
         """Stop watching a socket. Does nothing if it was shut down or is not watched."""
-        self._reset_after_fork()
         with self._lock:
             self._watched.pop(number, None)
-
-    def _reset_after_fork(self) -> None:
-        # A thread of the parent may have held the lock.
-        if self._pid != os.getpid():
-            self._forget_all()
 
     def _run(self) -> None:
         pause, idle_checks = threading.Event(), 0
@@ -93,24 +84,18 @@ class Watchdog:
 
 
 def _shut_down(watched: _Watched) -> None:
-    try:
-        # Another thread may close the file, and its number may be reused. The duplicate's number is ours.
-        duplicate = os.dup(watched.file)
-    except OSError:
-        return  # closed already
-    try:
-        if os.fstat(duplicate).st_ino == watched.inode:
+    # Another thread may close the file, and its number may be reused. The duplicate's number is ours.
+    with (
+        suppress(OSError),
+        system.duplicate_socket(watched.file) as connection,
+    ):  # OSError: it has ended already
+        if system.identify_socket(connection.fileno()) == watched.identity:
             log.warning(
                 "a database does not answer after the transaction's timeout; its connection is shut down",
                 extra={"event": "transaction.no-answer"},
             )
-            with socket.socket(fileno=os.dup(duplicate)) as connection:
-                connection.shutdown(socket.SHUT_RDWR)
-    except OSError:
-        pass  # the connection is lost already
-    finally:
-        os.close(duplicate)
+            connection.shutdown(socket.SHUT_RDWR)
 
 
-watchdog: Final = Watchdog()
-"""The watchdog of this process."""
+watchdog: Final = fork.PerProcess(Watchdog)
+"""The watchdog of each process. A forked child does not watch its parent's connections."""
