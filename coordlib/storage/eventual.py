@@ -3,6 +3,10 @@ The eventual maps of a member in one SQLite file.
 
 The log (`segments`) holds what the members have agreed on. This is a copy of what other members also have, so a damaged file
 is put aside, and the member starts without.
+
+SQLite accepts each commit that it can read in its write-ahead log (WAL), also one whose fsync has failed. A power cut would then
+lose that commit and all later ones. So the WAL is written again before SQLite opens it. That covers the main file, too: its pages
+stay in the WAL until a checkpoint has fsynced them.
 """
 
 from __future__ import annotations
@@ -10,15 +14,21 @@ from __future__ import annotations
 import os
 import sqlite3
 from collections.abc import Callable, Iterable
+from contextlib import closing
 from typing import Final, TypeAlias
 
 from coordlib import fork
 from coordlib.errors import StorageFailed
+from coordlib.storage.files import PosixFileSystem
 
 __all__ = ["EventualFile", "SavedState"]
 
 NAME: Final = "eventual.db"
 VERSION: Final = 1
+COPY_SIZE_BYTES: Final = 1 << 20
+
+# Errors of the content. All others, such as a full disk, say nothing about the file.
+_DAMAGE_CODES: Final = (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
 SavedState: TypeAlias = tuple[bytes, bytes, int, bytes]
 """Map, key, number of its last change, state."""
@@ -44,13 +54,18 @@ class EventualFile:
         """
         All states in the order of their numbers, and the notes: as the last `write` that has ended left them, or a later one.
 
+        They are durable when this returns.
+
         Raises:
-            StorageFailed: The file can be neither used nor put aside.
+            StorageFailed: The disk is full or fails. Nothing is lost, and it can be tried again.
         """
         try:
+            self._rewrite_wal()
             try:
                 return self._open()
             except sqlite3.DatabaseError as error:
+                if getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF not in _DAMAGE_CODES:
+                    raise
                 self.close()
                 aside = self._put_aside()
                 self._warn(
@@ -61,6 +76,14 @@ class EventualFile:
         except (sqlite3.Error, OSError) as error:
             self.close()
             raise StorageFailed(f"{self._path} cannot be used: {error}") from error
+
+    def _rewrite_wal(self) -> None:
+        if not os.path.exists(path := f"{self._path}-wal"):
+            return
+        with closing(PosixFileSystem().open(path)) as file:
+            for offset in range(0, file.size(), COPY_SIZE_BYTES):
+                file.pwrite(file.pread(COPY_SIZE_BYTES, offset), offset)
+            file.datasync()
 
     def _open(self) -> tuple[list[SavedState], bytes]:
         self._connection = connection = sqlite3.connect(

@@ -155,7 +155,7 @@ class Replay(NamedTuple):
     groups: dict[int, GroupLog]
     segments: list[RecoveredSegment]  # consecutive; the last but one is continued, the last one is empty
     sequence: int  # of the next batch
-    tail: bytes  # last batch of the continued segment, then zeros over a torn write: to be written again and fsynced
+    tail: bytes  # last batch of the continued segment, then zeros over all that follows: to be written again and fsynced
     tail_offset: int
     obsolete: list[str]  # names of files to remove
     notes: list[str]
@@ -231,7 +231,8 @@ def replay(fs: FileSystem, directory: str, names: list[str], disk_id: bytes) -> 
         if is_continued:
             if scan.batches:
                 tail_offset = scan.batches[-1].offset
-            tail = data[tail_offset : scan.end] + bytes(len(data) - scan.end if scan.damage else 0)
+            # Also without damage: an earlier start may have put zeros over a torn write, and failed to fsync them.
+            tail = data[tail_offset : scan.end].ljust(len(data) - tail_offset, b"\0")
     return Replay(groups, segments, sequence or 1, tail, tail_offset, obsolete, notes)
 
 

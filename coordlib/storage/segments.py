@@ -10,8 +10,9 @@ A directory holds `lock`, `identity`, segments `<number>.log`, snapshots `<group
 * A segment has its full size before it has its name. After the segment that is being written, there is always an
   empty one. So a crash explains neither a segment that is too short nor a last one with batches.
 * A batch is written after the previous one was fsynced, and never spans two segments.
-* A restart fsyncs the recovered data again (last batch, directory) before it reports anything. The
-  previous process may have died of a failed fsync, after which lost pages look clean.
+* A restart writes the last batch and the zeros after it again, and fsyncs them and the directory, before it reports anything.
+  The previous process may have died of a failed fsync, after which lost pages look clean. All other data was fsynced before
+  it got its name, or is written again from the log.
 * A snapshot is durable under its final name before the log below it or older snapshots are removed. The events that
   it covers are durable before it is.
 
@@ -26,6 +27,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import NoReturn, TypeAlias
 from zlib import crc32
 
@@ -215,10 +217,8 @@ class SegmentStorage:
         except DirectoryLocked as exc:
             raise StartError(f"{directory} is in use: {exc}", path=directory) from exc
         except OSError as exc:
-            if exc.errno in _FULL_ERRNOS:
-                raise StartError(
-                    f"{directory}: the disk is full; free space and start again", path=directory
-                ) from exc
+            if exc.errno in (*_FULL_ERRNOS, errno.EIO):
+                raise self._translate(exc) from exc
             raise StartError(
                 f"{directory} cannot be used ({exc.strerror or exc}): data_dir must be a directory "
                 "that this user can write to",
@@ -240,7 +240,7 @@ class SegmentStorage:
         check_identity(self._identity, directory, self._node_id, self._cluster_name)
         disk_id = self._identity.disk_id
 
-        obsolete = [name for name in names if name.endswith(".tmp")]
+        obsolete: list[str] = []
         snapshots: dict[int, SnapshotMeta] = {}
         for name in sorted(names, reverse=True):  # newest first within a group
             key = parse_snapshot_name(name)
@@ -266,6 +266,7 @@ class SegmentStorage:
             groups[group] = self._recover_group(group, found, snapshots.get(group))
         # No file was changed up to here, so an error leaves them as they were.
         try:
+            self._remove_unfinished(names)  # first: they may have filled the disk
             self._continue_last_segment(found)
             # The newest snapshot's name must be durable before the older one goes.
             fs.sync_directory(directory)
@@ -299,15 +300,21 @@ class SegmentStorage:
     def _initialize(self, names: list[str]) -> None:
         """Create the first two segments and the identity of an empty directory, in this order."""
         fs, directory = self._fs, self._directory
-        for name in names:
-            if name.endswith(".tmp"):
-                fs.unlink(f"{directory}/{name}")
+        self._remove_unfinished(names)
+        # An earlier start may have made the directory and ended before this sync. Not every parent can be read.
+        with suppress(PermissionError):
+            fs.sync_directory(f"{directory}/..")
         self._identity = DiskIdentity(
             FORMAT_VERSION, self._node_id, self._new_disk_id, self._cluster_name, b"", ()
         )
         self._create_segment(1)
         self._create_segment(2)
         write_identity(fs, directory, self._identity)
+
+    def _remove_unfinished(self, names: list[str]) -> None:
+        for name in names:
+            if name.endswith(".tmp"):
+                self._fs.unlink(f"{self._directory}/{name}")
 
     def _recover_group(self, group: int, found: Replay, snapshot: SnapshotMeta | None) -> RecoveredGroup:
         state = self._groups[group] = _GroupState()

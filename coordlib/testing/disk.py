@@ -152,7 +152,7 @@ class SimulatedFile:
         return len(self._inode.buffered)
 
     def data_size(self) -> int:
-        return len(self._inode.buffered.rstrip(b"\0"))
+        return max(len(content.rstrip(b"\0")) for content in (self._inode.buffered, self._inode.durable))
 
     def close(self) -> None:
         if self._generation == self._fs.generation:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from contextlib import suppress
 from copy import deepcopy
 from itertools import pairwise, product
 from random import Random
@@ -11,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordlib.errors import StorageFailed
+from coordlib.errors import StorageFailed, StorageFull
 from coordlib.raft.messages import HardState
 from coordlib.storage.base import Persist
 from coordlib.testing.disk import CrashNow, PendingChange, SimulatedFileSystem
@@ -159,6 +160,101 @@ def test_a_failure_of_any_effect_is_final_and_loses_nothing_acknowledged(operati
         driver.open()
         fs.crash_with(lambda change: [], lambda: False)
         driver.open()
+
+
+@pytest.mark.parametrize("operation", ["datasync", "sync_directory"])
+def test_writes_after_a_failed_fsync_and_a_restart_survive_a_power_cut(operation: str) -> None:
+    """Fail each fsync in turn. The next process reads from the page cache what the disk does not have, and goes on."""
+    total = SimulatedFileSystem()
+    script(Driver(total, Random(0)))
+    for skip, steps in product(range(total.counts[operation]), (1, 10)):
+        fs = SimulatedFileSystem()
+        driver = Driver(fs, Random(skip))
+        fs.fail(operation, skip=skip)
+        with suppress(StorageFailed):
+            script(driver)
+        fs.kill()
+        driver.open()
+        driver.term = 10
+        assert not driver.run_until_crash(steps)
+        crash(fs, "lose", driver.rng)
+        driver.open()
+        driver.check_snapshots()
+
+
+def test_a_torn_write_stays_cut_although_the_fsync_of_the_cut_has_failed() -> None:
+    """The second start sees zeros, but the disk still has the torn write. In a finished segment it would look like damage."""
+    fs, driver, _, offset, data = _last_write(600, 5)
+    fs.crash_with(lambda change: [PendingChange(offset, data[:-1])] * (change.data == data), lambda: True)
+    fs.fail("datasync")
+    with pytest.raises(StorageFailed):
+        driver.open()
+    fs.kill()
+    driver.open()
+    driver.write([Persist(0, None, make_entries(4, 4, 1, 1 << 14))])
+    crash(fs, "lose", driver.rng)
+    driver.open()
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        "make_directory",
+        "lock",
+        "allocate",
+        "pwrite",
+        "datasync",
+        "create",
+        "sync_directory",
+        "rename",
+        "unlink",
+    ],
+)
+def test_a_start_on_a_full_disk_says_so_and_can_be_repeated(operation: str) -> None:
+    """Whatever the last process has left, and whichever call finds the disk full."""
+    total = SimulatedFileSystem()
+    script(Driver(total, Random(0)))
+    failures = 0
+    for crash_at in range(total.effects):
+        fs = SimulatedFileSystem()
+        driver = Driver(fs, Random(0))
+        fs.crash_at = crash_at
+        with pytest.raises(CrashNow):
+            script(driver)
+        fs.kill()
+        fs.fail(operation, error=errno.ENOSPC, is_sticky=True)
+        try:
+            driver.open()
+        except StorageFull:
+            failures += 1
+        fs.kill()
+        driver.open()
+        crash(fs, "lose", driver.rng)
+        driver.open()
+    assert failures
+
+
+def test_a_start_removes_unfinished_files_before_it_needs_space() -> None:
+    """A copy-on-write file system needs space even to write the last batch again."""
+    fs = SimulatedFileSystem()
+    driver = Driver(fs, Random(0))
+    driver.open()
+    driver.write([Persist(0, None, make_entries(1, 3))])
+    driver.storage.create_snapshot(0, make_meta(2))
+    fs.kill()
+    fs.fail("pwrite", error=errno.ENOSPC)
+    with pytest.raises(StorageFull):
+        driver.open()
+    assert not [path for path in fs.paths() if path.endswith(".tmp")]
+
+
+def test_a_first_start_syncs_the_name_of_a_directory_that_exists() -> None:
+    """The process that made it may have ended before it did so."""
+    fs = SimulatedFileSystem()
+    fs.make_directory(DIRECTORY)
+    fs.fail("sync_directory", path=f"{DIRECTORY}/..")
+    with pytest.raises(StorageFailed):
+        make_storage(fs).open()
 
 
 @pytest.mark.parametrize("seed", range(40))

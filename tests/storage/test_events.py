@@ -104,6 +104,27 @@ def test_a_crash_before_any_effect_loses_no_event_of_a_snapshot() -> None:
             survivor.check()
 
 
+@pytest.mark.parametrize("operation", ["datasync", "sync_directory"])
+def test_a_snapshot_after_a_failed_fsync_and_a_restart_has_its_events(operation: str) -> None:
+    """Fail each fsync in turn. The next process can read events that the disk does not have, and must write them again."""
+    for skip in range(60):
+        fs = SimulatedFileSystem()
+        member = Member(fs, seed=1)
+        fs.fail(operation, skip=skip)
+        with pytest.raises(StorageFailed):
+            member.start()
+            while True:
+                member.step()
+        fs.kill()
+        member.start()
+        end = member.next + 40
+        member.storage.events(0).append(member.next, [event(place) for place in range(member.next, end)])
+        write_snapshot(member.storage, 0, make_meta(1000), b"%d %d" % (member.first, end))
+        fs.crash_with(lambda change: [], lambda: False)
+        member.start()
+        assert member.next == end
+
+
 @pytest.mark.parametrize("seed", range(30))
 def test_random_runs_with_crashes_and_failures_lose_no_event_of_a_snapshot(seed: int) -> None:
     fs = SimulatedFileSystem()
