@@ -10,6 +10,12 @@ messages are simply asked for again, and a newcomer begins at 0. A client gets i
           ◀─── GossipReply(since 8, key) ──
           ──── GossipQuery(since 8) ────▶              this also says that the asker has 8
 
+**Flushes.** A change is *safe* when it is on a member's disk, in etcd, or in two members. While a flush waits, the replies of a
+client say so. Its member then saves and passes on without delay, and says in a reply which changes of the client are safe.
+
+**Silent members.** A member follows each reply with a query. If none comes, the client chooses another member, which reads all
+that the client has. The client keeps the latest query of the former member, and answers it if it returns.
+
 **Forgetting deletions.** Deletions are remembered for `eventual_memory_ms`. Whoever was away for longer may still have a
 deleted key. So each replica has a *horizon*, a time: a deletion that is older may have been forgotten somewhere.
 
@@ -52,12 +58,18 @@ CLIENT_MS: Final = 5
 LOST_MS: Final = 2000
 """After a round and this time, a query or its reply was lost."""
 
+SILENT_MS: Final = 2000
+"""A client leaves a member that owes it a query and sends nothing for so long."""
+
+AVOID_MS: Final = 10_000
+"""A client avoids a silent member until so long after its next sign of life."""
+
 BATCH_MS: Final = 10
 """After changes were sent, the next ones gather for so long."""
 
 REPLY_SIZE_BYTES: Final = 128 * 1024
 SAVE_MS: Final = 200
-"""A member's disk has a write about so long after it."""
+"""A member's disk has a write about so long after it, unless a flush waits."""
 
 SAVE_AGAIN_MS: Final = 5000  # after an error
 SAVE_SIZE_BYTES: Final = 1 << 20  # at a time
@@ -86,6 +98,7 @@ class _Peer:
     """Another replica, while there is a connection."""
 
     __slots__ = (
+        "active_ms",
         "asked",
         "asked_ms",
         "has",
@@ -96,8 +109,10 @@ class _Peer:
         "query",
         "round_ms",
         "run",
+        "safe",
         "serial",
         "since",
+        "told",
     )
 
     def __init__(self, since: Place, serial: int) -> None:
@@ -113,6 +128,9 @@ class _Peer:
         self.has_read_all = False  # it has asked on after a reply with everything
         self.run = 0
         self.serial = serial  # of its timer
+        self.active_ms = 0  # when it was last heard, answered or chosen
+        self.safe = _NOTHING  # of a client: up to which its changes are safe
+        self.told = 0  # the number that the last reply has reported as safe, or has asked to make safe
 
 
 class _NewStart(NamedTuple):
@@ -131,6 +149,9 @@ class Gossip:
         quorum: How many replicas, with this one, have everything that is certain: a majority of the members, or a client
             and its member.
         saved: What is on the disk. None: there is no disk.
+
+    Attributes:
+        preferred: The member that a client uses whenever it is connected and was not silent lately. It may change at any time.
     """
 
     def __init__(
@@ -145,6 +166,7 @@ class Gossip:
         saved: SavedMaps | None = None,
     ) -> None:
         self.replica = replica
+        self.preferred = ""
         self._node = node
         self._out = out
         self._is_member = is_member
@@ -157,8 +179,13 @@ class Gossip:
         self._quiet_until = 0  # changes gather until then
         self._maps: tuple[bytes, ...] = ()  # of a client: the maps that it asks for
         self._read: tuple[bytes, ...] = ()  # those of which it has read everything once
+        self._member = ""  # of a client: the one that it asks and answers
+        self._avoided: dict[str, int] = {}  # silent members, in the order of their failures: until when
         self._from_clients = 0  # number of the latest change that came from a client
         self._flushes: list[tuple[int, Request]] = []  # (number that must be safe, request)
+        # By client: (number here that must be safe, place up to which the client's changes are safe then).
+        self._client_flushes: dict[Source, list[tuple[int, Place]]] = {}
+        self._awaited = 0  # the highest number that a flush has waited for
         self._was_alone = False  # a flush has waited in vain
         self._is_sealed = False
         # By member:
@@ -176,11 +203,12 @@ class Gossip:
         self._is_saved_elsewhere = False
         self.wanted_horizon_ms = 0  # then it is saved there, before the replica gets it
         self._past: list[Place] = []  # the ends of earlier runs, as far as they were saved
-        self._saved = 0  # number of the last change that is on the disk
+        self._saved = 0  # number of the last change that is on the disk; of a client: that is safe
         self._known = b""  # what was known of the others when everything was saved
         self._is_saving = False
         self._must_save = False  # although no key has changed
         self._next_save = 0
+        self._next_attempt = 0  # after an error
         self._gone: list[tuple[bytes, bytes]] = []  # forgotten deletions that are still on the disk
         if saved is not None and saved.notes:
             self._restore(saved)
@@ -194,8 +222,8 @@ class Gossip:
         peer = self._peers.get(name)
         if peer is not None:
             peer.asked = 0  # the query or its reply may be lost
-        if self.replica.maps:
-            self._ask_members(now)
+        self._note_alive(name, now)
+        self._ask_members(now)
 
     def link_down(self, source: Source) -> None:
         """Nothing can be sent there now."""
@@ -206,10 +234,13 @@ class Gossip:
         """The process at the other end has ended, or a client has lost its connection to a member."""
         self.link_down(source)
         self._peers.pop(source, None)
+        self._client_flushes.pop(source, None)
+        if source == self._member:
+            self._member = ""
         if isinstance(source, str):
             self._clock_errors.pop(source, None)
             self._has.pop(source, None)  # a crash may have cost it the latest changes
-        if not self._is_member and self.replica.maps:
+        if not self._is_member:
             self._ask_members(now)
 
     def member_gone(self, name: str, now: int) -> None:
@@ -224,14 +255,58 @@ class Gossip:
         return not self.replica.log.last or (peer is not None and peer.has_read_all)
 
     def _ask_members(self, now: int) -> None:
-        """Ask all members. A client keeps to one of them."""
+        """Ask all members, if there are maps. A client keeps to one of them."""
+        if not self.replica.maps:
+            return
         names = list(self._node.reachable_members())
         if not self._is_member and names:
-            known = [name for name in names if name in self._peers]
-            names = known[:1] or [names[self.replica.run % len(names)]]
+            self._change_member(self._choose(names, now), now)
+            names = [self._member]
         for name in names:
             if not self._peer(name, now).asked:
                 self._ask(name, now)
+
+    def _choose(self, names: list[str], now: int) -> str:
+        """The best of these members for a client. If all were silent, each gets its turn."""
+        usable = [name for name in names if self._avoided.get(name, 0) <= now]
+        for name in (self.preferred, self._member):
+            if name in usable:
+                return name
+        if usable:
+            return usable[self.replica.run % len(usable)]
+        return min((name for name in self._avoided if name in names), key=self._avoided.__getitem__)
+
+    def _change_member(self, name: str, now: int) -> None:
+        if name == self._member:
+            return
+        if self._member:
+            self.link_down(self._member)
+            self._peers[self._member].asked = 0  # its reply counts no more
+            self._has.pop(self._member, None)  # if it hangs, it may never pass them on
+        self._member = name
+        self._peer(name, now).active_ms = now
+        self._due[name] = None
+
+    def _is_used(self, source: Source) -> bool:
+        return self._is_member or source == self._member
+
+    @property
+    def _silent_ms(self) -> int:
+        """When the member of this client counts as silent."""
+        peer = self._peers.get(self._member)
+        return _NEVER if peer is None or peer.query is not None else peer.active_ms + SILENT_MS
+
+    def _avoid_member(self, now: int) -> None:
+        self._avoided.pop(self._member, None)
+        self._avoided[self._member] = _NEVER
+        self._peers[self._member].active_ms = now  # there may be no other one
+        self._ask_members(now)
+
+    def _note_alive(self, source: Source, now: int) -> None:
+        if source in self._peers:
+            self._peers[source].active_ms = now
+        if isinstance(source, str) and source in self._avoided:
+            self._avoided[source] = min(self._avoided[source], now + AVOID_MS)
 
     def _peer(self, source: Source, now: int) -> _Peer:
         peer = self._peers.get(source)
@@ -244,6 +319,7 @@ class Gossip:
 
     def receive(self, source: Source, message: GossipQuery | GossipReply, now: int) -> None:
         """Take a message of a member or a client that belongs to this cluster."""
+        self._note_alive(source, now)
         if isinstance(message, GossipReply):
             self._replied(source, message, now)
             return
@@ -273,6 +349,8 @@ class Gossip:
     # -- asking --------------------------------------------------------------------------------------------
 
     def _ask(self, source: Source, now: int) -> None:
+        if not self._is_used(source):
+            return
         peer = self._peer(source, now)
         self._last_number += 1
         peer.asked, peer.asked_ms = self._last_number, now
@@ -308,7 +386,7 @@ class Gossip:
             self.counters["replies_refused"] += 1  # it starts anew, and is asked again after its next query
             return
         self._take(source, peer, reply)
-        if reply.changes:
+        if reply.changes or reply.is_flushing:
             self._due.update(dict.fromkeys(self._peers))
         self._ask(source, now)
 
@@ -341,7 +419,15 @@ class Gossip:
         peer.since = reply.since
         if not isinstance(source, str):
             self._from_clients = replica.log.last
+            if reply.is_flushing:
+                self._awaited = replica.log.last
+                # Keep the oldest, so that it ends although more follow, and the newest, which covers the rest.
+                self._client_flushes.setdefault(source, [])[1:] = [(self._awaited, reply.since)]
+                self._end_flushes()
             return
+        if (safe := replica.number_of(reply.safe)) > self._saved:
+            self._saved = safe
+            self._end_flushes()
         if reply.is_complete:
             if self._is_member:
                 self._synced[source] = reply.time_ms
@@ -373,11 +459,16 @@ class Gossip:
         """Answer the query of a peer, if there is one, and there is something new or the query has waited for long enough."""
         peer, replica = self._peers[source], self.replica
         query = peer.query
-        if query is None or (self._new_start is not None and not is_over):
+        if query is None or not self._is_used(source) or (self._new_start is not None and not is_over):
             return
+        is_flushing = not self._is_member and self._awaited > self._saved
+        told = self._awaited if is_flushing else peer.safe.number
+        is_over |= told > peer.told
         coming: dict[int, int] = {}
         if self._is_member and isinstance(source, str):
-            is_over |= self._is_sealed and not self.is_kept_by(source)  # its next query says what it has
+            # Its next query says what it has.
+            is_over |= self._is_sealed and not self.is_kept_by(source)
+            is_over |= bool(self._client_flushes) and self._has.get(source, 0) < self._awaited
             # The peer gets the changes of other members from there. Its query does not say so of those that came here later.
             if (
                 replica.log.last > peer.latest
@@ -393,7 +484,7 @@ class Gossip:
         if not changes.rows and changes.is_complete and not is_over and not is_first:
             peer.has = changes.up_to  # it has these, or does not want them
             return
-        peer.query = None
+        peer.query, peer.active_ms, peer.told = None, now, told
         peer.is_reading = not changes.is_complete
         self._quiet_until = now + BATCH_MS
         self.counters["changes_sent"] += len(changes.rows)
@@ -405,6 +496,8 @@ class Gossip:
             Place(replica.run, changes.up_to),
             changes.is_complete,
             tuple(changes.rows),
+            is_flushing,
+            peer.safe,
         )
         self._send(source, reply)
 
@@ -418,7 +511,10 @@ class Gossip:
             return
         self._flushes.append((request.sequence, request))
         heapq.heappush(self._timers, (request.deadline_ms, 0, ""))
+        self._awaited = max(self._awaited, request.sequence)
         self._end_flushes()
+        if self._member:
+            self._answer(self._member, now)
 
     @property
     def _safe(self) -> int:
@@ -429,7 +525,7 @@ class Gossip:
 
     @property
     def is_safe(self) -> bool:
-        """Whether everything that this process has written outlives it."""
+        """Whether everything that this process has written outlives it. For a client, one member is enough."""
         return self.replica.written <= self._safe
 
     def seal(self) -> None:
@@ -442,8 +538,14 @@ class Gossip:
         return self.replica.log.last <= max(self._saved, self._has.get(name, 0))
 
     def _end_flushes(self) -> None:
+        safe = self._safe if self._is_member else self._saved
+        for source, flushes in list(self._client_flushes.items()):
+            while flushes and flushes[0][0] <= safe:
+                _, self._peers[source].safe = flushes.pop(0)
+                self._due[source] = None
+            if not flushes:
+                del self._client_flushes[source]
         waiting, self._flushes = self._flushes, []
-        safe = self._safe
         has_read = self._is_member or len(self._read) == len(self.replica.maps)
         for number, request in waiting:
             if number <= safe and has_read:
@@ -483,12 +585,15 @@ class Gossip:
             self._quiet_until if self.replica.has_news or self._due or self._forgettable else _NEVER,
             _NEVER if expiry is None else expiry,
             self._next_checkpoint if self.replica.log.last else _NEVER,
-            self._next_save if self._needs_disk else _NEVER,
+            self._save_ms,
+            self._silent_ms,
         )
 
     def tick(self, now: int) -> None:
         replica = self.replica
         replica.expire()
+        if now >= self._silent_ms:
+            self._avoid_member(now)
         if replica.has_news and now >= self._quiet_until:
             replica.has_news = False  # first: a write after this line sets it again
             if not self._is_member and self._maps != tuple(replica.maps):
@@ -515,7 +620,7 @@ class Gossip:
                 self._forgettable = 0
             elif self._has_disk:
                 self._gone += gone
-        if self._needs_disk and now >= self._next_save:
+        if now >= self._save_ms:
             self._out.save = self.unsaved(SAVE_SIZE_BYTES)
             self._is_saving, self._next_save = True, now + SAVE_MS
 
@@ -536,6 +641,8 @@ class Gossip:
             self._answer(source, now, is_over=True)
         if now - peer.asked_ms >= 2 * peer.round_ms + LOST_MS and self._node.can_reach(source):
             self._ask(source, now)
+        if source == self._member != self.preferred:
+            self._ask_members(now)  # the preferred one may be usable by now
 
     def _give_up_flushes(self, now: int) -> None:
         waiting, self._flushes = self._flushes, []
@@ -545,17 +652,20 @@ class Gossip:
                 continue
             self._was_alone = True
             request.error = CommitTimeout(
-                "no other node has the latest writes of eventual maps yet. They stay here, and are sent as soon as a member "
-                "can be reached"
+                "the latest writes of eventual maps are neither on a disk nor in two members yet. They stay here, and are sent "
+                "as soon as a member can be reached"
             )
             self._out.completed.append(request)
 
     # -- the disk ------------------------------------------------------------------------------------------
 
     @property
-    def _needs_disk(self) -> bool:
+    def _save_ms(self) -> int:
+        """When the next batch goes to the disk."""
         is_behind = self.replica.log.last > self._saved or self._gone or self._must_save
-        return self._has_disk and not self._is_saving and bool(is_behind)
+        if not self._has_disk or self._is_saving or not is_behind:
+            return _NEVER
+        return self._next_attempt if self._client_flushes else self._next_save
 
     def unsaved(self, size_bytes_max: int = 1 << 62) -> SaveStates:
         """What is not on the disk yet, or the first part of it."""
@@ -577,7 +687,7 @@ class Gossip:
             self._end_flushes()
         else:
             self._gone += batch.gone
-            self._next_save = now + SAVE_AGAIN_MS
+            self._next_save = self._next_attempt = now + SAVE_AGAIN_MS
 
     def saved_elsewhere(self, up_to: int) -> None:
         """This member has no disk, but etcd has its changes up to this number."""

@@ -270,6 +270,8 @@ class GossipReply(NamedTuple):
     since: Place
     is_complete: bool  # there are no more changes
     changes: tuple[Change, ...]
+    is_flushing: bool  # of a client: it waits until its changes are safe
+    safe: Place  # to a client: up to which its changes outlive the sender
 
 
 NodeMessage: TypeAlias = (

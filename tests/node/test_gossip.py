@@ -10,7 +10,7 @@ import pytest
 from coordlib.config import Timing, Tuning
 from coordlib.errors import CommitTimeout
 from coordlib.eventual.strategies import LastWriterWins
-from coordlib.node.gossip import ROUND_MS
+from coordlib.node.gossip import AVOID_MS, ROUND_MS, SAVE_MS, SILENT_MS
 from coordlib.node.request import Request
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
 from coordlib.testing.simulation.surroundings import ClockProfile
@@ -245,6 +245,140 @@ def test_members_follow_the_median_of_their_clocks() -> None:
         assert "a" in everywhere(world)
         world.run(3000)
         assert "a" not in everywhere(world)
+
+
+# -- a client and its member ---------------------------------------------------------------------------------
+
+
+def client_of(world: World, name: str) -> ClientProcess:
+    """A client that prefers this member, and has exchanged a change with it."""
+    client = world.start_client("c1")
+    client.kernel.gossip.preferred = name
+    put(client, "first")
+    world.run(2 * ROUND_MS)
+    assert member_of(client) == name
+    return client
+
+
+def member_of(client: ClientProcess) -> str:
+    return client.kernel.gossip._member
+
+
+def cut_from_members(world: World, name: str) -> None:
+    others = [other for other in world.members if other != name]
+    world.cut_all([pair for other in others for pair in ((name, other), (other, name))])
+
+
+def test_the_memory_of_one_member_is_enough_for_a_close_but_not_for_a_flush(world: World) -> None:
+    client = client_of(world, "n2")
+    cut_from_members(world, "n2")
+    world.member("n2").write_slow_ms = 1500
+    put(client, "a")
+    safe = flush(client, 5000)
+    world.run(1000)
+    assert "a" in seen(world.member("n2")) and client.kernel.gossip.is_safe
+    assert safe.reply is None
+    world.run(3000)
+    assert safe.reply == b""
+
+
+def test_a_second_member_ends_a_flush_while_the_disk_is_slow(world: World) -> None:
+    """Also if the member has nothing to pass on any more, and its last change came from another member."""
+    client = client_of(world, "n2")
+    world.member("n2").write_slow_ms = 1500
+    put(client, "a")
+    world.run(SOON_MS)
+    put(world.member("n3"), "b")
+    world.run(SOON_MS)
+    safe = flush(client, 5000)
+    world.run(SOON_MS)
+    assert safe.reply == b""
+
+
+def test_a_lone_member_saves_at_once_for_a_flush() -> None:
+    with World(1, members=1) as world:
+        world.start_all()
+        client = client_of(world, "n1")
+        for key in "abc":
+            put(client, key)
+            safe = flush(client, 5000)
+            world.run(SAVE_MS // 3)
+            assert safe.reply == b""
+        world.member("n1").crash()
+        assert seen(world.start_member("n1")).keys() == {"first", *"abc"}
+
+
+def test_flushes_end_although_more_follow_all_the_time() -> None:
+    with World(1, members=1) as world:
+        world.start_all()
+        client = client_of(world, "n1")
+        world.member("n1").write_slow_ms = 100
+        flushes = []
+        for number in range(100):
+            put(client, f"key {number}")
+            flushes.append(flush(client, 500))
+            world.run(10)
+        world.run(500)
+        assert all(request.reply == b"" for request in flushes)
+
+
+def test_a_write_that_dies_with_its_member_is_flushed_through_another(world: World) -> None:
+    client = client_of(world, "n2")
+    cut_from_members(world, "n2")
+    world.member("n2").write_slow_ms = 1500
+    put(client, "a")
+    safe = flush(client, 10_000)
+    world.run(SOON_MS)
+    world.member("n2").crash()
+    world.run(SILENT_MS + 2 * ROUND_MS)
+    assert safe.reply == b"" and "a" in everywhere(world)
+
+
+def test_a_client_leaves_a_silent_member_and_returns_later(world: World) -> None:
+    client = client_of(world, "n2")
+    world.member("n2").pause()
+    put(client, "a")
+    safe = flush(client, 5000)
+    world.run(SILENT_MS + 2 * SOON_MS)
+    assert client.kernel.can_reach("n2")
+    assert safe.reply == b"" and "a" in seen(world.member("n1"))
+    other = member_of(client)
+    for _ in range(2 * AVOID_MS // ROUND_MS):
+        world.run(ROUND_MS)
+        assert member_of(client) == other
+    world.member("n2").resume()
+    world.run(AVOID_MS // 2)
+    assert member_of(client) == other
+    world.run(AVOID_MS)
+    assert member_of(client) == "n2"
+    put(client, "b")
+    world.run(SOON_MS)
+    assert everywhere(world) == {"first": "", "a": "", "b": ""}
+
+
+def test_a_client_that_only_reads_leaves_a_silent_member(world: World) -> None:
+    client = client_of(world, "n2")
+    world.member("n2").pause()
+    put(world.member("n1"), "a")
+    world.run(SILENT_MS + 2 * ROUND_MS + SOON_MS)
+    assert "a" in seen(client)
+
+
+def test_a_client_returns_to_its_preferred_member_after_a_restart(world: World) -> None:
+    """It then talks to that member alone."""
+    client = client_of(world, "n2")
+    world.member("n2").kill()
+    put(client, "a")
+    world.run(ROUND_MS)
+    assert member_of(client) != "n2"
+    world.start_member("n2")
+    world.run(AVOID_MS // 2)
+    assert member_of(client) == "n2"
+    before = counters(client)["changes_sent"]
+    put(client, "b")
+    world.run(AVOID_MS)
+    assert everywhere(world) == {"first": "", "a": "", "b": ""}
+    assert counters(client)["changes_sent"] == before + 1
 
 
 # -- deletions -----------------------------------------------------------------------------------------------

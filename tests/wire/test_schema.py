@@ -105,7 +105,15 @@ EXAMPLES: list[Message] = [
     LocalReply(8, b"reply"),
     GossipQuery(7, 1000, 44, Place(45, 1000), (b"\1presence",), (Place(46, 99),)),
     GossipReply(
-        7, 1_700_000_000_000, 0, 9, Place(45, 1002), True, (Change(b"\1presence", b"key", b"state"),)
+        7,
+        1_700_000_000_000,
+        0,
+        9,
+        Place(45, 1002),
+        True,
+        (Change(b"\1presence", b"key", b"state"),),
+        True,
+        Place(44, 3),
     ),
 ]
 
@@ -330,7 +338,7 @@ def test_an_entry_kind_is_one_byte() -> None:
 
 
 def gossip(change: Change, count: int = 1) -> GossipReply:
-    return GossipReply(1, 1, 1, 1, PLACE, True, (change,) * count)
+    return GossipReply(1, 1, 1, 1, PLACE, True, (change,) * count, False, PLACE)
 
 
 def longer(where: tuple[str, str], by: int) -> Message:
