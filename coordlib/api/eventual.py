@@ -352,8 +352,8 @@ class EventualMap(_EventualMapBase[K, V]):
     equal. If two write the same key at the same time, `resolve=` says what happens: see docs/eventual.md. With "keep-all"
     and "set" a value is a list, with "counter" an integer.
 
-    A write is safe when two members have it, or the disk of one (or etcd, if the log is there). That takes a moment, and `flush`
-    waits for it. The end of a client waits until one member has it, for at most a second if it cannot reach a member.
+    A write is safe when two members have it, or the disk of one (or etcd, if the log is there). That takes a moment, and
+    `flush` waits for it. The end of a client waits until one member has it, for at most a second if it cannot reach a member.
 
     The first use of a map by a client gets the present contents from a member. A client that can reach none waits for one
     second, once. Then it goes on with an empty copy, and the contents come later.

@@ -530,6 +530,8 @@ class Gossip:
 
     def seal(self) -> None:
         """This member has no disk, and closes. It takes no more changes, and passes on the others without delay."""
+        if not self._is_sealed:
+            self._has.clear()  # the others must say it again: they may have crashed since
         self._is_sealed = True
         self._due.update(dict.fromkeys(self._peers))
 

@@ -4,9 +4,9 @@ The eventual maps of a member in one SQLite file.
 The log (`segments`) holds what the members have agreed on. This is a copy of what other members also have, so a damaged file
 is put aside, and the member starts without.
 
-SQLite accepts each commit that it can read in its write-ahead log (WAL), also one whose fsync has failed. A power cut would then
-lose that commit and all later ones. So the WAL is written again before SQLite opens it. That covers the main file, too: its pages
-stay in the WAL until a checkpoint has fsynced them.
+SQLite accepts each commit that it can read in its write-ahead log (WAL), also one whose fsync has failed. A power cut would
+then lose that commit and all later ones. So the WAL is written again before SQLite opens it. That covers the main file,
+too: its pages stay in the WAL until a checkpoint has fsynced them.
 """
 
 from __future__ import annotations

@@ -136,6 +136,16 @@ def test_the_last_member_saves_the_flushed_writes_of_others(fleet: Fleet, is_cli
     assert eventual(fleet.launch())["ann"] == 2
 
 
+def test_a_client_of_a_lone_member_flushes_to_etcd(fleet: Fleet) -> None:
+    member, client = fleet.launch(), fleet.start_client("c1")
+    for value in range(3):  # the member saves the first one at once
+        eventual(client)["ann"] = value
+        fleet.do(client, eventual(client)._flush_gen(None))
+    client.crash()
+    member.crash()
+    assert eventual(fleet.launch())["ann"] == 2
+
+
 def test_there_may_be_more_members_than_raft_allows(fleet: Fleet) -> None:
     members = [fleet.launch() for _ in range(17)]
     fleet.close(members[0])
