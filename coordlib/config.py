@@ -8,9 +8,11 @@ names the setting and says what to do.
 from __future__ import annotations
 
 import math
+import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from hashlib import sha256
 
 from coordlib.errors import ConfigError
 from coordlib.sharding import directory_of, endpoint_of, group_of
@@ -164,8 +166,6 @@ class Tuning:
 
     priority: int = 1
     """The member with the highest one leads. With 0, a member leads only while no other one can."""
-    follower_reads: bool = False
-    """Whether followers answer the linearizable reads of this process's application."""
 
     requests_pending_max: int = 8192
     """Unanswered requests of this process's application. Further ones are refused with `Overloaded`."""
@@ -228,8 +228,6 @@ class Tuning:
     def __post_init__(self) -> None:
         if type(self.priority) is not int or not 0 <= self.priority <= 100:
             raise ConfigError(f"priority is a whole number from 0 to 100; got {self.priority!r}")
-        if type(self.follower_reads) is not bool:
-            raise ConfigError(f"follower_reads is True or False; got {self.follower_reads!r}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -315,6 +313,7 @@ class MemberSettings:
     segment_size_bytes: int = 16 * 1024 * 1024
     group: int = 0  # number of the Raft group, on the wire and on the disk: see `sharding.group_of`
     log: str = field(default="", repr=False)  # see `EtcdAddress`; "": the members keep the log
+    is_restart: bool = False  # it has run before, so it must find its cluster and may not form another
 
     def __post_init__(self) -> None:
         check_name(self.cluster, "cluster")
@@ -379,10 +378,27 @@ class MemberSettings:
         return self.members.get(self.node, "tcp://0.0.0.0:0")
 
     @property
+    def directory(self) -> str | None:
+        """
+        Through it the processes of this host share the member. None: only one process can use it.
+
+        With the log in etcd it is a private temporary directory, whose name says which member it is for.
+        """
+        if not self.log:
+            return self.data_dir
+        address = EtcdAddress.parse(self.log, self.cluster)
+        member = repr((sorted(address.servers), address.prefix, self.node or self.bind)).encode()
+        name = f"coordlib-{os.geteuid()}-{sha256(member).hexdigest()[:16]}"
+        return os.path.join(os.path.abspath(os.environ.get("TMPDIR") or "/tmp"), name)
+
+    @property
+    def local_socket(self) -> str | None:
+        return f"ipc://{self.directory}/socket" if self.directory and self.transport == "zmq" else None
+
+    @property
     def local_endpoint(self) -> str:
         """Where the processes of this host reach the member."""
-        is_shared = self.data_dir is not None and self.transport == "zmq"
-        return f"ipc://{self.data_dir}/socket" if is_shared else self.endpoint
+        return self.local_socket or self.endpoint
 
     def for_shard(self, index: int, count: int) -> MemberSettings:
         """
@@ -410,11 +426,13 @@ class MemberSettings:
     def for_client(self, name: str = "") -> ClientSettings:
         """The settings of a client on the host of this member."""
         others = [endpoint for member, endpoint in self.members.items() if member != self.node]
+        if not others and self.members:
+            others = [self.endpoint]
         return ClientSettings(
             cluster=self.cluster,
             # While the secret is being changed, the socket takes only the newest one. The other members, or else the port of
             # this one, take both.
-            endpoints=(self.local_endpoint, *(others or [self.endpoint])),
+            endpoints=tuple(dict.fromkeys((self.local_endpoint, *others))),
             secrets=self.secrets,
             transport=self.transport,
             name=name,

@@ -518,11 +518,13 @@ class ProcessWatcher:
     def __bool__(self) -> bool:
         return bool(self._watched)
 
-    def watch(self, identity: str) -> None:
-        """Watch a process, if it runs here. `identity` is from `identify_process`, perhaps of another host."""
+    def watch(self, identity: str) -> bool:
+        """Watch a process, and return whether it runs here. `identity` is from `identify_process`, perhaps of another host."""
         number = identity.partition(" ")[0]
-        if identity in self._watched or not (number.isascii() and number.isdecimal() and len(number) < 10):
-            return
+        if identity in self._watched:
+            return True
+        if not (number.isascii() and number.isdecimal() and len(number) < 10):
+            return False
         pid, descriptor = int(number), None
         if self._poll is not None:
             with suppress(OSError):  # an old kernel, a sandbox, or no such process
@@ -530,13 +532,14 @@ class ProcessWatcher:
         if identify_process(pid) != identity:  # after the open: so the descriptor is of this process
             if descriptor is not None:
                 os.close(descriptor)
-            return
+            return False
         self._watched.add(identity)
         if self._poll is None or descriptor is None:
             self._by_pid[pid] = identity
         else:
             self._by_descriptor[descriptor] = identity
             self._poll.register(descriptor, select.POLLIN)
+        return True
 
     def ended(self) -> list[str]:
         """The watched processes that have ended since the last call. Does not wait."""

@@ -71,7 +71,7 @@ PURE = [
         for name in (
             "kernel",
             "backup",
-            "follower_reads",
+            "owners",
             "leadership",
             "profiles",
             "client",

@@ -59,15 +59,15 @@ T = TypeVar("T")
 
 class AsyncCluster(ClusterBase, AsyncBlock):
     """
-    A member of a cluster (or a client of one), for asyncio. Takes the same arguments as `Cluster`.
+    A handle of a cluster, for asyncio. Takes the same arguments as `Cluster`.
 
     .. versionadded:: 0.1
     """
 
     async def start(self, *, wait: bool = True) -> None:
         """See `Cluster.start`. Cancelled, the node is stopped again."""
+        driver = self._node.begin_start()
         self._node.enter_loop()
-        driver = self._node.launch()
         if wait:
             try:
                 with stopped_by_signals(lambda: self._node.stop(driver)):
@@ -304,7 +304,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
 
     def ids(self, name: str = "default", *, layout: Layout | None = None, window: float = 60.0) -> AsyncIds:
         """The generator of ids of this name, for tasks. See `Cluster.ids`."""
-        return self._node.part(Generators).get(AsyncIds, name, layout, window)
+        return self._node.lasting_part(Generators).get(AsyncIds, name, layout, window)
 
     def compare(self, *conditions: Equals | Unchanged) -> AsyncBatch:
         """Begin a conditional batch. See `Cluster.compare`."""

@@ -10,7 +10,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NewType, Protocol, TypeVar
 
-from coordlib.errors import FlavourError
+from coordlib.errors import CoordError, FlavourError
 from coordlib.machine import commands
 from coordlib.machine.maps import Maps
 from coordlib.node.effects import InboundCall
@@ -27,6 +27,8 @@ __all__ = [
     "Absent",
     "AnyPart",
     "AsyncBlock",
+    "Background",
+    "LastingPart",
     "LockNode",
     "Node",
     "NodeDriver",
@@ -116,8 +118,9 @@ class ReadableNode(Node, Protocol):
 class LockNode(Node, Protocol):
     """A node whose process can hold locks."""
 
-    kept_locks: OrderedDict[Any, Any]
-    """For `kept_locks` alone. It is no part, because finding a part takes a system call."""
+    @property
+    def kept_locks(self) -> OrderedDict[Any, Any]:
+        """For `kept_locks` alone. It is no part, because finding a part calls `getpid()`."""
 
     @property
     def is_worker(self) -> bool:
@@ -131,10 +134,10 @@ class LockNode(Node, Protocol):
 
 
 class NodeDriver(RequestDriver, Protocol):
-    """The node thread, as the API uses it. `driver.Driver` is the real one; the simulator has another."""
+    """The node thread, as the API uses it. `ClientDriver` is the real one; the simulator has another."""
 
-    pid: int
-    """The process that can use it. 0: it could not start."""
+    start_error: CoordError | None
+    """Why it could not start."""
 
     @property
     def replica(self) -> Replica:
@@ -176,6 +179,24 @@ class Part(Protocol):
         """The cluster is being closed. `run` still runs operations, and the handle does not. Must not raise."""
 
 
+class LastingPart(Part, Protocol):
+    """A part whose objects the application keeps. So it belongs to the handle, and outlives a fork and a `close()`."""
+
+    def restart(self) -> None:
+        """The handle is started again after `close`."""
+
+
+class Background(Protocol):
+    """Work that runs beside the application for as long as the handle does, for example a watch with a callback."""
+
+    @property
+    def needs_loop(self) -> bool:
+        """Whether it runs in a task."""
+
+    def resume(self) -> None:
+        """The handle has a new driver: go on there. Must not wait. With `needs_loop`, it is called in the event loop."""
+
+
 AnyPart = TypeVar("AnyPart", bound=Part)
 
 
@@ -211,7 +232,11 @@ class Runner(LockNode, ReadableNode, Protocol):
         """Run an operation in the background, see `request.start`. Raises as `driver` does."""
 
     def part(self, kind: Callable[[Runner], AnyPart]) -> AnyPart:
-        """The node's one object of this class. The first call makes it."""
+        """The node's one object of this class in this runtime. The first call makes it."""
+
+    @property
+    def background(self) -> dict[Background, None]:
+        """What must go on in a forked child and after a restart. Each adds and removes itself."""
 
     def register_now(self, what: object) -> None:
         """Do the registration of `what` if it is still due: see `cluster_node.ClusterNode.register`. Raises as it does."""

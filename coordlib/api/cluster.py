@@ -63,17 +63,21 @@ T = TypeVar("T")
 
 class Cluster(ClusterBase):
     """
-    A member of a cluster (or a client of one, see `connect`), for threads. Thread-safe.
+    A handle of a cluster, for threads. It is a client, and keeps the member of its host running, unless `connect` has made
+    it. Thread-safe.
 
     .. versionadded:: 0.1
     """
 
     def start(self, *, wait: bool = True) -> None:
         """
-        Start the node, and return when it has a leader and a session. If it runs already, do nothing.
+        Start the handle, and return when it has a session. If it runs already, do nothing.
 
         The first use of a handle starts it, too. But a member should run even while its application is idle: the others
-        may need it for a quorum.
+        may need it for a quorum. Only `start()` starts a handle again after `close()`, and lets a forked child host the
+        services of its parent.
+
+        The first handle of a host also waits for the member, and raises if that cannot start. Later ones need only some member.
 
         Args:
             wait: False: return at once, and try to reach the cluster in the background, for as long as it takes.
@@ -83,7 +87,7 @@ class Cluster(ClusterBase):
             ClusterClosed: It was closed meanwhile, or a SIGINT or SIGTERM asked the application to end.
             StorageCorrupt, StorageFailed: The disk cannot be used.
         """
-        driver = self._node.launch()
+        driver = self._node.begin_start()
         if wait:
             try:
                 with stopped_by_signals(lambda: self._node.stop(driver)):
@@ -95,12 +99,14 @@ class Cluster(ClusterBase):
 
     def close(self, *, timeout: float | None = None) -> None:
         """
-        Release all locks, hand over the leadership, and stop the node. Idempotent. If it is interrupted, call it again.
+        Release all locks, and stop the handle. Idempotent. If it is interrupted, call it again.
+
+        The last handle of a host also waits until the member has handed over its leadership and has stopped.
 
         A signal handler may call it at every moment, also while the cluster starts.
 
         Args:
-            timeout: Seconds, by default 5. Then the node stops in any case.
+            timeout: Seconds for closing the session, by default 5. Then the handle stops in any case.
 
         Raises:
             ConfigError: The timeout is no number of seconds. Nothing was closed.
@@ -476,7 +482,7 @@ class Cluster(ClusterBase):
         with fork.importing:
             from coordlib.api.ids import Generators, Ids
 
-        return self._node.part(Generators).get(Ids, name, layout, window)
+        return self._node.lasting_part(Generators).get(Ids, name, layout, window)
 
     def compare(self, *conditions: Equals | Unchanged) -> Batch:
         """
@@ -573,6 +579,8 @@ class Cluster(ClusterBase):
         `cluster.transaction()` joins it, and can enlist databases. A service without a database has the methods of
         `coordlib.txn.journal.Handler`, and coordlib keeps its promises in a journal.
 
+        A forked child hosts the services of its parent only after it has called `start()`.
+
         Args:
             directory: For the journal: on a local disk, for this process only. By default the member's `data_dir`.
 
@@ -624,9 +632,12 @@ class Cluster(ClusterBase):
 
     def stats(self) -> dict[str, Any]:
         """
-        The state of this node: role, term, indexes, members, sessions, counters. Keys are stable; new ones may be added.
+        The state of this host's member: role, term, indexes, members, sessions, counters. Keys are stable; more may come.
 
-        "transactions" counts the cluster's transactions (only on members), "transactions_here" those of this handle: see
+        "client" has the state of this handle's own client. If the member does not answer, "problems" says why, and its other
+        keys are missing. A handle from `connect` has no member, and returns the state of its client.
+
+        "transactions" counts the cluster's transactions, "transactions_here" those of this handle: see
         docs/stuck-transactions.md. With shards it describes shard 0, and "shards" lists the same for each shard.
         """
         return self._stats()

@@ -17,7 +17,7 @@ from typing import (
     cast,
 )
 
-from coordlib import fork
+from coordlib import fork, system
 from coordlib.api.base import NodeDriver
 from coordlib.api.cluster_node import ClusterNode
 from coordlib.config import ClientSettings, MemberSettings, Timing, Tuning, check_secrets
@@ -25,10 +25,9 @@ from coordlib.errors import (
     ConfigError,
     UsageError,
 )
-from coordlib.node.driver import MemberDriver
+from coordlib.node.client_driver import ClientDriver
 from coordlib.settings import load_client, load_member, make_client_settings, timing_of
 from coordlib.sharding import check_count
-from coordlib.storage.base import LogStorage
 from coordlib.transport.registry import find_transport
 from coordlib.wire.keys import ClusterKeys, generate_secret
 
@@ -38,6 +37,7 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
     from coordlib.api.coordinator import Coordinator
+    from coordlib.node.supervisor import Supervisor
     from coordlib.txn.branches import Resource
 
 __all__ = ["ClusterBase"]
@@ -62,7 +62,7 @@ class ClusterBase:
         data_dir: str | os.PathLike[str] | None = None,
         bind: str | None = None,
         transport: str = "zmq",
-        isolation: str = "thread",
+        isolation: str | None = None,
         shards: int = 1,
         bootstrap: bool = False,
         reads: str = "lease",
@@ -75,21 +75,22 @@ class ClusterBase:
         start_timeout: float = 30.0,
     ) -> None:
         """
-        Describe a member of a cluster. Nothing is started: no thread, no socket, no file.
+        Describe the member of this host, and a handle that uses the cluster. Nothing is started: no thread, no socket, no file.
 
         Args:
             name: The cluster's name; the same for all members and clients.
             node: This member's name in `members`. A name belongs to a disk: only `Members.replace` gives it to another.
             members: Name and endpoint of every member, including this one. For a new cluster, the names are the same on every
                 member. Later this only says where to look: this member and one that runs are enough.
-            log: Let etcd keep the log: "etcd://10.0.0.1:2379,10.0.0.2:2379". Then each process is a member without a
+            log: Let etcd keep the log: "etcd://10.0.0.1:2379,10.0.0.2:2379". Then each host has a member without a
                 `data_dir`, `node` and `members` are optional, etcd confirms all reads, and there are no event streams.
             secret: From `coordlib keys new`, the same everywhere. While it is being changed: a list, the newest first.
             data_dir: A directory on a local disk that no other node uses. All processes of this host that name it share
-                this member: the first one runs it, and the others attach to it.
+                this member: the first one starts it, and it stops with the last one.
             bind: Where to listen, if that differs from this member's endpoint (behind NAT): "tcp://0.0.0.0:7400".
-            isolation: "thread" runs the member on a thread of the first process that needs it. "process" runs it in a
-                process of its own, for applications with CPU-bound threads.
+            isolation: "process", the default, runs the member in a process of its own. "thread" is for programs that cannot
+                start one: the member shares the interpreter lock with the first process that needs it. A member without
+                files, or with another transport than "zmq", always runs on a thread.
             shards: For more writes than one leader can order. Each shard has its own process and its own port: 7400, 7401
                 and so on. The number is the same on all members, and never changes. See docs/shards.md.
             bootstrap: Form a new cluster as soon as a quorum of empty members is connected, not only when all are.
@@ -108,8 +109,9 @@ class ClusterBase:
         Raises:
             ConfigError: A setting is wrong or contradicts another.
         """
-        if isolation not in ("thread", "process"):
-            raise ConfigError(f"isolation is 'thread' or 'process'; got {isolation!r}")
+        if isolation not in (None, "thread", "process"):
+            raise ConfigError(f"isolation is 'process' or 'thread'; got {isolation!r}")
+        system.check_member_is_supported()
         settings = MemberSettings(
             cluster=name,
             node=node,
@@ -125,14 +127,9 @@ class ClusterBase:
             timing=timing_of(locals()),
         )
         _check_secrets_and_transport(settings)
-        self._node = _member_node(
-            settings,
-            0,
-            check_count(shards),
-            in_own_process=isolation == "process",
-            name=f"{name!r}, member {node!r}" if node else f"{name!r}, member",
-            journal_directory=settings.data_dir or "",
-        )
+        self._member_settings = settings
+        title = f"{name!r}, member {node!r}" if node else f"{name!r}, member"
+        self._node = _member_node(settings, 0, check_count(shards), isolation, title, settings.data_dir or "")
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self._node.name}>"
@@ -200,12 +197,12 @@ class ClusterBase:
 
     @classmethod
     def _client(cls, settings: ClientSettings) -> Self:
-        from coordlib.node.client_driver import ClientDriver
+        members: dict[str, str] = {}
 
-        def make_driver() -> NodeDriver:
+        def make_driver(is_new_start: bool) -> NodeDriver:
             # Handles rely on the number of shards that an earlier driver has learnt.
             count = node.shard_count if settings.group is None else 0
-            return ClientDriver(settings.for_shard(0, count) if count else settings)
+            return ClientDriver(settings.for_shard(0, count) if count else settings, members=members)
 
         node: ClusterNode = ClusterNode(
             make_driver,
@@ -222,7 +219,7 @@ class ClusterBase:
         """
         A cluster with one member in this process, without configuration and files: for a laptop and for unit tests.
 
-        It runs the code of a real member, with storage and transport in memory.
+        It runs the server and the client of production, with storage and transport in memory. Its data outlives `close()`.
 
         Args:
             shards: Give 2 to find the calls that a cluster with shards refuses. The shards run on threads.
@@ -236,12 +233,12 @@ class ClusterBase:
             transport="memory",
             timing=Timing(start_timeout_ms=10_000),
         )
-        node = _member_node(settings, 0, check_count(shards), name="'local'", journal_directory=None)
-        return cls._of(node)
+        return cls._of(_member_node(settings, 0, check_count(shards), "thread", "'local'", None))
 
     @property
     def _coordinator(self) -> Coordinator:
-        from coordlib.api.coordinator import Coordinator
+        with fork.importing:
+            from coordlib.api.coordinator import Coordinator
 
         return self._node.part(Coordinator)
 
@@ -252,14 +249,16 @@ class ClusterBase:
                 "PostgreSQL(name, conninfo)"
             )
 
-        def register() -> None:
+        with fork.importing:  # here, because a thread of ours may register it
+            from coordlib.api.coordinator import Coordinator
             from coordlib.api.hosting import Host
             from coordlib.txn.branches import DecidingResource
             from coordlib.txn.gtid import cluster_tag
 
+        def register() -> None:
             if hasattr(resource, "open"):
                 resource.open(cluster_tag(self._node.cluster_uuid))
-            self._coordinator.register(cast("Resource", resource))
+            self._node.part(Coordinator).register(cast("Resource", resource))
             if isinstance(resource, DecidingResource):
                 self._node.part(Host).answer_for(resource)
 
@@ -323,8 +322,9 @@ class ClusterBase:
     def _participant(
         self, name: str, directory: str | os.PathLike[str] | None, *, is_async: bool
     ) -> Callable[[R2], R2]:
-        from coordlib.api.hosting import Host, operations_of
-        from coordlib.api.services import check_service_name
+        with fork.importing:
+            from coordlib.api.hosting import Host, operations_of
+            from coordlib.api.services import check_service_name
 
         check_service_name(name)
         where = self._node.journal_directory
@@ -337,6 +337,7 @@ class ClusterBase:
             self._node.register(
                 f"service {name!r}",
                 lambda: self._node.part(Host).add(name, handler, where, is_async=is_async),
+                is_service=True,
             )
             return target
 
@@ -352,60 +353,67 @@ def _member_node(
     member: MemberSettings,
     index: int,
     count: int,
-    *,
+    isolation: str | None,
     name: str,
     journal_directory: str | None,
-    in_own_process: bool = False,
 ) -> ClusterNode:
-    """The node of a member for one of its shards. That of shard 0 has the others."""
-    if member.log:
-        if count > 1 or in_own_process:
-            raise ConfigError(
-                "a member with its log in etcd has neither shards nor isolation='process': remove them"
-            )
-        with fork.importing_extra("etcd"):
-            from coordlib.node.etcd.driver import EtcdDriver
+    """The node for one shard of a handle that has a member. That of shard 0 has the others."""
+    if member.log and count > 1:
+        raise ConfigError("a member with its log in etcd has no shards: remove that setting")
     settings = member.for_shard(index, count)
-    is_shared = settings.data_dir is not None and settings.transport == "zmq"
-    if in_own_process and not is_shared:
-        raise ConfigError("isolation='process' needs a data_dir and transport='zmq'")
+    if isolation == "process" and settings.local_socket is None:
+        raise ConfigError("isolation='process' needs transport='zmq', and a data_dir or the log in etcd")
+    make_supervisor = _supervisor_maker(
+        settings, in_thread=isolation == "thread" or not settings.local_socket
+    )
+    members: dict[str, str] = {}
+    supervisor: Supervisor | None = None
 
-    def make_driver() -> NodeDriver:
-        if member.log:
-            return EtcdDriver(settings)
-        if member.data_dir is not None:
-            from coordlib.node.shared import make_shard_directories, member_driver
-
-            make_shard_directories(member.data_dir, count)
-            if is_shared:
-                return member_driver(settings, in_own_process=in_own_process or count > 1)
-        return MemberDriver(settings, lambda: _storage_of(settings))
+    def make_driver(is_new_start: bool) -> NodeDriver:
+        nonlocal supervisor
+        supervisor = make_supervisor(
+            has_run=supervisor is not None and supervisor.has_run and not is_new_start
+        )
+        client = settings.for_client(f"{settings.node or 'client'}.{os.getpid()}")
+        return ClientDriver(client, supervisor=supervisor, members=members)
 
     node = ClusterNode(
         make_driver,
         settings.timing.request_timeout_ms,
         name=name,
         journal_directory=journal_directory,
-        is_local=not is_shared and not settings.log,
+        is_local=settings.local_socket is None and not settings.log,
         observer_settings=settings.for_client(),
         shard_count=1 if index else count,
-        make_shard=partial(_member_node, member, name=name, journal_directory=""),
+        make_shard=lambda index, count: _member_node(member, index, count, isolation, name, ""),
     )
     node.shards  # noqa: B018  # raises if their ports do not fit
     return node
+
+
+def _supervisor_maker(settings: MemberSettings, *, in_thread: bool) -> Callable[..., Supervisor]:
+    """Imports now what the supervisor's thread needs. A member in its own process needs none of its code here."""
+    with fork.importing:
+        if settings.directory is None:
+            from coordlib.node.memory_supervisor import MemoryDisk, MemorySupervisor
+
+            return partial(MemorySupervisor, settings, MemoryDisk(settings))
+        from coordlib.node.host_supervisor import HostSupervisor
+
+        make_server = None
+        if in_thread or settings.log:
+            from coordlib.node.server import Server, driver_maker
+
+            make_server = partial(Server, make=driver_maker(settings))  # raises if an extra is missing
+    return partial(
+        HostSupervisor,
+        settings,
+        made_ms=system.monotonic_ms(),
+        make_server=make_server if in_thread else None,
+    )
 
 
 def _check_secrets_and_transport(settings: MemberSettings | ClientSettings) -> None:
     # Only for the errors. The start derives the keys again: a handle that never starts must not keep them.
     ClusterKeys.from_secrets(settings.secrets, settings.cluster).wipe()
     find_transport(settings.transport)
-
-
-def _storage_of(settings: MemberSettings) -> LogStorage:
-    if settings.data_dir is None:
-        from coordlib.storage.memory import MemoryStorage
-
-        return MemoryStorage(node_id=settings.node, cluster_name=settings.cluster, new_disk_id=os.urandom(16))
-    from coordlib.node.shared import storage_of
-
-    return storage_of(settings)

@@ -68,7 +68,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
     def _open(self) -> tuple[Replica, Contents]:
         """
-        The replica of this process, and the map in it. The first use of a map waits until a client has read it from a member.
+        The replica of this process, and the map in it. The first use of a map waits until it was read from a member.
 
         Raises:
             UsageError: In a transaction; or the map is known with another strategy.
@@ -80,12 +80,12 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
                 "before or after, or a map without consistency='eventual'"
             )
         replica, opened = self._node.driver.replica, self._opened
-        if opened is None or opened[0] is not replica:  # the first use, or a forked child
-            map_count = len(replica.maps)
+        if opened is None or opened[0] is not replica:  # the first use in this runtime
             contents = replica.open(self.name, self._resolve)
-            if len(replica.maps) > map_count:
+            if not contents.was_awaited:
                 with suppress(CommitTimeout):
                     run(self._node.driver, self._wait_gen(0, FIRST_READ_MS))
+                contents.was_awaited = True
             opened = self._opened = replica, contents
         return opened
 
@@ -280,9 +280,19 @@ class _Following(_WatchBase[K, V]):
             span = key_range(prefix)
         self._has_begun = True
         self._is_closed = False
-        self._replica, self._contents = map._open()
-        self._watcher = Watcher(*span)
-        self._replica.watch(self._contents, self._watcher)
+        self._span = span
+        self._follow(*map._open())
+
+    def _follow(self, replica: Replica, contents: Contents) -> None:
+        self._replica, self._contents, self._watcher = replica, contents, Watcher(*self._span)
+        replica.watch(contents, self._watcher)
+
+    def resume(self) -> None:
+        """A new replica begins empty. So the callback gets every key once more."""
+        replica = self._node.driver.replica
+        if replica is not self._replica:
+            self._follow(replica, replica.open(self._name, self._map._resolve))
+        super().resume()
 
     @property
     def revision(self) -> Revision:
@@ -291,6 +301,7 @@ class _Following(_WatchBase[K, V]):
 
     def close(self) -> None:
         self._is_closed = True
+        self._node.background.pop(self, None)
         self._replica.unwatch(self._contents, self._watcher)
 
     def __del__(self) -> None:
@@ -315,7 +326,9 @@ class _Following(_WatchBase[K, V]):
 
         while not watcher.taken and not self._is_closed:
             if node.driver.replica is not replica:  # also raises if the cluster was closed
-                raise ForkedError("this watch is the parent's, and hears of nothing here: begin a new one")
+                raise ForkedError(
+                    "this watch began before a fork or a restart, and hears of nothing: begin a new one"
+                )
             with suppress(NoQuorum):  # nothing has changed yet
                 yield Join(look, node.clock() + LOOK_MS)
             replica.take(watcher, lambda: None)

@@ -14,6 +14,7 @@ import logging
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Protocol
 
 from coordlib.api.base import LockNode, Node, Token, ask_gen
@@ -26,7 +27,6 @@ from coordlib.wire.messages import RequestKind
 
 if TYPE_CHECKING:
     from asyncio import Task
-    from queue import SimpleQueue
 
     Owner = threading.Thread | Task[Any]
 
@@ -369,8 +369,6 @@ class GrantCallbacks:
         if callback is None:
             return
         if self._queue is None:
-            from queue import SimpleQueue  # few applications need it
-
             self._queue = SimpleQueue()
             thread = threading.Thread(target=_call_back, args=(self._queue,), name="coordlib-callbacks")
             thread.daemon = True

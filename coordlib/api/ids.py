@@ -19,7 +19,6 @@ Elsewhere: the format of ids (`coordlib.ids`), and the grants of windows (`machi
 from __future__ import annotations
 
 import dataclasses
-import functools
 import logging
 import threading
 import time
@@ -45,8 +44,8 @@ from coordlib.ids.layout import DEFAULT, Layout
 from coordlib.ids.minter import Minter, NeedsWait, NeedsWindow
 from coordlib.machine import commands
 from coordlib.machine.ids import IdWindows
-from coordlib.node.driver import CLOCK
 from coordlib.node.request import FOREVER_MS, Join, OpGen, Pause, Request, wake_all
+from coordlib.system import nanosecond_clock
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncIds", "Generators", "Ids"]
@@ -72,11 +71,6 @@ LAG_MS: Final = 60_000
 """How far log time may fall behind the clocks when leaders change. Leases last longer then."""
 
 _ASKING: Final = "asking"
-
-
-def _clock_ns() -> Callable[[], int]:
-    """The node's clock in nanoseconds. A partial of a C function takes half as long as a Python function."""
-    return functools.partial(time.clock_gettime_ns, CLOCK)
 
 
 class _Lease(NamedTuple):
@@ -382,6 +376,11 @@ class _IdsBase:
         self._minter.revoke()
         self._wake(None)
 
+    def _restart(self) -> None:
+        self._is_revoked = False
+        self._begin_without_lease()
+        self._minter.restart()
+
     def _return_gen(self, deadline_ms: int) -> OpGen[None]:
         """After `_revoke`: return the rest of the window, so that another process can use the worker number."""
         lease, self._lease = self._lease, None
@@ -429,7 +428,7 @@ class Ids(_IdsBase):
             name,
             layout,
             window_ms,
-            clock_ns=_clock_ns(),
+            clock_ns=nanosecond_clock(),
             fast_clock_ns=time.monotonic_ns,
             begin=node.begin,
             on_exhausted=self._wait_for,
@@ -519,7 +518,7 @@ class AsyncIds(_IdsBase):
             name,
             layout,
             window_ms,
-            clock_ns=_clock_ns(),
+            clock_ns=nanosecond_clock(),
             fast_clock_ns=time.monotonic_ns,
             begin=node.begin,
         )
@@ -557,7 +556,7 @@ AnyIds = TypeVar("AnyIds", Ids, AsyncIds)
 
 
 class Generators:
-    """The generators of one cluster handle, by name: all callers that ask for a name share one worker."""
+    """The generators of one cluster handle, by name: all callers that ask for a name share one worker. A `LastingPart`."""
 
     def __init__(self, node: Runner) -> None:
         self._node = node
@@ -594,3 +593,8 @@ class Generators:
         deadline_ms = self._node.clock() + round(timeout_seconds * 1000)
         for ids in generators:
             run(ids._return_gen(deadline_ms))
+
+    def restart(self) -> None:
+        self._is_closed = False
+        for ids in list(self._generators.values()):
+            ids._restart()

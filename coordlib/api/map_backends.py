@@ -211,7 +211,12 @@ class LocalMap(ReplicatedMap):
     @property
     def fresh_ms(self) -> int | None:
         """As `ReadableNode.fresh_ms`. After the first query it is known."""
-        return self._asked_ms if self.node.fresh_ms is None else self.node.fresh_ms
+        fresh_ms = self.node.fresh_ms
+        if (
+            fresh_ms is None and self.maps is not None and self.maps is self.node.maps
+        ):  # not after a fork or a restart
+            return self._asked_ms
+        return fresh_ms
 
     def _query(self, body: bytes) -> OpGen[list[Any]]:
         node, revision, asked_ms = self.node, 0, None

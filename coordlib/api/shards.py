@@ -79,6 +79,7 @@ class Shard:
         self.apart = apart
         self.request_timeout_ms = root.request_timeout_ms
         self.sequential_maps = root.sequential_maps
+        self.background = root.background
         self._index: int | None = None
 
     @property
@@ -149,8 +150,9 @@ class Shard:
     async def arun(self, operation: OpGen[T]) -> T:
         from coordlib.node.tasks import arun  # a program without tasks does not load it
 
+        sender = self.sender()
         self.root.enter_loop()
-        return await arun(self.sender(), self.measured(operation))
+        return await arun(sender, self.measured(operation))
 
     def begin(self, operation: OpGen[None]) -> None:
         start(self.sender(), routed(self, operation))

@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable
+from contextlib import suppress
+from contextvars import Context
 from datetime import UTC, datetime
 from functools import lru_cache, partial
 from inspect import isawaitable, iscoroutinefunction
@@ -131,6 +133,10 @@ def wait_for_gen(
 class _WatchBase(FollowerBase[Change[K, V]], Generic[K, V]):
     """What `Watch` and `AsyncWatch` share."""
 
+    needs_loop: bool
+    _on_change: Callable[[Change[K, V]], object]
+    _unfinished: Change[K, V] | None = None  # its callback has not returned, so a forked child repeats it
+
     def __init__(
         self, node: Runner, name: str, span: Span, since: int | None, decode: Callable[[K, bytes], V]
     ) -> None:
@@ -139,6 +145,14 @@ class _WatchBase(FollowerBase[Change[K, V]], Generic[K, V]):
         super().__init__(node, partial(_question, encode_name(name, "map"), *span), since)
         self._name = name
         self._decode = decode
+
+    def close(self) -> None:
+        self._node.background.pop(self, None)
+        super().close()
+
+    def resume(self) -> None:
+        """Call back from now on, see `Background`."""
+        raise NotImplementedError
 
     def __repr__(self) -> str:
         return f"<coordlib: watch of map {self._name!r}>"
@@ -165,25 +179,28 @@ class _WatchBase(FollowerBase[Change[K, V]], Generic[K, V]):
         time = datetime.fromtimestamp(time_ms / 1000, UTC)
         return Change(Revision(revision), time, key, value, previous)
 
-    def _call_back_gen(self, on_change: Callable[[Change[K, V]], object]) -> OpGen[None]:
+    def _call_back_gen(self) -> OpGen[None]:
         """Call back for each change. An error of one call does not end the others."""
         while True:
             try:
-                change = yield from self._next_gen()
+                change = self._unfinished = self._unfinished or (yield from self._next_gen())
             except (ClusterClosed, ForkedError):
                 return
             except ValueUnreadable:
                 self._log("a change could not be read, and is left out")
                 continue
-            except CoordError:
+            except CoordError as error:
                 self._log("the watch has ended")
+                if isinstance(error, RevisionCompacted):  # a new runtime would not help
+                    self.close()
                 return
             if change is None:
                 return
             try:
-                yield Do(partial(on_change, change), partial(_call_in_task, on_change, change))
+                yield Do(partial(self._on_change, change), partial(_call_in_task, self._on_change, change))
             except Exception:
                 self._log("the callback failed")
+            self._unfinished = None
 
     def _log(self, text: str) -> None:
         log.exception(
@@ -208,10 +225,14 @@ class Watch(_WatchBase[K, V], Follower[Change[K, V]]):
     It raises RevisionCompacted if it was so slow that the map no longer keeps the next changes. Then read the map again, and
     begin a new watch.
 
-    Python does not exit while a thread waits here, unless it is a daemon thread. `on_change=` makes one.
+    Python does not exit while a thread waits here, unless it is a daemon thread. `on_change=` makes one. Such a watch goes on
+    by itself: in a forked child from the child's first use of the cluster, and after `start()` of a cluster that was closed.
 
     .. versionadded:: 0.1
     """
+
+    needs_loop = False
+    _thread: threading.Thread | None = None  # calls back
 
     def _begin(self, on_change: Callable[[Change[K, V]], object] | None) -> Self:
         if on_change is not None:
@@ -222,10 +243,22 @@ class Watch(_WatchBase[K, V], Follower[Change[K, V]]):
                 raise FlavourError(
                     "on_change is a coroutine function: watch an AsyncMap, or give a plain function"
                 )
-            operation = self._call_back_gen(on_change)
-            work = partial(self._node.run, operation)
-            threading.Thread(target=work, name="coordlib-watch", daemon=True).start()
+            self._on_change = on_change
+            self._node.background[self] = None
+            self.resume()
         return self
+
+    def resume(self) -> None:
+        earlier = self._thread
+
+        def work() -> None:
+            if earlier is not None:
+                earlier.join()  # one callback at a time
+            with suppress(ClusterClosed):
+                self._node.run(self._call_back_gen())
+
+        self._thread = threading.Thread(target=work, name="coordlib-watch", daemon=True)
+        self._thread.start()
 
 
 class AsyncWatch(_WatchBase[K, V], AsyncFollower[Change[K, V]]):
@@ -237,12 +270,27 @@ class AsyncWatch(_WatchBase[K, V], AsyncFollower[Change[K, V]]):
     .. versionadded:: 0.1
     """
 
+    needs_loop = True
     _task: Task[None] | None = None  # calls back
 
     def _begin(self, on_change: Callable[[Change[K, V]], object] | None) -> Self:
         if on_change is not None:
             _check_callable(on_change, "on_change")
-            from asyncio import ensure_future
-
-            self._task = ensure_future(self._node.arun(self._call_back_gen(on_change)))
+            self._node.driver  # noqa: B018  # starts the handle, which would resume the watch a second time
+            self._on_change = on_change
+            self.resume()
+            self._node.background[self] = None
         return self
+
+    def resume(self) -> None:
+        from asyncio import get_running_loop, wait
+
+        earlier, loop = self._task, get_running_loop()
+
+        async def work() -> None:
+            if earlier is not None and earlier.get_loop() is loop:
+                await wait([earlier])  # one callback at a time
+            with suppress(ClusterClosed):
+                await self._node.arun(self._call_back_gen())
+
+        self._task = loop.create_task(work(), context=Context() if earlier else None)

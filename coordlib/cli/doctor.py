@@ -29,8 +29,8 @@ from coordlib.monitoring.health import (
     problems_of,
 )
 from coordlib.monitoring.observer import Observer
+from coordlib.node.directory import check_shards
 from coordlib.node.etcd.requests import Equals, Put, Txn
-from coordlib.node.shared import check_shards
 from coordlib.sharding import directory_of, endpoint_of
 from coordlib.storage.base import check_identity
 from coordlib.storage.files import PosixFileSystem, check_mode

@@ -19,6 +19,7 @@ from coordlib.machine import Machine
 from coordlib.machine.locks import Locks
 from coordlib.monitoring.health import by_shard
 from coordlib.node.client_driver import ClientDriver
+from coordlib.node.directory import check_shards
 from coordlib.node.driver import wall_ms
 from coordlib.node.restore import (
     known_endpoints,
@@ -28,7 +29,6 @@ from coordlib.node.restore import (
     repair,
     restore,
 )
-from coordlib.node.shared import check_shards
 from coordlib.sharding import check_count, directory_of, endpoint_of, group_of
 from coordlib.storage.backups import read_backup
 from coordlib.storage.base import LogStorage

@@ -1,4 +1,4 @@
-"""`coordlib serve`: run a member without an application."""
+"""`coordlib serve`: run a member in the foreground, without an application."""
 
 from __future__ import annotations
 
@@ -7,20 +7,28 @@ import logging
 import signal
 import sys
 import time
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from types import FrameType
-from typing import cast
+from typing import Any, Final, cast
 
 from coordlib import fork
 from coordlib.api.cluster import Cluster
 from coordlib.cli.settings import member_arguments
-from coordlib.errors import ConfigError
-from coordlib.node.driver import Driver
+from coordlib.config import MemberSettings
+from coordlib.errors import ConfigError, FatalError, StartError
+from coordlib.node.client_driver import ClientDriver
+from coordlib.node.directory import MemberDirectory, Run, Version
+from coordlib.node.driver import monotonic_ms
+from coordlib.node.member_driver import STOP_SECONDS, ServerDriver
+from coordlib.node.server import Server, driver_maker
+from coordlib.storage.files import PosixLock
+from coordlib.storage.segments import directory_error
 
 __all__ = ["run"]
 
-POLL_SECONDS = 0.5
-START_SECONDS = 86_400.0
+POLL_SECONDS: Final = 0.05
+START_SECONDS: Final = 86_400.0
 """Members that give up are restarted at ever longer intervals, and may never run at the same time. So this one waits."""
 
 
@@ -29,11 +37,13 @@ class _StopRequested(BaseException):
 
 
 def _request_stop(_signal: int, _frame: FrameType | None) -> None:
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, signal.SIG_DFL)  # a second signal ends the process at once
     raise _StopRequested
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Return 0 after a signal. Raise if the node stops by itself."""
+    """Return 0 after a signal. Raise if the member stops by itself."""
     logging.basicConfig(
         level=logging.INFO if arguments.verbose else logging.WARNING,
         format="%(asctime)s %(levelname)s %(message)s",
@@ -43,43 +53,99 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.http_writable and arguments.http is None:
         raise ConfigError("--http-writable needs --http, for example --http :7480")
     cluster = Cluster(**values)
-    servers = ExitStack()
-    signals = (signal.SIGTERM, signal.SIGINT)
-    previous = {number: signal.signal(number, _request_stop) for number in signals}
-    try:
+    settings = cluster._member_settings
+    with ExitStack() as stack:
+        for number in (signal.SIGTERM, signal.SIGINT):
+            stack.callback(signal.signal, number, signal.signal(number, _request_stop))
         try:
-            if arguments.http is not None:  # first: the probes must answer while the member waits for others
+            # A handle runs the others: each shard needs a process of its own, and a member without files belongs to its handle.
+            is_here = values.get("shards", 1) == 1 and settings.directory is not None
+            driver = stack.enter_context(_serving(settings)) if is_here else None
+            stack.callback(cluster.close)
+            if arguments.http is not None:  # now: the probes must answer while the member waits for others
                 with fork.importing_extra("http"):
                     from coordlib.cli.http import serving
 
                 application = cluster.asgi(read_only=not arguments.http_writable)
-                url = servers.enter_context(serving(application, arguments.http))
+                url = stack.enter_context(serving(application, arguments.http))
                 print(f"coordlib: probes, metrics and the status page are at {url}", flush=True)
-            cluster.start()
-            drivers = [cast(Driver, shard.driver) for shard in cluster._node.shards]
-            stats = cluster.stats()
-            node = stats["node"] if values.get("log") else values["node"]
-            endpoint = values.get("members", {}).get(node) or stats["members"][node]["endpoint"]
-            print(
-                f"coordlib: {node} serves cluster {values['name']!r} at {endpoint}; "
-                f"{stats.get('leader') or 'no member'} leads term {stats.get('term', 0)}",
-                flush=True,
-            )
-            while all(driver.is_running for driver in drivers):
-                time.sleep(POLL_SECONDS)
-            for driver in drivers:
-                if driver.fatal is not None:
-                    raise driver.fatal
-            return 1
+                cluster.start(wait=False)
+            if driver is None:
+                _watch_handle(cluster, settings)
+            else:
+                _watch_member(driver, settings)
         except _StopRequested:
-            # A second signal ends the process at once.
-            for number in signals:
-                signal.signal(number, signal.SIG_DFL)
             print("coordlib: stopping", file=sys.stderr)
-            return 0
-        finally:
-            cluster.close()
-            servers.close()
-    finally:
-        for number, handler in previous.items():
-            signal.signal(number, handler)
+    return 0
+
+
+@contextmanager
+def _serving(settings: MemberSettings) -> Iterator[ServerDriver]:
+    """Run the member in this process. One that applications have started makes room for it."""
+    directory, version = MemberDirectory(settings), Version.of(settings, monotonic_ms(), is_pinned=True)
+    with ExitStack() as stack:
+        try:
+            directory.make()
+            attachment, _ = directory.attach(version)
+            stack.callback(attachment.release)
+            deadline = time.monotonic() + 2 * STOP_SECONDS
+            while (lock := directory.try_lock()) is None:
+                last = directory.read_run()
+                if (
+                    last.is_running and last.version and last.version.is_pinned
+                ) or time.monotonic() > deadline:
+                    raise StartError(f"{directory.path} is in use: {directory.describe_holder()}")
+                time.sleep(POLL_SECONDS)
+        except OSError as error:
+            raise directory_error(directory.path, error) from error
+        directory.write_run(Run(version, is_running=True))
+        server = Server(settings, version, lock, driver_maker(settings))
+        stack.callback(server.release)
+        stack.callback(_leave, directory, version, attachment)
+        stack.callback(server.finish)
+        server.driver.begin()
+        yield server.driver
+
+
+def _leave(directory: MemberDirectory, version: Version, attachment: PosixLock) -> None:
+    with suppress(OSError):  # somebody has removed the directory
+        directory.detach(version, attachment)
+        directory.remove_if_unused()
+
+
+def _watch_member(driver: ServerDriver, settings: MemberSettings) -> None:
+    deadline_ms = monotonic_ms() + settings.timing.start_timeout_ms
+    while not driver.wait_for_start(POLL_SECONDS):
+        if monotonic_ms() >= deadline_ms:
+            why = "\n  - ".join(driver.stats().get("problems", ()))
+            raise StartError(
+                f"the node did not start within {settings.timing.start_timeout_ms / 1000:g} s: {why}"
+            )
+    if driver.error is None:
+        _announce(driver.stats(), settings)
+    while driver.error is None:
+        driver.wait_for_end(START_SECONDS)
+    raise driver.error
+
+
+def _watch_handle(cluster: Cluster, settings: MemberSettings) -> None:
+    cluster.start()
+    _announce(cluster.stats(), settings)
+    drivers = [cast(ClientDriver, shard.driver) for shard in cluster._node.shards]
+    while True:
+        time.sleep(10 * POLL_SECONDS)
+        for driver in drivers:
+            if driver.fatal is not None:
+                raise driver.fatal
+            if driver.supervisor is not None and driver.supervisor.final_problem:
+                raise FatalError(driver.supervisor.final_problem)
+
+
+def _announce(stats: dict[str, Any], settings: MemberSettings) -> None:
+    node = stats.get("node", settings.node)
+    endpoint = settings.members.get(node) or stats["members"][node]["endpoint"]
+    print(
+        f"coordlib: {node} serves cluster {settings.cluster!r} at {endpoint}; "
+        f"{stats.get('leader') or 'no member'} leads term {stats.get('term', 0)}",
+        flush=True,
+    )

@@ -31,7 +31,7 @@ def run(arguments: argparse.Namespace) -> int:
     try:
         with Observer(settings) as observer:
             surveys = observer.surveys()
-            names = observer.driver.ask_names()
+            names = observer.driver.names
     except StartError as error:
         if not arguments.json:
             raise

@@ -75,7 +75,7 @@ def _nobody() -> None:
 class Contents:
     """The keys of one map. `Replica` changes them; any thread may read them."""
 
-    __slots__ = ("count", "entries", "id", "strategy", "timed", "watchers")
+    __slots__ = ("count", "entries", "id", "strategy", "timed", "was_awaited", "watchers")
 
     def __init__(self, id: bytes) -> None:
         self.id = id
@@ -86,6 +86,7 @@ class Contents:
         self.count = 0  # keys that are there
         self.timed: dict[bytes, int] = {}  # key -> its first time in `Replica._timers`
         self.watchers: tuple[Watcher, ...] = ()
+        self.was_awaited = False  # the first use in this process has waited for the keys
 
     @property
     def name(self) -> str:

@@ -370,7 +370,7 @@ class Minter:
 
     def revoke(self) -> int:
         """
-        Stop permanently. Every mint that begins from now on raises ClusterClosed.
+        Stop until `restart`. Every mint that begins from now on raises ClusterClosed.
 
         A signal handler may call this. A repeated call returns the same.
 
@@ -383,10 +383,17 @@ class Minter:
                 self._is_stopped = True
                 self._stop(
                     lambda: ClusterClosed(
-                        "this generator of ids was closed with its cluster: create a new one"
+                        "this generator of ids was closed with its cluster: start that again"
                     )
                 )
             return self._used_units()
+
+    def restart(self) -> None:
+        """After `revoke`: mint again, as soon as a new window is installed."""
+        with self._lock:
+            self._stop(lambda: NeedsWindow("none"))
+            self._is_stopped = False
+        fork.register(self, is_kept=False)
 
     def after_fork_in_child(self) -> None:
         """

@@ -151,7 +151,7 @@ def _numbers(status: Status) -> Iterator[Metric]:
     yield GaugeMetricFamily("coordlib_is_leader", "1 if this member leads.", status.get("role") == "leader")
     for name, place, text in _NUMBERS:
         section, _, key = place.rpartition(".")
-        value = (status.get(section, {}) if section else status).get(key)
+        value = (status.get(section, {}) if section else {**status.get("client", {}), **status}).get(key)
         if value is not None:
             kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
             yield kind(f"coordlib_{name}", text, value / 1000 if "_seconds" in name else value)

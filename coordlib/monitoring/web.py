@@ -118,9 +118,6 @@ def _observer(node: MonitoredNode) -> Observer:
     """A part of the node: the first look at the page makes it, and it ends with the node."""
     timing = Timing(request_timeout_ms=ANSWER_MS)
     settings = [shard.observer_settings for shard in node.shards if shard.observer_settings]
-    if settings[0].endpoints[0].endswith(":0"):  # with the log in etcd, the member has chosen its port
-        status = node.driver.stats()
-        settings = [replace(settings[0], endpoints=(status["members"][status["node"]]["endpoint"],))]
     return Observer(*(replace(one, name=f"page-{os.getpid()}", timing=timing) for one in settings))
 
 

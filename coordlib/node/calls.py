@@ -1,14 +1,12 @@
 """
 Calls from one application to another, over the connections between the nodes. Sans-I/O.
 
-Each member and each client has one `Calls`. It sends the calls of its own application, delivers calls to it, and in a
-member passes on the calls of others. An application is addressed by its session. If it takes calls, its node says so to
-every connected member (Serving). From then on these members know a *way* to the session::
+Each client has a `Calls`: it sends the calls of its application, and delivers calls to it. Each member has a `CallRouter`,
+which passes calls on. An application is addressed by its session. If it takes calls, its client says so to every connected
+member (Serving). From then on these members know a *way* to the session::
 
-    caller ───────────────▶ called application    a member calls another member, or a client connected to it
-    caller ───▶ member ───▶ called application    a client calls; or a member calls a client of another member
-           ◀───        ◀───
-    caller ───▶ member ───▶ member ───▶ called    a client calls a client, and no member reaches both
+    caller ───▶ member ───▶ called                the member is connected to both
+    caller ───▶ member ───▶ member ───▶ called    no member reaches both
 
 A client asks the leader first, then the other members. A member that knows no way asks the other members. These pass a call
 on to their own clients only, so it cannot go round in circles. A call is tried on another way only if it was certainly not
@@ -22,7 +20,7 @@ arrive.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from coordlib.errors import (
@@ -41,7 +39,7 @@ from coordlib.node.request import Request
 from coordlib.node.session import BODY_SIZE_BYTES_MAX
 from coordlib.wire.messages import CallStatus, ServiceCall, ServiceReply, Serving
 
-__all__ = ["CallHandler", "CallNode", "Calls", "check_answer"]
+__all__ = ["CallHandler", "CallNode", "CallRouter", "Calls", "check_answer"]
 
 BUDGET_MS_MAX: Final = 3_600_000
 """No call waits for longer, whatever its deadline. So its entry here is removed at some time."""
@@ -57,7 +55,7 @@ CallHandler: TypeAlias = Callable[[InboundCall], None]
 
 
 class CallNode(Protocol):
-    """The kernel, as `Calls` needs it."""
+    """The kernel, as calls and gossip need it."""
 
     def can_reach(self, source: Source) -> bool:
         """Whether it is connected and belongs to this cluster."""
@@ -100,63 +98,185 @@ def check_answer(status: int, body: bytes) -> None:
         raise UsageError(f"the answer has {len(body)} bytes; at most {BODY_SIZE_BYTES_MAX} can be sent")
 
 
-class Calls:
+class _Numbered:
     """
-    See the module's docstring. Only for the node thread.
+    What both ends share: calls have numbers and deadlines. Only for the node thread.
 
     It costs nothing while there are no calls: a round of the node only compares `next_ms` with the time.
     """
 
     def __init__(
-        self,
-        node: CallNode,
-        out: Effects,
-        random_bytes: Callable[[int], bytes],
-        *,
-        is_member: bool,
-        pending_max: int,
+        self, node: CallNode, out: Effects, random_bytes: Callable[[int], bytes], pending_max: int
     ) -> None:
         self._node = node
         self._out = out
         self._random_bytes = random_bytes
-        self._is_member = is_member
-        self._pending_max = pending_max  # for each: sent, passed on, received
-        self.session = 0  # of this application, or 0
-        self.is_serving = False
+        self._pending_max = pending_max  # for each table
         self.next_ms = _NEVER  # call `tick` then
-        self._next_serving = _NEVER
         self._last_id = 0  # 0: none given yet
-        # All three have their keys from `_number`.
-        self._pending: dict[int, _Pending] = {}
-        self._forwards: dict[int, _Forward] = {}
-        self._inbound: dict[int, InboundCall] = {}
-        self._deadlines: list[
-            tuple[int, int]
-        ] = []  # a heap of (ms, number); may hold numbers that have ended
-        self._way_to: dict[int, Source] = {}  # session -> where to send its calls
-        self._session_at: dict[Source, int] = {}  # the reverse
+        self._tables: dict[str, Collection[int]] = {}  # of open calls, with their keys from `_number`
+        self._deadlines: list[tuple[int, int]] = []  # a heap of (ms, number), also of ended calls
         self._newest_from: dict[Source, int] = {}  # the highest call_id: smaller ones are repeated
-        self.counters = {
-            "calls": 0,
-            "calls_forwarded": 0,
-            "calls_delivered": 0,
-            "calls_unreachable": 0,
-            "calls_lost": 0,
-            "calls_timed_out": 0,
-            "calls_overloaded": 0,
-            "calls_repeated": 0,
-            "answers_late": 0,
-            "replies_unknown": 0,
-        }
+        self.counters = dict.fromkeys(("calls_overloaded", "calls_repeated", "replies_unknown"), 0)
 
     @property
     def sizes(self) -> dict[str, int]:
-        return {
-            "pending": len(self._pending),
-            "forwards": len(self._forwards),
-            "inbound": len(self._inbound),
-            "ways": len(self._way_to),
-        }
+        return {name: len(table) for name, table in self._tables.items()}
+
+    def _is_new(self, source: Source, call_id: int) -> bool:
+        if call_id <= self._newest_from.get(source, 0):
+            self.counters["calls_repeated"] += 1
+            return False
+        self._newest_from[source] = call_id
+        return True
+
+    def _refusal(self, call_id: int, why: str) -> ServiceReply:
+        self.counters["calls_overloaded"] += 1
+        error = Overloaded(f"{why}; back off and retry")
+        return ServiceReply(call_id, CallStatus.ERROR, commands.encode_error(error))
+
+    def _number(self, deadline_ms: int) -> int:
+        """A new number. At the deadline, `_take_overdue` returns it."""
+        if not self._last_id:
+            # Random: a late answer to an earlier run of this process must match no call of this run.
+            self._last_id = int.from_bytes(self._random_bytes(4), "big")
+        self._last_id += 1
+        deadlines, tables = self._deadlines, self._tables.values()
+        if len(deadlines) > 2 * sum(map(len, tables)) + _STALE_MAX:
+            deadlines[:] = [entry for entry in deadlines if any(entry[1] in table for table in tables)]
+            heapq.heapify(deadlines)
+        heapq.heappush(deadlines, (deadline_ms, self._last_id))
+        self.next_ms = min(self.next_ms, deadline_ms)
+        return self._last_id
+
+    def _take_overdue(self, now: int) -> list[int]:
+        deadlines, overdue = self._deadlines, []
+        while deadlines and deadlines[0][0] <= now:
+            overdue.append(heapq.heappop(deadlines)[1])
+        self.next_ms = deadlines[0][0] if deadlines else _NEVER
+        return overdue
+
+
+class CallRouter(_Numbered):
+    """A member's side of calls: it passes them on, and their answers."""
+
+    def __init__(
+        self, node: CallNode, out: Effects, random_bytes: Callable[[int], bytes], pending_max: int
+    ) -> None:
+        super().__init__(node, out, random_bytes, pending_max)
+        self._forwards: dict[int, _Forward] = {}
+        self._tables["forwards"] = self._forwards
+        self._way_to: dict[int, Source] = {}  # session -> the route of its client
+        self._session_at: dict[Source, int] = {}  # the reverse
+        self.counters["calls_forwarded"] = 0
+
+    @property
+    def sizes(self) -> dict[str, int]:
+        return {**super().sizes, "ways": len(self._way_to)}
+
+    def receive(self, source: Source, message: Serving | ServiceCall | ServiceReply, now: int) -> None:
+        """Take a message of a member or a client that belongs to this cluster."""
+        if type(message) is ServiceCall:
+            self._called(source, message, now)
+        elif type(message) is ServiceReply:
+            self._replied(source, message, now)
+        else:
+            assert type(message) is Serving
+            self._learn_way(source, message.session)
+
+    def _learn_way(self, source: Source, session: int) -> None:
+        before = self._session_at.get(source, 0)
+        if before == session:
+            return
+        if before:
+            del self._way_to[before], self._session_at[source]
+        if not session:
+            return
+        other = self._way_to.get(session)
+        if other is not None:
+            # The application has a new connection. Calls sent on the old one may be lost.
+            self.link_down(other)
+            del self._session_at[other]
+        self._way_to[session] = source
+        self._session_at[source] = session
+
+    def _called(self, source: Source, call: ServiceCall, now: int) -> None:
+        if not self._is_new(source, call.call_id):
+            return
+        known = self._way_to.get(call.target)
+        ways: list[Source] = [] if known is None else [known]
+        if isinstance(source, bytes) and source != known:  # another member's call goes to clients only
+            ways += self._node.reachable_members()
+        ways = [way for way in ways if way != source and self._node.can_reach(way)]
+        if ways and len(self._forwards) >= self._pending_max:
+            why = f"this member already passes on {self._pending_max} calls"
+            self._out.send_to(source, self._refusal(call.call_id, why))
+        else:
+            self._pass_on(source, call, now + min(call.budget_ms, BUDGET_MS_MAX), ways, now)
+
+    def _pass_on(
+        self, asker: Source, call: ServiceCall, deadline_ms: int, ways: list[Source], now: int
+    ) -> None:
+        """Send a call on the first of these ways. The others follow while it is certainly not delivered."""
+        if not ways:
+            self._out.send_to(asker, ServiceReply(call.call_id, CallStatus.UNREACHABLE, b""))
+            return
+        id = self._number(deadline_ms)
+        self._forwards[id] = _Forward(asker, call.call_id, ways[0], call, deadline_ms, ways[1:])
+        self.counters["calls_forwarded"] += 1
+        self._out.send_to(ways[0], call._replace(call_id=id, budget_ms=max(1, deadline_ms - now)))
+
+    def _replied(self, source: Source, reply: ServiceReply, now: int) -> None:
+        forward = self._forwards.get(reply.call_id)
+        if forward is None or forward.via != source:
+            # The call has ended, or belongs to an earlier run of this process.
+            self.counters["replies_unknown"] += 1
+            return
+        del self._forwards[reply.call_id]
+        if reply.status == CallStatus.UNREACHABLE:
+            self._pass_on(forward.asker, forward.call, forward.deadline_ms, forward.ways_left, now)
+        else:
+            self._out.send_to(forward.asker, reply._replace(call_id=forward.asked_id))
+
+    def not_sent(self, source: Source, call_id: int, now: int) -> None:
+        """A ServiceCall to this source was dropped before it was sent."""
+        self._replied(source, ServiceReply(call_id, CallStatus.UNREACHABLE, b""), now)
+
+    def link_down(self, source: Source) -> None:
+        """Calls sent there may be lost. The known way to it stays."""
+        for id in [id for id, forward in self._forwards.items() if forward.via == source]:
+            forward = self._forwards.pop(id)
+            if self._node.can_reach(forward.asker):
+                self._out.send_to(forward.asker, ServiceReply(forward.asked_id, CallStatus.UNKNOWN, b""))
+
+    def source_gone(self, source: Source) -> None:
+        """Its connection has closed for ever, or its process was replaced. Forget all that it sent."""
+        self.link_down(source)
+        self._learn_way(source, 0)
+        self._newest_from.pop(source, None)
+        for id in [id for id, forward in self._forwards.items() if forward.asker == source]:
+            del self._forwards[id]
+
+    def tick(self, now: int) -> None:
+        for id in self._take_overdue(now):
+            self._forwards.pop(id, None)  # the asker has the same deadline
+
+
+class Calls(_Numbered):
+    """A client's side of calls: those of its application, and those for it."""
+
+    def __init__(
+        self, node: CallNode, out: Effects, random_bytes: Callable[[int], bytes], pending_max: int
+    ) -> None:
+        super().__init__(node, out, random_bytes, pending_max)
+        self.session = 0  # of this application, or 0
+        self.is_serving = False
+        self._next_serving = _NEVER
+        self._pending: dict[int, _Pending] = {}
+        self._inbound: dict[int, InboundCall] = {}
+        self._tables.update(pending=self._pending, inbound=self._inbound)
+        outcomes = ("calls_delivered", "calls_unreachable", "calls_lost", "calls_timed_out")
+        self.counters.update(dict.fromkeys(("calls", *outcomes, "answers_late"), 0))
 
     # -- of this process's application ---------------------------------------------------------------------
 
@@ -189,19 +309,17 @@ class Calls:
             id = self._begin(pending, "")
             self._deliver("", id, self.session, pending.deadline_ms - now, call.body, now)
             return
-        known = self._way_to.get(target)
-        ways = [known] if known is not None else []
-        for way in (*ways, *self._node.reachable_members()):
-            if way not in tried and self._node.can_reach(way):
+        for way in self._node.reachable_members():
+            if way not in tried:
                 id = self._begin(pending, way)
                 budget_ms = max(1, pending.deadline_ms - now)
-                self._send(way, ServiceCall(id, target, self.session, budget_ms, call.body))
+                self._out.send(way, ServiceCall(id, target, self.session, budget_ms, call.body))
                 return
         self._unreachable(
             call,
             "no member knows a way to it. Its process has ended, or has a new session"
             if tried
-            else "this node knows no way to it, and is connected to no other member",
+            else "this node knows no way to it, and is connected to no member",
         )
 
     def _begin(self, pending: _Pending, way: Source) -> int:
@@ -236,83 +354,34 @@ class Calls:
         if inbound is None:
             self.counters["answers_late"] += 1
             return
-        reply = ServiceReply(inbound.call_id, status, body)
-        if inbound.source == "":
+        self._reply(inbound.source, ServiceReply(inbound.call_id, status, body), now)
+
+    def _reply(self, source: Source, reply: ServiceReply, now: int) -> None:
+        if source:
+            self._out.send_to(source, reply)
+        else:
             self._replied("", reply, now)
-        else:
-            self._send(inbound.source, reply)
 
-    # -- from others ---------------------------------------------------------------------------------------
+    # -- from members --------------------------------------------------------------------------------------
 
-    def receive(self, source: Source, message: Serving | ServiceCall | ServiceReply, now: int) -> None:
-        """Take a message of a member or a client that belongs to this cluster."""
-        if type(message) is ServiceCall:
-            self._called(source, message, now)
-        elif type(message) is ServiceReply:
-            self._replied(source, message, now)
-        else:
-            assert type(message) is Serving
-            self._learn_way(source, message.session)
-
-    def _learn_way(self, source: Source, session: int) -> None:
-        before = self._session_at.get(source, 0)
-        if before == session:
+    def receive(self, member: str, message: ServiceCall | ServiceReply, now: int) -> None:
+        if isinstance(message, ServiceReply):
+            self._replied(member, message, now)
             return
-        if before:
-            del self._way_to[before], self._session_at[source]
-        if not session:
-            return
-        other = self._way_to.get(session)
-        if other is not None:
-            # The application has a new connection. Calls sent on the old one may be lost.
-            self._end_calls_via(other)
-            del self._session_at[other]
-        self._way_to[session] = source
-        self._session_at[source] = session
-
-    def _called(self, source: Source, message: ServiceCall, now: int) -> None:
         call_id, target, caller, budget_ms, body = message
-        if call_id <= self._newest_from.get(source, 0):
-            self.counters["calls_repeated"] += 1
+        if not self._is_new(member, call_id):
             return
-        self._newest_from[source] = call_id
-        budget_ms = min(budget_ms, BUDGET_MS_MAX)
         if target and target == self.session and self.is_serving:
-            self._deliver(source, call_id, caller, budget_ms, body, now)
-            return
-        ways: list[Source] = []
-        if self._is_member:
-            known = self._way_to.get(target)
-            if isinstance(source, bytes) and source != known:
-                others = (name for name in self._node.reachable_members() if name != known)
-                ways = [*others] if known is None else [known, *others]
-            elif isinstance(known, bytes):
-                ways = [known]  # another member's call goes to clients only
-        ways = [way for way in ways if way != source and self._node.can_reach(way)]
-        if ways and len(self._forwards) >= self._pending_max:
-            self._refuse(source, call_id, f"this member already passes on {self._pending_max} calls", now)
+            self._deliver(member, call_id, caller, min(budget_ms, BUDGET_MS_MAX), body, now)
         else:
-            self._pass_on(source, message, now + budget_ms, ways, now)
-
-    def _pass_on(
-        self, asker: Source, call: ServiceCall, deadline_ms: int, ways: list[Source], now: int
-    ) -> None:
-        """Send another process's call on the first of these ways. The others follow while it is certainly not delivered."""
-        if not ways:
-            self._send(asker, ServiceReply(call.call_id, CallStatus.UNREACHABLE, b""))
-            return
-        id = self._number(deadline_ms)
-        self._forwards[id] = _Forward(asker, call.call_id, ways[0], call, deadline_ms, ways[1:])
-        self.counters["calls_forwarded"] += 1
-        self._send(ways[0], call._replace(call_id=id, budget_ms=max(1, deadline_ms - now)))
+            self._out.send(member, ServiceReply(call_id, CallStatus.UNREACHABLE, b""))
 
     def _deliver(
         self, source: Source, call_id: int, caller: int, budget_ms: int, body: bytes, now: int
     ) -> None:
         if len(self._inbound) >= self._pending_max:
-            self._refuse(
-                source, call_id, f"{self._pending_max} calls already wait for the called application", now
-            )
+            why = f"{self._pending_max} calls already wait for the called application"
+            self._reply(source, self._refusal(call_id, why), now)
             return
         deadline_ms = now + budget_ms
         number = self._number(deadline_ms)
@@ -321,25 +390,8 @@ class Calls:
         self.counters["calls_delivered"] += 1
         self._out.calls.append(inbound)
 
-    def _refuse(self, source: Source, call_id: int, why: str, now: int) -> None:
-        self.counters["calls_overloaded"] += 1
-        error = Overloaded(f"{why}; back off and retry")
-        reply = ServiceReply(call_id, CallStatus.ERROR, commands.encode_error(error))
-        if source == "":
-            self._replied("", reply, now)
-        else:
-            self._send(source, reply)
-
     def _replied(self, source: Source, message: ServiceReply, now: int) -> None:
         id, status, body = message
-        forward = self._forwards.get(id)
-        if forward is not None and forward.via == source:
-            del self._forwards[id]
-            if status == CallStatus.UNREACHABLE and forward.ways_left:
-                self._pass_on(forward.asker, forward.call, forward.deadline_ms, forward.ways_left, now)
-                return
-            self._send(forward.asker, ServiceReply(forward.asked_id, status, body))
-            return
         pending = self._pending.get(id)
         if pending is None or pending.via != source:
             # The call has ended, or belongs to an earlier run of this process.
@@ -357,74 +409,32 @@ class Calls:
         else:
             self._lost(call)
 
-    def not_sent(self, source: Source, call_id: int, now: int) -> None:
-        """A ServiceCall to this source was dropped before it was sent."""
-        self._replied(source, ServiceReply(call_id, CallStatus.UNREACHABLE, b""), now)
-
     # -- connections ---------------------------------------------------------------------------------------
 
     def link_up(self, name: str) -> None:
         """A member is connected (again), and trusts this node."""
         if self.is_serving and self.session:
-            self._send(name, Serving(self.session))
+            self._out.send(name, Serving(self.session))
 
-    def link_down(self, source: Source) -> None:
-        """Calls sent there may be lost. The known way to it stays."""
-        self._end_calls_via(source)
-
-    def source_gone(self, source: Source) -> None:
-        """Its connection has closed for ever, or its process was replaced. Forget all that it sent."""
-        self._end_calls_via(source)
-        session = self._session_at.pop(source, 0)
-        if session:
-            del self._way_to[session]
-        self._newest_from.pop(source, None)
-        for number in [number for number, inbound in self._inbound.items() if inbound.source == source]:
-            del self._inbound[number]
-        for id in [id for id, forward in self._forwards.items() if forward.asker == source]:
-            del self._forwards[id]
-
-    def _end_calls_via(self, source: Source) -> None:
-        for id in [id for id, forward in self._forwards.items() if forward.via == source]:
-            forward = self._forwards.pop(id)
-            if self._node.can_reach(forward.asker):
-                self._send(forward.asker, ServiceReply(forward.asked_id, CallStatus.UNKNOWN, b""))
-        for id in [id for id, pending in self._pending.items() if pending.via == source]:
+    def source_gone(self, member: str) -> None:
+        """The connection to a member is lost, and with it the calls that went through it."""
+        for id in [id for id, pending in self._pending.items() if pending.via == member]:
             self._lost(self._pending.pop(id).call)
+        self._newest_from.pop(member, None)
+        for number in [number for number, inbound in self._inbound.items() if inbound.source == member]:
+            del self._inbound[number]
 
     # -- time ----------------------------------------------------------------------------------------------
 
     def tick(self, now: int) -> None:
-        deadlines = self._deadlines
-        while deadlines and deadlines[0][0] <= now:
-            _, id = heapq.heappop(deadlines)
-            pending = self._pending.pop(id, None)
-            if pending is not None:
-                self._timed_out(pending.call)
-                continue
-            self._forwards.pop(id, None)  # the asker has the same deadline
+        for id in self._take_overdue(now):
             self._inbound.pop(id, None)
+            if id in self._pending:
+                self._timed_out(self._pending.pop(id).call)
         if now >= self._next_serving:
             self._send_serving(self.session)
             self._plan_serving(now)
-        self.next_ms = min(self._next_serving, deadlines[0][0] if deadlines else _NEVER)
-
-    def _number(self, deadline_ms: int) -> int:
-        """A new number. At the deadline, `tick` removes its entry."""
-        if not self._last_id:
-            # Random: a late answer to an earlier run of this process must match no call of this run.
-            self._last_id = int.from_bytes(self._random_bytes(4), "big")
-        self._last_id += 1
-        deadlines = self._deadlines
-        live = len(self._pending) + len(self._forwards) + len(self._inbound)
-        if len(deadlines) > 2 * live + _STALE_MAX:
-            kept = self._pending.keys() | self._forwards.keys() | self._inbound.keys()
-            deadlines[:] = [entry for entry in deadlines if entry[1] in kept]
-            heapq.heapify(deadlines)
-        heapq.heappush(deadlines, (deadline_ms, self._last_id))
-        if deadline_ms < self.next_ms:
-            self.next_ms = deadline_ms
-        return self._last_id
+        self.next_ms = min(self.next_ms, self._next_serving)
 
     def _plan_serving(self, now: int) -> None:
         self._next_serving = now + SERVING_EVERY_MS if self.is_serving and self.session else _NEVER
@@ -432,15 +442,15 @@ class Calls:
 
     def _send_serving(self, session: int) -> None:
         for name in self._node.reachable_members():
-            self._send(name, Serving(session))
+            self._out.send(name, Serving(session))
 
     # -- endings -------------------------------------------------------------------------------------------
 
     def fail_all(self, error: CoordError) -> None:
         """The node stops: end every call. Each of them was sent."""
         pending = list(self._pending.values())
-        for table in (self._pending, self._forwards, self._inbound):
-            table.clear()
+        self._pending.clear()
+        self._inbound.clear()
         for one in pending:
             self._lost(one.call, f"the node stopped before the answer came ({error})")
         self._deadlines.clear()
@@ -471,9 +481,3 @@ class Calls:
     def _end(self, call: Request, reply: bytes | None, error: CoordError | None) -> None:
         call.reply, call.error = reply, error
         self._out.completed.append(call)
-
-    def _send(self, source: Source, message: Serving | ServiceCall | ServiceReply) -> None:
-        if isinstance(source, bytes):
-            self._out.send_client(source, message)
-        else:
-            self._out.send(source, message)

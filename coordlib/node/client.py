@@ -1,7 +1,9 @@
 """
 A client, sans-I/O: a session with the cluster, without a vote or a disk.
 
-It sends its requests to the leader. If it cannot reach the leader, it sends them to another member, which passes them on.
+Every handle of an application is one. It connects to all members, and sends its requests to the leader. If it cannot reach the
+leader, or the leader is silent, it sends them to another member, which passes them on. The member of its own host is only the
+nearest one: it gets the local queries and the eventual maps for as long as it answers.
 """
 
 from __future__ import annotations
@@ -18,18 +20,19 @@ from coordlib.machine.maps import Maps
 from coordlib.node.calls import Calls
 from coordlib.node.copies import Copies
 from coordlib.node.effects import Effects, Source
-from coordlib.node.follower_reads import FollowerReads
 from coordlib.node.gossip import Gossip
 from coordlib.node.lineage import replaces
 from coordlib.node.local import LocalClient
 from coordlib.node.request import Request, SessionState
-from coordlib.node.session import SessionClient
+from coordlib.node.session import RESEND_MS, SessionClient
 from coordlib.sharding import mismatch, place_of
 from coordlib.wire.messages import (
+    ClientInfo,
     GossipQuery,
     GossipReply,
     LeaderInfo,
     LocalReply,
+    LogLine,
     Refusal,
     Replies,
     RequestKind,
@@ -45,6 +48,9 @@ __all__ = ["ClientKernel"]
 LEADERLESS_CLOSE_MS: Final = 1000
 """A client that closes waits so long for a leader. Without one its session ends by its TTL."""
 
+DETOUR_MS: Final = 10_000
+"""After a silent member, requests take another way for so long. Then they go to the leader again."""
+
 STATUS_CALLS_MAX: Final = 1000
 """A question for a status is forgotten after so many newer ones."""
 
@@ -53,9 +59,15 @@ _NEVER: Final = 1 << 62
 
 class ClientKernel:
     """
-    A client's part of the inputs and effects of `MemberKernel`.
+    See the module's docstring. The driver gives it input, calls `tick`, and then `collect` until there are no effects.
+
+    Args:
+        process: Identifies the process for the members of its host: see `SessionOwners`. "": it cannot be identified.
 
     Attributes:
+        nearest: The member of this host; "": there is none.
+        leaders_named: Connected member -> the leader that it has last named.
+        log_lines: Of the nearest member's process. The driver removes them.
         wanted_endpoints: Member -> endpoint, as the members say. The driver connects to all of them.
         are_endpoints_current: The leader has said so. The driver gives up all other members.
         cluster_uuid: Identifies the cluster, as the members say; b"" until then.
@@ -74,21 +86,25 @@ class ClientKernel:
         now: int,
         group: int | None = 0,
         wants_session: bool = True,
+        process: str = "",
     ) -> None:
         self.node_id = name
         self.out = Effects(group or 0)
         self.shard_count = 0 if group is None else place_of(group)[1]
         self.mismatches: dict[str, str] = {}
         self.session = SessionClient(timing, tuning, name, random_bytes)
-        self.calls = Calls(
-            self, self.out, random_bytes, is_member=False, pending_max=tuning.calls_pending_max
-        )
+        self.calls = Calls(self, self.out, random_bytes, tuning.calls_pending_max)
         self.local = LocalClient(self.out, tuning, choice=int.from_bytes(random_bytes(4), "big"))
-        self.reads = FollowerReads(self.session, self.local, self.out, tuning)
         # What one member has is as certain as a client can know.
         self.gossip = Gossip(self, self.out, replica, tuning, is_member=False, quorum=lambda: 2)
         self.copies = Copies(self.out, self.local, tuning.requests_pending_max)
+        self.nearest = ""
+        self.leaders_named: dict[str, str] = {}
+        self.log_lines: list[LogLine] = []
         self._wants_session = wants_session
+        self._process = process
+        self._silent_at = _NEVER  # when the member that has the requests counts as silent
+        self._detour_until = _NEVER
         self._up: dict[str, None] = {}  # connected members, oldest connection first
         self._leader = ""
         self._term = 0
@@ -120,34 +136,56 @@ class ClientKernel:
         if self._wants_session:
             self.session.open(now)
 
+    def set_nearest(self, name: str, now: int) -> None:
+        self.nearest = self.gossip.preferred = name
+        self._choose(now)
+        if name in self._cluster_of:
+            self._introduce(name)
+
+    def _choose(self, now: int) -> None:
+        self.local.choose(self._up, self._leader, self.nearest, now)
+
+    def _introduce(self, name: str) -> None:
+        is_nearest = self._wants_session and name == self.nearest
+        self.out.send(name, ClientInfo(self.cluster_uuid, self.session.id, self._process, is_nearest))
+
+    def _route(self, name: str, now: int) -> None:
+        """Send all unanswered requests to this member, and the next ones."""
+        self._silent_at = _NEVER
+        self.session.leader_changed(name, now)
+
+    def _next_member(self) -> str:
+        """Each member in turn: another one may be on the leader's side of a partition."""
+        self._up[self.session.leader] = self._up.pop(self.session.leader)
+        return next(iter(self._up))
+
     def peer_up(self, name: str, incarnation: int, now: int) -> None:
         self._up[name] = None
         self.mismatches.pop(name, None)
         if name == self._leader or not self.session.leader:
-            self.session.leader_changed(name, now)
+            self._route(name, now)
         self.calls.link_up(name)
-        self.local.choose(self._up, self._leader, now)
+        self._choose(now)
         self.gossip.link_up(name, now)
 
     def peer_down(self, name: str) -> None:
         self._up.pop(name, None)
         self._cluster_of.pop(name, None)
+        self.leaders_named.pop(name, None)
         self.calls.source_gone(name)
-        self.local.choose(self._up, self._leader, self._now)
+        self._choose(self._now)
         self.gossip.source_gone(name, self._now)
         if name == self.session.leader:
-            self.session.leader_changed(next(iter(self._up), ""), self._now)
+            self._route(next(iter(self._up), ""), self._now)
 
     def _refused(self, name: str, leader: str, now: int) -> None:
         """A member has not taken requests. It names the leader, or knows none; or it cannot reach the leader itself."""
         if name != self.session.leader:
             return  # an earlier choice
         if leader != name and leader in self._up:
-            self.session.leader_changed(leader, now)
+            self._route(leader, now)
         else:
-            # Each member in turn, after the usual pause: another one may be on the leader's side of a partition.
-            self._up[name] = self._up.pop(name)
-            self.session.leader = next(iter(self._up))
+            self.session.leader = self._next_member()  # after the usual pause
 
     def peer_messages(self, name: str, messages: Sequence[tuple[int, Any]], now: int) -> None:
         self._now = now
@@ -156,6 +194,8 @@ class ClientKernel:
             if not is_usual and not self._check_group(name, group, message, now):
                 continue
             if isinstance(message, Replies):
+                if name == self.session.leader:
+                    self._silent_at = _NEVER
                 hint = self.session.receive(message.replies, now)
                 self._is_leaderless = hint == ""
                 if hint is not None and name in self._up:
@@ -163,6 +203,8 @@ class ClientKernel:
             elif isinstance(message, LeaderInfo):
                 if not self._note_cluster(name, message.cluster_uuid):
                     return
+                self._introduce(name)
+                self.leaders_named[name] = message.leader
                 if message.leader == name and message.term >= self._term:
                     self.wanted_endpoints, self.are_endpoints_current = dict(message.endpoints), True
                 elif message.term > self._term or self._leader not in self._up:
@@ -175,8 +217,8 @@ class ClientKernel:
                     self.out.say(logging.INFO, "leader.changed", text, term=message.term)
                     # What was sent to the last leader may be lost. The sender can pass it on: it knows the new one.
                     self._term, self._leader = message.term, message.leader
-                    self.session.leader_changed(message.leader if message.leader in self._up else name, now)
-                    self.local.choose(self._up, self._leader, now)
+                    self._route(message.leader if message.leader in self._up else name, now)
+                    self._choose(now)
             elif isinstance(message, LocalReply):
                 self.local.receive(name, message, now)
             elif isinstance(message, StatusReply):
@@ -191,6 +233,8 @@ class ClientKernel:
                 self.calls.receive(name, message, now)
             elif isinstance(message, GossipQuery | GossipReply):
                 self.gossip.receive(name, message, now)
+            elif isinstance(message, LogLine):
+                self.log_lines.append(message)
             elif isinstance(message, Refusal) and message.code != "wrong-shard":  # see `_check_group`
                 text = f"member {name!r} refused this client: {message.message}"
                 self.out.say(logging.ERROR, "refused", text, peer=name)
@@ -278,7 +322,7 @@ class ClientKernel:
             self.gossip.flush(request, now)
         elif request.kind == RequestKind.COPY_QUERY:
             self.copies.read(request, now)
-        elif not self.reads.take(request, now):
+        else:
             self.session.submit(request, now)
 
     # -- for calls between applications --------------------------------------------------------------------
@@ -314,7 +358,6 @@ class ClientKernel:
 
     def fail(self, error: CoordError) -> Effects:
         self.session.fail_all(error)
-        self.reads.fail_all(error)
         self.calls.fail_all(error)
         self.copies.fail_all(error)
         self.local.fail_all(error)
@@ -329,6 +372,8 @@ class ClientKernel:
         return min(
             self.session.deadline,
             self._close_deadline,
+            self._silent_at,
+            self._detour_until,
             self.calls.next_ms,
             self.local.next_ms,
             self.gossip.deadline,
@@ -338,6 +383,15 @@ class ClientKernel:
     def tick(self, now: int, wall_ms: int, late_ms: int = 0) -> None:
         self._now = now
         self.session.tick(now)
+        if now >= self._silent_at:
+            self._silent_at = _NEVER
+            if len(self._up) > 1 and self.session.leader in self._up:
+                self._detour_until = now + DETOUR_MS
+                self._route(self._next_member(), now)
+        if now >= self._detour_until:
+            self._detour_until = _NEVER
+            if self._leader in self._up and self._leader != self.session.leader:
+                self._route(self._leader, now)
         if now >= self.calls.next_ms:
             self.calls.tick(now)
         if now >= self.local.next_ms:
@@ -350,12 +404,12 @@ class ClientKernel:
     def collect(self, now: int) -> Effects | None:
         self._now = now
         session = self.session
-        if self.reads.count:
-            self.reads.advance(now)
         if session.has_outgoing and session.leader in self._up:
             requests = session.flush(now)
             if requests:
                 self.out.send(session.leader, Requests(tuple(requests)))
+                if self._silent_at == _NEVER and any(one.kind != RequestKind.WAIT for one in requests):
+                    self._silent_at = now + RESEND_MS
         out = self.out
         self.copies.settle(now)
         if session.marks:
@@ -368,6 +422,9 @@ class ClientKernel:
             out.completed.extend(session.completed)
             session.completed.clear()
         if session.changes:
+            if session.id and session.id != self.calls.session:
+                for name in self._cluster_of:
+                    self._introduce(name)
             self.calls.session_changed(session.id, now)
             out.changes.extend(session.changes)
             session.changes.clear()
@@ -384,7 +441,6 @@ class ClientKernel:
             "connected": self.connected,
             "session": self.session.view.session_id,
             "calls_pending": self.session.pending_count,
-            "follower_reads": self.reads.answered,
             "local_queries_pending": self.local.pending_count,
             "copies": self.copies.status(),
             "application_calls": {**self.calls.sizes, **self.calls.counters},

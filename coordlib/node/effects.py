@@ -28,10 +28,10 @@ __all__ = [
 ]
 
 Source: TypeAlias = str | bytes
-"""The sender of a request: "" for this node's own application, a member's name, or a client's route as bytes."""
+"""The sender of a message: a member's name, or a client's route as bytes."""
 
-Asker: TypeAlias = Source | tuple[str, bytes]
-"""Who gets the reply to a request. (member, route): a client of that member, which has passed the request on."""
+Asker: TypeAlias = bytes | tuple[str, bytes]
+"""Who gets the reply to a request: a client's route. Or the member that has passed it on, and its route to the client."""
 
 OWN = "own"
 RECEIVED = "received"
@@ -125,7 +125,7 @@ class InboundCall(NamedTuple):
     """
 
     number: int  # of this process
-    source: Source  # whence it came: a member, a client's route, or "" for this very process
+    source: Source  # the member that has passed it on, or "" for this very process
     call_id: int  # of that source
     caller: int  # session of the calling application; 0: it had none when it called
     budget_ms: int
@@ -150,10 +150,12 @@ class Effects:
     """
     What a kernel wants done next. The driver takes each field in this order and leaves an empty one:
 
-    1. `links`, `sends`, `completed`, `changes`, `calls` and `events`. They depend on nothing that is still to be written.
+    1. `links`, `sends`, `client_sends` and `events`. They depend on nothing that is still to be written.
     2. `identity`: make it durable, then call `kernel.identity_stored()`.
     3. `persist`: make it durable, then call `kernel.raft_log.persisted()`.
-    4. `client_sends`, `disk` and `save`.
+    4. `disk` and `save`.
+
+    A client has only `sends` and `events`, and for its application `changes`, `completed` and `calls`.
     """
 
     __slots__ = (
@@ -178,6 +180,13 @@ class Effects:
     def send(self, name: str, message: Any) -> None:
         """Send to a peer."""
         self.sends.setdefault(name, []).append((self.group, message))
+
+    def send_to(self, source: Source, message: Any) -> None:
+        """Send to a member or a client."""
+        if isinstance(source, bytes):
+            self.send_client(source, message)
+        else:
+            self.send(source, message)
 
     def send_client(self, route: bytes, message: Any) -> None:
         self.client_sends.setdefault(route, []).append((self.group, message))

@@ -5,7 +5,7 @@ One Raft group as its member sees it: the log, the state that follows from the l
 sessions that have fallen silent. `LocalService` answers what any member can answer. `LogClock` dates the entries. The log
 itself is behind `OrderedLog`, whatever keeps it.
 
-What is not here: connections, the application's session, disks, elections.
+What is not here: connections, disks, elections.
 """
 
 from __future__ import annotations
@@ -292,7 +292,7 @@ class RequestService:
         # Session -> sequence -> requests that wait, by id. A client that asks again, on another way, replaces its request.
         self._waits: dict[int, dict[int, dict[int, _Read]]] = {}
         self._waits_count = 0
-        self._waiting_at: dict[Asker, set[int]] = {}  # neighbour -> the sessions that have waited through it
+        self._waiting_at: dict[Asker, set[int]] = {}  # route -> the sessions that have waited through it
         # Sessions.
         self._sources: dict[int, Asker] = {}  # where each was heard last: notices go there
         self._deadlines: dict[int, int] = {}
@@ -623,11 +623,11 @@ class RequestService:
             )
         for sequence in list(self._waits.get(session, ())):
             self._wake_waits((session, sequence))
-        self._waiting_at.get(self._sources.pop(session, ""), set()).discard(session)
+        self._waiting_at.get(self._sources.pop(session, b""), set()).discard(session)
 
-    def source_gone(self, source: Asker) -> None:
+    def source_gone(self, source: bytes) -> None:
         """
-        There is no way back to a source any more: forget its waits. It asks again on its next connection.
+        There is no way back to a client any more: forget its waits. It asks again on its next connection.
 
         Nobody reports the end of clients behind other members: their waits end with the acquisition or the session.
         """
@@ -638,6 +638,12 @@ class RequestService:
                         self._wait(*wait)
 
     # -- sessions ------------------------------------------------------------------------------------------
+
+    def end_early(self, sessions: Sequence[int], now: int) -> None:
+        """Let sessions expire now, because their processes have certainly ended."""
+        for session in sessions:
+            if session in self._deadlines:
+                self._deadlines[session] = self.next_expiry = now
 
     def expire_sessions(self, now: int, stalled_ms: int) -> None:
         """

@@ -1,9 +1,9 @@
 """
-One whole member, sans-I/O: its connections, its application's session, and its group.
+One whole member, sans-I/O: a server for its peers and its clients. No application runs in it.
 
-The driver gives it all input that is there: messages, requests, reports of the disk. Then it calls `tick`. So a node
-that did not run for a while hears what has happened before it concludes anything from silence. Then the driver calls
-`collect`, and carries out the effects, until there are none.
+The driver gives it all input that is there: messages, and reports of the disk and of ended processes. Then it calls
+`tick`. So a node that did not run for a while hears what has happened before it concludes anything from silence. Then the
+driver calls `collect`, and carries out the effects, until there are none.
 
 What is not here: clocks, randomness, sockets, files, threads. They are handed in, or asked for by effects. What the
 members of a group agree on is in `Group` and below.
@@ -22,38 +22,36 @@ from typing import TYPE_CHECKING, Any, Final
 from coordlib import cbor
 from coordlib.compiled import mypyc_attr
 from coordlib.config import Timing, Tuning
-from coordlib.errors import ClusterClosed, CoordError, FatalError, StartError
+from coordlib.errors import CoordError, FatalError, StartError
 from coordlib.eventual.replica import Replica
 from coordlib.machine import Machine, commands
 from coordlib.machine.limits import Limits
-from coordlib.machine.maps import Maps
 from coordlib.machine.members import Members
 from coordlib.node.backup import Backups
-from coordlib.node.calls import Calls
+from coordlib.node.calls import CallRouter
 from coordlib.node.effects import Effects, Source
-from coordlib.node.follower_reads import FollowerReads
 from coordlib.node.formation import Formation
 from coordlib.node.gossip import Gossip, SavedMaps
 from coordlib.node.group import AppliedListener, Group
 from coordlib.node.leadership import Leadership
-from coordlib.node.local import LocalClient
 from coordlib.node.membership import Membership
 from coordlib.node.own_disk import OwnDisk
+from coordlib.node.owners import SessionOwners
 from coordlib.node.peers import Peers
 from coordlib.node.profiles import Profiles
 from coordlib.node.raft_log import RaftLog
 from coordlib.node.reconfiguration import Reconfiguration
-from coordlib.node.request import Request, SessionState
-from coordlib.node.session import SessionClient
 from coordlib.raft import RawNode
 from coordlib.sharding import describe, mismatch
 from coordlib.storage.base import DiskIdentity, EventStorage, RecoveredGroup
 from coordlib.wire.messages import (
     Announce,
+    ClientInfo,
     GossipQuery,
     GossipReply,
     LeaderInfo,
     LocalQuery,
+    LogLine,
     MemberStatus,
     Refusal,
     Replies,
@@ -64,6 +62,7 @@ from coordlib.wire.messages import (
     ServiceCall,
     ServiceReply,
     Serving,
+    SessionsEnded,
     StatusQuery,
     StatusReply,
     WireRequest,
@@ -91,6 +90,7 @@ class MemberKernel:
         group: Number of the Raft group.
         recovered, snapshot, events: What the disk holds of the group.
         replica, saved_maps: The eventual maps, and what the disk has of them; None: nothing is saved.
+        watch_process: See `SessionOwners`.
         wants_bootstrap: Form a cluster without waiting for all members (`Formation`).
         on_applied: Sees every command that is applied: for tests.
         core_type: See `RaftLog`.
@@ -115,6 +115,7 @@ class MemberKernel:
         saved_maps: SavedMaps | None = None,
         random_bytes: Callable[[int], bytes],
         random_ticks: Callable[[int, int], int],
+        watch_process: Callable[[str], bool],
         now: int,
         group: int = 0,
         reads_by_lease: bool = False,
@@ -127,10 +128,8 @@ class MemberKernel:
         self.membership = Membership(node_id, members)
         self._disk = OwnDisk(identity, self.out)
         self.peers = Peers(self.membership, self._disk, self.out)
-        self.session = SessionClient(timing, tuning, node_id, random_bytes)
-        self.calls = Calls(self, self.out, random_bytes, is_member=True, pending_max=tuning.calls_pending_max)
-        self.local = LocalClient(self.out, tuning, members=("",))
-        self.reads = FollowerReads(self.session, self.local, self.out, tuning)
+        self.calls = CallRouter(self, self.out, random_bytes, tuning.calls_pending_max)
+        self.owners = SessionOwners(watch_process)
         self.profiles = Profiles(self.peers, self.out, tuning.priority)
         self._leadership = Leadership(self.profiles, self._is_staying, timing, self.out)
         self._backups = Backups(events, replica, tuning.chunk_size_bytes)
@@ -144,6 +143,7 @@ class MemberKernel:
             saved=saved_maps,
         )
         self.wire_status: Callable[[], dict[str, Any]] = dict  # counters and problems of the links
+        self.why_no_quorum: Callable[[], list[str]] = list  # for people
         self._timing = timing
         self._tuning = tuning
         self._limits = limits
@@ -153,13 +153,13 @@ class MemberKernel:
         self._on_applied = on_applied
         self._core_type = core_type
         self._clients: dict[bytes, str] = {}  # route -> name
+        self._log_readers: dict[bytes, None] = {}  # routes of the clients on this host, the oldest first
         self._now = self._next_status = now
         self._wall_ms = self._late_ms = 0
         self._leader_seen = (0, "")  # term and leader
         self._members_seen = self.membership.revision
         self._has_warned = False  # of a member that the settings lack
         self._is_closing = False
-        self._close_request: Request | None = None
         self._close_deadline = _NEVER
         self.counters = dict.fromkeys(
             ("leader_changes", "requests_passed_on", "stale_refusals", "untrusted_messages"), 0
@@ -235,13 +235,7 @@ class MemberKernel:
 
     @property
     def has_usable_leader(self) -> bool:
-        """Whether a leader is known, and answers this node's application."""
-        return self.session.view.state is SessionState.CONNECTED and self.log.leader != ""
-
-    @property
-    def maps(self) -> Maps:
-        """What this process's application reads without asking."""
-        return self.group.machine.kind(Maps)
+        return self.log.leader != ""
 
     @property
     def cluster_uuid(self) -> bytes:
@@ -271,7 +265,6 @@ class MemberKernel:
             self.calls.source_gone(name)
             self.profiles.forget(name)
             self.gossip.member_gone(name, self._now)
-            self.group.service.source_gone(name)
         self.group.service.log_clock.keep_voters(self.membership.voters)
         for route in self._clients:
             self.out.send_client(route, self._leader_info())
@@ -333,13 +326,10 @@ class MemberKernel:
             return  # it was removed a moment ago
         peer.is_up = True
         self.log.peer_up(name, is_same_run=peer.incarnation == incarnation)
-        if name == self.session.leader:
-            self.session.leader_changed(name, now)
         if peer.is_trusted:
             self._link_up(name)
 
     def _link_up(self, name: str) -> None:
-        self.calls.link_up(name)
         self.gossip.link_up(name, self._now)
 
     def peer_down(self, name: str) -> None:
@@ -361,7 +351,6 @@ class MemberKernel:
             peer.offered_disk = b""
             self.calls.source_gone(name)
             self.gossip.source_gone(name, self._now)
-            self.group.service.source_gone(name)
 
     def peer_messages(self, name: str, messages: Sequence[tuple[int, Any]], now: int) -> None:
         """
@@ -380,14 +369,9 @@ class MemberKernel:
                 self.counters["untrusted_messages"] += 1
                 peer.problem = mismatch(name, group, self.out.group)
             elif kind is Requests:
-                asker = (name, message.client) if message.client else name
-                self.group.service.handle(asker, message.requests, now)
+                self.group.service.handle((name, message.client), message.requests, now)
             elif kind is Replies:
-                if message.client:
-                    self.out.send_client(message.client, Replies(message.replies))
-                else:
-                    # Its hint is not needed: a member's own log tells it who leads.
-                    self.session.receive(message.replies, now)
+                self.out.send_client(message.client, Replies(message.replies))
             elif kind is MemberStatus:
                 peer.status = message
                 peer.status_ms = now
@@ -403,7 +387,9 @@ class MemberKernel:
                 self.counters["untrusted_messages"] += not self.profiles.receive(name, message.body)
             elif kind is Refusal:
                 self._refused(name, message)
-            elif kind in (ServiceCall, ServiceReply, Serving) and peer.is_trusted:
+            elif kind is SessionsEnded and peer.is_trusted:
+                self.group.service.end_early(message.sessions, now)
+            elif kind in (ServiceCall, ServiceReply) and peer.is_trusted:
                 self.calls.receive(name, message, now)
             elif kind in (GossipQuery, GossipReply) and peer.is_trusted:
                 self.gossip.receive(name, message, now)
@@ -426,16 +412,14 @@ class MemberKernel:
 
     def client_attached(self, route: bytes, name: str) -> None:
         if len(self._clients) >= self._tuning.clients_max:
-            oldest = next(iter(self._clients))
-            del self._clients[oldest]
-            self.calls.source_gone(oldest)
-            self.gossip.source_gone(oldest, self._now)
+            self.client_gone(next(iter(self._clients)))
         self._clients[route] = name
         self.out.send_client(route, self._leader_info())
 
     def client_gone(self, route: bytes, unsent: Sequence[tuple[int, Any]] = ()) -> None:
         """A client is gone, or does not read its messages. Those in `unsent` were not sent."""
         self._clients.pop(route, None)
+        self._log_readers.pop(route, None)
         for _, message in unsent:
             if type(message) is ServiceCall:
                 self.calls.not_sent(route, message.call_id, self._now)
@@ -459,8 +443,26 @@ class MemberKernel:
                 self.calls.receive(route, message, now)
             elif isinstance(message, GossipQuery | GossipReply):
                 self.gossip.receive(route, message, now)
+            elif isinstance(message, ClientInfo):
+                self._introduced(route, message)
             else:
                 self.counters["untrusted_messages"] += 1
+
+    def _introduced(self, route: bytes, info: ClientInfo) -> None:
+        if info.wants_log:
+            self._log_readers[route] = None
+        if (
+            info.session and info.cluster_uuid == self.cluster_uuid
+        ):  # elsewhere the number means another session
+            self.owners.add(info.session, info.process, self.group.machine)
+
+    @property
+    def has_log_reader(self) -> bool:
+        return bool(self._log_readers)
+
+    def tell_log(self, line: LogLine) -> None:
+        """Send a log record to one client of this host."""
+        self.out.send_client(next(iter(self._log_readers)), line)
 
     def _serve_client(self, route: bytes, requests: Sequence[WireRequest], now: int) -> None:
         """
@@ -499,27 +501,6 @@ class MemberKernel:
         endpoints = tuple((seat.name, self.membership.endpoints[seat.name]) for seat in seats)
         return LeaderInfo(self.log.term, self.log.leader, endpoints, self.cluster_uuid)
 
-    # -- input from the application ------------------------------------------------------------------------
-
-    def open_session(self, now: int) -> None:
-        self.session.open(now)
-
-    def submit(self, request: Request, now: int) -> None:
-        """Take a request of this process's application. It ends in `Effects.completed`."""
-        if self._is_closing and not request.is_detached:
-            request.error = ClusterClosed("the node is closing; nothing was sent")
-            self.out.completed.append(request)
-        elif request.kind in (RequestKind.LOCAL_QUERY, RequestKind.COPY_QUERY):
-            if request.kind == RequestKind.COPY_QUERY:
-                self.group.local.stay_current()
-            self.local.submit(request, now)
-        elif request.kind == RequestKind.CALL:
-            self.calls.submit(request, now)
-        elif request.kind == RequestKind.FLUSH:
-            self.gossip.flush(request, now)
-        elif self.group.service.term or not self.reads.take(request, now):
-            self.session.submit(request, now)
-
     # -- for calls between applications --------------------------------------------------------------------
 
     def can_reach(self, source: Source) -> bool:
@@ -534,43 +515,21 @@ class MemberKernel:
     # -- leaving -------------------------------------------------------------------------------------------
 
     def begin_close(self, now: int, deadline_ms: int) -> None:
-        """Begin to leave: close the session, so that its locks are free, and then hand over the leadership."""
+        """Begin to leave: hand over the leadership."""
         if not self._is_closing:
             self._is_closing = True
             self._close_deadline = deadline_ms
             self.profiles.set_fit(False)
-            self._close_request = self.session.close(now, deadline_ms)
 
     def has_left(self, now: int) -> bool:
-        """Whether the node can stop now."""
+        """Whether the member can stop now."""
         if not self._is_closing:
             return False
         if now >= self._close_deadline:
             return True
-        request = self._close_request
-        if request is not None:
-            reachable = sum(
-                name == self.node_id or self.peers.known[name].is_up for name in self.membership.voters
-            )
-            if request.reply is None and request.error is None and reachable >= self.membership.quorum:
-                return False
-            self._close_request = None
-            self.session.closed()
         if self.log.is_leader:
             self._leadership.leave(self._consensus)
         return not self.log.hand_over()
-
-    def fail(self, error: CoordError) -> Effects:
-        """The node stops for good: end everything that waits. The driver still gives the results to the callers."""
-        self.maps.context.is_readable = False
-        self.session.fail_all(error)
-        self.reads.fail_all(error)
-        self.calls.fail_all(error)
-        self.local.fail_all(error)
-        self.gossip.fail_all(error)
-        self._take_session_effects()
-        self.out.calls.clear()
-        return self.out
 
     # -- time ----------------------------------------------------------------------------------------------
 
@@ -580,9 +539,8 @@ class MemberKernel:
         return min(
             self.log.deadline,
             self.group.deadline,
-            self.session.deadline,
             self.calls.next_ms,
-            self.local.next_ms,
+            self.owners.next_ms,
             self.gossip.deadline,
             self._next_status,
             self._close_deadline,
@@ -595,18 +553,14 @@ class MemberKernel:
         if late_ms > 0:
             self._late_ms = max(self._late_ms, late_ms)
             self._leadership.was_late(late_ms, now)
-        if self.session.has_outgoing:
-            # Before the log looks at the time: a lease that holds now may answer these reads.
-            self._flush_session(now)
+        if now >= self.owners.next_ms:
+            self._report_ended_sessions(now)
         self.log.tick(now)
         self.group.tick(now)
         if self.membership.version and self.log.is_leader:
             self._reconfigure(now)
-        self.session.tick(now)
         if now >= self.calls.next_ms:
             self.calls.tick(now)
-        if now >= self.local.next_ms:
-            self.local.tick(now)
         if now >= self.gossip.deadline:
             self.gossip.tick(now)
         if now >= self._next_status:
@@ -616,6 +570,13 @@ class MemberKernel:
             self._backups.close(now)
             if self.is_formed and not self._is_closing:
                 self._leadership.review(self._consensus, now)
+
+    def _report_ended_sessions(self, now: int) -> None:
+        sessions = self.owners.take_due(self.group.machine, now)
+        if self.log.is_leader:
+            self.group.service.end_early(sessions, now)
+        elif sessions and self.log.leader:
+            self.out.send(self.log.leader, SessionsEnded(sessions))
 
     def _tell_status(self, now: int) -> None:
         """Tell the leader this node's wall clock: log time needs those of a quorum. A leader also records new disks."""
@@ -635,13 +596,9 @@ class MemberKernel:
     def collect(self, now: int) -> Effects | None:
         """The next effects to carry out; None when there is nothing left to do in this round."""
         self._now = now
-        log, group, session, out = self.log, self.group, self.session, self.out
+        log, group, out = self.log, self.group, self.out
         if log.committed and out.sends:
             return out  # acknowledgements leave before anything is applied
-        if self.reads.count:
-            self.reads.advance(now)
-        if session.has_outgoing:
-            self._flush_session(now)
         is_busy = log.advance(now)
         if log.has_news:
             self._take_news(now)
@@ -651,50 +608,22 @@ class MemberKernel:
             self._follow_members()
             is_busy = True  # the log has yet to write them down
         if group.service.replies:
-            self._send_replies(now)
-        while self.local.outgoing or group.local.replies:
-            self._serve_local(now)
-        if session.marks:
-            session.caught_up(group.machine.applied_index)
-        if session.completed or session.changes:
-            self._take_session_effects()
+            self._send_replies()
+        if group.local.replies:
+            self._send_local_replies()
         if (
             is_busy
             or out.sends
-            or out.completed
             or out.persist
             or out.client_sends
             or out.disk
             or out.events
-            or out.changes
             or out.identity
             or out.links
-            or out.calls
             or out.save
         ):
             return out
         return None
-
-    def _take_session_effects(self) -> None:
-        session, out = self.session, self.out
-        if session.completed:
-            out.completed += session.completed
-            session.completed.clear()
-        if session.changes:
-            self.calls.session_changed(session.id, self._now)
-            out.changes += session.changes
-            session.changes.clear()
-
-    def _flush_session(self, now: int) -> None:
-        """Send the application's requests to the leader, or take them if it is this node."""
-        session = self.session
-        service = self.group.service
-        if service.term:
-            service.handle("", session.flush(now), now)
-        elif self.can_reach(session.leader):
-            requests = session.flush(now)
-            if requests:
-                self.out.send(session.leader, Requests(tuple(requests)))
 
     def _take_news(self, now: int) -> None:
         log, out = self.log, self.out
@@ -715,38 +644,25 @@ class MemberKernel:
                 text = f"{leader!r} leads term {term}"
                 out.say(logging.INFO, "leader.changed", text, term=term, leader=leader)
             self._tell_status(now)  # at once: without a quorum's clocks, the leader cannot date anything
-        self.session.leader_changed(leader, now)
         for route in self._clients:
             out.send_client(route, self._leader_info())
 
-    def _send_replies(self, now: int) -> None:
+    def _send_replies(self) -> None:
         service = self.group.service
         replies, service.replies = service.replies, {}
-        for source, batch in replies.items():
-            if source == "":
-                self.session.receive(batch, now)
-                continue
+        for asker, batch in replies.items():
             for part in _split(batch, self._tuning.replies_max):
-                if isinstance(source, bytes):
-                    self.out.send_client(source, Replies(part))
-                elif isinstance(source, str):
-                    self.out.send(source, Replies(part))
+                if isinstance(asker, bytes):
+                    self.out.send_client(asker, Replies(part))
                 else:
-                    self.out.send(source[0], Replies(part, source[1]))
+                    self.out.send(asker[0], Replies(part, asker[1]))
 
-    def _serve_local(self, now: int) -> None:
-        """Take the application's local queries, and send the replies to it and to clients."""
-        client, service = self.local, self.group.local
-        queries, client.outgoing = client.outgoing, []
-        for query in queries:
-            service.ask("", query, now)
+    def _send_local_replies(self) -> None:
+        service = self.group.local
         replies, service.replies = service.replies, {}
-        for source, batch in replies.items():
+        for route, batch in replies.items():
             for reply in batch:
-                if isinstance(source, bytes):
-                    self.out.send_client(source, reply)
-                else:
-                    client.receive(source, reply, now)
+                self.out.send_client(route, reply)
 
     # -- status --------------------------------------------------------------------------------------------
 
@@ -759,16 +675,12 @@ class MemberKernel:
             "cluster_uuid": self.cluster_uuid.hex(),
             "disk_id": self._disk.identity.disk_id.hex(),
             "clients": len(self._clients),
-            "calls_pending": self.session.pending_count,
-            "follower_reads": self.reads.answered,
-            "local_queries_pending": self.local.pending_count,
-            "session": self.session.view.session_id,
             "application_calls": {**self.calls.sizes, **self.calls.counters},
             "eventual": self.gossip.status(),
             **log.status(),
         }
         if not self.has_usable_leader:
-            status["problems"] = self.session.why_no_quorum() or log.problems()
+            status["problems"] = self.why_no_quorum() or log.problems()
         if isinstance(log, Formation) or not self.is_formed:
             return status
         if status["role"] == "follower" and self.node_id not in self.membership.voters:
@@ -791,16 +703,13 @@ class MemberKernel:
                 entry["lag"] = max(0, status["commit_index"] - peer.status.applied_index)
                 entry["late_ms"] = peer.status.late_ms
                 entry["heard_ms_ago"] = now - peer.status_ms
-        fresh_ms = self.session.fresh_ms
         status.update(
             applied_index=machine.applied_index,
             sessions=len(machine.sessions),
-            is_current=fresh_ms is not None and now - fresh_ms < self._timing.session_ttl_ms,
             state={**machine.counters, "state_bytes_max": machine.limits.state_size_bytes_max},
             members=members,
             transactions=self._transactions_status(),
             counters={**self.counters, **group.counters, **group.service.counters, **log.counters},
-            session_counters=dict(self.session.counters),
         )
         return status
 

@@ -24,6 +24,7 @@ from coordlib.transport.base import (
     FrameReceived,
     HandshakeFailed,
     Lane,
+    RouteEnded,
     Transport,
     TransportEvent,
 )
@@ -109,6 +110,7 @@ class Links:
 
     Attributes:
         deadline: When `tick` must be called at the latest.
+        names: Endpoint -> the peer that has last answered there.
         problems: Peer or endpoint -> why there is no connection, for people.
         on_send: Sees the messages to each peer: for the simulator.
     """
@@ -141,6 +143,7 @@ class Links:
         self._is_anyone_quarantined = False
         self.deadline = 0
         self.events: list[LogEvent] = []
+        self.names: dict[str, str] = {}
         self.problems: dict[str, str] = {}
         self.counters = Counter(frames_received=0, frames_sent=0, sends_dropped=0)
         self.on_send: Callable[[str, Sequence[tuple[int, Any]]], None] | None = None
@@ -174,8 +177,17 @@ class Links:
     def _disconnect(self, connection: _Connection) -> None:
         del self._connections[connection.id]
         self._transport.disconnect(connection.id)
+        self.names.pop(connection.endpoint, None)
         self.problems.pop(connection.name, None)
         self._lost(connection)
+
+    def connect_now(self, endpoint: str) -> None:
+        """On a client: a member listens there now. Do not wait for the transport's next attempt."""
+        known = [c for c in self._connections.values() if c.endpoint == endpoint]
+        if not any(connection.is_up for connection in known):
+            for connection in known:
+                self._disconnect(connection)
+            self.connect(endpoint)
 
     def disconnect_former(self, endpoints: dict[str, str]) -> None:
         """On a client: give up the members that are not among these, or have moved. Its own endpoints stay."""
@@ -190,11 +202,6 @@ class Links:
         for name, endpoint in endpoints.items():
             if endpoint and name not in covered and endpoint not in covered:
                 self.connect(endpoint, name)
-
-    @property
-    def names(self) -> dict[str, str]:
-        """Endpoint -> the peer that this node is connected to there."""
-        return {c.endpoint: c.name for c in self._connections.values() if c.is_established}
 
     def is_connected(self, name: str) -> bool:
         return name in self._control
@@ -219,6 +226,7 @@ class Links:
         Raises:
             FatalError, StartError: From the kernel: this node must stop.
         """
+        ended = []
         for event in events:
             connection = self._connections.get(event.connection)
             if type(event) is FrameReceived:
@@ -229,6 +237,8 @@ class Links:
                     self._receive_on_connection(connection, event.frame, now)
             elif type(event) is HandshakeFailed:
                 self._handshake_failed(event, now)
+            elif type(event) is RouteEnded:
+                ended.append(event.route)
             elif connection is not None:
                 connection.is_up = type(event) is ConnectionUp
                 if connection.is_up:
@@ -236,6 +246,11 @@ class Links:
                     self._start_over(connection, now)
                 else:
                     self._lost(connection)
+        for route in ended:  # last: the frames of a route may come after the report of its end
+            kernel = cast(MemberListener, self._kernel)
+            if kernel.can_reach(route):
+                self._responder.drop(route)
+                kernel.client_gone(route, ())
 
     def _receive_on_route(self, route: bytes, frame: bytes, now: int) -> None:
         if self._is_anyone_quarantined and self._misbehaviour.is_quarantined(route.hex(), now):
@@ -330,7 +345,7 @@ class Links:
         was_established = connection.is_established
         connection.is_established = True
         connection.established_ms = now
-        connection.name = peer.node
+        connection.name = self.names[connection.endpoint] = peer.node
         self.problems.pop(peer.node, None)
         self.problems.pop(connection.endpoint, None)
         if connection.lane == Lane.BULK:

@@ -5,21 +5,21 @@ A local query names the log index that must be applied first. If it can wait (`Q
 there is something to tell, and after `WAIT_MS` in any case: then the application asks again. So a watch is a chain of
 queries, each from where the last one ended. A member keeps nothing of it but the present query.
 
-`LocalClient` is the application's side, `LocalService` the member's. A member has both. Each keeps equal queries together:
+`LocalClient` is the client's side, `LocalService` the member's. Each keeps equal queries together:
 a thousand tasks that watch one key cost one query and one answer.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 from typing import Final
 
 from coordlib.config import Tuning
 from coordlib.errors import CoordError, NoQuorum, Overloaded
 from coordlib.machine import Machine, commands
 from coordlib.machine.commands import KeyRange, Topics
-from coordlib.node.effects import Effects, Source
+from coordlib.node.effects import Effects
 from coordlib.node.ordered_log import OrderedLog
 from coordlib.node.request import Interruption, Request
 from coordlib.wire.messages import LocalQuery, LocalReply
@@ -48,12 +48,11 @@ class LocalClient:
     """
     The local queries of this process's application.
 
-    It asks one member and stays with it: a follower if it can, and not the same in each process. If that member cannot
-    tell, is silent or gone, it asks all open queries of another one.
+    It asks one member and stays with it: that of its own host, or else a follower, and not the same in each process. If
+    that member cannot tell, is silent or gone, it asks all open queries of another one.
 
     Args:
         out: Takes the requests that have ended.
-        members: That can be reached. A member gives itself: "".
         choice: A random number.
 
     Attributes:
@@ -63,15 +62,15 @@ class LocalClient:
         next_ms: When `tick` must be called at the latest.
     """
 
-    def __init__(self, out: Effects, tuning: Tuning, members: Iterable[str] = (), choice: int = 0) -> None:
+    def __init__(self, out: Effects, tuning: Tuning, choice: int = 0) -> None:
         self.outgoing: list[LocalQuery] = []
         self.next_ms = _NEVER
         self._out = out
         self._pending_max = tuning.requests_pending_max
         self.pending_count = 0
-        self._members = list(members)
-        self.member = self._members[0] if self._members else None
-        self._leader = ""
+        self._members: list[str] = []
+        self.member: str | None = None
+        self._leader = self._nearest = ""
         self._choice = choice
         self._number = 0
         self._asked: dict[int, _Asked] = {}
@@ -127,14 +126,18 @@ class LocalClient:
 
     # -- the member that is asked
 
-    def choose(self, members: Collection[str], leader: str, now: int) -> None:
-        """Note which members can be reached, and who leads."""
+    def choose(self, members: Collection[str], leader: str, nearest: str, now: int) -> None:
+        """Note which members can be reached, who leads, and which member is on this host."""
         has_more = len(members) > len(self._members)
-        self._members, self._leader = list(members), leader
-        if self.member not in members:
+        is_nearest_new = nearest in members and (nearest not in self._members or nearest != self._nearest)
+        self._members, self._leader, self._nearest = list(members), leader, nearest
+        if is_nearest_new:
+            self.member = nearest
+            self.ask_again(now)
+        elif self.member not in members:
             self.member = None
             self._leave(now)
-        elif has_more and self.member == leader:
+        elif has_more and self.member == leader != nearest:
             self._leave(now)
 
     def _leave(self, now: int) -> bool:
@@ -187,7 +190,7 @@ class _Waiting:
     def __init__(self, question: tuple[int, bytes], until_ms: int) -> None:
         self.question = question
         self.until_ms = until_ms
-        self.askers: dict[tuple[Source, int], None] = {}
+        self.askers: dict[tuple[bytes, int], None] = {}
         self.topics: Topics = {}
 
 
@@ -198,13 +201,13 @@ class LocalService:
     It answers every query within `WAIT_MS`. So it soon forgets those of a client that is gone.
 
     Attributes:
-        replies: By source. The sender removes them. One without a body says that this member cannot tell: it has not
+        replies: By route. The sender removes them. One without a body says that this member cannot tell: it has not
             applied the index that the query names, or knows no leader who could have news.
         next_ms: When `tick` must be called at the latest.
     """
 
     def __init__(self, tuning: Tuning, log: OrderedLog, machine: Machine) -> None:
-        self.replies: dict[Source, list[LocalReply]] = {}
+        self.replies: dict[bytes, list[LocalReply]] = {}
         self.next_ms = _NEVER
         self._waits_max = tuning.local_waits_max
         self._log = log
@@ -213,13 +216,8 @@ class LocalService:
         self._by_topic: dict[object, dict[_Waiting, KeyRange | None]] = {}
         self._askers_count = 0
         self._asked_until_ms = 0
-        self._stays_current = False
 
-    def stay_current(self) -> None:
-        """Hear of commits at once from now on: threads of this process read the state without asking."""
-        self._stays_current = self._log.wants_commits = True
-
-    def ask(self, source: Source, query: LocalQuery, now: int) -> None:
+    def ask(self, source: bytes, query: LocalQuery, now: int) -> None:
         """Take a query. It is answered now or later."""
         question = query[1:]
         waiting = self._waiting.get(question)
@@ -316,7 +314,7 @@ class LocalService:
             self.next_ms = self._asked_until_ms
         else:
             self.next_ms = _NEVER
-            self._log.wants_commits = self._stays_current
+            self._log.wants_commits = False
 
     def _end(self, waiting: _Waiting, reply: bytes) -> None:
         self._take_out(waiting)
@@ -325,5 +323,5 @@ class LocalService:
         for source, number in waiting.askers:
             self._reply(source, number, reply)
 
-    def _reply(self, source: Source, number: int, reply: bytes) -> None:
+    def _reply(self, source: bytes, number: int, reply: bytes) -> None:
         self.replies.setdefault(source, []).append(LocalReply(number, reply))

@@ -5,30 +5,56 @@ from __future__ import annotations
 import logging
 import queue
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from coordlib.errors import StorageFailed
 from coordlib.node.effects import SaveStates
-from coordlib.storage.eventual import EventualFile
 
-__all__ = ["Saver", "SavingThread"]
+__all__ = ["MapsStore", "MemoryMaps", "SavingThread"]
 
 log = logging.getLogger("coordlib")
 
 
-class Saver(Protocol):
-    """Stores one batch after the other. The node gives it the next one when the last one has ended."""
+_State = tuple[bytes, bytes, int, bytes]
 
-    def begin(self, batch: SaveStates, ended: Callable[[bool], None]) -> None:
-        """Store it in the background, then call `ended`, in any thread, with whether it is durable."""
+
+class MapsStore(Protocol):
+    """Keeps eventual maps. See `storage.eventual.EventualFile`."""
+
+    def load(self) -> tuple[list[_State], bytes]: ...
+
+    def write(self, states: Iterable[_State], gone: Iterable[tuple[bytes, bytes]], notes: bytes) -> None: ...
+
+    def close(self) -> None: ...
+
+
+class MemoryMaps:
+    """A `MapsStore` for a member without a disk. It outlives a restart of the member in the same process."""
+
+    def __init__(self) -> None:
+        self._states: dict[tuple[bytes, bytes], _State] = {}
+        self._notes = b""
+
+    def load(self) -> tuple[list[_State], bytes]:
+        return sorted(self._states.values(), key=lambda state: state[2]), self._notes
+
+    def write(self, states: Iterable[_State], gone: Iterable[tuple[bytes, bytes]], notes: bytes) -> None:
+        for place in gone:
+            self._states.pop(place, None)
+        self._states.update((state[:2], state) for state in states)
+        self._notes = notes
+
+    def close(self) -> None:
+        pass
 
 
 class SavingThread:
-    """Args: file: Its `load` was called."""
+    """Stores one batch after the other. The node gives it the next one when the last one has ended."""
 
-    def __init__(self, file: EventualFile, name: str) -> None:
+    def __init__(self, file: MapsStore, name: str) -> None:
         self._file = file
+        self.load = file.load
         self._name = name
         self._batches: queue.SimpleQueue[tuple[SaveStates, Callable[[bool], None]] | None] = (
             queue.SimpleQueue()
@@ -37,6 +63,7 @@ class SavingThread:
         self._has_failed = False
 
     def begin(self, batch: SaveStates, ended: Callable[[bool], None]) -> None:
+        """Store a batch in the background. Then call `ended`, in any thread, with whether it is durable."""
         if self._thread is None:
             self._thread = threading.Thread(
                 target=self._work, name=f"coordlib-{self._name}-saving", daemon=True
@@ -61,10 +88,12 @@ class SavingThread:
         self._has_failed = False
         return True
 
-    def finish(self, batch: SaveStates, timeout_seconds: float) -> None:
+    def finish(self, batch: SaveStates | None, timeout_seconds: float) -> None:
         """Store the last batch, after those that were begun, and close the file."""
-        done = threading.Event()
-        self.begin(batch, lambda _: done.set())
+        if batch is not None:
+            self.begin(batch, lambda _: None)
         self._batches.put(None)
-        if done.wait(timeout_seconds):
+        if self._thread is not None:
+            self._thread.join(timeout_seconds)
+        if self._thread is None or not self._thread.is_alive():
             self._file.close()

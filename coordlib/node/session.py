@@ -1,6 +1,6 @@
 """The application's side of a session: sends requests, matches replies, keeps the session alive. Sans-I/O.
 
-One `SessionClient` serves one process, a member or a client. It numbers the commands and keeps each request until it is
+One `SessionClient` serves one client. It numbers the commands and keeps each request until it is
 answered. After a change of leader it sends a command again under the same (session, sequence). It counts the session's
 life down from *before* each keep-alive was sent.
 
@@ -89,7 +89,7 @@ class SessionClient:
         self.leader = ""
         self._pending: dict[int, Request] = {}
         self._queue: deque[Request] = deque()
-        # A random start: a reply for an earlier run of this member must not match a request of this run.
+        # A random start: a reply for an earlier run of this client must not match a request of this run.
         self._request_id = int.from_bytes(random_bytes(4), "big")
         self.has_outgoing = False  # whether `flush` may have something to send
         self._keep_alives: dict[int, int] = {}  # request id -> when it was sent
@@ -109,6 +109,7 @@ class SessionClient:
         # Log indexes, and times before which everything had been committed at lower ones.
         self.marks: deque[tuple[int, int]] = deque()
         self.fresh_ms: int | None = None
+        self.leader_indexes: deque[int] = deque(maxlen=2)  # that the leader had applied at its last answers
         self._reset_sequences()
         self.completed: list[Request] = []
         self.changes: list[tuple[SessionView, SessionState]] = []
@@ -437,6 +438,7 @@ class SessionClient:
     # -- how old the state is that this process reads ------------------------------------------------------
 
     def _mark(self, index: int, sent_ms: int) -> None:
+        self.leader_indexes.append(index)
         if len(self.marks) < MARKS_MAX:
             self.marks.append((index, sent_ms))
 

@@ -24,6 +24,7 @@ __all__ = [
     "PosixFileSystem",
     "PosixLock",
     "check_mode",
+    "describe_holder",
     "replace_file",
 ]
 
@@ -216,7 +217,7 @@ class PosixLock:
     The lock of a directory, by its descriptor. A program that is given the descriptor has the lock, too.
     A forked child closes it.
 
-    With `is_kept` it is never released: it lasts as long as this process.
+    While it `is_kept`, nothing releases it.
     """
 
     __slots__ = ("__weakref__", "_fd", "is_kept")
@@ -341,7 +342,7 @@ class PosixFileSystem:
             return self._held
         lock = PosixLock(os.open(path, os.O_RDWR | os.O_CREAT, 0o600))
         if not system.try_lock(lock.fileno()):
-            holder = _describe_holder(os.pread(lock.fileno(), 256, 0))
+            holder = describe_holder(os.pread(lock.fileno(), 256, 0))
             lock.hand_over()
             raise DirectoryLocked(holder)
         lock.sign()
@@ -349,10 +350,6 @@ class PosixFileSystem:
 
     def mark_failed(self, directory: str, reason: str) -> None:
         _failed_directories[os.path.realpath(directory)] = reason
-        if self._held is not None:
-            self._held.is_kept = (
-                True  # otherwise another process of the host would open the directory at once
-            )
 
     def failure_of(self, directory: str) -> str | None:
         return _failed_directories.get(os.path.realpath(directory))
@@ -365,7 +362,7 @@ def _boot_id() -> str:
         return "unknown"
 
 
-def _describe_holder(content: bytes) -> str:
+def describe_holder(content: bytes) -> str:
     words = content.decode("ascii", "replace").split()
     fields = dict(zip(words[::2], words[1::2], strict=False))
     pid = fields.get("pid", "")

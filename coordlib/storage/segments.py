@@ -202,7 +202,7 @@ class SegmentStorage:
             recovered = self._recover()
         except OSError as exc:  # while reading; `_fail` has translated errors of writes
             self._release()
-            raise self._translate(exc) from exc
+            raise _translate(self._directory, exc) from exc
         except BaseException:
             self._release()
             raise
@@ -217,13 +217,7 @@ class SegmentStorage:
         except DirectoryLocked as exc:
             raise StartError(f"{directory} is in use: {exc}", path=directory) from exc
         except OSError as exc:
-            if exc.errno in (*_FULL_ERRNOS, errno.EIO):
-                raise self._translate(exc) from exc
-            raise StartError(
-                f"{directory} cannot be used ({exc.strerror or exc}): data_dir must be a directory "
-                "that this user can write to",
-                path=directory,
-            ) from exc
+            raise directory_error(directory, exc) from exc
 
     def _recover(self) -> Recovered:
         fs, directory = self._fs, self._directory
@@ -616,7 +610,7 @@ class SegmentStorage:
         try:
             file = self._fs.open(path)
         except OSError as exc:
-            raise self._translate(exc) from exc
+            raise _translate(self._directory, exc) from exc
         self._snapshot_files[key] = file
 
         def on_close() -> None:
@@ -628,7 +622,7 @@ class SegmentStorage:
             del self._snapshot_files[key]
             file.close()
             if isinstance(exc, OSError):
-                raise self._translate(exc) from exc
+                raise _translate(self._directory, exc) from exc
             raise
 
     def compact(self, group: int, index: int) -> None:
@@ -692,18 +686,8 @@ class SegmentStorage:
         assert refusal is not None
         raise type(refusal)(refusal.message, **refusal.details) from refusal
 
-    def _translate(self, exc: OSError) -> StorageFailed:
-        if exc.errno in _FULL_ERRNOS:
-            return StorageFull(
-                f"{self._directory}: the disk is full; free space, then restart", path=self._directory
-            )
-        return StorageFailed(
-            f"{self._directory}: {exc.strerror or exc}; check the disk, then restart the process",
-            path=self._directory,
-        )
-
     def _fail(self, exc: OSError) -> NoReturn:
-        failure = self._translate(exc)
+        failure = _translate(self._directory, exc)
         self._refusal = failure
         self._fs.mark_failed(self._directory, failure.message)
         raise failure from exc
@@ -757,3 +741,19 @@ class SegmentStorage:
             "bytes": sum(segment.end for segment in self._segments) + self._position,
             "groups": len(self._groups),
         }
+
+
+def directory_error(directory: str, exc: OSError) -> StartError | StorageFailed:
+    """Why a member's directory cannot be made or locked."""
+    if exc.errno in (*_FULL_ERRNOS, errno.EIO):
+        return _translate(directory, exc)
+    return StartError(
+        f"{directory} cannot be used ({exc.strerror or exc}): data_dir must be a directory that this user can write to",
+        path=directory,
+    )
+
+
+def _translate(directory: str, exc: OSError) -> StorageFailed:
+    if exc.errno in _FULL_ERRNOS:
+        return StorageFull(f"{directory}: the disk is full; free space", path=directory)
+    return StorageFailed(f"{directory}: {exc.strerror or exc}; check the disk", path=directory)

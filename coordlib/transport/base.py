@@ -26,6 +26,7 @@ __all__ = [
     "FrameReceived",
     "HandshakeFailed",
     "Lane",
+    "RouteEnded",
     "Transport",
     "TransportEvent",
     "TransportSettings",
@@ -59,6 +60,13 @@ class ConnectionDown(NamedTuple):
     connection: int
 
 
+class RouteEnded(NamedTuple):
+    """The connection of a route was lost. If a transport cannot tell, the next `reply` shows it."""
+
+    connection: int  # always 0
+    route: bytes
+
+
 class HandshakeFailed(NamedTuple):
     """
     A handshake failed, or its host name has no address. So no frame could be exchanged.
@@ -73,7 +81,7 @@ class HandshakeFailed(NamedTuple):
     reason: str
 
 
-TransportEvent: TypeAlias = FrameReceived | ConnectionUp | ConnectionDown | HandshakeFailed
+TransportEvent: TypeAlias = FrameReceived | ConnectionUp | ConnectionDown | RouteEnded | HandshakeFailed
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -19,6 +19,7 @@ __all__ = [
     "NOTICE_ID",
     "Announce",
     "CallStatus",
+    "ClientInfo",
     "ClientMessage",
     "EventsChunk",
     "Form",
@@ -27,6 +28,7 @@ __all__ = [
     "LeaderInfo",
     "LocalQuery",
     "LocalReply",
+    "LogLine",
     "MemberStatus",
     "NodeMessage",
     "Refusal",
@@ -39,6 +41,7 @@ __all__ = [
     "ServiceCall",
     "ServiceReply",
     "Serving",
+    "SessionsEnded",
     "SnapshotAck",
     "SnapshotChunk",
     "StatusQuery",
@@ -119,6 +122,29 @@ class LeaderInfo(NamedTuple):
     leader: str  # "": unknown
     endpoints: tuple[tuple[str, str], ...]  # (node id, endpoint) of every member
     cluster_uuid: bytes  # empty: the sender is not in a cluster yet
+
+
+class ClientInfo(NamedTuple):
+    """A client's answer to a LeaderInfo. It is sent again for each new session."""
+
+    cluster_uuid: bytes
+    session: int  # 0: it has none
+    process: str  # that owns the session, as `system.identify_process` names it; "": unknown
+    wants_log: bool  # the receiver is the member of this client's host
+
+
+class SessionsEnded(NamedTuple):
+    """From a member to the leader: it has proof that the processes of these sessions have ended."""
+
+    sessions: tuple[int, ...]
+
+
+class LogLine(NamedTuple):
+    """A log record of a member's process, for the `logging` of one application on its host."""
+
+    level: int
+    text: str
+    fields: bytes  # CBOR map: the attributes that `extra` gave the record
 
 
 class Announce(NamedTuple):
@@ -295,6 +321,9 @@ NodeMessage: TypeAlias = (
     | LocalReply
     | GossipQuery
     | GossipReply
+    | ClientInfo
+    | SessionsEnded
+    | LogLine
 )
 ClientMessage: TypeAlias = (
     Requests
@@ -310,4 +339,6 @@ ClientMessage: TypeAlias = (
     | LocalReply
     | GossipQuery
     | GossipReply
+    | ClientInfo
+    | LogLine
 )

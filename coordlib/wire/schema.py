@@ -40,6 +40,7 @@ from coordlib.raft.messages import (
 from coordlib.wire.faults import MalformedMessage
 from coordlib.wire.messages import (
     Announce,
+    ClientInfo,
     EventsChunk,
     Form,
     GossipQuery,
@@ -47,6 +48,7 @@ from coordlib.wire.messages import (
     LeaderInfo,
     LocalQuery,
     LocalReply,
+    LogLine,
     MemberStatus,
     NodeMessage,
     Refusal,
@@ -56,6 +58,7 @@ from coordlib.wire.messages import (
     ServiceCall,
     ServiceReply,
     Serving,
+    SessionsEnded,
     SnapshotAck,
     SnapshotChunk,
     StatusQuery,
@@ -111,6 +114,9 @@ KINDS: dict[type[Any], int] = {
     GossipQuery: 25,
     GossipReply: 26,
     EventsChunk: 27,
+    ClientInfo: 28,
+    SessionsEnded: 29,
+    LogLine: 30,
     Roster: 60,
 }
 
@@ -137,6 +143,11 @@ LIMITS: dict[tuple[str, str], int] = {
     ("LeaderInfo", "endpoints"): _MEMBERS_MAX,
     ("LeaderInfo", "endpoints[]"): 1024,
     ("LeaderInfo", "cluster_uuid"): 64,
+    ("ClientInfo", "cluster_uuid"): 64,
+    ("ClientInfo", "process"): 255,
+    ("SessionsEnded", "sessions"): 16_384,
+    ("LogLine", "text"): 64 * _KIB,
+    ("LogLine", "fields"): 64 * _KIB,
     ("Announce", "cluster_uuid"): 64,
     ("Announce", "disk_id"): 64,
     ("Announce", "members_digest"): 64,

@@ -47,6 +47,7 @@ from coordlib.transport.base import (
     FrameReceived,
     HandshakeFailed,
     Lane,
+    RouteEnded,
     TransportEvent,
     TransportSettings,
 )
@@ -846,7 +847,8 @@ class ZmqTransport:
         if raw is not None:
             address = raw.address
             self._raw_connections.pop(raw.inode, None)
-            self._routes.pop(raw.route, None)
+            if self._routes.pop(raw.route, None) is not None:
+                events.append(RouteEnded(0, raw.route))
             if reason is None and raw.successes_before == self._successes:
                 # No handshake succeeded during its lifetime, so its own failed. libzmq reports no failure if
                 # the peer's first bytes were not ZMTP at all.

@@ -16,86 +16,64 @@ from typing import Any, Final
 
 from coordlib.config import EtcdAddress, MemberSettings
 from coordlib.errors import ConfigError, StartError
-from coordlib.eventual.replica import Replica
-from coordlib.node.driver import Driver, MemberDriver
 from coordlib.node.effects import LogEvent
 from coordlib.node.etcd.client import EtcdClient
 from coordlib.node.etcd.kernel import EtcdKernel
 from coordlib.node.etcd.requests import EtcdReply
-from coordlib.node.links import Links
+from coordlib.node.kernel import MemberKernel
+from coordlib.node.member_driver import ServerDriver
 from coordlib.transport.base import Transport
-from coordlib.wire.channel import ChannelIdentity
 
 __all__ = ["EtcdDriver", "own_host"]
 
 _ANY_HOST: Final = re.compile(r"(?<=^tcp://)(0\.0\.0\.0|\[::\]|\*)(?=:)")
 
 
-class EtcdDriver(Driver):
+class EtcdDriver(ServerDriver):
     """Runs one member. It chooses the name and the endpoint that the settings leave open."""
 
-    _reconnect_ms_max = MemberDriver._reconnect_ms_max
-
-    def __init__(self, settings: MemberSettings) -> None:
+    def __init__(self, settings: MemberSettings, also_bind: str | None = None) -> None:
         gevent = sys.modules.get("gevent.monkey")
         if gevent is not None and gevent.is_module_patched("threading"):
             # All greenlets would see the event loop of the client. Django's ORM, for one, then refuses to work.
             raise ConfigError(
-                "a member with its log in etcd cannot run under gevent. Run `coordlib serve`, and use coordlib.connect() here"
+                "a member with its log in etcd cannot run on a thread under gevent: remove isolation='thread'"
             )
-        super().__init__(settings.node or _new_name(socket.gethostname()), settings)
-        self._settings = settings
+        super().__init__(settings.node or _new_name(socket.gethostname()), settings, also_bind)
         self._address = EtcdAddress.parse(settings.log, settings.cluster)
         self._client: EtcdClient | None = None
         self._replies: deque[tuple[int, EtcdReply]] = deque()
 
-    @property
-    def replica(self) -> Replica:
-        """The first use waits for the maps from etcd. If etcd does not answer, they begin empty, as those of a client do."""
-        if not self._has_replica:
-            self._wake_or_begin()
-            self._started.wait(self._settings.timing.request_timeout_ms / 1000)
-        return super().replica
-
     def _open(self) -> None:
         transport = self._open_transport()
         endpoint = self._listen(transport)
-        settings = replace(self._settings, node=self._name, members={self._name: endpoint})
+        settings = replace(self._settings, node=self.name, members={self.name: endpoint})
         self._client = EtcdClient(self._address)
-        now = self.clock()
         kernel = EtcdKernel(
-            settings, keys=self._keys, replica=self._replica, random_bytes=os.urandom, now=now
+            settings,
+            keys=self._keys,
+            replica=self.replica,
+            random_bytes=os.urandom,
+            watch_process=self._processes.watch,
+            now=self.clock(),
         )
-        incarnation = int.from_bytes(os.urandom(8), "big") >> 1
-        identity = ChannelIdentity(settings.cluster, settings.node, incarnation, True, kernel.run_id)
-        self._links = Links(transport, self._keys, identity, kernel, random_bytes=os.urandom)
-        kernel.wire_status = self._wire_status
-        kernel.open_session(now)
-        self._kernel = kernel
-        self._log(
-            [
-                LogEvent(
-                    logging.INFO,
-                    "node.started",
-                    f"node started at {endpoint}, with the log {self._address}",
-                    {},
-                )
-            ]
-        )
+        self._serve(kernel, kernel.run_id)
+        text = f"node started at {endpoint}, with the log {self._address}"
+        self._log([LogEvent(logging.INFO, "node.started", text, {})])
 
     def _listen(self, transport: Transport) -> str:
         """Returns the endpoint for the other members."""
-        told = self._settings.members.get(self._name)
+        told = self._settings.members.get(self.name)
         where = self._settings.bind or told or f"tcp://{own_host(self._address)}:0"
         try:
             bound = transport.bind(where)
         except StartError as error:
             if not where.startswith("tcp://") or getattr(error.__cause__, "errno", 0) != errno.EADDRINUSE:
                 raise
-            # All workers of a server have the same settings.
+            # For example, two containers with the same settings share the network of their host.
             told, bound = None, transport.bind(f"{where.rpartition(':')[0]}:0")
             if self._settings.node:
-                self._name = _new_name(self._settings.node)
+                self.name = _new_name(self._settings.node)
             text = f"another process listens at {where}, so this one is a further member, at {bound}"
             self._log([LogEvent(logging.WARNING, "node.port-taken", text, {})])
         return told or _ANY_HOST.sub(lambda _: own_host(self._address), bound)
@@ -105,23 +83,17 @@ class EtcdDriver(Driver):
         self._replies.append((number, reply))
         self._wake()
 
-    def _carry_out(self, kernel: EtcdKernel, now: int) -> None:
+    def _carry_out(self, kernel: MemberKernel, now: int) -> None:
         links, client = self._links, self._client
-        assert links is not None and client is not None
+        assert links is not None and client is not None and isinstance(kernel, EtcdKernel)
         while self._replies:
             kernel.log.replied(*self._replies.popleft())
         while (out := kernel.collect(now)) is not None:
-            redirects, out.links = out.links, {}
-            for name, redirect in redirects.items():
-                try:
-                    links.redirect(name, redirect)
-                except ConfigError as error:
-                    links.problems[name] = f"cannot connect to member {name!r}: {error}"
+            self._redirect(kernel, links)
             self._send(out, links)
-            self._deliver(out)
-            replies, out.client_sends = out.client_sends, {}
-            for route, messages in replies.items():
-                links.reply(route, messages)
+            self._reply(kernel, links)
+            events, out.events = out.events, []
+            self._log(events)
         for number, request in kernel.log.take_requests():
             client.send(request, partial(self._replied, number))
 

@@ -64,6 +64,7 @@ class EtcdKernel(MemberKernel):
         keys: ClusterKeys,
         replica: Replica,
         random_bytes: Callable[[int], bytes],
+        watch_process: Callable[[str], bool],
         now: int,
         limits: Limits | None = None,
         on_applied: AppliedListener | None = None,
@@ -86,6 +87,7 @@ class EtcdKernel(MemberKernel):
             replica=replica,
             random_bytes=random_bytes,
             random_ticks=min,
+            watch_process=watch_process,
             now=now,
             group=settings.group,
             on_applied=on_applied,
@@ -117,7 +119,6 @@ class EtcdKernel(MemberKernel):
     def _met(self, name: str) -> None:
         self._link_up(name)
         if name == self.log.leader:
-            self.session.leader_changed(name, self._now)
             self._tell_status(self._now)
 
     def stranger_messages(self, name: str, route: bytes, messages: Sequence[tuple[int, Any]]) -> None:

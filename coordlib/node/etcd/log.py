@@ -403,6 +403,11 @@ class EtcdLog:
         if CLUSTER not in found:
             if known or found:
                 yield from self._close_gen("its keys were deleted", b"")
+            if self._settings.is_restart:
+                raise StorageCorrupt(
+                    "this member's cluster was deleted from etcd, and an automatic restart forms no new one. To begin with "
+                    "an empty cluster, restart the application"
+                )
             first = (Put(CLUSTER, keyring.first(keyring.random_bytes(16))), Put(TAIL, Position().encode()))
             self._look_ms = 0
             if (yield Txn((Equals(CLUSTER, b""), Equals(CLOSED, b"")), first)).is_done:

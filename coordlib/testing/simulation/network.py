@@ -317,9 +317,6 @@ class SimulatedTransport:
 
     # -- the rest of the contract
 
-    def after_fork_in_child(self) -> None:
-        """Do nothing: simulated processes do not fork."""
-
     def counters(self) -> dict[str, int]:
         return {}
 

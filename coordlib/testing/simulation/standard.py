@@ -60,9 +60,11 @@ def _refuse(what: str, instead: str) -> NoReturn:
 _time, _time_ns = time.time, time.time_ns
 _monotonic, _monotonic_ns = time.monotonic, time.monotonic_ns
 _perf_counter, _perf_counter_ns = time.perf_counter, time.perf_counter_ns
-_clock_gettime, _clock_gettime_ns = time.clock_gettime, time.clock_gettime_ns
+_clock_gettime: Any = getattr(time, "clock_gettime", None)  # Windows has none of the three
+_clock_gettime_ns: Any = getattr(time, "clock_gettime_ns", None)
+_fork: Any = getattr(os, "fork", None)
 _sleep = time.sleep
-WALL_CLOCKS: Final = {time.CLOCK_REALTIME}
+WALL_CLOCKS: Final = {getattr(time, "CLOCK_REALTIME", None)}
 OWN_CLOCKS: Final = {
     getattr(time, name)
     for name in ("CLOCK_MONOTONIC", "CLOCK_MONOTONIC_RAW", "CLOCK_BOOTTIME")
@@ -254,9 +256,6 @@ def _refused_driver(self: Driver) -> None:
     _driver_start(self)
 
 
-_fork = os.fork
-
-
 def _refused_fork() -> int:
     if _host() is not None:
         _refuse("fork() in a simulated application", "Start a client for each worker instead.")
@@ -324,7 +323,7 @@ class Standard:
             raise UsageError(
                 "another simulation is running; leave it first, because simulations cannot be nested"
             )
-        replacements = {id(original): (original, replacement) for original, replacement in FUNCTIONS}
+        replacements = {id(old): (old, new) for old, new in FUNCTIONS if old is not None}
         for module_name, module in list(sys.modules.items()):
             names = getattr(module, "__dict__", None)
             if names is None or module_name in UNTOUCHED:

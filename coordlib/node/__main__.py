@@ -1,0 +1,11 @@
+"""The program of a member's process. `supervisor` starts it; its arguments only tell `ps` what it is. See `server.main`."""
+
+import os
+
+if __name__ == "__main__":
+    # So it is no child of the application, which may wait for all its children, or count their exits as those of workers.
+    if os.fork():
+        os._exit(0)
+    from coordlib.node.server import main
+
+    main()
