@@ -1,7 +1,7 @@
 """Run application code in a simulated cluster: the normal handles, with faults, in virtual time, from one seed.
 
 An application is a function with a started `Cluster` (`def`) or `AsyncCluster` (`async def`) as its argument. It runs in
-a process of the simulated world, uses that process's clock, and ends with it. Only the layers below the handles are
+a client process of the simulated world, uses that process's clock, and ends with it. Only the layers below the handles are
 simulated: `coordlib.api` is the production code.
 """
 
@@ -10,10 +10,9 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-import os
 from collections import Counter
-from collections.abc import Callable, Iterable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Any, Final, Self
@@ -22,16 +21,16 @@ from coordlib.api.async_cluster import AsyncCluster
 from coordlib.api.cluster import Cluster
 from coordlib.api.cluster_node import ClusterNode
 from coordlib.config import Timing
-from coordlib.errors import ClusterClosed, ConfigError, UsageError
+from coordlib.errors import ClusterClosed, ConfigError, CoordError, UsageError
 from coordlib.machine.maps import Maps
 from coordlib.node.calls import CallHandler
-from coordlib.node.effects import Effects, InboundCall
+from coordlib.node.effects import InboundCall
 from coordlib.node.request import Request, SessionListener, SessionView, wake_all
 from coordlib.testing.simulation.choices import Choices
 from coordlib.testing.simulation.fault_kinds import FAULT_KINDS, draw_faults
 from coordlib.testing.simulation.faults import FaultInjector
 from coordlib.testing.simulation.loop import SimulatedEventLoop
-from coordlib.testing.simulation.processes import Process
+from coordlib.testing.simulation.processes import ClientProcess, Process
 from coordlib.testing.simulation.standard import Standard
 from coordlib.testing.simulation.surroundings import ClockProfile, DiskProfile, NetworkProfile
 from coordlib.testing.simulation.threads import Scheduler, Stalled
@@ -62,6 +61,10 @@ def _kinds(faults: str | Iterable[str]) -> list[str]:
     return [kind for kind in FAULT_KINDS if kind in wanted]
 
 
+def _status(process: Process) -> dict[str, Any]:
+    return {**process.kernel.status(process.clock()), "wire": dict(process._links.counters)}
+
+
 class SimulationFailed(AssertionError):
     """An application or the simulation failed. The message has the seed and the time."""
 
@@ -90,7 +93,7 @@ class Application:
     def __repr__(self) -> str:
         return f"<Application {self.name}, {'done' if self.is_done else f'started {self.starts} times'}>"
 
-    def _begin(self, process: Process) -> None:
+    def _begin(self, process: ClientProcess) -> None:
         self._current_run = run = _Run(self._simulation, self, process)
         process.guest = run
         self._simulation._scheduler.spawn(run, run.main)
@@ -99,13 +102,12 @@ class Application:
 class SimulatedDriver:
     """A simulated process, as the threads and the handle of its application use it."""
 
-    def __init__(self, scheduler: Scheduler, process: Process) -> None:
-        self.pid = os.getpid()
-        self.name = process.name
+    def __init__(self, scheduler: Scheduler, process: ClientProcess) -> None:
+        self.name = process.host
+        self.start_error: CoordError | None = None
         self.replica = process.replica
         self._scheduler = scheduler
         self._process = process
-        self._listeners: list[SessionListener] = []
         self.has_left = False  # the code has closed the node, and continues without it
         self._is_ending = False
 
@@ -133,15 +135,12 @@ class SimulatedDriver:
 
     # -- for its process
 
-    def deliver(self, effects: Effects) -> None:
+    @contextmanager
+    def visited(self) -> Iterator[None]:
         scheduler = self._scheduler
         before, scheduler.callback_host = scheduler.callback_host, self
         try:
-            for view, state in effects.changes:
-                for listener in self._listeners:
-                    listener(view, state)
-            # Wake waiting operations here, because background operations continue at once.
-            wake_all(effects.completed)
+            yield
         finally:
             scheduler.callback_host = before
 
@@ -170,11 +169,23 @@ class SimulatedDriver:
             self._scheduler.wait(POLL_SECONDS)
             process.wake()
         self.has_left = True
-        self.deliver(kernel.fail(ClusterClosed("the node is closed")))
+        process._deliver(kernel.fail(ClusterClosed("the node is closed")))
         process.end()
+        for member in self._members():  # it stops with its last handle
+            member.leave()
+            while member.is_up:
+                self._scheduler.wait(POLL_SECONDS)
+                member.wake()
+
+    def _members(self) -> list[Process]:
+        """The member of this host, if one runs."""
+        process = self._process
+        return [
+            other for other in process.world.on_host(process.host) if other is not process and other.is_up
+        ]
 
     def add_listener(self, listener: SessionListener) -> None:
-        self._listeners.append(listener)
+        self._process.add_listener(listener)
 
     @property
     def view(self) -> SessionView:
@@ -188,19 +199,7 @@ class SimulatedDriver:
         wake_all([request])
 
     def set_call_handler(self, handler: CallHandler | None) -> None:
-        if handler is None:
-            self._process.set_call_handler(None)
-            return
-        scheduler = self._scheduler
-
-        def visited(inbound: InboundCall) -> None:
-            before, scheduler.callback_host = scheduler.callback_host, self
-            try:
-                handler(inbound)
-            finally:
-                scheduler.callback_host = before
-
-        self._process.set_call_handler(visited)
+        self._process.set_call_handler(handler)
 
     def answer(self, inbound: InboundCall, status: int, body: bytes) -> None:
         self._process.answer(inbound, status, body)
@@ -211,7 +210,7 @@ class SimulatedDriver:
 
     @property
     def shard_count(self) -> int:
-        return getattr(self._process, "shard_count", 1)
+        return self._process.shard_count
 
     @property
     def maps(self) -> Maps:
@@ -222,19 +221,21 @@ class SimulatedDriver:
         return self._process.fresh_ms
 
     def stats(self) -> dict[str, Any]:
-        process = self._process
-        return {**process.kernel.status(process.clock()), "wire": dict(process._links.counters)}
+        own = _status(self._process)
+        if self._process.host == self._process.name:
+            return own
+        return {**next(map(_status, self._members()), {}), "client": own}
 
     def make_node(self, **more: Any) -> ClusterNode:
-        node = ClusterNode(lambda: self, self._process.request_timeout_ms, journal_directory=None, **more)
-        node._forget_exit = lambda: None  # otherwise `atexit` would keep the whole world in memory
+        node = ClusterNode(lambda _: self, self._process.request_timeout_ms, journal_directory=None, **more)
+        node._runtime.forget_exit = lambda: None  # otherwise `atexit` would keep the whole world in memory
         return node
 
 
 class _Run(SimulatedDriver):
     """One run of an application, from the start to the end of its process."""
 
-    def __init__(self, simulation: Simulation, application: Application, process: Process) -> None:
+    def __init__(self, simulation: Simulation, application: Application, process: ClientProcess) -> None:
         super().__init__(simulation._scheduler, process)
         self._simulation = simulation
         self._application = application
@@ -352,7 +353,7 @@ class Simulation:
         self._injector = FaultInjector(world, drawn if kinds else (), self._restarted)
         self._injector_ended = world.on_end
         world.on_end = self._restart_later
-        self._ended_by_caller: set[str] = set()
+        self._is_ended_by_caller = False
         self._standard = Standard()
         self._surroundings = ExitStack()
         self._is_entered = False
@@ -425,7 +426,7 @@ class Simulation:
         restart_on: tuple[type[BaseException], ...] = (),
     ) -> Application:
         """
-        Run `main(cluster, *arguments)` in the process `name`: that of a member (n1, ...), otherwise a new client.
+        Run `main(cluster, *arguments)` in a new process on the host `name`: that of a member (n1, ...), otherwise a new one.
 
         For an `async def`, the cluster is a started `AsyncCluster`, otherwise a started `Cluster`. After a crash and a
         restart of the process, `main` is called again with a new cluster, unless it had returned. Objects that several
@@ -436,22 +437,20 @@ class Simulation:
                 Any other exception fails the simulation.
 
         Raises:
-            UsageError: The process already runs an application, or is down, or the simulation has not started.
+            UsageError: The host already runs an application, or is down, or the simulation has not started.
         """
         self._check_entered()
         if name in self.applications:
             raise UsageError(f"{name!r} already runs an application; use threads or tasks in it")
-        if name not in self.world.processes:
-            self._start_client(name)
-        process = self.world.processes[name]
-        if not process.is_up:
+        if name in self.world.processes and not self.is_up(name):
             raise UsageError(f"{name!r} is down: restart it first")
         application = self.applications[name] = Application(self, name, main, arguments, tuple(restart_on))
-        application._begin(process)
+        application._begin(self._start_client(name))
         return application
 
-    def _start_client(self, name: str) -> Process:
-        return self.world.start_client(name)
+    def _start_client(self, name: str) -> ClientProcess:
+        world = self.world
+        return world.application(name) if name in world.members else world.start_client(name)
 
     # -- time
 
@@ -526,45 +525,46 @@ class Simulation:
         return tuple(self.world.members)
 
     def is_up(self, name: str) -> bool:
-        return self._process(name).is_up
+        """Whether all processes of a host run: its member and its application, as far as it has them."""
+        return all(process.is_up for process in self._processes(name))
 
-    def _process(self, name: str) -> Process:
-        process = self.world.processes.get(name)
-        if process is None:
-            raise UsageError(f"no such process: {name!r}; there are {', '.join(self.world.processes)}")
-        return process
+    def _processes(self, name: str) -> list[Process]:
+        hosts = dict.fromkeys(process.host for process in self.world.processes.values())
+        if name not in hosts:
+            raise UsageError(f"no such process: {name!r}; there are {', '.join(hosts)}")
+        return self.world.on_host(name)
 
     def crash(self, name: str) -> None:
         """
-        End a process like a power failure. Unsynced data on its disk is kept, lost or torn.
+        End the processes of a host like a power failure. Unsynced data on its disk is kept, lost or torn.
 
-        Its application runs no more code, not even a `finally` or `except` block. The process stays down until `restart` or
+        Its application runs no more code, not even a `finally` or `except` block. The host stays down until `restart` or
         `heal`.
         """
-        self._end_process(name, lambda process: process.crash())
+        self._end(self._processes(name), lambda process: process.crash())
 
     def kill(self, name: str) -> None:
-        """End a process like `kill -9`: all written data stays. The rest is as for `crash`."""
-        self._end_process(name, lambda process: process.kill())
+        """End the processes of a host like `kill -9`: all written data stays. The rest is as for `crash`."""
+        self._end(self._processes(name), lambda process: process.kill())
 
-    def _end_process(self, name: str, end: Callable[[Process], None]) -> None:
-        process = self._process(name)
-        self._ended_by_caller.add(name)
+    def _end(self, processes: list[Process], end: Callable[[Process], None]) -> None:
+        self._is_ended_by_caller = True
         try:
-            end(process)
+            for process in processes:
+                end(process)
         finally:
-            self._ended_by_caller.discard(name)
+            self._is_ended_by_caller = False
 
     def restart(self, name: str) -> None:
         """
-        Start a process that is down, and its application from the beginning.
+        Start the processes of a host that are down. An application starts from the beginning.
 
         A member stays down if its disk prevents the start.
 
         Raises:
-            UsageError: The process is running.
+            UsageError: They all run.
         """
-        if self._process(name).is_up:
+        if self.is_up(name):
             raise UsageError(f"{name!r} is running: crash it first")
         application = self.applications.get(name)
         if application is not None and application._current_run is not None:
@@ -572,26 +572,28 @@ class Simulation:
         self._start_again(name)
 
     def _start_again(self, name: str) -> None:
-        if self._process(name).is_up:
-            return
-        world = self.world
-        process = world.try_start_member(name) if name in world.members else self._start_client(name)
-        if process is not None:
-            self._restarted(process)
+        if name in self.world.members and not self.world.member(name).is_up:
+            self.world.try_start_member(name)
+        self._start_application_again(name)
+
+    def _start_application_again(self, name: str) -> None:
+        process = self._processes(name)[-1]
+        if isinstance(process, ClientProcess) and not process.is_up:
+            self._restarted(self._start_client(name))
 
     def _restarted(self, process: Process) -> None:
-        application = self.applications.get(process.name)
-        if application is None or application.is_done:
+        application = self.applications.get(process.host)
+        if application is None or application.is_done or not isinstance(process, ClientProcess):
             return
         if application._current_run is None or not application._current_run.has_left:
             application._begin(process)
 
     def _restart_later(self, process: Process) -> None:
         """Restart a process after its end by a fault. A client keeps its name."""
-        name = process.name
+        name = process.host
         application = self.applications.get(name)
         run = application._current_run if application is not None else None
-        if name in self._ended_by_caller or (run is not None and run.has_left):
+        if self._is_ended_by_caller or (run is not None and run.has_left):
             return
         if name not in self.world.members:
             back_ms = self.world.choices.stream("clients' restarts").randint(50, RESTART_MS_MAX)
@@ -599,28 +601,30 @@ class Simulation:
         elif self._injector_ended is not None:
             self._injector_ended(process)
 
-    def _restart_soon(self, process: Process) -> None:
-        self.kill(process.name)
-        self.world.after(RESTART_MS, self._start_again, process.name)
+    def _restart_soon(self, process: ClientProcess) -> None:
+        self._end([process], lambda process: process.kill())
+        self.world.after(RESTART_MS, self._start_application_again, process.host)
 
     def pause(self, name: str) -> None:
-        """Stop a process like SIGSTOP: the node and the application. The clocks continue."""
-        self._process(name).pause()
+        """Stop the processes of a host like SIGSTOP: the member and the application. The clocks continue."""
+        for process in self._processes(name):
+            process.pause()
 
     def resume(self, name: str) -> None:
-        """Continue a paused process."""
-        self._process(name).resume()
+        """Continue the paused processes of a host."""
+        for process in self._processes(name):
+            process.resume()
 
     def cut(self, source: str, to: str, *, one_way: bool = False) -> None:
-        """Block messages from one process to another and, unless `one_way`, also in the other direction."""
-        self._process(source), self._process(to)
+        """Block messages from one host to another and, unless `one_way`, also in the other direction."""
+        self._processes(source), self._processes(to)
         self.world.cut(source, to)
         if not one_way:
             self.world.cut(to, source)
 
     def isolate(self, name: str) -> None:
-        """Cut a process off from all others."""
-        self._process(name)
+        """Cut a host off from all others."""
+        self._processes(name)
         self.world.isolate(name)
 
     def heal(self) -> None:

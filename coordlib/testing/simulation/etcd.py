@@ -243,8 +243,9 @@ class EtcdProcess(MemberProcess):
         self.kernel = self._kernel = EtcdKernel(
             settings,
             keys=etcd.keys,
-            replica=self._replica,
+            replica=self.replica,
             random_bytes=self.chance.randbytes,
+            watch_process=self._processes.watch,
             now=self.clock(),
             limits=world.limits,
             on_applied=self._applied,
@@ -252,11 +253,9 @@ class EtcdProcess(MemberProcess):
         self._storage = MemoryStorage(node_id=name, cluster_name=CLUSTER, new_disk_id=self.kernel.run_id)
         self._disk = DiskAgent(self._storage, 0)
         self.transport.bind(settings.endpoint)
-        self._links = self._make_links(True, self.kernel.run_id)
+        self._links = self._make_links(self.kernel, CLUSTER, self.kernel.run_id)
         if self.observer is not None:
             self.observer.started(self, None)
-        self.kernel.open_session(self.clock())
-        self._replica.wake = self.wake
         self.wake()
 
     @property

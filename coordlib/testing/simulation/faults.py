@@ -158,9 +158,14 @@ class FaultInjector:
         if back_ms is None:
             back_ms = self._chance.randint(50, RESTART_MS_MAX)
         if not isinstance(process, MemberProcess):
-            self._clients_gone += 1
-            self._later(back_ms, self._replace_client)
+            if process.host == name:
+                self._clients_gone += 1
+                self._later(back_ms, self._replace_client)
+            else:
+                self._later(back_ms, self._restart_application, process.host)
             return
+        if process.has_lost_power:
+            self._back_ms.update((other.name, back_ms) for other in world.on_host(name) if other.is_up)
         kind = self._pending_faults.pop(name, "")
         if process.fatal is not None and kind:
             self.applied[kind] += 1
@@ -188,6 +193,11 @@ class FaultInjector:
             self._client_serial += 1
             name = f"c{self._client_serial}"
         self._on_restart(world.start_client(name, list(world.members.values())))
+
+    def _restart_application(self, host: str) -> None:
+        for process in self.world.on_host(host)[1:]:
+            if not process.is_up and host not in self.gone:
+                self._on_restart(self.world.application(host))
 
     def _restart(self, name: str) -> None:
         world = self.world
@@ -276,6 +286,7 @@ class FaultInjector:
         for name in world.members:
             world.expect(name)
             self._restart(name)
+            self._restart_application(name)
         for _ in range(self._clients_gone):
             self._replace_client()
 

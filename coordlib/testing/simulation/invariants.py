@@ -178,7 +178,7 @@ class Invariants:
     ) -> None:
         self._marks = marks
         self.are_clocks_bounded = are_clocks_bounded
-        self._processes: dict[str, Observed] = {}
+        self._clients: dict[str, Observed] = {}
         self._configurations = Configurations(
             members, marks, lambda index: self.committed[index].term if index in self.committed else 0
         )
@@ -471,9 +471,9 @@ class Invariants:
     def turned(self, process: Observed, now_ms: int) -> None:
         """Check a process after a turn, also if it ended with a crash."""
         name = process.name
-        self._processes[name] = process
         life = self._lives.get(name)
         if life is None:
+            self._clients[name] = process
             return
         window = now_ms // ROUNDS_WITHIN_MS
         if window != life.window:
@@ -645,7 +645,7 @@ class Invariants:
 
     def _check_beliefs(self, index: int, expired: set[int]) -> None:
         """Check that no process still relies on an expired session. Only an observer can compare the clocks."""
-        for process in self._processes.values():
+        for process in self._clients.values():
             if not process.is_up:
                 continue
             view, clock = process._kernel.session.view, process.clock()

@@ -5,7 +5,8 @@ wire. Frames of one wire arrive in order. When the wire breaks, its frames are l
 receiver read an old socket after a new one. Copies, replays and damage happen below the encryption, which must
 detect them.
 
-`Network` decides when events happen, and which processes cannot reach each other (`Network.blocked`).
+`Network` decides when events happen, and which processes cannot reach each other (`Network.blocked`). In a cut or a hold, the
+name of a member stands for its host: the member and its application.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import heapq
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
+from itertools import product
 from typing import Any, Final, Protocol
 from zlib import crc32
 
@@ -37,7 +39,7 @@ from coordlib.transport.base import ConnectionDown, ConnectionUp, FrameReceived,
 from coordlib.wire.channel import ChannelIdentity, Initiator
 from coordlib.wire.keys import ClusterKeys, generate_secret
 
-__all__ = ["Host", "Link", "Network", "SimulatedTransport", "Wire"]
+__all__ = ["Host", "Link", "Network", "SimulatedTransport", "Wire", "application_name"]
 
 RECORDED_MAX: Final = 256
 """Frames to keep for replays, for each pair of processes in each direction."""
@@ -56,6 +58,11 @@ Pair = tuple[str, str]
 """Names of two processes: from, to."""
 
 _frame_received = tuple.__new__  # like `FrameReceived(...)`, but faster: used for every frame
+
+
+def application_name(host: str) -> str:
+    """Return the name of the process of the application on a member's host."""
+    return f"{host}-app"
 
 
 class Host(Protocol):
@@ -485,39 +492,49 @@ class Network:
 
     # -- cuts and holds ----------------------------------------------------------------------------------------------
 
+    def on_host(self, name: str) -> list[Any]:
+        """Return the latest processes of a host, whether they run or not. A member comes first."""
+        return [self.processes[each] for each in self._names_on(name) if each in self.processes]
+
+    def _names_on(self, name: str) -> tuple[str, ...]:
+        return (name, application_name(name)) if name in self.members else (name,)
+
+    def _of_processes(self, pairs: Iterable[Pair]) -> list[Pair]:
+        return [pair for one, other in pairs for pair in product(self._names_on(one), self._names_on(other))]
+
     def is_apart(self, one: str, other: str) -> bool:
         """Whether the two processes cannot connect to each other."""
         return (one, other) in self.blocked or (other, one) in self.blocked
 
     def cut(self, source: str, to: str) -> None:
-        """Block messages from one process to the other. Their connections end after some time."""
+        """Block messages from one host to the other. Their connections end after some time."""
         self.cut_all([(source, to)])
 
-    def cut_all(self, pairs: Iterable[Pair]) -> None:
+    def cut_all(self, pairs: Iterable[Pair], *, spares_applications: bool = False) -> None:
         """Cut several pairs. A pair that is cut twice must be restored twice."""
-        self.cuts.update(pairs)
+        self.cuts.update(pairs if spares_applications else self._of_processes(pairs))
         self.blocked.update(self.cuts)
         self.after(KEEPALIVE_MS, self._reset_cut_links)
 
-    def mend_all(self, pairs: Iterable[Pair]) -> None:
+    def mend_all(self, pairs: Iterable[Pair], *, spares_applications: bool = False) -> None:
         """Undo one cut of each pair."""
-        self._undo(self.cuts, pairs)
+        self._undo(self.cuts, pairs if spares_applications else self._of_processes(pairs))
 
     def hold_all(self, pairs: Iterable[Pair]) -> None:
         """Hold messages back. Nothing is lost, and the connections stay open."""
-        self.holds.update(pairs)
+        self.holds.update(self._of_processes(pairs))
         self.blocked.update(self.holds)
 
     def release_all(self, pairs: Iterable[Pair]) -> None:
         """Undo one hold of each pair. Held messages arrive at once."""
-        self._undo(self.holds, pairs)
+        self._undo(self.holds, self._of_processes(pairs))
 
     def isolate(self, name: str) -> None:
         self.cut_all(self.pairs_around(name))
 
     def pairs_around(self, name: str) -> list[Pair]:
-        """Return all pairs with this process, in both directions."""
-        others = [other for other in self.processes if other != name]
+        """Return all pairs with this host, in both directions."""
+        others = [other for other, process in self.processes.items() if name != other == process.host]
         return [(name, other) for other in others] + [(other, name) for other in others]
 
     def heal(self) -> None:

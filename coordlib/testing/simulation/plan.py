@@ -347,7 +347,6 @@ def _draw_tunings(chance: Stream, *, is_padded: bool) -> tuple[Tuning, ...]:
         Tuning(
             **_draw_small(chance, SMALL_SIZES),
             priority=chance.choice((0, 1, 1, 1, 2)),
-            follower_reads=chance.random() < 0.3,
             snapshot_entries=snapshot_entries,
             entries_retained=chance.choice((0, 5, 50, 2_000)),
             # A large state in tiny chunks would take too long.

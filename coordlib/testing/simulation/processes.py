@@ -1,6 +1,9 @@
 """The processes of a simulated cluster: members and clients, each a production kernel with its driver's code.
 
 A process gets its clock, disk and network from the world. The world also decides when things happen.
+
+Applications run only in clients. A member's host may have one of them, `MemberProcess.application`. Every other client has a
+host of its own.
 """
 
 from __future__ import annotations
@@ -9,7 +12,7 @@ import math
 from asyncio import CancelledError
 from collections import OrderedDict, deque
 from collections.abc import Callable, Generator, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache, partial
 from hashlib import sha256
 from operator import itemgetter
@@ -23,11 +26,12 @@ from coordlib.machine.effects import Applied
 from coordlib.node.client import ClientKernel
 from coordlib.node.client_driver import ClientDriver
 from coordlib.node.disk import DiskAgent
-from coordlib.node.driver import Driver, MemberDriver
+from coordlib.node.driver import Driver
 from coordlib.node.effects import Effects, LogEvent, SaveStates
 from coordlib.node.gossip import SavedMaps
 from coordlib.node.kernel import MemberKernel
 from coordlib.node.links import Links
+from coordlib.node.member_driver import WATCH_MS, MemberDriver
 from coordlib.node.request import (
     FOREVER_MS,
     Do,
@@ -39,7 +43,6 @@ from coordlib.node.request import (
     SessionListener,
     Success,
     Together,
-    wake_all,
 )
 from coordlib.raft import RawNode
 from coordlib.raft.messages import Entry, SnapshotMeta
@@ -48,7 +51,7 @@ from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow, SimulatedFileSystem
 from coordlib.testing.simulation.choices import Stream
 from coordlib.testing.simulation.invariants import Impostor, WatchedCore
-from coordlib.testing.simulation.network import Network, SimulatedTransport
+from coordlib.testing.simulation.network import Network, SimulatedTransport, application_name
 from coordlib.testing.simulation.plain import CLUSTER, PlainLinks
 from coordlib.wire.channel import ChannelIdentity
 from coordlib.wire.keys import ClusterKeys, generate_secret
@@ -63,6 +66,7 @@ __all__ = [
     "Operation",
     "Process",
     "SimulatedProcess",
+    "application_on",
     "cluster_keys",
 ]
 
@@ -85,7 +89,7 @@ class Operation:
 
     def __init__(
         self,
-        process: SimulatedProcess,
+        process: ClientProcess,
         generator: Generator[Any, Any, Any],
         done: Callable[[], None] | None,
     ):
@@ -235,19 +239,15 @@ class ImpatientNode(NamedTuple):
 class Guest(Protocol):
     """The code of an application in a simulated process, on its own threads (application.py)."""
 
-    def deliver(self, effects: Effects) -> None:
-        """Take ended requests, and changes of the session."""
+    def visited(self) -> AbstractContextManager[None]:
+        """The node thread calls the application's callbacks within this."""
 
     def resumed(self) -> None:
         """The process continues after a pause."""
 
 
-class SimulatedProcess(Driver):
-    """
-    A node with its clock and its transport. Its turns are those of the real driver's loop.
-
-    It is a `coordlib.api.base.Node`, so the operations of locks, maps, ids, ... run on it.
-    """
+class SimulatedProcess(Driver[Any]):
+    """A node with its clock and its transport. Its turns are those of the real driver's loop."""
 
     world: Network
     name: str
@@ -262,7 +262,7 @@ class SimulatedProcess(Driver):
         self.chance = chance = world.choices.stream(f"process:{name}:{self.start_number}")
         self.world = world
         self.observer = world.observer
-        self.name = self._name = name
+        self.name = self.host = name
         self.is_up = True
         self.is_paused = False
         self.is_crashed_within = False  # whether it crashed between two effects of a turn
@@ -279,13 +279,7 @@ class SimulatedProcess(Driver):
         self.wall_rate = 1000
         self.slow_ms_max = 0  # the longest turn, without system calls
         self.write_slow_ms = 0  # the extra time of each durable write
-        self._submitted: deque[Request] = deque()
-        self._questions: deque[Callable[[], None]] = deque()
-        self.kept_locks: OrderedDict[Any, Any] = OrderedDict()
-        self.is_worker = False
-        callbacks = GrantCallbacks()
-        self.grant_ended = callbacks.ended
-        self._listeners: list[SessionListener] = [callbacks.session_changed]
+        self._questions = deque()
         self._is_ready = False  # whether it has a turn at this moment
         self._due = 0  # its next turn is not later
         self._timer_at = -1  # when the world calls `_on_timer`; -1: never
@@ -293,24 +287,19 @@ class SimulatedProcess(Driver):
         self._stopped_at = 0  # the beginning of the pause
         self._late_ms = 0  # the length of the last pause, for the next turn
         self.turned_at_ms = self.turn_clock_ms = 0  # its last turn, in world time and by its own clock
-        self.operations: dict[Operation, None] = {}
-        self.sequential_maps: set[bytes] = set()
         self.timing, self.tuning, self.reads_by_lease = world.timing, world.tuning, world.reads_by_lease
         if len(world.timings) > 1 or len(world.tunings) > 1:
             self.timing, self.tuning = chance.choice(world.timings), chance.choice(world.tunings)
             self.reads_by_lease &= chance.random() >= QUORUM_SHARE
-        self.request_timeout_ms = self.timing.request_timeout_ms
         self._transport = self.transport = SimulatedTransport(world, self)
         self.incarnation = chance.getrandbits(62)
-        self._has_replica = True
-        self._replica = Replica(
+        self.replica = Replica(
             self.incarnation,
             HybridClock(self.clock, self.wall_clock()),
             nullcontext(),
             size_bytes_max=self.tuning.eventual_size_bytes_max,
         )
         self.events: list[LogEvent] = []
-        self.guest: Guest | None = None  # the application's code, if there is any
 
     def clock(self) -> int:
         """The time of this process's monotonic clock."""
@@ -333,44 +322,20 @@ class SimulatedProcess(Driver):
         self.wall_offset += now * self.wall_rate // 1000 - now * rate // 1000
         self.wall_rate = rate
 
-    # For observers and tests.
-
-    @property
-    def raft(self) -> Any:
-        """The consensus core; None while the member belongs to no cluster."""
-        return getattr(self._kernel.log, "raft", None)
-
-    @property
-    def is_leader(self) -> bool:
-        return bool(self._kernel.log.is_leader)
-
-    @property
-    def machine(self) -> Any:
-        return self._kernel.group.machine
-
-    @property
-    def service(self) -> Any:
-        return self._kernel.group.service
-
-    @property
-    def transfers(self) -> int:
-        """The number of snapshots that are being sent to followers."""
-        return len(self._kernel.raft_log._senders.transfers)
-
     def _world_time(self, clock_ms: int) -> int:
         return -(-(clock_ms - self.offset) * 1000 // self.rate)
 
-    def _make_links(self, is_member: bool, disk_id: bytes) -> Links:
-        identity = ChannelIdentity(CLUSTER, self.name, self.incarnation, is_member, disk_id)
+    def _make_links(self, kernel: Any, cluster: str, disk_id: bytes = b"") -> Links:
+        identity = ChannelIdentity(cluster, self.host, self.incarnation, bool(disk_id), disk_id)
         make = Links if self.world.is_sealed else PlainLinks
         links = make(
             self.transport,
             cluster_keys(),
             identity,
-            self._kernel,
+            kernel,
             random_bytes=self.chance.randbytes,
         )
-        if self.observer is not None and is_member:
+        if self.observer is not None and disk_id:
             links.on_send = partial(self.observer.sending, self)
         return links
 
@@ -411,21 +376,12 @@ class SimulatedProcess(Driver):
             self.wake()
 
     def leave(self, patience_ms: int = 3000) -> None:
-        """Close the node as `Cluster.close` does: end the session, and hand over the leadership."""
+        """Close the node cleanly. A client ends its session, and a member hands over the leadership."""
         if self.is_up and not self._is_closing:
             self._is_closing = True
             now = self.clock()
             self._kernel.begin_close(now, now + patience_ms)
             self.wake()
-
-    def submit(self, request: Request) -> None:
-        self._submitted.append(request)
-        self.wake()
-
-    def start_operation(
-        self, generator: Generator[Any, Any, Any], done: Callable[[], None] | None = None
-    ) -> Operation:
-        return Operation(self, generator, done)
 
     def take_turn(self) -> None:
         """One turn of `Driver._loop`."""
@@ -466,7 +422,6 @@ class SimulatedProcess(Driver):
     def _failed(self, error: CoordError) -> None:
         self.fatal = error
         self.world.note_error(self.name, error)
-        self._deliver(self._kernel.fail(error))
         self.kill()
 
     def _observe_turn(self) -> None:
@@ -476,19 +431,6 @@ class SimulatedProcess(Driver):
 
     def _log(self, events: list[LogEvent]) -> None:
         self.events += events
-
-    def _deliver(self, effects: Effects) -> None:
-        self.events += effects.events
-        if self.guest is not None:
-            self.guest.deliver(effects)
-        else:
-            for view, state in effects.changes:
-                for listener in self._listeners:
-                    listener(view, state)
-            wake_all(effects.completed)
-        if effects.calls:
-            self._deliver_calls(effects.calls)
-        effects.completed, effects.changes, effects.events, effects.calls = [], [], [], []
 
     def pause(self) -> None:
         """Pause the process, as SIGSTOP does. Its input waits."""
@@ -504,8 +446,6 @@ class SimulatedProcess(Driver):
         self._late_ms = self.world.now - self._stopped_at
         self.wake()
         self.world.let_through()
-        if self.guest is not None:
-            self.guest.resumed()
 
     def end(self, *, is_silent: bool = False) -> None:
         """End at once. With `is_silent`, the other ends of its connections do not notice."""
@@ -513,11 +453,12 @@ class SimulatedProcess(Driver):
             return
         self.is_up = False
         self.transport.close(is_silent=is_silent)
-        for operation in list(self.operations):
-            operation.abandon()
-        self.operations.clear()
+        self._abandon()
         if self.world.on_end is not None:
             self.world.on_end(self)
+
+    def _abandon(self) -> None:
+        """The process has ended. Drop its unfinished work."""
 
     def crash(self) -> None:
         self.end(is_silent=True)
@@ -578,6 +519,30 @@ class _SlowWriter:
             process.observer.snapshot_written(process, self._index, self._digest.digest())
 
 
+class _ProcessWatcher:
+    """A `system.ProcessWatcher` that sees the application of a simulated host."""
+
+    def __init__(self, world: Network, host: str) -> None:
+        self._world = world
+        self._name = application_name(host)
+        self._watched: dict[str, ClientProcess] = {}
+
+    def __len__(self) -> int:
+        return len(self._watched)
+
+    def watch(self, identity: str) -> bool:
+        process = self._world.processes.get(self._name)
+        if process is not None and process.is_up and process.identity == identity:
+            self._watched[identity] = process
+        return identity in self._watched
+
+    def ended(self) -> list[str]:
+        ended = [identity for identity, process in self._watched.items() if not process.is_up]
+        for identity in ended:
+            del self._watched[identity]
+        return ended
+
+
 class MemberProcess(SimulatedProcess, MemberDriver):
     """A member. Its disk survives it. The code of the real driver carries out its effects."""
 
@@ -619,10 +584,11 @@ class MemberProcess(SimulatedProcess, MemberDriver):
             recovered=recovered.groups.get(world.group),
             snapshot=self._disk.read_snapshot(),
             events=storage.events(world.group),
-            replica=self._replica,
+            replica=self.replica,
             saved_maps=self._load_maps(),
             random_bytes=chance.randbytes,
             random_ticks=chance.randint,
+            watch_process=self._processes.watch,
             now=self.clock(),
             reads_by_lease=self.reads_by_lease,
             group=world.group,
@@ -632,15 +598,49 @@ class MemberProcess(SimulatedProcess, MemberDriver):
         )
         self.kernel: MemberKernel = self._kernel
         self.transport.bind(world.members[name])
-        self._links = self._make_links(True, recovered.identity.disk_id)
+        self._links = self._make_links(self.kernel, CLUSTER, recovered.identity.disk_id)
         self._redirect(self.kernel, self._links)
         if self.observer is not None:
             self.observer.started(self, recovered.groups.get(world.group), is_damaged=is_damaged)
             if not is_impostor:
                 self.observer.identified(self, recovered.identity)
-        self._kernel.open_session(self.clock())
-        self._replica.wake = self.wake  # not before: the start may fail
         self.wake()
+
+    def _begin(self, world: Network, name: str) -> None:
+        super()._begin(world, name)
+        self.has_lost_power = False
+        self._processes: Any = _ProcessWatcher(world, name)
+        self._next_watch_ms = 0
+        self._log_lines = deque()
+
+    @property
+    def application(self) -> ClientProcess:
+        """The application on this member's host. If none runs, this starts one."""
+        return application_on(self.world, self.name)
+
+    # For observers and tests.
+
+    @property
+    def raft(self) -> Any:
+        """The consensus core; None while the member belongs to no cluster."""
+        return getattr(self._kernel.log, "raft", None)
+
+    @property
+    def is_leader(self) -> bool:
+        return bool(self._kernel.log.is_leader)
+
+    @property
+    def machine(self) -> Any:
+        return self._kernel.group.machine
+
+    @property
+    def service(self) -> Any:
+        return self._kernel.group.service
+
+    @property
+    def transfers(self) -> int:
+        """The number of snapshots that are being sent to followers."""
+        return len(self._kernel.raft_log._senders.transfers)
 
     def _load_maps(self) -> SavedMaps:
         states = [(*place, *saved) for place, saved in self.fs.maps.items()]
@@ -673,40 +673,112 @@ class MemberProcess(SimulatedProcess, MemberDriver):
         self.fs.crash_at = self.fs.effects + chance.randint(0, effects)
 
     def crash(self) -> None:
-        """The machine loses power. Unsynced data is kept, lost or torn."""
+        """The host loses power, so its application ends too. Unsynced data is kept, lost or torn."""
         if self.is_up:
             # The disk first: observers of the end may read it.
             self.fs.crash(self.world.choices.stream(f"crash:{self.name}:{self.start_number}"))
+            self.has_lost_power = True
             super().crash()
+            for process in self.world.on_host(self.name):
+                process.crash()
 
     def kill(self) -> None:
-        """End the process, as kill -9 does. Written data is kept."""
+        """End the member, as kill -9 does. Written data is kept, and the application of its host goes on."""
         if self.is_up:
             self.fs.kill()
             super().kill()
 
 
 class ClientProcess(SimulatedProcess, ClientDriver):
-    """A client that knows the addresses of some members."""
+    """
+    A client that knows the addresses of some members.
 
-    def __init__(self, world: Network, name: str, endpoints: Sequence[str], group: int | None = 0) -> None:
+    It is a `coordlib.api.base.Node`, so the operations of locks, maps, ids, ... run on it.
+
+    Args:
+        host: The member on whose host it runs; "": it has a host of its own. The cluster knows it by the name of its host.
+    """
+
+    def __init__(
+        self, world: Network, name: str, endpoints: Sequence[str], group: int | None = 0, *, host: str = ""
+    ) -> None:
         self._begin(world, name)
+        self.host = host or name
         self._kernel = ClientKernel(
-            name=name,
+            name=self.host,
             timing=self.timing,
             tuning=self.tuning,
-            replica=self._replica,
+            replica=self.replica,
             random_bytes=self.chance.randbytes,
             now=self.clock(),
             group=group,
+            process=self.identity,
         )
         self.kernel: ClientKernel = self._kernel
-        self._links = self._make_links(False, b"")
+        self._links = self._make_links(self.kernel, CLUSTER)
         for endpoint in endpoints:
             self._links.connect(endpoint)
-        self._kernel.open_session(self.clock())
-        self._replica.wake = self.wake  # not before: the start may fail
+        self.kernel.set_nearest(host, self.clock())
+        self.kernel.open_session(self.clock())
+        self.replica.wake = self.wake
         self.wake()
+
+    def _begin(self, world: Network, name: str) -> None:
+        super()._begin(world, name)
+        self.identity = f"{name} {self.start_number}"  # as `system.identify_process`
+        self.supervisor = None  # the world starts the members
+        self._members = {}
+        self._submitted = deque()
+        self.kept_locks: OrderedDict[Any, Any] = OrderedDict()
+        self.is_worker = False
+        callbacks = GrantCallbacks()
+        self.grant_ended = callbacks.ended
+        self._listeners: list[SessionListener] = [callbacks.session_changed]
+        self.operations: dict[Operation, None] = {}
+        self.sequential_maps: set[bytes] = set()
+        self.request_timeout_ms = self.timing.request_timeout_ms
+        self.guest: Guest | None = None  # the application's code, if there is any
+
+    def submit(self, request: Request) -> None:
+        self._submitted.append(request)
+        self.wake()
+
+    def start_operation(
+        self, generator: Generator[Any, Any, Any], done: Callable[[], None] | None = None
+    ) -> Operation:
+        return Operation(self, generator, done)
+
+    def _deliver(self, out: Effects) -> None:
+        with nullcontext() if self.guest is None else self.guest.visited():
+            super()._deliver(out)
+
+    def _failed(self, error: CoordError) -> None:
+        self.fatal = error
+        self._deliver(self.kernel.fail(error))
+        super()._failed(error)
+
+    def resume(self) -> None:
+        was_paused = self.is_paused and self.is_up
+        super().resume()
+        if was_paused and self.guest is not None:
+            self.guest.resumed()
+
+    def _abandon(self) -> None:
+        for operation in list(self.operations):
+            operation.abandon()
+        self.operations.clear()
+        if self.host != self.name:
+            self.world.after(WATCH_MS, self.world.processes[self.host].wake)  # its next look at the latest
+
+
+def application_on(world: Network, host: str) -> ClientProcess:
+    """Return the application on the host of a member. If none runs, start one."""
+    name = application_name(host)
+    process: ClientProcess | None = world.processes.get(name)
+    if process is None or not process.is_up:
+        endpoints = list(world.members.values())
+        process = world.processes[name] = ClientProcess(world, name, endpoints, world.group, host=host)
+    return process
 
 
 Process = MemberProcess | ClientProcess

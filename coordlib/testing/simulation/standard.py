@@ -244,16 +244,16 @@ def _refused_popen(self: Any, *arguments: Any, **more: Any) -> None:
     _popen_init(self, *arguments, **more)
 
 
-_driver_start = Driver.start
+_driver_begin = Driver.begin
 
 
-def _refused_driver(self: Driver) -> None:
+def _refused_driver(self: Driver[Any]) -> None:
     if _host() is not None:
         _refuse(
             "a real node in a simulated application",
             "Use the cluster that the application received. For another process, start another application with sim.start().",
         )
-    _driver_start(self)
+    _driver_begin(self)
 
 
 def _refused_fork() -> int:
@@ -286,7 +286,7 @@ METHODS: Final[list[tuple[Any, str, Callable[..., Any]]]] = [
     (threading.Thread, "is_alive", _thread_is_alive),
     (socket.socket, "__init__", _refused_socket),
     (subprocess.Popen, "__init__", _refused_popen),
-    (Driver, "start", _refused_driver),
+    (Driver, "begin", _refused_driver),
 ]
 # Modules that keep the originals: those of the interpreter, and those that need both versions.
 UNTOUCHED: Final = frozenset(

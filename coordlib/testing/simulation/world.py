@@ -16,7 +16,7 @@ from coordlib.errors import CoordError
 from coordlib.testing.disk import CrashNow
 from coordlib.testing.simulation.etcd import EtcdProcess, SimulatedEtcd
 from coordlib.testing.simulation.network import Network
-from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
+from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process, application_on
 from coordlib.testing.simulation.surroundings import ClockProfile, DiskProfile, NetworkProfile
 
 __all__ = ["ClockProfile", "DiskProfile", "NetworkProfile", "World"]
@@ -90,6 +90,10 @@ class World(Network):
         self.processes[name] = process
         return process
 
+    def application(self, host: str) -> ClientProcess:
+        """The application on the host of a member. If none runs, this starts one."""
+        return application_on(self, host)
+
     def member(self, name: str) -> MemberProcess:
         process = self.processes[name]
         assert isinstance(process, MemberProcess)
@@ -107,4 +111,5 @@ class World(Network):
 
     @property
     def up_clients(self) -> list[ClientProcess]:
+        """All running clients, also the applications on the hosts of members."""
         return [p for p in self.processes.values() if isinstance(p, ClientProcess) and p.is_up]
