@@ -46,7 +46,7 @@ def test_a_client_counts_with_the_drift_it_was_given(given: dict[str, float], pe
     """Its sessions are as careful as those of the members."""
     client = coordlib.connect(ENDPOINT, cluster="shop", secret=SECRET, **given)  # type: ignore[arg-type]  # one setting
     make_driver = client._node._make_driver
-    driver = make_driver()
+    driver = make_driver(True)
     assert isinstance(driver, ClientDriver)
     assert driver._settings.timing.drift_percent == percent
 

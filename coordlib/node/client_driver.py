@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from coordlib import cbor, system
 from coordlib.config import ClientSettings
@@ -18,10 +18,8 @@ from coordlib.node.driver import SIGNAL_LATENCY_SECONDS, Driver, Flag, log, mono
 from coordlib.node.effects import Effects, InboundCall
 from coordlib.node.links import Links
 from coordlib.node.request import Request, SessionListener, SessionState, SessionView, wake_all
+from coordlib.node.supervisor import Supervisor
 from coordlib.wire.messages import CallStatus
-
-if TYPE_CHECKING:
-    from coordlib.node.supervisor import Supervisor
 
 __all__ = ["ClientDriver"]
 
@@ -271,16 +269,17 @@ class ClientDriver(Driver[ClientKernel]):
     def _why_no_quorum(self) -> list[str]:
         links, kernel = self._links, self._kernel
         assert links is not None and kernel is not None
-        if links.problems:
-            reasons = list(links.problems.values())
-        elif kernel.connected:
-            reasons = [
+        reasons = list(links.problems.values())
+        if kernel.connected:
+            reasons.append(
                 f"connected to {', '.join(kernel.connected)}, but they have no leader: see `coordlib status`"
-            ]
-        elif kernel.mismatches:
-            reasons = []
-        else:
-            reasons = [f"nobody answers at {endpoint}" for endpoint in self._settings.endpoints]
+            )
+        if not links.problems and not kernel.mismatches:
+            names = {endpoint: name for name, endpoint in self._members.items()}
+            for endpoint in dict.fromkeys((*self._settings.endpoints, *names)):
+                name = links.names.get(endpoint) or names.get(endpoint)
+                if name not in kernel.connected:
+                    reasons.append(f"nobody answers at {endpoint}" + (f" (member {name!r})" if name else ""))
         if self.supervisor is not None and self.leader_of_member is None:
             reasons.append(self._why_no_member())
         return ["no contact to a leader", *kernel.mismatches.values(), *reasons]

@@ -23,7 +23,7 @@ import subprocess
 import sys
 import sysconfig
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Final
 
@@ -296,7 +296,7 @@ class _Process:
             # -P and PYTHONPATH: it finds the modules that the application finds, and no others.
             process = subprocess.Popen(
                 [_interpreter(), "-P", "-m", "coordlib.node", title],
-                env={**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
+                env={**os.environ, "PYTHONPATH": os.pathsep.join(_module_paths())},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.PIPE,
@@ -335,6 +335,12 @@ class _Process:
 
     def close(self) -> None:
         self._pipe.close()
+
+
+def _module_paths() -> Iterator[str]:
+    for path in sys.path:
+        with contextlib.suppress(OSError):  # it is relative, and the working directory was removed
+            yield os.path.abspath(path)
 
 
 def _interpreter() -> str:

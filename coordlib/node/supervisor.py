@@ -9,14 +9,12 @@ members without files.
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from coordlib.config import MemberSettings
 from coordlib.errors import CoordError, InvariantViolation
 from coordlib.node.driver import Flag, log, monotonic_ms
-
-if TYPE_CHECKING:
-    from coordlib.node.client_driver import ClientDriver
+from coordlib.node.request import SessionView
 
 __all__ = ["Supervisor"]
 
@@ -29,6 +27,26 @@ SETTLE_MS: Final = 2000
 
 END_SECONDS: Final = 15.0
 """How long a close waits until the member has stopped."""
+
+
+class Client(Protocol):
+    """The `ClientDriver` of the same handle."""
+
+    @property
+    def label(self) -> str: ...
+
+    @property
+    def cluster_uuid(self) -> bytes: ...
+
+    @property
+    def view(self) -> SessionView: ...
+
+    @property
+    def leader_of_member(self) -> str | None: ...
+
+    def connect_to_member(self) -> None: ...
+
+    def member_failed(self, error: CoordError) -> None: ...
 
 
 class Supervisor:
@@ -54,13 +72,13 @@ class Supervisor:
         self.problem = "it is starting: do its disk and the name server answer?"
         self.final_problem = ""
         self._settings = settings
-        self._client: ClientDriver
+        self._client: Client
         self._thread: threading.Thread | None = None
         self._stopping = Flag()
         self._stopped = Flag()
         self._settle_ms: int | None = None
 
-    def begin(self, client: ClientDriver) -> None:
+    def begin(self, client: Client) -> None:
         self._client = client
         thread = threading.Thread(target=self._main, name="coordlib-supervisor", daemon=True)
         thread.start()

@@ -5,12 +5,15 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 import coordlib
+from coordlib.api import cluster_base
 from coordlib.api.base import Runner
 from coordlib.api.shards import shard_for
 from coordlib.config import Tuning
@@ -48,25 +51,17 @@ class Trio:
 
     def __init__(self, directory: Path, **settings: Any) -> None:
         self.directory = directory
-        self.settings = {"session_ttl": 3.0, "start_timeout": 15.0, **settings}
+        self.settings = {"isolation": "thread", "session_ttl": 3.0, "start_timeout": 15.0, **settings}
         self.members: dict[str, str] = {}
         self.nodes: dict[str, coordlib.Cluster] = {}
 
     def make(self, name: str, **settings: Any) -> coordlib.Cluster:
         arguments: dict[str, Any] = {"secret": SECRET, **self.settings, **settings}
         tuning = arguments.pop("tuning", Tuning())
-        cluster = coordlib.Cluster(
-            "trio", node=name, members=self.members, data_dir=self.directory / name, **arguments
-        )
-        make_driver = cluster._node._make_driver
-
-        def make_tuned() -> Any:
-            driver: Any = make_driver()
-            driver._settings = replace(driver._settings, tuning=tuning)
-            return driver
-
-        cluster._node._make_driver = make_tuned
-        return cluster
+        with patch.object(cluster_base, "Tuning", partial(replace, tuning)):
+            return coordlib.Cluster(
+                "trio", node=name, members=self.members, data_dir=self.directory / name, **arguments
+            )
 
     def start(self) -> None:
         for attempt in range(PORT_ATTEMPTS):

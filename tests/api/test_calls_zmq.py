@@ -21,7 +21,8 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine import commands
-from coordlib.node.driver import Driver, monotonic_ms
+from coordlib.node.client_driver import ClientDriver
+from coordlib.node.driver import monotonic_ms
 from coordlib.node.effects import InboundCall
 from coordlib.node.request import Request, run
 from coordlib.node.session import BODY_SIZE_BYTES_MAX
@@ -30,9 +31,9 @@ from coordlib.wire.messages import CallStatus, RequestKind
 from tests.api.conftest import SECRET, Trio, free_ports
 
 
-def driver_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> Driver:
+def driver_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> ClientDriver:
     driver = cluster._node.driver
-    assert isinstance(driver, Driver)
+    assert isinstance(driver, ClientDriver)
     return driver
 
 

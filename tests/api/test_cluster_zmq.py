@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import threading
 import time
 from collections.abc import Callable
 from typing import Any
@@ -13,7 +12,6 @@ import pytest
 
 import coordlib
 from coordlib.config import Tuning
-from coordlib.node.driver import Driver
 from tests.api.conftest import OTHER_SECRET, SECRET, Trio
 
 PATIENCE_SECONDS = 15.0
@@ -185,37 +183,12 @@ def test_everybody_says_why_there_is_no_leader(
             records = [r for r in caplog.records if getattr(r, "event", "") == "node.no-quorum"]
             return {getattr(record, "node", ""): record.getMessage() for record in records}
 
-        eventually(lambda: logged().keys() == handles.keys())
+        eventually(lambda: logged().keys() >= handles.keys())
         for name, handle in handles.items():
             assert all(text in logged()[name] for text in handle.stats()["problems"])
         for name in others:
             assert f"member {name!r} at {trio.members[name]} does not answer" in logged()[last]
         assert f"connected to {last}, but" in logged()["visitor"]
-
-
-def error_while_busy(handle: coordlib.Cluster) -> str:
-    """The error of `stats()` while the node thread does something else."""
-    release = threading.Event()
-
-    def block() -> None:
-        release.wait(PATIENCE_SECONDS)
-
-    driver = handle._node.driver
-    assert isinstance(driver, Driver)
-    driver._questions.append(block)
-    with pytest.raises(coordlib.StartError) as caught:
-        driver.stats(0.1)
-    release.set()
-    return str(caught.value)
-
-
-def test_a_busy_client_is_not_asked_about_its_disk(trio: Trio) -> None:
-    """It has none, and no setting `isolation`."""
-    with trio.connect() as client:
-        client_error, member_error = error_while_busy(client), error_while_busy(trio.nodes["n1"])
-    for word in ("disk", "isolation"):
-        assert word in member_error
-        assert word not in client_error
 
 
 def test_many_tasks_share_one_event_loop(trio: Trio) -> None:

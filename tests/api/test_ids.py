@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from collections.abc import Callable
 from itertools import islice, pairwise
@@ -230,7 +231,7 @@ def test_inspect_names_the_process_that_minted_an_id(tmp_path: Path) -> None:
     with member(tmp_path / "d") as cluster, client_of(cluster, endpoint_of(cluster), "worker-7") as client:
         ours, theirs = cluster.ids().mint(), client.ids().mint()
         ids = cluster.ids()
-        assert ids.inspect(ours).node == "n1"
+        assert ids.inspect(ours).node == f"n1.{os.getpid()}"
         info = ids.inspect(theirs)
         assert (info.node, info.worker, info.id) == ("worker-7", 1, theirs)
         assert ids.inspect(theirs - (1 << 50)).node is None

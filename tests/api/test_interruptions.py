@@ -23,7 +23,7 @@ import pytest
 import coordlib
 from coordlib.api.crew import Crew
 from coordlib.api.overlay import Overlay
-from coordlib.node.shared import HostDriver
+from coordlib.node.client_driver import ClientDriver
 from coordlib.txn.resources.sqlite import SQLite
 from tests.api.conftest import SECRET, free_ports, members_on
 from tests.api.test_locks import lose_session
@@ -91,12 +91,13 @@ def test_a_signal_handler_may_close_the_cluster_at_every_moment() -> None:
             cluster, exits = coordlib.local(), moments.random() < 0.7
 
             def stop(*_: object, cluster: coordlib.Cluster = cluster, exits: bool = exits) -> None:
+                is_before_start = cluster._node._driver is None  # then start() would open it again
                 cluster.close()
-                if exits:
+                if exits or is_before_start:
                     sys.exit()
 
             signal.signal(signal.SIGALRM, stop)
-            began, after = time.monotonic(), moments.uniform(0.0001, 0.008)
+            began, after = time.monotonic(), moments.uniform(0.0001, 0.02)
             # Python itself may replace the exit by an error, for example in Thread.start().
             with suppress(SystemExit, RuntimeError, coordlib.CoordError):
                 signal.setitimer(signal.ITIMER_REAL, after)
@@ -192,7 +193,9 @@ def test_an_interrupted_first_use_does_no_harm_to_the_next(tmp_path: Path) -> No
     before = sys.gettrace()
     members = members_on(free_ports(1))
     for nth in count(1):
-        cluster = coordlib.Cluster("c", node="n1", members=members, secret=SECRET, data_dir=tmp_path)
+        cluster = coordlib.Cluster(
+            "c", node="n1", members=members, secret=SECRET, data_dir=tmp_path, isolation="thread"
+        )
         trace = InterruptAt(nth, _is_launching)
         sys.settrace(trace)
         try:
@@ -202,7 +205,7 @@ def test_an_interrupted_first_use_does_no_harm_to_the_next(tmp_path: Path) -> No
         finally:
             sys.settrace(before)
         driver = cluster._node.driver
-        assert isinstance(driver, HostDriver)
+        assert isinstance(driver, ClientDriver)
         assert driver.ask(lambda: 1, 5) == 1
         cluster.close(timeout=0)
         if not trace.reached:
@@ -215,7 +218,7 @@ def _is_launching(frame: FrameType) -> bool:
         "coordlib.api.cluster",
         "coordlib.api.cluster_node",
         "coordlib.node.driver",
-        "coordlib.node.shared",
+        "coordlib.node.client_driver",
     )
 
 

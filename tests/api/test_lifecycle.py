@@ -11,13 +11,17 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
+from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
+from queue import SimpleQueue
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 import coordlib
+from coordlib.txn.resources import SQLite
 from tests.api.conftest import OTHER_SECRET, SECRET, free_ports
 from tests.programs import until
 
@@ -154,21 +158,59 @@ def test_a_child_of_multiprocessing_forgets_closed_handles() -> None:
     assert child.exitcode == 0
 
 
-def test_a_closed_handle_stays_closed() -> None:
-    """It cannot be started again."""
+def test_a_closed_handle_stays_closed_until_it_is_started() -> None:
+    """Then all its objects work again, with the old data. Its old grants stay lost."""
     with coordlib.local() as cluster:
-        lock = cluster.lock("a")
-        grant = lock.acquire()
-        assert grant
-    with pytest.raises(coordlib.ClusterClosed):
-        cluster.map("m")["k"] = 1
-    with pytest.raises(coordlib.ClusterClosed):
-        cluster.start()
-    assert grant.state in (coordlib.GrantState.LOST, coordlib.GrantState.RELEASED)
-    never = coordlib.local()
-    never.close()
-    with pytest.raises(coordlib.ClusterClosed):
-        never.start()
+        ids, grant = cluster.ids(), cluster.lock("a").acquire()
+        maps: list[Any] = [cluster.map("m"), cluster.map("s", consistency="sequential")]
+        maps.append(cluster.map("e", consistency="eventual"))
+        for one in maps:
+            one["k"] = 1
+        first = ids.mint()
+    for use in (ids.mint, *(partial(one.get, "k") for one in maps)):
+        with pytest.raises(coordlib.ClusterClosed):
+            use()
+    with cluster:
+        assert [one["k"] for one in maps] == [1, 1, 1]
+        assert ids.mint() > first
+        assert grant and grant.lost
+        with cluster.lock("a", timeout=0) as again:
+            assert again.token > grant.token
+
+
+def test_what_was_registered_goes_on_after_a_restart(tmp_path: Path) -> None:
+    """A watch with a callback, a service and a database."""
+    cluster, changes = coordlib.local(), SimpleQueue[Any]()
+    database = cluster.resource(SQLite("shop", tmp_path / "shop.db"))
+    cluster.participant("names")(SimpleNamespace(upper=str.upper))
+    cluster.map("m").watch(on_change=changes.put)
+    for number in range(3):
+        with cluster:
+            cluster.map("m")["k"] = number
+            assert changes.get(timeout=10).value == number
+            assert cluster.service("names").upper("a") == "A"
+            with cluster.transaction() as transaction:
+                transaction.enlist(database).execute(f"create table t{number} (a)")
+    assert changes.empty()
+
+
+def test_an_async_handle_starts_again_in_another_event_loop() -> None:
+    """As in two tests of one web application."""
+    cluster = coordlib.AsyncCluster.local()
+    waiting: list[asyncio.Future[Any]] = []
+
+    async def main(number: int) -> None:
+        async with cluster:
+            if not number:
+                cluster.map("m").watch(
+                    since=0, on_change=lambda change: waiting.pop().set_result(change.value)
+                )
+            waiting.append(called := asyncio.get_running_loop().create_future())
+            await cluster.map("m").put("k", number)
+            assert await asyncio.wait_for(called, 10) == number
+
+    for number in range(2):
+        asyncio.run(main(number))
 
 
 def test_close_frees_everything(tmp_path: Path) -> None:
@@ -246,8 +288,9 @@ def test_a_member_that_waits_for_others_says_so(
     """In the log, long before its start fails."""
     monkeypatch.setattr("coordlib.node.driver.NO_QUORUM_MS", 100)
     with pytest.raises(coordlib.StartError) as caught:
-        coordlib.Cluster(**lonely(tmp_path / "d")).start()
-    (text,) = [r.getMessage() for r in caplog.records if getattr(r, "event", "") == "node.no-quorum"]
+        coordlib.Cluster(**lonely(tmp_path / "d"), isolation="thread").start()
+    records = [record for record in caplog.records if getattr(record, "event", "") == "node.no-quorum"]
+    (text,) = [record.getMessage() for record in records if getattr(record, "node", "") == "n1"]
     assert "a new one forms when all 2 members run at once" in text
     assert text.count("'n2'") == str(caught.value).count("'n2'") == 1
 

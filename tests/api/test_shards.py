@@ -360,5 +360,5 @@ def test_a_taken_port_fails_the_start_while_shard_0_waits_for_a_quorum(tmp_path:
 def test_each_line_in_the_log_names_its_shard(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("INFO", "coordlib"), coordlib.local(shards=2):
         pass
-    labels = {text.partition(":")[0] for text in caplog.messages if text.startswith("local")}
+    labels = {text.partition(":")[0] for text in caplog.messages if text.startswith("local ")}
     assert labels == {"local (shard 0)", "local (shard 1)"}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 import threading
@@ -23,6 +24,7 @@ from tests.monitoring.conftest import TOKEN, Site, site_of
 from tests.programs import HERE, Program, until
 
 GUIDE = (HERE / "docs" / "monitoring.md").read_text(encoding="utf-8")
+OWNER = f"local.{os.getpid()}"
 
 
 def test_only_the_probes_and_the_empty_page_are_public(site: Site) -> None:
@@ -62,7 +64,7 @@ def test_the_overview_has_the_state_but_no_values(cluster: coordlib.Cluster, sit
     with ThreadPoolExecutor() as pool, cluster.lock("report") as grant:
         for _ in range(4):
             pool.submit(wait)
-        expected = ["report", "local", "local, local, local and 1 more", str(grant.token)]
+        expected = ["report", OWNER, f"{OWNER}, {OWNER}, {OWNER} and 1 more", str(grant.token)]
         until(lambda: site.table("Locks")["rows"][0][:4] == expected)
     assert site.table("Maps")["rows"][0][:2] == ["rates", "1"]
     assert site.table("Streams")["rows"] == [["order-1", "30", "30"]]
@@ -76,7 +78,7 @@ def test_the_overview_has_shared_locks_groups_and_latches(cluster: coordlib.Clus
         cluster.group("wörk/ers").join(None, member=member)
     cluster.latch("import", 3).count_down()
     with cluster.semaphore("pool", 3), cluster.semaphore("pool", 3):
-        assert site.table("Locks")["rows"][0][:3] == ["pool", "local, local", "-"]
+        assert site.table("Locks")["rows"][0][:3] == ["pool", f"{OWNER}, {OWNER}", "-"]
     expected = [
         ["wörk/ers", "group", "2 joined"],
         ["start", "barrier", "1 waiting"],
@@ -138,10 +140,9 @@ def test_a_node_that_has_stopped_is_not_alive(cluster: coordlib.Cluster, site: S
     assert [site.ask("livez")[0], site.ask("readyz")[0], site.metrics()["up"]] == [503, 503, 0]
 
 
-@pytest.mark.patches_core
 def test_a_member_that_is_behind_is_not_ready(cluster: coordlib.Cluster, site: Site) -> None:
     driver: Any = cluster._node.driver
-    driver.ask(lambda: vars(driver._kernel.session).update(fresh_ms=None, caught_up=lambda _: None), 5)
+    driver.ask(lambda: driver._kernel.session.leader_indexes.extend([1000, 1000]), 5)
     assert site.ask("readyz") == (503, "the member is catching up\n")
 
 
