@@ -366,14 +366,14 @@ def _member_node(
     make_supervisor = _supervisor_maker(
         settings, in_thread=isolation == "thread" or not settings.local_socket
     )
-    members: dict[str, str] = {}
-    supervisor: Supervisor | None = None
+    members = dict(settings.members)
+    supervisors: list[Supervisor] = []  # of this start, also in the parents of this process
 
     def make_driver(is_new_start: bool) -> NodeDriver:
-        nonlocal supervisor
-        supervisor = make_supervisor(
-            has_run=supervisor is not None and supervisor.has_run and not is_new_start
-        )
+        if is_new_start:
+            supervisors.clear()
+        supervisor = make_supervisor(has_run=any(earlier.has_run for earlier in supervisors))
+        supervisors.append(supervisor)
         client = settings.for_client(f"{settings.node or 'client'}.{os.getpid()}")
         return ClientDriver(client, supervisor=supervisor, members=members)
 

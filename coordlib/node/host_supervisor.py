@@ -21,7 +21,6 @@ import os
 import re
 import subprocess
 import sys
-import sysconfig
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, replace
@@ -73,6 +72,7 @@ class HostSupervisor(Supervisor):
         self._directory = MemberDirectory(settings)
         self._made_ms = made_ms
         self._make_server = make_server
+        self._python = "" if make_server else _interpreter()
         self._version: Version
         self._attachment: PosixLock | None = None
         self._is_first = False  # of its version, and it has not started a member yet
@@ -92,7 +92,7 @@ class HostSupervisor(Supervisor):
                 if self._server is None and self._process is None:
                     self._take_over(now)
             self._announce()
-            return self._has_compared or self._compare()
+            return now >= self._not_before_ms and (self._has_compared or self._compare())
         except (CoordError, OSError) as error:
             if isinstance(error, OSError):
                 error = directory_error(self._directory.path, error)
@@ -197,7 +197,7 @@ class HostSupervisor(Supervisor):
         self._is_first = False
         settings = replace(self._settings, is_restart=self.has_run)
         if self._make_server is None:
-            self._process = _Process(settings, self._version, lock)
+            self._process = _Process(self._python, settings, self._version, lock)
         else:
             self._server = self._make_server(settings, self._version, lock)
             self._server.driver.begin()
@@ -282,7 +282,7 @@ class _Process:
         is_recorded: Whether the directory tells of that.
     """
 
-    def __init__(self, settings: MemberSettings, version: Version, lock: PosixLock) -> None:
+    def __init__(self, python: str, settings: MemberSettings, version: Version, lock: PosixLock) -> None:
         """Start it. It inherits the lock, which this process then no longer has."""
         self.error: CoordError | None = None
         self.is_recorded = True
@@ -295,7 +295,7 @@ class _Process:
         with fork.starting:
             # -P and PYTHONPATH: it finds the modules that the application finds, and no others.
             process = subprocess.Popen(
-                [_interpreter(), "-P", "-m", "coordlib.node", title],
+                [python, "-P", "-m", "coordlib.node", title],
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(_module_paths())},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
@@ -350,9 +350,9 @@ def _interpreter() -> str:
     Raises:
         StartError: There is none.
     """
-    name = f"python{sysconfig.get_python_version()}"
+    name = f"python{sys.version_info.major}.{sys.version_info.minor}"
     known = (sys.executable, getattr(sys, "_base_executable", ""), f"{sys.exec_prefix}/bin/{name}")
-    for path in (*known, f"{sysconfig.get_config_var('BINDIR')}/{name}"):
+    for path in (*known, f"{sys.base_exec_prefix}/bin/{name}"):
         if path and re.match("python|pypy", os.path.basename(path), re.I) and os.access(path, os.X_OK):
             return path
     raise StartError(

@@ -89,6 +89,8 @@ class Server:
         self._lock = lock
         lock.is_kept = True  # the storage would release it before the end of the run is recorded
         self.linger_ms = LINGER_MS
+        with contextlib.suppress(OSError):  # the storage meets the same error, and explains it
+            lock.sign()
         self._version = version
         self._directory = MemberDirectory(settings)
         self._needed_ms = monotonic_ms()

@@ -23,7 +23,6 @@ import pytest
 import coordlib
 from coordlib.api.crew import Crew
 from coordlib.api.overlay import Overlay
-from coordlib.node.client_driver import ClientDriver
 from coordlib.txn.resources.sqlite import SQLite
 from tests.api.conftest import SECRET, free_ports, members_on
 from tests.api.test_locks import lose_session
@@ -188,14 +187,11 @@ def test_a_signal_ends_the_wait_for_a_quorum(kind: type, number: int, tmp_path: 
 
 
 @pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")  # Python itself loses it
-def test_an_interrupted_first_use_does_no_harm_to_the_next(tmp_path: Path) -> None:
-    """A signal handler raises KeyboardInterrupt at one point after the other. Then the handle works, and runs the member."""
+def test_an_interrupted_first_use_does_no_harm_to_the_next() -> None:
+    """A signal handler raises KeyboardInterrupt at one point after the other. Then the handle works."""
     before = sys.gettrace()
-    members = members_on(free_ports(1))
     for nth in count(1):
-        cluster = coordlib.Cluster(
-            "c", node="n1", members=members, secret=SECRET, data_dir=tmp_path, isolation="thread"
-        )
+        cluster = coordlib.local()
         trace = InterruptAt(nth, _is_launching)
         sys.settrace(trace)
         try:
@@ -204,9 +200,7 @@ def test_an_interrupted_first_use_does_no_harm_to_the_next(tmp_path: Path) -> No
             pass
         finally:
             sys.settrace(before)
-        driver = cluster._node.driver
-        assert isinstance(driver, ClientDriver)
-        assert driver.ask(lambda: 1, 5) == 1
+        assert cluster.counter("n").add() == 1
         cluster.close(timeout=0)
         if not trace.reached:
             break
