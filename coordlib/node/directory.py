@@ -22,7 +22,7 @@ import stat
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field
-from functools import cache
+from functools import cache, cached_property
 from itertools import filterfalse
 from pathlib import Path
 from typing import Any, Final
@@ -74,7 +74,7 @@ class Version:
         keys.wipe()
         return cls({name: _digest(value) for name, value in values.items()}, key_ids, is_pinned, made_ms)
 
-    @property
+    @cached_property
     def name(self) -> str:
         return _digest([self.digests, self.key_ids, self.is_pinned])
 
@@ -177,6 +177,14 @@ class MemberDirectory:
             return lock
         lock.hand_over()
         return None
+
+    def has_lock(self, lock: PosixLock, version: Version | None = None) -> bool:
+        """Whether the file of the lock, or of an attachment to this version, is still in the directory."""
+        name = LOCK_NAME if version is None else ATTACHED_PREFIX + version.name
+        try:
+            return os.path.samestat(os.fstat(lock.fileno()), os.stat(f"{self.path}/{name}"))
+        except FileNotFoundError:
+            return False
 
     def describe_holder(self) -> str:
         """Who has the lock, for people."""

@@ -102,7 +102,7 @@ class HostSupervisor(Supervisor):
             return False
 
     def _attach(self) -> None:
-        if self._attachment is not None and os.fstat(self._attachment.fileno()).st_nlink:
+        if self._attachment is not None and self._directory.has_lock(self._attachment, self._version):
             return
         if self.has_run and self._settings.data_dir is not None:
             if not os.path.isdir(self._directory.path):

@@ -119,7 +119,9 @@ class Server:
         return own is None and (is_late or self._directory.was_closed(self._version))
 
     def _is_removed(self) -> bool:
-        return not os.fstat(self._lock.fileno()).st_nlink
+        with contextlib.suppress(OSError):  # if the disk fails, the member's next write shows it
+            return not self._directory.has_lock(self._lock)
+        return False
 
     def finish(self) -> tuple[CoordError | None, bool]:
         """Stop the member gracefully. Returns the error that had stopped it, and whether the `Run` tells of that."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -23,6 +24,7 @@ from coordlib.wire.keys import generate_secret
 SECRET = generate_secret(bytes)
 OTHER_SECRET = generate_secret(lambda size: b"x" * size)
 PORT_ATTEMPTS = 5
+LOCAL_OWNER = f"local.{os.getpid()}"
 
 
 def free_ports(count: int) -> list[int]:
@@ -44,6 +46,12 @@ def members_on(ports: list[int]) -> dict[str, str]:
 def node_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> Runner:
     """The node that has the locks and maps, also with `--shards`."""
     return shard_for(cluster._node, "any")
+
+
+def member_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> Any:
+    """The driver of a member that runs on a thread of this handle."""
+    driver: Any = node_of(cluster).driver
+    return getattr(driver.supervisor, "member", None) or driver.supervisor._server.driver
 
 
 class Trio:

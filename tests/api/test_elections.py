@@ -12,6 +12,7 @@ import pytest
 import coordlib
 from coordlib import Leader
 from coordlib.testing import Simulation
+from tests.api.conftest import LOCAL_OWNER
 
 
 def test_one_candidate_leads_and_all_see_it(cluster: coordlib.Cluster) -> None:
@@ -21,9 +22,9 @@ def test_one_candidate_leads_and_all_see_it(cluster: coordlib.Cluster) -> None:
     with first as grant:
         assert (first.campaign(), second.campaign(blocking=False)) == (grant, None)
         assert (first.is_leader, second.is_leader) == (True, False)
-        assert next(leaders) == second.leader() == Leader("local", grant.token, 1)
+        assert next(leaders) == second.leader() == Leader(LOCAL_OWNER, grant.token, 1)
         first.proclaim("ready")
-        assert next(leaders) == Leader("local", grant.token, "ready")
+        assert next(leaders) == Leader(LOCAL_OWNER, grant.token, "ready")
         with pytest.raises(coordlib.NotHolder):
             second.proclaim("me")
     assert (next(leaders), first.leader(), first.grant) == (None, None, None)
@@ -50,7 +51,7 @@ def test_a_cancelled_campaign_leaves_nothing(steps: int) -> None:
             task.cancel()
             async with election as grant:
                 await election.proclaim("now")
-                assert await election.leader() == Leader("local", grant.token, "now")
+                assert await election.leader() == Leader(LOCAL_OWNER, grant.token, "now")
             assert await election.leader() is None
             async for leader in election.watch():  # the announcement is removed in the background
                 if leader is None:

@@ -16,7 +16,7 @@ import coordlib
 from coordlib.api import kept_locks
 from coordlib.node.group import RequestService
 from coordlib.testing import Simulation
-from tests.api.conftest import node_of
+from tests.api.conftest import LOCAL_OWNER, node_of
 from tests.api.test_locks import Background, lose_session, run_simulated, wait_for_waiters
 
 Make = Callable[..., Any]
@@ -54,9 +54,9 @@ def test_readers_share_and_do_not_overtake_a_writer(cluster: coordlib.Cluster) -
         wait_for_waiters(lock.write(), 1)
         assert lock.read().acquire(False) is None
         assert [each[:3] for each in lock.read().contenders()] == [
-            ("local", "holding", first.token),
-            ("local", "holding", second.token),
-            ("local", "waiting", 0),
+            (LOCAL_OWNER, "holding", first.token),
+            (LOCAL_OWNER, "holding", second.token),
+            (LOCAL_OWNER, "waiting", 0),
         ]
     assert writer.result()
 

@@ -17,10 +17,10 @@ from coordlib import GrantState
 from coordlib.api.grants import _Limit
 from coordlib.api.locks import _LockBase
 from coordlib.machine.sessions import Sessions
-from coordlib.node.driver import monotonic_ms
+from coordlib.node.driver import Driver, monotonic_ms
 from coordlib.node.request import Request, SessionState, SessionView
 from coordlib.testing import Simulation
-from tests.api.conftest import Trio, node_of
+from tests.api.conftest import LOCAL_OWNER, Trio, member_of, node_of
 
 
 class Background:
@@ -66,7 +66,7 @@ def test_a_grant_is_held_until_it_is_released(cluster: coordlib.Cluster) -> None
         assert not grant.lost
         grant.ensure_held()
         assert lock.locked()
-        assert lock.info() == ("local", grant.token, 0)
+        assert lock.info() == (LOCAL_OWNER, grant.token, 0)
     assert grant.state == GrantState.RELEASED
     assert grant.remaining() == 0
     with pytest.raises(coordlib.LockLost):
@@ -302,9 +302,95 @@ def test_on_lost_is_called_when_the_session_ends(cluster: coordlib.Cluster) -> N
     lock = cluster.lock("a", on_lost=lost)
     grant = lock.acquire()
     assert grant
+    driver = node_of(cluster).driver
+    assert isinstance(driver, Driver) and driver._kernel is not None
+    kernel = driver._kernel
+    driver.ask(lambda: kernel.session._lose(0), 5)
+    assert is_told.wait(10)
+    assert told[0] is grant
+    assert told[1] is not threading.current_thread()
+    assert grant.lost
+    with pytest.raises(coordlib.LockLost):
+        grant.ensure_held()
+    with pytest.raises(coordlib.LockLost):
+        lock.release()
+    with pytest.raises(coordlib.LockLost):
+        cluster.map("m").put("k", 1, guard=coordlib.Grant(lock, grant._view, 1, 0))
+
+
+def test_a_block_may_release_its_lock(cluster: coordlib.Cluster) -> None:
+    """Itself, or by a transaction. It may acquire the lock again: the end of the block releases that grant, too."""
+    lock = cluster.lock("a")
+    with lock:
+        lock.release()
+        assert not lock.locked()
+    with lock as grant, cluster.transaction() as tx:
+        tx.release(grant)
+    with lock as grant:
+        with cluster.transaction() as tx:
+            tx.release(grant)
+        with pytest.raises(coordlib.NotHolder):
+            lock.release()
+    with lock:
+        for _ in range(2):
+            lock.release()
+            assert lock.acquire()
+        assert lock.locked()
+    assert not lock.locked()
+    with lock:
+        lock.release()
+        with lock:
+            assert lock.locked()
+        assert not lock.locked()
+
+
+def test_a_condition_can_use_a_lock(cluster: coordlib.Cluster) -> None:
+    """As threading.Condition promises: wait, notify, and timeouts. Nobody waits or notifies without the lock."""
+    lock = cluster.lock("a")
+    condition = threading.Condition(lock)  # type: ignore[arg-type]  # the standard library takes any lock
+    items: list[int] = []
+    taken: list[int] = []
+
+    def take() -> None:
+        with condition:
+            assert condition.wait_for(lambda: items, timeout=10)
+            taken.append(items.pop())
+
+    with condition:
+        takers = [Background(take) for _ in range(3)]
+        assert not condition.wait(timeout=0.01)
+        assert not condition.wait_for(lambda: False, timeout=0.01)
+        assert lock.locked()
+    for number in range(3):
+        with condition:
+            items.append(number)
+            condition.notify()
+    for taker in takers:
+        taker.result()
+    assert sorted(taken) == [0, 1, 2]
+    assert not lock.locked()
+    for use in (condition.wait, condition.notify):
+        with pytest.raises(RuntimeError, match="un-acquired"):
+            use()
+
+
+def test_a_condition_does_not_go_on_without_its_lock(cluster: coordlib.Cluster) -> None:
+    """If the lock is not granted again within the timeout of the handle, `wait` raises, as the `with` block would."""
+    condition = threading.Condition(cluster.lock("a", timeout=0))  # type: ignore[arg-type]  # see above
+    other = cluster.lock("a")
+    waiter = threading.Thread(target=other.acquire)
+    with pytest.raises(coordlib.LockTimeout), condition:
+        waiter.start()
+        wait_for_waiters(other, 1)
+        condition.wait(timeout=0.01)
+    waiter.join()
+    other.release()
+
+
+def lose_session(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> None:
+    """End the session in the cluster and in this process. Its locks are free at once."""
     driver: Any = node_of(cluster).driver
-    session, supervisor = driver._kernel.session, driver.supervisor
-    member = getattr(supervisor, "member", None) or supervisor._server.driver
+    session, member = driver._kernel.session, member_of(cluster)
     expire = Sessions.expire.encode([session.id])
     driver.ask(lambda: session._lose(monotonic_ms()), 5)
     member.ask(lambda: member._kernel.group.service.propose_internal(expire, monotonic_ms()), 5)

@@ -23,7 +23,7 @@ import pytest
 import coordlib
 from coordlib.node import host_supervisor
 from coordlib.system import monotonic_ms
-from tests.api.conftest import OTHER_SECRET, SECRET, Trio, free_ports
+from tests.api.conftest import OTHER_SECRET, SECRET, Trio, free_ports, member_of
 from tests.forking import in_child
 from tests.programs import Program, has_ended, host_of, until
 
@@ -48,11 +48,6 @@ def environment(tmp_path: Path) -> Iterator[dict[str, str]]:
 
 def logged(caplog: pytest.LogCaptureFixture, event: str) -> list[str]:
     return [record.getMessage() for record in caplog.records if getattr(record, "event", "") == event]
-
-
-def is_free(directory: Path) -> bool:
-    """Whether no member runs in it."""
-    return has_ended(host_of(directory))
 
 
 HOLD = """
@@ -111,7 +106,7 @@ def test_the_member_ends_after_its_last_handle_was_killed(
 ) -> None:
     with Program(HOLD, environment) as program:
         program.line()
-    until(lambda: is_free(tmp_path / "d"))
+    until(lambda: has_ended(host_of(tmp_path / "d")))
 
 
 def test_the_log_of_the_member_reaches_one_application(
@@ -286,12 +281,11 @@ def test_a_member_on_a_thread_stays_down_after_a_failed_write(
 ) -> None:
     """This process cannot trust what it reads from the directory. Its application goes on."""
     cluster = trio.nodes["n1"]
-    driver: Any = cluster._node.driver
 
     def fail(*_: object) -> None:
         raise coordlib.StorageFailed("the disk is gone")
 
-    driver.supervisor._server.driver._ask_later(fail)
+    member_of(cluster)._ask_later(fail)
     until(lambda: logged(caplog, "member.final"))
     cluster.map("m")["k"] = 1
     assert "restart this process" in cluster.stats()["problems"][0]

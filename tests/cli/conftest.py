@@ -43,6 +43,7 @@ class Members:
             data_dir=self.directory / name,
             start_timeout=start_timeout,
             shards=self.shards,
+            isolation="thread",
         )
 
     def start(self, names: list[str]) -> None:

@@ -11,6 +11,7 @@ import pytest
 import coordlib
 from coordlib.cli import main
 from tests.cli.conftest import Members, free_endpoint
+from tests.programs import until
 
 
 def test_an_operator_changes_the_members(
@@ -39,8 +40,8 @@ def test_an_operator_changes_the_members(
     three.start(["d"])
     assert members("promote", "d")["d"] == "voter"
     three.clusters["a"].members.remove("a")
-    with pytest.raises(coordlib.MemberRemoved):
-        next(iter(three.clusters["a"].map("m").watch("never written")))
+    until(lambda: "removed" in str(three.clusters["a"].stats()["problems"]))
+    assert three.clusters["a"].map("m")["k"] == 1  # through the other members
     assert members("remove", "b") == dict.fromkeys("cd", "voter")
     assert three.clusters["d"].map("m", consistency="sequential")["k"] == 1
     assert main(["status", "--timeout", "15"]) == 0  # although the settings name a and b

@@ -7,7 +7,6 @@ import shutil
 import threading
 from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -15,6 +14,7 @@ import coordlib
 from coordlib.node.driver import wall_ms
 from coordlib.node.restore import restore
 from coordlib.storage.backups import BackupWriter, read_backup
+from tests.api.conftest import member_of
 from tests.cli.conftest import Command, Members
 from tests.programs import until
 
@@ -125,8 +125,9 @@ def test_a_repair_is_refused_until_a_majority_is_lost(three: Members, command: C
     output = command(three, "a", *arguments, *QUICK)
     assert "LOSES" in output
     three.start(["a"])
-    with pytest.raises(coordlib.StartError):  # a survivor with its old directory is not let in
-        three.make("b", start_timeout=0.5).start()
+    with closing(three.make("b")) as survivor:  # with its old directory, it is not let in
+        survivor.start(wait=False)
+        until(lambda: "another cluster" in str(survivor.stats()["problems"]))
     for name in "bc":
         shutil.rmtree(three.directory / name)
         three.clusters[name] = three.make(name)
@@ -154,16 +155,16 @@ def test_a_repair_asks_members_that_the_settings_do_not_name(three: Members, com
 @pytest.mark.parametrize("stuck", ["write", "apply"])
 @pytest.mark.patches_core
 def test_a_leader_that_hangs_is_replaced(three: Members, monkeypatch: pytest.MonkeyPatch, stuck: str) -> None:
-    """Its connections stay open. The write that met the hanging leader is executed once."""
+    """Its connections stay open. The write that met the hanging leader is executed once. Its own application goes on."""
     name = three.clusters["a"].stats()["leader"]
     other = three.clusters["b" if name == "a" else "a"]
-    driver: Any = three.clusters[name]._node.driver
+    driver = member_of(three.clusters[name])
     part = driver._storage if stuck == "write" else driver._kernel.group.machine
     original, is_over = getattr(part, stuck), threading.Event()
     monkeypatch.setattr(part, stuck, lambda *arguments: is_over.wait() and original(*arguments))
     try:
         assert other.counter("n").add() == 1
         assert other.stats()["leader"] != name
+        assert three.clusters[name].counter("n").add() == 2
     finally:
         is_over.set()
-    assert three.clusters[name].counter("n").add() == 2

@@ -196,9 +196,9 @@ def test_locks_lists_holders_and_waiters(environment: Members, capsys: pytest.Ca
         assert [("invoice-42", grant.token), ("über", grant.token + 1)] == [
             (lock["lock"], lock["token"]) for lock in locks
         ]
-        assert {("b", 0)} == {(lock["holder"], lock["waiters"]) for lock in locks}
+        assert {(f"b.{os.getpid()}", 0)} == {(lock["holder"], lock["waiters"]) for lock in locks}
         assert main(["locks"]) == 0
-        assert ["invoice-42", "b", str(grant.token), "0"] in [
+        assert ["invoice-42", f"b.{os.getpid()}", str(grant.token), "0"] in [
             line.split() for line in capsys.readouterr().out.splitlines()
         ]
 
@@ -207,7 +207,9 @@ def test_locks_shows_and_breaks_a_lock(environment: Members, capsys: pytest.Capt
     cluster = environment.clusters["b"]
     grant = cluster.lock("report").acquire()
     assert main(["locks", "show", "report", "--json"]) == 0
-    assert [(row["owner"], row["state"]) for row in json.loads(capsys.readouterr().out)] == [("b", "holding")]
+    assert [(row["owner"], row["state"]) for row in json.loads(capsys.readouterr().out)] == [
+        (f"b.{os.getpid()}", "holding")
+    ]
     assert main(["locks", "break"]) == 2
     assert main(["locks", "break", "report"]) == 0
     assert grant and grant.lost and not cluster.lock("report").locked()
