@@ -221,7 +221,7 @@ class LocalMap(ReplicatedMap):
     def _query(self, body: bytes) -> OpGen[list[Any]]:
         node, revision, asked_ms = self.node, 0, None
         if self.fresh_ms is None:
-            # This process has just started. What it has may be as old as its last snapshot, or nothing at all.
+            # This process has just started. The member that it asks may be behind.
             asked_ms = node.clock()
             _, revision = yield from ask_gen(node, RequestKind.QUERY, Transactions.read.encode())
         reply = yield from ask_gen(node, RequestKind.COPY_QUERY, body, revision)

@@ -1,8 +1,8 @@
 """
 Sequential maps: `SequentialMap` for threads, `AsyncSequentialMap` for tasks. Reads ask nobody.
 
-They are the replicated maps of `maps`; only reads differ. A member reads its own replicated state, and a client its copy of
-the map. A single key is read in the caller's thread, without a lock: see `Machine.apply`. Everything else, and a single key
+They are the replicated maps of `maps`; only reads differ. Each process reads its own copy of
+the map (`node.copies`). A single key is read in the caller's thread, without a lock: see `Machine.apply`. Everything else, and a single key
 while the node thread is changing the state, is a request to this process's own node.
 """
 
@@ -139,7 +139,7 @@ class SequentialMap(_SequentialBase[K, V], Map[K, V]):
     Writes are those of every `Map`, and end when this process can read them. If that takes longer than `request_timeout`, they
     raise CommitTimeout: the write has happened, and reads here do not show it yet.
 
-    A client keeps a copy of the whole map in memory, from the first use until the handle of the cluster is closed. While it
+    Each process keeps a copy of the whole map in memory, from the first use until the handle of the cluster is closed. While it
     catches up after a long separation, there are two. If the map has no history, it is loaded anew after each change. There, a
     watch may tell of a change a moment before reads show it.
 

@@ -1,10 +1,12 @@
 """
-One node: a member or a client of a cluster, and the thread that runs it.
+Members and clients, and the threads and processes that run them.
 
-Begin with `kernel`: one whole member without I/O. It holds the connections to its `peers`, the application's `session`,
-and its `group`: the replicated state, and the service that answers requests. What keeps the group's log is behind the
-contract in `ordered_log`: `raft_log`, or `formation` before there is a cluster. `client` is the same without a group.
+A member is a server. Begin with `kernel`: one whole member without I/O. It holds the connections to its `peers`, and its
+`group`: the replicated state, and the service that answers requests. What keeps the group's log is behind the contract in
+`ordered_log`. `server` runs a member in its `directory`, and a handle's `supervisor` starts that.
 
-`driver` is the thread around a kernel: sockets, files and clocks. The application reaches it with the objects in `request`,
-which runs operations on threads. `tasks` runs them in asyncio.
+Every handle is a `client` with a `session`. The application reaches it with the objects in `request`, which runs operations on
+threads. `tasks` runs them in asyncio.
+
+`driver` is the thread around either kernel: sockets, files and clocks.
 """

@@ -72,7 +72,7 @@ class ClientKernel:
         are_endpoints_current: The leader has said so. The driver gives up all other members.
         cluster_uuid: Identifies the cluster, as the members say; b"" until then.
         shard_count: Without a `group`, the first member that belongs to a cluster tells it; 0 until then. It never changes.
-        mismatches: Member -> why it is not used: it answers for another group.
+        mismatches: Member -> why it is not used: it answers for another group or cluster.
     """
 
     def __init__(
@@ -277,6 +277,7 @@ class ClientKernel:
         if is_other and any(self._cluster_of.get(other) == own for other in self._up if other != name):
             text = f"member {name!r} belongs to another cluster than the others, and is not used: check its data_dir"
             self.out.say(logging.ERROR, "cluster.differs", text, peer=name)
+            self.mismatches[name] = text
             self.peer_down(name)
             return False
         if is_other and not replaces(own, cluster_uuid):
@@ -295,6 +296,9 @@ class ClientKernel:
             other for other, theirs in self._cluster_of.items() if replaces(self.cluster_uuid, theirs)
         ]
         for other in outdated:
+            self.mismatches[other] = (
+                f"member {other!r} has the data from before a restore or a repair: give it an empty directory, and add it"
+            )
             self.peer_down(other)
         return name not in outdated
 

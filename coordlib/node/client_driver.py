@@ -139,6 +139,11 @@ class ClientDriver(Driver[ClientKernel]):
         """The leader that the member of this host knows; "": none. None: that member is not connected."""
         return None if self._kernel is None else self._kernel.leaders_named.get(self._kernel.nearest)
 
+    @property
+    def mismatch_of_member(self) -> str:
+        """Why this client does not use the member of this host although it answers; "": it does."""
+        return "" if self._kernel is None else self._kernel.mismatches.get(self._kernel.nearest, "")
+
     # -- for the application -------------------------------------------------------------------------------
 
     @property

@@ -12,7 +12,7 @@ import threading
 from typing import Final, Protocol
 
 from coordlib.config import MemberSettings
-from coordlib.errors import CoordError, InvariantViolation
+from coordlib.errors import CoordError, InvariantViolation, StartError
 from coordlib.node.driver import Flag, log, monotonic_ms
 from coordlib.node.request import SessionView
 
@@ -43,6 +43,9 @@ class Client(Protocol):
 
     @property
     def leader_of_member(self) -> str | None: ...
+
+    @property
+    def mismatch_of_member(self) -> str: ...
 
     def connect_to_member(self) -> None: ...
 
@@ -96,9 +99,13 @@ class Supervisor:
         try:
             while not self._stopping.is_set():
                 now = monotonic_ms()
-                is_up = self._look(now) and self._client.leader_of_member is not None
+                is_right = self._look(now)
+                is_up = is_right and self._client.leader_of_member is not None
                 if is_up:
                     self._note_member(now)
+                elif is_right and self._client.mismatch_of_member:
+                    self.problem = self._client.mismatch_of_member
+                    self._fail_start(StartError(self.problem))
                 if is_up and self.settled.is_set():
                     seen_ms, pause_seconds = now, LOOK_SECONDS_MAX
                 else:

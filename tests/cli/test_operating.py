@@ -125,9 +125,8 @@ def test_a_repair_is_refused_until_a_majority_is_lost(three: Members, command: C
     output = command(three, "a", *arguments, *QUICK)
     assert "LOSES" in output
     three.start(["a"])
-    with closing(three.make("b")) as survivor:  # with its old directory, it is not let in
-        survivor.start(wait=False)
-        until(lambda: "another cluster" in str(survivor.stats()["problems"]))
+    with pytest.raises(coordlib.StartError, match="before a restore"):  # a survivor with its old directory
+        three.make("b").start()
     for name in "bc":
         shutil.rmtree(three.directory / name)
         three.clusters[name] = three.make(name)
