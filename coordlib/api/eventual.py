@@ -366,9 +366,9 @@ class EventualMap(_EventualMapBase[K, V]):
     and "set" a value is a list, with "counter" an integer.
 
     A write is safe when two members have it, or the disk of one (or etcd, if the log is there). That takes a moment, and
-    `flush` waits for it. The end of a client waits until one member has it, for at most a second if it cannot reach a member.
+    `flush` waits for it. `close()` waits until one member has it, for at most a second if it cannot reach a member.
 
-    The first use of a map by a client gets the present contents from a member. A client that can reach none waits for one
+    The first use of a map gets the present contents from a member. A process that can reach none waits for one
     second, once. Then it goes on with an empty copy, and the contents come later.
 
     .. versionadded:: 0.1

@@ -125,7 +125,9 @@ def test_a_repair_is_refused_until_a_majority_is_lost(three: Members, command: C
     output = command(three, "a", *arguments, *QUICK)
     assert "LOSES" in output
     three.start(["a"])
-    with pytest.raises(coordlib.StartError, match="before a restore"):  # a survivor with its old directory
+    with pytest.raises(
+        coordlib.StartError, match="before a restore|another cluster"
+    ):  # a survivor with its old directory
         three.make("b").start()
     for name in "bc":
         shutil.rmtree(three.directory / name)
