@@ -253,7 +253,10 @@ def test_only_one_module_handles_forks() -> None:
 
     def handles_forks(node: ast.AST) -> bool:
         if isinstance(node, ast.Attribute):
-            return node.attr in ("register_at_fork", "after_fork_in_child")
+            return (
+                node.attr in ("register_at_fork", "after_fork_in_child")
+                and ast.unparse(node.value) != "super()"
+            )
         if isinstance(node, ast.Compare | ast.Assign | ast.AnnAssign):
             return any(ast.unparse(part) == "os.getpid()" for part in ast.iter_child_nodes(node))
         return False
