@@ -755,5 +755,9 @@ def directory_error(directory: str, exc: OSError) -> StartError | StorageFailed:
 
 def _translate(directory: str, exc: OSError) -> StorageFailed:
     if exc.errno in _FULL_ERRNOS:
-        return StorageFull(f"{directory}: the disk is full; free space", path=directory)
-    return StorageFailed(f"{directory}: {exc.strerror or exc}; check the disk", path=directory)
+        return StorageFull(
+            f"{directory}: the disk is full; free space, so that the member can restart", path=directory
+        )
+    return StorageFailed(
+        f"{directory}: {exc.strerror or exc}; check the disk, so that the member can restart", path=directory
+    )

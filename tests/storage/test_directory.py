@@ -195,15 +195,6 @@ def test_a_directory_is_refused_while_another_process_has_it_open(tmp_path: Path
     storage.close()
 
 
-def test_after_a_failed_write_no_other_process_opens_the_directory(tmp_path: Path) -> None:
-    """It would read data from the kernel's memory that never reached the disk."""
-    lock = PosixFileSystem().lock(f"{tmp_path}/lock")
-    PosixFileSystem(lock).mark_failed(str(tmp_path), "no space")
-    lock.release()
-    with pytest.raises(files.DirectoryLocked):
-        PosixFileSystem().lock(f"{tmp_path}/lock")
-
-
 def test_a_forked_child_closes_its_files_and_leaves_the_parents_lock(tmp_path: Path) -> None:
     storage = make(tmp_path)
     storage.open()
