@@ -51,7 +51,12 @@ def driver_maker(settings: MemberSettings) -> DriverMaker:
     with fork.importing_extra("etcd"):
         from coordlib.node.etcd.driver import EtcdDriver
 
-    return lambda settings, lock: EtcdDriver(settings, settings.local_socket)
+    def make(settings: MemberSettings, lock: PosixLock) -> ServerDriver:
+        with contextlib.suppress(OSError):  # it is only for people, and this member needs no disk
+            lock.sign()
+        return EtcdDriver(settings, settings.local_socket)
+
+    return make
 
 
 def _driver_with_disk(settings: MemberSettings, lock: PosixLock) -> ServerDriver:
