@@ -33,7 +33,7 @@ WORKERS ?= $(shell expr $$(getconf _NPROCESSORS_ONLN) + 1)
 test: $(CORE)
 	$(RUN) -m pytest --numprocesses $(WORKERS) --dist worksteal -m "not slow" $(if $(LOG),-p tests.$(LOG).plugin tests/api) $(if $(SHARDS),$(WITH_SHARDS) tests/api tests/contrib) $(ARGS)
 
-# The tests that take many seconds each: real servers, browsers and upgrades.
+# The tests that take many seconds each: real servers and browsers.
 test-slow: $(CORE)
 	$(RUN) -m pytest --numprocesses $(WORKERS) --dist worksteal -m slow
 
