@@ -1,4 +1,4 @@
-"""An order service with an embedded coordlib member. `coordlib demo` starts it three times.
+"""An order service that starts a coordlib member. `coordlib demo` starts it three times.
 
 Its sellers count sold goods, with one lock for each kind of goods. Its order takers write orders under their
 own keys. Both also keep records in $ORDERS_RECORDS, without coordlib, so that anybody can check coordlib's
@@ -10,7 +10,7 @@ guarantees afterwards:
 COORDLIB_* configure the member. It reads commands from its standard input until that ends:
 
     stop             end all work, and print "stopped"
-    read FROM TO     read the keys in file FROM (a line is "map key") as *this* member has applied them, write
+    read FROM TO     read the keys in file FROM (a line is "map key") as this host's member has applied them, write
                      "map key value" to file TO, and print "read"
 """
 
@@ -130,7 +130,7 @@ class Service:
             acknowledged.note(time.monotonic_ns(), key, count)
 
     def read(self, source: str, target: str) -> None:
-        """Write the values that this member has applied, without asking the others."""
+        """Write the values that the member of this host has applied, without asking the leader."""
         with open(source, encoding="utf-8") as names, open(target, "w", encoding="utf-8") as found:
             for line in names:
                 map_name, key = line.split()

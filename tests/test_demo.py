@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import select
 import signal
 import subprocess
@@ -10,6 +11,8 @@ import sys
 from pathlib import Path
 
 import pytest
+
+from tests.programs import has_ended
 
 ROOT = Path(__file__).resolve().parent.parent
 SECONDS = "1.5"
@@ -40,20 +43,8 @@ def run_demo(directory: Path, *arguments: str) -> tuple[int, str]:
 
 
 def processes_of(out: str) -> list[int]:
-    """Return the process ids of all applications that the demo has printed."""
-    return [
-        int(line.split("process ")[1].split()[0].rstrip(","))
-        for line in out.splitlines()
-        if ": process " in line
-    ]
-
-
-def is_alive(pid: int) -> bool:
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    return True
+    """Return the process ids of all applications, members and servers that the demo has printed."""
+    return [int(pid) for pids in re.findall(r": process ([\d ]+)", out) for pid in pids.split()]
 
 
 @pytest.mark.slow
@@ -77,8 +68,8 @@ def test_all_proofs_hold_and_nothing_is_left_behind(tmp_path: Path) -> None:
     ):
         assert words in out
     pids = processes_of(out)
-    assert len(pids) == 5 + 3 + 1 + 2 + 1 + 1 + 2
-    assert not any(map(is_alive, pids))
+    assert len(pids) == 2 * 5 + 3 + 1 + 2 + 1 + 1 + 2
+    assert all(map(has_ended, pids))
     assert list(tmp_path.iterdir()) == []
 
 
@@ -107,7 +98,7 @@ def test_a_lost_write_fails_the_proof(tmp_path: Path, shards: int) -> None:
 def test_an_interrupted_demo_leaves_no_process(tmp_path: Path, number: int) -> None:
     """
     Ctrl-C and SIGTERM end it within seconds and leave no file. After SIGKILL the applications end, too,
-    because their input ends.
+    because their input ends, and the members with them.
     """
     process = start(tmp_path)
     assert process.stdout is not None
@@ -116,14 +107,14 @@ def test_an_interrupted_demo_leaves_no_process(tmp_path: Path, number: int) -> N
         lines.append(process.stdout.readline())
         assert lines[-1], process.communicate()
     pids = processes_of("".join(lines))
-    assert len(pids) == 3
+    assert len(pids) == 2 * 3
     process.send_signal(number)
     _, err = process.communicate(timeout=30)
     if number != signal.SIGKILL:
         assert process.returncode == 130, err
         assert "interrupted" in err
         assert list(tmp_path.iterdir()) == []
-        assert not any(map(is_alive, pids))
+        assert all(map(has_ended, pids))
         return
     for pid in pids:
         _await_end(pid)
@@ -154,6 +145,6 @@ def test_an_interrupted_demo_leaves_no_database(tmp_path: Path) -> None:
         pytest.skip(err)
     assert "the PostgreSQL of inventory: process " in line, err
     assert (process.returncode, "interrupted" in err) == (130, True), err
-    assert not any(map(is_alive, processes_of(line)))
+    assert all(map(has_ended, processes_of(line)))
     assert not Path(line.split()[-1]).exists()
     assert list(tmp_path.iterdir()) == []

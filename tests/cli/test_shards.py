@@ -13,13 +13,13 @@ import pytest
 import coordlib
 from coordlib.api.base import ask_gen
 from coordlib.cli.demo.processes import free_endpoints
-from coordlib.cli.demo.shards import shard_pids
 from coordlib.machine import members as machine
 from coordlib.monitoring.health import Survey, headline_of, problems_of
 from coordlib.node.driver import wall_ms
 from coordlib.node.restore import restore
 from coordlib.sharding import shard_of
 from coordlib.storage.backups import read_backup
+from coordlib.testing.hosts import member_pids
 from coordlib.wire.messages import RequestKind
 from tests.cli.conftest import Command, Members
 from tests.monitoring.conftest import TOKEN, site_of
@@ -129,7 +129,7 @@ def test_the_commands_work_on_all_shards(members: Members, command: Command, tmp
 
     for recovery in (["repair", "--majority-is-lost"], ["restore", file, "--original-is-stopped"]):
         members.close()
-        until(lambda: not any(shard_pids(tmp_path / name) for name in endpoints))
+        until(lambda: not any(member_pids(tmp_path / name) for name in endpoints))
         if file in recovery:
             shutil.rmtree(tmp_path / "n1")
         command(members, "n1", *recovery, "--timeout", 0.1)

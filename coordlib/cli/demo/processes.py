@@ -7,6 +7,7 @@ import importlib.metadata
 import os
 import random
 import select
+import signal
 import socket
 import subprocess
 import sys
@@ -147,6 +148,11 @@ class Application:
         except OSError:
             return ""
         return "".join(f"\n    {line}" for line in lines)
+
+    def pause(self) -> None:
+        """Send SIGSTOP, and return when none of its threads runs."""
+        os.kill(self.pid, signal.SIGSTOP)
+        os.waitpid(self.pid, os.WUNTRACED)
 
     def kill(self) -> None:
         """Send SIGKILL, and return when the process is dead."""

@@ -7,7 +7,7 @@ Lines of the lock journal, to which all processes and the demo append:
 
     enter TIME LOCK TOKEN PID WORKER             a worker has the lock and begins its work
     leave TIME LOCK TOKEN PID WORKER OUTCOME     it has finished: done, refused (certainly not done) or unknown
-    killed TIME PID                              the process is dead, so its workers no longer work
+    killed TIME PID                              the process has stopped for ever, so its workers no longer work
 
 Lines of the acknowledgements, one file for each writer, written after the put has returned: TIME KEY VALUE.
 TIME is CLOCK_MONOTONIC in nanoseconds, which is the same for all processes of a machine.

@@ -23,7 +23,6 @@ from coordlib.cli.demo import records
 from coordlib.cli.demo.deposits import make_deposits
 from coordlib.cli.demo.placing import SERVICES, Orders
 from coordlib.cli.demo.processes import Application, free_endpoints, program_path
-from coordlib.cli.demo.shards import kill_shards, stored_maps
 from coordlib.cli.demo.stores import Store, open_store
 from coordlib.cli.demo.view import View
 from coordlib.config import ClientSettings
@@ -32,6 +31,7 @@ from coordlib.monitoring.health import headline_of
 from coordlib.monitoring.observer import Observer
 from coordlib.sharding import shard_of
 from coordlib.testing.etcd import EtcdCluster
+from coordlib.testing.hosts import kill_member, member_pids, stored_maps
 from coordlib.wire.keys import generate_secret
 
 __all__ = ["open_view", "run"]
@@ -149,7 +149,7 @@ class _Demo:
                 signal.signal(number, handler)
 
     def _end_applications(self, timeout_seconds: float = 3.0) -> list[str]:
-        """Stop all applications at once. Return the names of those that had to be killed."""
+        """Stop all applications at once. Return the names of those that had to be killed, or have left their member."""
         observer, self._observer = self._observer, None
         if observer is not None:
             observer.close()
@@ -157,13 +157,12 @@ class _Demo:
         for application in applications.values():
             application.end_input()
         deadline = time.monotonic() + timeout_seconds
-        left_over = [
-            name
-            for name, application in applications.items()
-            if not application.close(max(0.0, deadline - time.monotonic()))
-        ]
-        for name in applications:
-            kill_shards(self._directory / name)
+        left_over = []
+        for name, application in applications.items():
+            has_stopped = application.close(max(0.0, deadline - time.monotonic()))
+            if not has_stopped or member_pids(self._directory / name):
+                left_over.append(name)
+            kill_member(self._directory / name)
         return left_over
 
     # -- opening -------------------------------------------------------------------------------------------
@@ -200,8 +199,11 @@ class _Demo:
                 for name in NAMES:
                     shutil.rmtree(self._directory / name, ignore_errors=True)
                 continue
+            seconds = time.monotonic() - begun
+            for name in NAMES:
+                self._show_member(name)
             view.event(
-                f"three applications, each with a member, are open after {time.monotonic() - begun:.2f} s "
+                f"three applications, each with a member, are open after {seconds:.2f} s "
                 "(encrypted, authenticated, durable)",
                 is_good=True,
             )
@@ -228,13 +230,19 @@ class _Demo:
             "ORDERS_RECORDS": str(self._directory),
         }
         if self._etcd is not None:
-            environment.update(COORDLIB_LOG=self._etcd.url, COORDLIB_DATA_DIR="")
+            environment.update(
+                COORDLIB_LOG=self._etcd.url, COORDLIB_DATA_DIR="", TMPDIR=str(self._directory / name)
+            )
         if self._sabotage and name == NAMES[-1]:
             environment["ORDERS_SABOTAGE"] = self._sabotage
         application = Application(name, environment, self._directory / f"{name}.log")
         self._applications[name] = application
-        self._view.event(f"{name}: process {application.pid} at {self._endpoints[name]}")
+        self._view.event(f"{name}: process {application.pid}, an application")
         return application
+
+    def _show_member(self, name: str) -> None:
+        pids = " ".join(map(str, member_pids(self._directory / name)))
+        self._view.event(f"{name} has started its member at {self._endpoints[name]}: process {pids}")
 
     # -- watching ------------------------------------------------------------------------------------------
 
@@ -330,7 +338,10 @@ class _Demo:
         victim = self._leader()
         died_at = self._last_index
         killed_ns = time.monotonic_ns()
-        view.event(f"kill -9 {self._kill(victim)}: {victim}, the leader, is dead", is_bad=True)
+        view.event(
+            f"kill -9 {self._kill(victim)}: {victim}, the leader, is dead: application and member",
+            is_bad=True,
+        )
         gap_ms = self._await_writes(killed_ns)
         leader = self._leader()
         view.event(
@@ -349,15 +360,18 @@ class _Demo:
         self._await_spread()
         return self._prove(gap_ms)
 
-    def _kill(self, name: str) -> int:
-        """Kill an application. Return its process id."""
-        application = self._applications.pop(name)
+    def _kill(self, name: str) -> str:
+        """Kill an application and its member, as when their host fails. Return their process ids."""
+        application = self._applications[name]
+        pids = [application.pid, *member_pids(self._directory / name)]
         self._view.curve.add_kill(time.monotonic_ns())
-        application.kill()
-        kill_shards(self._directory / name)
-        # Write this line only when the process is certainly dead.
+        # The line must follow the last work of the process, and precede its end, which frees its locks at once.
+        application.pause()
         os.write(self._journal, f"killed {time.monotonic_ns()} {application.pid}\n".encode())
-        return application.pid
+        application.kill()
+        kill_member(self._directory / name)
+        del self._applications[name]
+        return " ".join(map(str, pids))
 
     def _kill_etcd_leader(self, etcd: EtcdCluster) -> None:
         server, killed_ns = etcd.leader(), time.monotonic_ns()
@@ -372,14 +386,15 @@ class _Demo:
     def _replace(self, name: str) -> None:
         """Destroy a member with its disk, and bring it back as an operator would."""
         view = self._view
-        pid = self._kill(name)
+        pids = self._kill(name)
         shutil.rmtree(self._directory / name)
-        view.event(f"kill -9 {pid}, rm -r: {name} is dead, and its disk is gone", is_bad=True)
+        view.event(f"kill -9 {pids}, rm -r: {name} is dead, and its disk is gone", is_bad=True)
         begun = time.monotonic()
         with Cluster.connect(list(self._endpoints.values()), cluster=CLUSTER, secret=self._secret) as client:
             client.members.replace(name, timeout=RECOVER_SECONDS)
             view.event(f"coordlib members replace {name}: the cluster has given up the old disk")
             self._launch(name).expect("open", START_SECONDS)
+            self._show_member(name)
             client.members.wait(timeout=RECOVER_SECONDS)
         view.event(
             f"{name} has copied everything to an empty directory, and votes again after {time.monotonic() - begun:.2f} s",
@@ -423,6 +438,7 @@ class _Demo:
                 f"{victim} did not catch up within {RECOVER_SECONDS:g} s:{application.log_end()}"
             )
         application.expect("open", START_SECONDS)
+        self._show_member(victim)
         source = "etcd" if self._etcd else f"its own disk, which ends near index {died_at:,}"
         view.event(
             f"{victim} has restarted from {source}, and caught up with index "
@@ -440,7 +456,8 @@ class _Demo:
         with open(self._directory / "locks.log", encoding="utf-8") as file:
             exclusion = records.prove_exclusion(file)
         self._await_convergence()
-        writes, counters = self._read_members(acknowledged, exclusion)
+        if self._etcd is not None:
+            writes, counters = self._read_members(acknowledged, exclusion)
         self._show()
         view.event("the work has stopped. The proofs follow, from records that coordlib did not write")
         # Skip the orders if another guarantee is broken on purpose.
@@ -448,7 +465,7 @@ class _Demo:
         has_streams = not self._sabotage and self._etcd is None
         deposits = make_deposits(view, self._client_environment(), self._directory) if has_streams else []
         left_over = self._end_applications(LEAVE_SECONDS)
-        if self._shards > 1:
+        if self._etcd is None:
             writes = self._read_disks(["orders"])
             counters = self._read_disks(
                 [f"sold-{{{lock}}}" for lock in (*exclusion.done, *exclusion.unknown)]
@@ -471,8 +488,8 @@ class _Demo:
                 acknowledged.violations + records.prove_writes(acknowledged.values, writes),
             ),
             (
-                "all applications stopped by themselves",
-                f"{len(NAMES)} processes",
+                "all applications and their members stopped by themselves",
+                f"{len(NAMES) * (1 + self._shards)} processes",
                 [f"{name} had to be killed" for name in left_over],
             ),
         ]
@@ -483,8 +500,8 @@ class _Demo:
         if exclusion.handovers_ns:
             waits = [wait / 1e9 for _, wait in exclusion.handovers_ns]
             view.line(
-                f"locks whose holder was killed: {len(waits)}, granted again after {statistics.median(waits):.1f} s "
-                f"(session TTL {self._session_ttl:g} s)"
+                f"locks whose holder was killed: {len(waits)}, granted again after {statistics.median(waits):.2f} s "
+                f"(the members saw its process end; on other machines they wait for the session TTL, {self._session_ttl:g} s)"
             )
         for claim, figures, violations in findings:
             if not violations:
@@ -529,7 +546,7 @@ class _Demo:
             ]
 
     def _read_orders(self, orders: list[str]) -> dict[str, str]:
-        """Return the content of the map "orders" for these keys, as the leader has applied it."""
+        """Return the content of the map "orders" for these keys, as the leader's application reads it."""
         names, found = self._directory / "orders.txt", self._directory / "orders.found"
         names.write_text("".join(f"orders {order}\n" for order in orders), "utf-8")
         application = self._applications[self._leader()]
@@ -556,7 +573,7 @@ class _Demo:
     def _read_members(
         self, acknowledged: records.Acknowledged, exclusion: records.Exclusion
     ) -> tuple[dict[str, dict[str, str]], dict[str, dict[str, str]]]:
-        """Return the orders and the counters, as each member has applied them."""
+        """Return the orders and the counters, as each application reads them from its member."""
         names_path = self._directory / "keys.txt"
         locks = sorted({*exclusion.done, *exclusion.unknown})
         with open(names_path, "w", encoding="utf-8") as names:

@@ -1,4 +1,8 @@
-"""The processes and the disks of a member with shards, seen from outside. They are not in the application's process."""
+"""
+The processes and the disk of a host's member, seen from outside.
+
+`directory` is the member's `data_dir`. With the log in etcd it is the TMPDIR of its applications.
+"""
 
 from __future__ import annotations
 
@@ -10,43 +14,42 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Final
 
+from coordlib import system
 from coordlib.api.codec import decode_key, decode_value
 from coordlib.errors import StartError
 from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.node.restore import load_directory, open_directory
-from coordlib.storage.files import DirectoryLocked, PosixFileSystem
 from coordlib.storage.segments import LOCK_NAME
 
-__all__ = ["holder_of", "kill_shards", "shard_pids", "stored_maps"]
+__all__ = ["holder_of", "kill_member", "member_pids", "stored_maps"]
 
 END_SECONDS: Final = 10.0
 
 
-def _directories(data_dir: Path) -> list[Path]:
-    return sorted(data_dir.glob("shard-*"))
+def _directories(directory: Path) -> list[Path]:
+    """Those with a lock: this one, those of its shards, or the runtime directory in it."""
+    return sorted(lock.parent for pattern in ("", "*/") for lock in directory.glob(pattern + LOCK_NAME))
 
 
 def holder_of(directory: Path) -> int:
-    """The process that has locked a directory, or 0."""
-    try:
-        PosixFileSystem().lock(str(directory / LOCK_NAME)).release()
-    except DirectoryLocked:
-        words = (directory / LOCK_NAME).read_text("ascii").split()
-        return int(words[1]) if words else 0
+    """The process of the member that has locked a directory, or 0. While a member starts, it is that of the last one."""
+    with suppress(FileNotFoundError), open(directory / LOCK_NAME, "rb") as lock:
+        if not system.try_lock(lock.fileno(), is_shared=True) and (words := lock.read().split()):
+            return int(words[1])
     return 0
 
 
-def shard_pids(data_dir: Path) -> list[int]:
-    """The running processes of a member's shards."""
-    return [pid for pid in map(holder_of, _directories(data_dir)) if pid]
+def member_pids(directory: Path) -> list[int]:
+    """The running processes of a member: one for each shard."""
+    return [pid for pid in map(holder_of, _directories(directory)) if pid]
 
 
-def kill_shards(data_dir: Path) -> None:
+def kill_member(directory: Path) -> None:
     """Send SIGKILL to these processes, and return when they are dead. Kill their application first: it would start new ones."""
     deadline = time.monotonic() + END_SECONDS
-    while pids := shard_pids(data_dir):
+    while pids := member_pids(directory):
         if time.monotonic() > deadline:
-            raise StartError(f"the processes {pids} of {data_dir} do not end")
+            raise StartError(f"the processes {pids} of {directory} do not end")
         for pid in pids:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
@@ -57,7 +60,7 @@ def stored_maps(data_dir: Path, cluster: str, node: str, names: Collection[str])
     """
     The items of these maps, from the disk of a stopped member.
 
-    Its application cannot tell them: as a client, it reads from any member.
+    Its application cannot tell them: it reads from another member when its own does not answer.
     """
     items = {}
     for directory in _directories(data_dir):
