@@ -11,10 +11,13 @@ from typing import NamedTuple
 
 import pytest
 
+from coordlib.testing.nemesis.workspace import members_in
+
 COMMAND = (sys.executable, "-m", "coordlib.testing.nemesis", "--network", "proxy", "--minutes", "0.01")
 RUNS: dict[str, tuple[str, ...]] = {
     # A seed with a short pause.
     "healthy": ("--faults", "kill-leader,pause,cut-two-way", "--seed", "3"),
+    "halves": ("--faults", "kill-application,kill-member,pause-member,pause-application", "--seed", "3"),
     "sabotaged": ("--faults", "cut-two-way", "--sabotage", "lost-write,stale-read,two-holders,no-effect"),
 }
 IS_REQUIRED = os.environ.get("REQUIRE_FAULTS") == "1"
@@ -31,7 +34,7 @@ class _Done(NamedTuple):
 
 @pytest.fixture(scope="module")
 def runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, _Done]]:
-    """Run both at the same time, as most of a run is waiting."""
+    """Run all at the same time, as most of a run is waiting."""
     started = {}
     for name, arguments in RUNS.items():
         directory = tmp_path_factory.mktemp(name)
@@ -45,6 +48,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, _Done]]
     done = {}
     for name, (process, directory) in started.items():
         text, _ = process.communicate(timeout=100)
+        assert members_in(directory) == []
         done[name] = _Done(process.returncode, text, sorted(directory.iterdir()))
     yield done
 
@@ -60,6 +64,11 @@ def test_killed_paused_and_cut_off_members_violate_nothing(runs: dict[str, _Done
     assert " 0 unique writes acknowledged" not in text
     assert " 0 lock sections" not in text
     assert left == []
+
+
+def test_faults_of_only_the_member_or_only_the_application_violate_nothing(runs: dict[str, _Done]) -> None:
+    code, text, left = runs["halves"]
+    assert (code, left) == (0, []), text
 
 
 def test_planted_defects_are_found(runs: dict[str, _Done]) -> None:

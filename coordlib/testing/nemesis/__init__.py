@@ -1,12 +1,12 @@
 """Real faults on real processes: `python -m coordlib.testing.nemesis`, `make nemesis`.
 
-Applications with embedded members, and clients, work over real sockets and files. Meanwhile this package kills and pauses
+Applications, the members that they start, and clients work over real sockets and files. Meanwhile this package kills and pauses
 them, cuts their network, fills their disks and cuts the power. Each process writes a history of its operations. At the end of
 a run the histories and the contents of all members are checked. See docs/nemesis.md.
 
     application.py   the program of each process: it works, writes its history, and takes requests on standard input
     work.py          its work
-    processes.py     one such process, seen from outside
+    processes.py     one such process, or that of a member, seen from outside
     fleet.py         all processes of a run
     network.py       the faults of a network; netns.py and proxy.py implement them
     disks.py         directories, or small filesystems that can be full and lose power

@@ -46,7 +46,7 @@ def _parser() -> argparse.ArgumentParser:
         prog="python -m coordlib.testing.nemesis",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
-        epilog="faults:\n" + "\n".join(f"  {one.name:<15} {one.description}" for one in FAULTS.values()),
+        epilog="faults:\n" + "\n".join(f"  {one.name:<17} {one.description}" for one in FAULTS.values()),
     )
     parser.add_argument("--minutes", type=float, default=1.0, help="duration of the faults in each run")
     parser.add_argument("--members", type=int, default=3, choices=(3, 5))

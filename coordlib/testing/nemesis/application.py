@@ -1,8 +1,8 @@
-"""The program of each process in a run: an application with an embedded member, or a client.
+"""The program of each process in a run: an application that starts a member, or a client.
 
 It reads JSON lines from standard input: first its settings, then requests {"id", "do", ...}. It writes one line to standard
-output for each reply. It ends at the end of its input, and is killed when its parent dies. If the node has stopped for good,
-the process ends with exit code 3, and logs the error.
+output for each reply. It ends at the end of its input, and is killed when its parent dies. If the handle has stopped for good,
+the process ends with exit code 3, and logs the error. No fault may cause that.
 """
 
 from __future__ import annotations
@@ -22,8 +22,6 @@ import coordlib
 from coordlib.errors import CoordError, DefiniteError, FatalError, IndeterminateError
 from coordlib.testing.history import HistoryWriter
 from coordlib.testing.nemesis.work import MAPS, OWN, VISITS, Sections, Work
-
-__all__ = ["EXIT_FATAL"]
 
 EXIT_FATAL: Final = 3
 GAP_CHECK_SECONDS: Final = 0.01
@@ -102,7 +100,7 @@ class _Application:
         return {"gap_seconds": self._gaps.take(), "wall_seconds": time()}
 
     def contents(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Write all maps to a file, as this member has applied them."""
+        """Write all maps to a file, as the member of this host has applied them."""
         found = {}
         for name in MAPS:
             found[name] = self._cluster.map(name, consistency="sequential").snapshot()
@@ -120,7 +118,7 @@ class _Application:
         return {"versions": versions}
 
     def visits(self, _: dict[str, Any]) -> dict[str, Any]:
-        """Return the counts of `visits`, as this member knows them."""
+        """Return the counts of `visits`, as this process knows them."""
         return {"visits": self._cluster.map(VISITS, consistency="eventual", resolve="counter").snapshot()}
 
     def operate(self, request: dict[str, Any]) -> dict[str, Any]:
@@ -140,12 +138,12 @@ class _Application:
             return {"states": {member.name: member.state for member in members.list()}}
         return {"states": None}
 
-    def fill_log(self, _: dict[str, Any]) -> dict[str, Any]:
-        """Write until the log needs a new file, which it cannot create: the disk is full. Then the process ends."""
-        filler = self._cluster.map("filler")
-        while True:
-            with suppress(DefiniteError, IndeterminateError):  # network faults go on meanwhile
-                filler["value"] = "x" * 500_000
+    def write(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Write so many bytes. Return whether that was acknowledged."""
+        with suppress(DefiniteError, IndeterminateError):
+            self._cluster.map("filler")["value"] = "x" * request["size_bytes"]
+            return {"is_written": True}
+        return {"is_written": False}
 
     def serve(self) -> None:
         for line in sys.stdin:

@@ -1,5 +1,7 @@
 """All faults. Each is applied, healed, and observed, to prove that it had an effect.
 
+A fault of a host hits its application and its member together. Others hit only one of the two.
+
 Faults of processes and disks are applied one after another. So are faults of the network, at the same time. So a member may be
 killed while others are cut off, but no process has two faults of the first kind at once.
 """
@@ -11,24 +13,24 @@ import errno
 import math
 import os
 import random
+import re
 import shutil
 import signal
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from time import monotonic, time
 from typing import Final
 
 from coordlib.node.restore import load_backup
+from coordlib.node.server import LINGER_MS
 from coordlib.storage.backups import read_backup
 from coordlib.storage.memory import MemoryEvents
-from coordlib.testing.nemesis.application import EXIT_FATAL
 from coordlib.testing.nemesis.capabilities import DISKS, SHIM
 from coordlib.testing.nemesis.disks import LoopDisk
 from coordlib.testing.nemesis.fleet import Fleet
 from coordlib.testing.nemesis.network import Link, links_between
-from coordlib.testing.nemesis.processes import ApplicationError
+from coordlib.testing.nemesis.processes import ApplicationError, MemberProcess, Process
 
 __all__ = ["FAULTS", "NETWORK", "NODES", "Effect", "Fault", "Nemesis", "faults_of", "ring"]
 
@@ -47,6 +49,8 @@ CHANGE_SECONDS: Final = 0.1  # about the time of all steps of a change of member
 JUMP_SECONDS: Final = 3600
 JUMP_ERROR_SECONDS: Final = 5.0
 END_SECONDS_MAX: Final = 30.0
+DOWN_SECONDS: Final = (0.0, 0.1, 0.5, 1.0)
+FILLER_SIZE_BYTES: Final = 500_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,13 +106,13 @@ class Nemesis:
 
 async def _kill(nemesis: Nemesis, victims: list[str]) -> Effect:
     fleet = nemesis.fleet
-    codes = await asyncio.gather(*(fleet.processes[name].kill() for name in victims))
-    await asyncio.sleep(nemesis.rng.choice((0.0, 0.1, 0.5, 1.0)))
+    codes = await asyncio.gather(*(fleet.kill(name) for name in victims))
+    await asyncio.sleep(nemesis.rng.choice(DOWN_SECONDS))
     began = monotonic()
     await fleet.restart(*victims)
     killed = sum(code == -signal.SIGKILL for code in codes)
     note = f"{', '.join(victims)} back in {monotonic() - began:.1f} s"
-    return Effect(killed == len(victims), {"processes killed": killed}, note)
+    return Effect(killed == len(victims), {"hosts killed": killed}, note)
 
 
 async def _kill_leader(nemesis: Nemesis) -> Effect:
@@ -134,44 +138,100 @@ async def _kill_all(nemesis: Nemesis) -> Effect:
     return await _kill(nemesis, list(nemesis.fleet.members))
 
 
+async def _kill_member(nemesis: Nemesis) -> Effect:
+    fleet, name = nemesis.fleet, await nemesis.member()
+    fleet.expect_end(fleet.member_processes[name])
+    await fleet.member_processes[name].kill()
+    began = monotonic()
+    is_reported = await _stops(fleet, name, "its process was killed")
+    await fleet.await_member(name)
+    return Effect(is_reported, {"members killed": 1}, f"{name} back in {monotonic() - began:.1f} s")
+
+
+async def _kill_application(nemesis: Nemesis) -> Effect:
+    fleet, name = nemesis.fleet, await nemesis.member()
+    member, began = fleet.member_processes[name], monotonic()
+    fleet.expect_end(*fleet.host(name))  # on a busy machine, the next application may come too late
+    code = await fleet.processes[name].kill()
+    await asyncio.sleep(nemesis.rng.choice(DOWN_SECONDS))
+    await fleet.restart(name)
+    if member.has_ended and monotonic() - began < LINGER_MS / 1000:
+        fleet.violations.append(f"the member of {name} did not wait for its next application")
+    counts = {"applications killed": 1, "members that went on": int(not member.has_ended)}
+    return Effect(code == -signal.SIGKILL, counts)
+
+
+def _pause_seconds(nemesis: Nemesis) -> float:
+    return math.exp(nemesis.rng.uniform(*map(math.log, PAUSE_SECONDS)))
+
+
 async def _pause(nemesis: Nemesis) -> Effect:
     fleet, rng = nemesis.fleet, nemesis.rng
     name = await nemesis.member() if rng.random() < 0.8 else rng.choice(fleet.clients)
-    return await _pause_for(fleet, name, math.exp(rng.uniform(*map(math.log, PAUSE_SECONDS))))
+    return await _pause_for(fleet, name, fleet.host(name), _pause_seconds(nemesis))
 
 
-async def _pause_for(fleet: Fleet, name: str, seconds: float) -> Effect:
-    process = fleet.processes[name]
-    await process.do("measure")
-    process.signal(signal.SIGSTOP)
+async def _pause_application(nemesis: Nemesis) -> Effect:
+    fleet, name = nemesis.fleet, await nemesis.member()
+    return await _pause_for(fleet, name, [fleet.processes[name]], _pause_seconds(nemesis))
+
+
+async def _pause_for(
+    fleet: Fleet, name: str, processes: list[Process | MemberProcess], seconds: float
+) -> Effect:
+    """Pause processes of a host. Its application is among them, and measures the pause."""
+    await fleet.processes[name].do("measure")
+    for process in processes:
+        process.signal(signal.SIGSTOP)
     try:
         await asyncio.sleep(seconds)
-        is_stopped = process.is_stopped
+        is_stopped = all(process.is_stopped for process in processes)
     finally:
-        process.signal(signal.SIGCONT)
-    gap = (await process.do("measure"))["gap_seconds"]
+        for process in processes:
+            process.signal(signal.SIGCONT)
+    gap = (await fleet.processes[name].do("measure"))["gap_seconds"]
     is_felt = is_stopped and gap >= 0.8 * seconds
     return Effect(is_felt, {"ms of pause": round(gap * 1000)}, f"{name} paused for {gap:.1f} s")
+
+
+async def _pause_member(nemesis: Nemesis) -> Effect:
+    fleet, name = nemesis.fleet, await nemesis.member()
+    member, began = fleet.member_processes[name], monotonic()
+    member.signal(signal.SIGSTOP)
+    try:
+        await asyncio.sleep(_pause_seconds(nemesis))
+        async with fleet.network_turn:
+            await fleet.await_write(name)
+        is_stopped = member.is_stopped
+    finally:
+        member.signal(signal.SIGCONT)
+    return Effect(is_stopped, {"ms of pause": round((monotonic() - began) * 1000)})
+
+
+async def _shut_down(fleet: Fleet, name: str) -> bool:
+    """Let an application end regularly. It must end its member, too. Return whether both did."""
+    fleet.expect_end(*fleet.host(name))
+    code = await fleet.processes[name].end(END_SECONDS_MAX)
+    if code == 0 and not fleet.running_members(name):
+        return True
+    how = {None: "did not end", 0: "left its member running"}.get(code, f"ended with exit code {code}")
+    fleet.violations.append(f"{name} {how} at a regular shutdown")
+    await fleet.kill(name)
+    return False
 
 
 async def _restart_all(nemesis: Nemesis) -> Effect:
     fleet, rng = nemesis.fleet, nemesis.rng
     names = rng.sample(fleet.members, len(fleet.members))
-    codes: list[int | None]
     if rng.random() < 0.5:
         manner = "at once"
-        codes = list(await asyncio.gather(*(fleet.processes[name].end(END_SECONDS_MAX) for name in names)))
+        ended = sum(await asyncio.gather(*(_shut_down(fleet, name) for name in names)))
         await fleet.restart(*names)
     else:
-        manner, codes = "one by one", []
+        manner, ended = "one by one", 0
         for name in names:
-            codes.append(await fleet.processes[name].end(END_SECONDS_MAX))
+            ended += await _shut_down(fleet, name)
             await fleet.restart(name)
-    for name, code in zip(names, codes, strict=True):
-        if code != 0:
-            how = "did not end" if code is None else f"ended with exit code {code}"
-            fleet.violations.append(f"{name} {how} at a regular shutdown")
-    ended = codes.count(0)
     return Effect(ended == len(names), {"regular shutdowns": ended}, f"all restarted {manner}")
 
 
@@ -200,34 +260,35 @@ async def _operate(nemesis: Nemesis) -> Effect:
 # -- disks -------------------------------------------------------------------------------------------------
 
 
-async def _stops(nemesis: Nemesis, name: str, error: str) -> tuple[bool, str]:
-    """Wait until a member ends with an error. Return whether it ended correctly, and its last error."""
-    process = nemesis.fleet.processes[name]
-    try:
-        code = await process.wait_for_end(END_SECONDS_MAX)
-    except TimeoutError:
-        await process.kill()
-        return False, f"{name} did not stop"
-    words = [line for line in process.log_since_start().splitlines() if f"FATAL {error}" in line]
-    return code == EXIT_FATAL and bool(words), words[-1].partition("FATAL ")[
-        2
-    ] if words else f"{name}: {code}"
+async def _stops(fleet: Fleet, name: str, reason: str) -> bool:
+    """Wait until a member has ended, and its application has logged this reason. Anything else is a violation."""
+    member, deadline = fleet.member_processes[name], monotonic() + END_SECONDS_MAX
+    report = re.compile(f"the member of this host has stopped: .*{reason}")
+    while not (member.has_ended and report.search(fleet.processes[name].log_since_start())):
+        if monotonic() > deadline:
+            what = "ended without the report" if member.has_ended else "did not stop with"
+            fleet.violations.append(f"the member of {name} {what} {reason!r}")
+            await member.kill()
+            return False
+        await asyncio.sleep(0.05)
+    return True
 
 
 async def _fsync(nemesis: Nemesis) -> Effect:
     fleet, name = nemesis.fleet, await nemesis.member()
     shim = fleet.shims[name]
     before = shim.get("syncs_failed")
-    fleet.processes[name].is_expected_to_end = True
+    fleet.expect_end(fleet.member_processes[name])
     shim.set("sync_errno", errno.EIO)
     try:
-        has_stopped, words = await _stops(nemesis, name, "StorageFailed")
+        has_stopped = await _stops(fleet, name, os.strerror(errno.EIO))
+        async with fleet.network_turn:  # meanwhile the restarts fail, too
+            await fleet.await_write(name)
     finally:
         shim.set("sync_errno", 0)
     failed = shim.get("syncs_failed") - before
-    await fleet.restart(name)
-    counts = {"fsyncs failed": failed, "exits with StorageFailed": int(has_stopped)}
-    return Effect(has_stopped and failed > 0, counts, words)
+    await fleet.await_member(name)
+    return Effect(has_stopped and failed > 0, {"fsyncs failed": failed, "members stopped": int(has_stopped)})
 
 
 async def _slow_fsync(nemesis: Nemesis) -> Effect:
@@ -255,28 +316,30 @@ def _loop_disk(nemesis: Nemesis, name: str) -> LoopDisk:
 async def _disk_full(nemesis: Nemesis) -> Effect:
     fleet, name = nemesis.fleet, await nemesis.member()
     disk = _loop_disk(nemesis, name)
-    fleet.processes[name].is_expected_to_end = True
+    member, deadline = fleet.member_processes[name], monotonic() + END_SECONDS_MAX
+    fleet.expect_end(member)
     disk.fill()
     try:
-        with suppress(ApplicationError):  # raised at the end of the process
-            await fleet.processes[name].do("fill_log", timeout_seconds=END_SECONDS_MAX)
-        has_stopped, words = await _stops(nemesis, name, "StorageFull")
+        while not member.has_ended and monotonic() < deadline:  # until the log needs a new file
+            await fleet.processes[name].do("write", size_bytes=FILLER_SIZE_BYTES)
+        has_stopped = await _stops(fleet, name, "the disk is full")
+        async with fleet.network_turn:
+            await fleet.await_write(name)
     finally:
         disk.free()
-    await fleet.restart(name)
-    return Effect(has_stopped, {"exits with StorageFull": int(has_stopped)}, words)
+    await fleet.await_member(name)
+    return Effect(has_stopped, {"members stopped": int(has_stopped)})
 
 
 async def _cut_power(nemesis: Nemesis, names: list[str]) -> Effect:
     fleet = nemesis.fleet
     disks = {name: _loop_disk(nemesis, name) for name in names}
-    for name in names:
-        fleet.processes[name].is_expected_to_end = True
+    fleet.expect_end(*(fleet.member_processes[name] for name in names))
     # Either the processes or the disks stop a moment earlier. Both must be safe.
     if is_disk_first := nemesis.rng.random() < 0.5:
         for disk in disks.values():
             disk.cut_power()
-    await asyncio.gather(*(fleet.processes[name].kill() for name in names))
+    await asyncio.gather(*(fleet.kill(name) for name in names))
     if not is_disk_first:
         for disk in disks.values():
             disk.cut_power()
@@ -319,7 +382,7 @@ async def _lose_disk(nemesis: Nemesis) -> Effect:
     old_disk = (await fleet.processes[name].do("stats"))["disk_id"]
     async with fleet.network_turn:
         await fleet.share_visits(name)
-        await fleet.processes[name].kill()
+        await fleet.kill(name)
         await fleet.change_members(lambda states: states[name] != "voter", "replace", name=name, timeout=0)
         await _kill_soon(nemesis, name)
         await fleet.change_members(lambda states: states[name] == "joining")
@@ -330,18 +393,19 @@ async def _lose_disk(nemesis: Nemesis) -> Effect:
 
 async def _remove_member(nemesis: Nemesis) -> Effect:
     fleet, name = nemesis.fleet, await nemesis.member()
-    fleet.processes[name].is_expected_to_end = True
+    fleet.expect_end(fleet.member_processes[name])
     async with fleet.network_turn:
         await fleet.share_visits(name)
         await fleet.change_members(lambda states: states.get(name) != "voter", "remove", name=name, timeout=0)
         await _kill_soon(nemesis, name)
-        is_told, words = await _stops(nemesis, name, "MemberRemoved")
-    if not is_told:
-        fleet.violations.append(f"a removed member was not told: {words}")
+        is_told = await _stops(fleet, name, "was removed from the cluster.* It is not started again")
+        await fleet.await_write(name)
+        await fleet.share_visits(name)
+    await fleet.kill(name)
     endpoint = fleet.network.endpoints(fleet.clients[0])[name]
     await fleet.change_members(lambda states: name in states, "add", name=name, endpoint=endpoint, timeout=0)
     await _join_empty(nemesis, name)
-    return Effect(is_told, {"exits with MemberRemoved": int(is_told)}, f"{name} votes again")
+    return Effect(is_told, {"members stopped": int(is_told)}, f"{name} votes again")
 
 
 # -- etcd --------------------------------------------------------------------------------------------------
@@ -377,7 +441,7 @@ async def _pause_etcd(nemesis: Nemesis) -> Effect:
 async def _lose_lease(nemesis: Nemesis) -> Effect:
     fleet = nemesis.fleet
     leader, before = await fleet.leader(), fleet.leaders_seen
-    effect = await _pause_for(fleet, leader, BEYOND_LEASE_SECONDS)
+    effect = await _pause_for(fleet, leader, fleet.host(leader), BEYOND_LEASE_SECONDS)
     changes = fleet.leaders_seen - before
     return Effect(effect.is_observed and changes > 0, {"leader changes": changes}, effect.note)
 
@@ -397,7 +461,9 @@ async def _clock(nemesis: Nemesis) -> Effect:
                 shift = -shift
             fleet.shims[name].set("wall_shift_ns", shift * 10**9)
             wall = (await fleet.processes[name].do("measure"))["wall_seconds"]
-            seen += abs(wall - time() - shift) < JUMP_ERROR_SECONDS
+            member = fleet.member_processes.get(name)
+            is_shared = member is None or member.has_mapped(fleet.shims[name].control)
+            seen += is_shared and abs(wall - time() - shift) < JUMP_ERROR_SECONDS
         await asyncio.sleep(rng.uniform(0.3, 1.0))
     if rng.random() < 0.5:
         # Otherwise the clocks stay wrong during the next faults.
@@ -497,14 +563,22 @@ class Fault:
 FAULTS: Final = {
     fault.name: fault
     for fault in (
-        Fault("kill-leader", NODES, "kill -9 of the leader", _kill_leader),
-        Fault("kill-random", NODES, "kill -9 of any process", _kill_random),
-        Fault("kill-several", NODES, "kill -9 of two members or more, not all", _kill_several),
-        Fault("kill-all", NODES, "kill -9 of all members", _kill_all),
-        Fault("pause", NODES, "SIGSTOP for 0.1 to 8 s", _pause),
+        Fault("kill-leader", NODES, "kill -9 of the leader's host: application and member", _kill_leader),
+        Fault("kill-random", NODES, "kill -9 of any host", _kill_random),
+        Fault("kill-several", NODES, "kill -9 of the hosts of two members or more, not all", _kill_several),
+        Fault("kill-all", NODES, "kill -9 of the hosts of all members", _kill_all),
+        Fault("kill-member", NODES, "kill -9 of a member, which its application restarts", _kill_member),
+        Fault(
+            "kill-application", NODES, "kill -9 of an application, but not of its member", _kill_application
+        ),
+        Fault("pause", NODES, "SIGSTOP of a host for 0.1 to 8 s", _pause),
+        Fault("pause-member", NODES, "the same for a member, whose application must go on", _pause_member),
+        Fault(
+            "pause-application", NODES, "the same for an application, but not its member", _pause_application
+        ),
         Fault("restart-all", NODES, "regular shutdown of all members, at once or one by one", _restart_all),
         Fault("operate", NODES, "a transfer of the leadership, then a backup", _operate),
-        Fault("fsync", NODES, "every fsync fails with EIO", _fsync, SHIM),
+        Fault("fsync", NODES, "every fsync of a member fails with EIO", _fsync, SHIM),
         Fault("slow-fsync", NODES, "every fsync takes up to 0.4 s longer", _slow_fsync, SHIM),
         Fault("disk-full", NODES, "a member's filesystem has no free block", _disk_full, DISKS),
         Fault("power-cut", NODES, "a member's filesystem loses unsynced data", _power_cut, DISKS),

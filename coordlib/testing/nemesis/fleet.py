@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import signal
 from collections import Counter
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -13,8 +14,9 @@ from typing import Any, Final
 from coordlib.testing.etcd import EtcdCluster
 from coordlib.testing.nemesis.disks import LoopDisk, PlainDisk
 from coordlib.testing.nemesis.network import Network
-from coordlib.testing.nemesis.processes import ApplicationError, Process
+from coordlib.testing.nemesis.processes import ApplicationError, MemberProcess, Process
 from coordlib.testing.nemesis.shim import Shim
+from coordlib.testing.nemesis.workspace import members_in
 from coordlib.wire.keys import generate_secret
 
 __all__ = ["CLUSTER", "Fleet", "LivenessError"]
@@ -35,7 +37,7 @@ class LivenessError(Exception):
 
 class Fleet:
     """
-    Members and clients, by name.
+    The hosts, by name. That of a member has two processes: an application, and the member that it starts.
 
     Args:
         directory: For histories, logs and other files of the processes.
@@ -64,10 +66,11 @@ class Fleet:
         self.members = list(disks)
         self.clients = list(clients)
         self.processes: dict[str, Process] = {}
+        self.member_processes: dict[str, MemberProcess] = {}
         self.violations: list[str] = []
         self.leader_by_term: dict[int, str] = {}
         self.errors: dict[str, int] = {}
-        self._connections_lost: dict[int, int] = {}  # by process id, as each process counts from 0
+        self._connections_lost: dict[MemberProcess, int] = {}  # each process counts from 0
         self._rng = rng
         self._sabotage = list(sabotage)
         self._secret = generate_secret(os.urandom)
@@ -93,9 +96,34 @@ class Fleet:
         if self._watch is not None:
             self._watch.cancel()
             await asyncio.gather(self._watch, return_exceptions=True)
-        for process in self.processes.values():
-            if not process.has_ended:
-                await process.kill()
+        for name in self.processes:
+            await self.kill(name)
+
+    def host(self, name: str) -> list[Process | MemberProcess]:
+        """The processes of a host."""
+        member = self.member_processes.get(name)
+        return [self.processes[name], *([] if member is None else [member])]
+
+    def expect_end(self, *processes: Process | MemberProcess) -> None:
+        """A fault is going to end these processes. An earlier end is a violation."""
+        self._note_ends()
+        for process in processes:
+            process.is_expected_to_end = True
+
+    async def kill(self, name: str) -> int:
+        """Kill all processes of a host at once, and wait for their end. Returns the exit code of the application."""
+        self.expect_end(*self.host(name))
+        for process in self.host(name):
+            process.signal(signal.SIGKILL)
+        code = await self.processes[name].wait_for_end()
+        for _ in range(2):  # a member that is starting forks once
+            for pid in self.running_members(name):
+                await MemberProcess(pid).kill()
+        return code
+
+    def running_members(self, name: str) -> list[int]:
+        """The ids of the member processes that a host has now."""
+        return members_in(self.disks[name].data_dir) if name in self.disks else []
 
     def _settings(self, name: str, incarnation: str) -> dict[str, Any]:
         common = {
@@ -127,13 +155,15 @@ class Fleet:
         """Start a process. `settle` then waits until it is ready."""
         self._incarnations += 1
         incarnation = f"{name}-{self._incarnations}"
-        shim = self.shims.get(name)
+        environment = self.shims[name].environment if self.shims else {}
+        if self.etcd is not None and name in self.members:
+            environment["TMPDIR"] = str(self.disks[name].data_dir)  # for the member's runtime directory
         self.processes[name] = await Process.spawn(
             name,
             self._settings(name, incarnation),
             log_path=self.logs / f"{name}.log",
             prefix=self.network.prefix(name),
-            environment={} if shim is None else shim.environment,
+            environment=environment,
         )
 
     async def settle(self, name: str) -> None:
@@ -146,10 +176,31 @@ class Fleet:
         process = self.processes[name]
         try:
             await process.do("start", timeout_seconds=START_SECONDS_MAX + 10)
+            if name in self.members:
+                await self.await_member(name)
             if self._is_loaded:
                 await self._load(process)
         except ApplicationError as error:
             raise LivenessError(f"{name} does not start: {error}") from error
+
+    async def await_member(self, name: str) -> None:
+        """
+        Wait until the member of a host answers its application. From then on, its end is a violation.
+
+        Raises:
+            LivenessError: It does not answer in time.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + START_SECONDS_MAX
+        while True:
+            pids, status = self.running_members(name), await self.processes[name].do("stats")
+            if "node" in status and len(pids) == 1 and pids == self.running_members(name):
+                self._note_ends()
+                self.member_processes[name] = MemberProcess(pids[0])
+                return
+            if loop.time() > deadline:
+                raise LivenessError(f"the member of {name} does not start: {status.get('problems')}")
+            await asyncio.sleep(0.05)
 
     async def restart(self, *names: str) -> None:
         """Start processes that have ended, each with its old disk."""
@@ -179,6 +230,20 @@ class Fleet:
                 or (await client.do("members", method=method, arguments=arguments))["states"] == states
             ):
                 await asyncio.sleep(0.05)
+
+    async def await_write(self, name: str) -> None:
+        """
+        Wait until the application of a host has written, while its member is paused or down. Hold `network_turn`.
+
+        Raises:
+            LivenessError: It cannot.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + LEADER_SECONDS_MAX
+        while not (await self.processes[name].do("write", size_bytes=1))["is_written"]:
+            if loop.time() > deadline:
+                raise LivenessError(f"the application of {name} does not go on through the other members")
+            await asyncio.sleep(0.05)
 
     async def share_visits(self, name: str) -> None:
         """
@@ -226,22 +291,27 @@ class Fleet:
 
     async def stats(self, timeout_seconds: float = 1.0) -> dict[str, dict[str, Any]]:
         """Return the statistics of all members that reply."""
-        running = {name: one for name in self.members if not (one := self.processes[name]).has_ended}
+        running = {
+            name: member
+            for name, member in self.member_processes.items()
+            if not (member.has_ended or member.is_stopped)
+        }
         answers = await asyncio.gather(
-            *(one.do("stats", timeout_seconds=timeout_seconds) for one in running.values()),
+            *(self.processes[name].do("stats", timeout_seconds=timeout_seconds) for name in running),
             return_exceptions=True,
         )
         found = {}
         for name, answer in zip(running, answers, strict=True):
             if isinstance(answer, dict):
-                found[name] = answer
+                if "node" in answer:  # otherwise only the application has replied
+                    found[name] = answer
             elif not isinstance(answer, ApplicationError):
                 raise answer
         self._note_leaders(found)
         for name, known in found.items():
             wire = known.get("wire", {})
             lost = wire.get("connection_lost", 0) + wire.get("disconnected", 0)
-            self._connections_lost[running[name].pid] = lost
+            self._connections_lost[running[name]] = lost
         return found
 
     def _note_leaders(self, stats: dict[str, dict[str, Any]]) -> None:
@@ -304,11 +374,19 @@ class Fleet:
         """Record leaders, and processes that end without a fault."""
         while True:
             await self.stats()
-            for name, process in self.processes.items():
-                if process.has_ended and not process.is_expected_to_end:
-                    process.is_expected_to_end = True
-                    log = "".join(f"\n    {line}" for line in process.log_since_start().splitlines()[-5:])
-                    self.violations.append(
-                        f"{name} ended unexpectedly with exit code {process.exit_code}:{log}"
-                    )
+            self._note_ends()
             await asyncio.sleep(WATCH_SECONDS)
+
+    def _note_ends(self) -> None:
+        for name, application in self.processes.items():
+            for process in self.host(name):
+                if not process.is_expected_to_end and process.has_ended:
+                    process.is_expected_to_end = True
+                    what = (
+                        f"{name} ended unexpectedly with exit code {application.exit_code}"
+                        if process is application
+                        else f"the member of {name} ended unexpectedly"
+                    )
+                    self.violations.append(
+                        "\n    ".join([what, *application.log_since_start().splitlines()[-5:]])
+                    )

@@ -1,4 +1,4 @@
-"""One application process, seen from outside."""
+"""The process of an application, and that of a member, seen from outside."""
 
 from __future__ import annotations
 
@@ -9,12 +9,14 @@ import os
 import signal
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
 import coordlib
+from coordlib.system import identify_process
 
-__all__ = ["ApplicationError", "Process"]
+__all__ = ["ApplicationError", "MemberProcess", "Process"]
 
 PROGRAM: Final = "coordlib.testing.nemesis.application"
 LINE_SIZE_BYTES_MAX: Final = 1 << 26
@@ -22,6 +24,48 @@ LINE_SIZE_BYTES_MAX: Final = 1 << 26
 
 class ApplicationError(Exception):
     """An application did not reply, has ended, or replied with an error."""
+
+
+def _state(pid: int) -> str:
+    """Return the state of a process as `ps` shows it, or "" if there is none."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+    except OSError:
+        return ""
+
+
+class MemberProcess:
+    """One run of a member. An application has started it, and it is no child of this process."""
+
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
+        self.is_expected_to_end = False
+        self._identity = identify_process(pid)
+
+    @property
+    def has_ended(self) -> bool:
+        return _state(self.pid) in ("", "Z") or identify_process(self.pid) != self._identity
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether a signal has stopped the process."""
+        return _state(self.pid) == "T"
+
+    def has_mapped(self, path: Path) -> bool:
+        """Whether this file is in its memory."""
+        return str(path.resolve()) in Path(f"/proc/{self.pid}/maps").read_text()
+
+    def signal(self, number: signal.Signals) -> None:
+        if not self.has_ended:
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
+    async def kill(self) -> None:
+        """Kill the process, and wait for its end."""
+        self.is_expected_to_end = True
+        self.signal(signal.SIGKILL)
+        while not self.has_ended:
+            await asyncio.sleep(0.002)
 
 
 class Process:
@@ -93,11 +137,7 @@ class Process:
     @property
     def is_stopped(self) -> bool:
         """Whether a signal has stopped the process."""
-        try:
-            text = Path(f"/proc/{self.pid}/stat").read_text()
-        except OSError:
-            return False
-        return text.rpartition(")")[2].split()[0] == "T"
+        return _state(self.pid) == "T"
 
     def log_since_start(self) -> str:
         """Return the log of this run of the process."""

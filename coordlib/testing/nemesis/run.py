@@ -15,16 +15,18 @@ from typing import Any, Final
 
 from coordlib.testing.etcd import EtcdCluster
 from coordlib.testing.history import load
+from coordlib.testing.hosts import stored_maps
 from coordlib.testing.nemesis.capabilities import DISKS, SHIM
 from coordlib.testing.nemesis.disks import LoopDisk, PlainDisk
 from coordlib.testing.nemesis.faults import FAULTS, NETWORK, NODES, Effect, Fault, Nemesis
-from coordlib.testing.nemesis.fleet import Fleet, LivenessError
+from coordlib.testing.nemesis.fleet import CLUSTER, Fleet, LivenessError
 from coordlib.testing.nemesis.netns import NamespaceNetwork
 from coordlib.testing.nemesis.network import Network
 from coordlib.testing.nemesis.processes import ApplicationError
 from coordlib.testing.nemesis.proxy import ProxyNetwork
 from coordlib.testing.nemesis.shim import Shim, build
 from coordlib.testing.nemesis.verdict import Contents, judge, read_back
+from coordlib.testing.nemesis.work import MAPS
 from coordlib.testing.nemesis.workspace import Workspace
 
 __all__ = ["OWN_SABOTAGES", "Outcome", "Settings", "run"]
@@ -77,7 +79,7 @@ class Outcome:
             totals = ", ".join(f"{count} {unit}" for unit, count in counts.items())
             notes = [effect.note for effect in effects if effect.note]
             note = f"; {notes[-1]}" if notes else ""
-            lines.append(f"{name:<15} x {len(effects):<3} observed {observed:<3} {totals}{note}"[:200])
+            lines.append(f"{name:<17} x {len(effects):<3} observed {observed:<3} {totals}{note}"[:200])
         return lines
 
 
@@ -101,6 +103,8 @@ async def run(settings: Settings, workspace: Workspace) -> Outcome:
             await _apply_faults(settings, fleet, rng, outcome)
             await _check_progress(fleet)
             contents, versions, visits = await _read_all(fleet)
+            if fleet.etcd is None:
+                await _check_disks(fleet, contents)
             outcome.leaders = fleet.leaders_seen
             verdict = judge(fleet.histories, contents, versions, visits)
             outcome.violations += verdict.violations
@@ -241,7 +245,7 @@ async def _read_all(fleet: Fleet) -> tuple[dict[str, Contents], dict[str, int], 
     await fleet.agreed()
     before = await _contents(fleet, "before")
     for name in fleet.processes:
-        await fleet.processes[name].kill()
+        await fleet.kill(name)
     await fleet.restart(*fleet.members)
     await fleet.agreed()
     keys = {
@@ -260,6 +264,15 @@ async def _read_all(fleet: Fleet) -> tuple[dict[str, Contents], dict[str, int], 
             )
     asked = await fleet.processes[fleet.members[0]].do("versions", timeout_seconds=60)
     return contents, asked["versions"], await _visits(fleet)
+
+
+async def _check_disks(fleet: Fleet, contents: dict[str, Contents]) -> None:
+    """Kill all members, and compare their disks with the contents. An application may have read those from another member."""
+    await asyncio.gather(*(fleet.kill(name) for name in fleet.members))
+    for name in fleet.members:
+        items = {key: value for one in contents[name].values() for key, value in one.items()}
+        if stored_maps(fleet.disks[name].data_dir, CLUSTER, name, MAPS) != items:
+            fleet.violations.append(f"the disk of {name} differs from what its application has read")
 
 
 async def _visits(fleet: Fleet) -> dict[str, int]:

@@ -1,7 +1,7 @@
 """Build and control the library in front of libc (shim.c).
 
-It is loaded into each application. While the application runs, this module can make its fsync calls fail, or shift its wall
-clock. Needs a C compiler.
+It is loaded into each application, and into the member that inherits its environment. While they run, this module can make
+their fsync calls fail, or shift their wall clock. Needs a C compiler.
 """
 
 from __future__ import annotations
@@ -51,11 +51,11 @@ def build(directory: Path) -> Path:
 
 
 class Shim:
-    """Controls the library in one application, also after restarts."""
+    """Controls the library in one application and its member, also after restarts."""
 
     def __init__(self, library: Path, control: Path) -> None:
         self.library = library
-        self._path = control
+        self.control = control
         control.write_bytes(bytes(_LAYOUT.size))
         with open(control, "r+b") as file:
             self._map = mmap.mmap(file.fileno(), _LAYOUT.size)
@@ -63,7 +63,7 @@ class Shim:
     @property
     def environment(self) -> dict[str, str]:
         """Environment variables for the application."""
-        return {"LD_PRELOAD": str(self.library), "NEMESIS_SHIM": str(self._path)}
+        return {"LD_PRELOAD": str(self.library), "NEMESIS_SHIM": str(self.control)}
 
     def get(self, field: str) -> int:
         (value,) = _NUMBER.unpack_from(self._map, _FIELDS.index(field) * _NUMBER.size)

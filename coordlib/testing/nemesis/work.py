@@ -78,7 +78,7 @@ class Work:
     Args:
         name: Name of the process, unique in this run of the nemesis.
         pause_ms: Mean pause of a thread between two operations.
-        on_fatal: Called in a working thread when the node has stopped for good.
+        on_fatal: Called in a working thread when the handle has stopped for good.
     """
 
     def __init__(

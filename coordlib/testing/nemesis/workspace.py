@@ -13,10 +13,11 @@ import re
 import shutil
 import signal
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-__all__ = ["CommandError", "Workspace", "command", "sweep", "use_own_mounts"]
+__all__ = ["CommandError", "Workspace", "command", "members_in", "sweep", "use_own_mounts"]
 
 PREFIX: Final = "coordlib-nemesis"
 _TAG: Final = re.compile(rf"{PREFIX}-(\d+)-(\d+)")
@@ -62,6 +63,21 @@ def _started(pid: int) -> str:
     except OSError:
         return ""
     return text.rpartition(")")[2].split()[19]
+
+
+def members_in(directory: Path) -> list[int]:
+    """
+    Return the processes of the members in or below a directory, also of those that are starting.
+
+    It goes by their titles, as their lock files are unreadable after a power cut.
+    """
+    title = re.compile(rf"\0coordlib\.node\0member .* in {re.escape(str(directory.absolute()))}[/\0]")
+    found = []
+    for pid in filter(str.isdecimal, os.listdir("/proc")):
+        with suppress(OSError):  # it has ended
+            if title.search(os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes())):
+                found.append(int(pid))
+    return found
 
 
 def _is_left_behind(name: str) -> bool:
@@ -118,14 +134,13 @@ def _namespaces() -> list[str]:
 
 def _remove(tag: str, directory: Path) -> None:
     """Remove processes, namespaces, mounts and files. Go on after errors."""
-    for space in _namespaces():
-        if space.startswith(f"{tag}-"):
-            for pid in _run("ip", "netns", "pids", space).split():
-                try:
-                    os.kill(int(pid), signal.SIGKILL)
-                except ProcessLookupError:
-                    pass
-            _run("ip", "netns", "del", space)
+    spaces = [space for space in _namespaces() if space.startswith(f"{tag}-")]
+    pids = [int(pid) for space in spaces for pid in _run("ip", "netns", "pids", space).split()]
+    for pid in (*pids, *members_in(directory)):
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    for space in spaces:
+        _run("ip", "netns", "del", space)
     for mounted in _mounts():
         if not mounted.startswith(f"{directory}/"):
             continue
