@@ -1,4 +1,4 @@
-"""An application with an embedded member, or a client, that executes requests from its standard input.
+"""An application that starts a member, or a client, that executes requests from its standard input.
 
 Requests and replies are JSON objects, one a line. The measuring loops run in this process, because it holds
 the handle, so they measure the same as an application would. Only the results cross the pipe. The process
@@ -11,7 +11,6 @@ import asyncio
 import ctypes
 import json
 import os
-import resource
 import sys
 import threading
 from collections import deque
@@ -19,7 +18,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from operator import attrgetter
-from time import monotonic, perf_counter_ns, sleep
+from time import monotonic, perf_counter_ns, process_time, sleep
 from typing import Any
 
 import coordlib
@@ -47,20 +46,6 @@ def serve_requests(application: object) -> None:
             reply = {"error": f"{type(error).__name__}: {error}"}
         sys.stdout.write(json.dumps(reply) + "\n")
         sys.stdout.flush()
-
-
-def _rss_bytes() -> int:
-    with open("/proc/self/statm", encoding="ascii") as file:
-        return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-
-
-def _cpu_seconds() -> float:
-    own, children = resource.getrusage(resource.RUSAGE_SELF), resource.getrusage(resource.RUSAGE_CHILDREN)
-    return own.ru_utime + own.ru_stime + children.ru_utime + children.ru_stime
-
-
-def _process_facts(_: dict[str, Any]) -> dict[str, Any]:
-    return {"rss_bytes": _rss_bytes(), "cpu_seconds": _cpu_seconds(), "now": monotonic()}
 
 
 class _Disturbances:
@@ -207,9 +192,6 @@ class _ThreadApplication:
     def stats(self, _: dict[str, Any]) -> dict[str, Any]:
         return self._cluster.stats()
 
-    def process(self, request: dict[str, Any]) -> dict[str, Any]:
-        return _process_facts(request)
-
     def put(self, request: dict[str, Any]) -> dict[str, Any]:
         put, value, keys = self._map.put, "v" * request.get("size", 100), request.get("keys", 1000)
         seconds = request.get("seconds")
@@ -260,12 +242,12 @@ class _ThreadApplication:
 
     def replay(self, request: dict[str, Any]) -> dict[str, Any]:
         """Read a `field` of the first `count` events. Return how long that took, and the processor time of this process."""
-        began, cpu_seconds = perf_counter_ns(), _cpu_seconds()
+        began, cpu_seconds = perf_counter_ns(), process_time()
         with self._cluster.subscribe(after=0) as events:
             deque(map(attrgetter(request["field"]), islice(events, request["count"])), maxlen=0)
         return {
             "seconds": (perf_counter_ns() - began) / 1e9,
-            "cpu_seconds": _cpu_seconds() - cpu_seconds,
+            "cpu_seconds": process_time() - cpu_seconds,
         }
 
     def listen(self, request: dict[str, Any]) -> dict[str, Any]:
@@ -361,7 +343,7 @@ class _ThreadApplication:
         return {"errors": self._load.errors}
 
     def contents(self, _: dict[str, Any]) -> dict[str, Any]:
-        """Return the items of `benchmarks.load`, as this member has applied them."""
+        """Return the items of `benchmarks.load`, as the member of this host has applied them."""
         maps = [self._cluster.map(name, consistency="sequential") for name in LOAD_MAPS]
         return {"contents": {key: value for one in maps for key, value in one.items()}}
 
@@ -444,9 +426,6 @@ class _AsyncApplication:
 
     async def stats(self, _: dict[str, Any]) -> dict[str, Any]:
         return await self._cluster.stats()
-
-    async def process(self, request: dict[str, Any]) -> dict[str, Any]:
-        return _process_facts(request)
 
     async def watch(self, request: dict[str, Any]) -> dict[str, Any]:
         return self._watches.begin(self._map, request)

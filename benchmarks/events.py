@@ -43,9 +43,9 @@ def measure(report: Report, directory: str, *, count: int, events: int) -> None:
 
         appended = 5 * events
         leader.do("append_batches", count=events // 2)  # fills the part of the log that stays in memory
-        before = follower.do("process")["rss_bytes"] / MIB
+        before = follower.member_usage()["rss_bytes"] / MIB
         seconds = leader.do("append_batches", count=appended)["seconds"]
-        after = follower.do("process")["rss_bytes"] / MIB
+        after = follower.member_usage()["rss_bytes"] / MIB
         rate = appended / seconds
         figures = {"per_s": round(rate), "events": appended}
         report.add(Line("append_batches", figures, shown=f"{rate:.0f} events/s", value=rate, at_least=50_000))

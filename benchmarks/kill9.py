@@ -1,14 +1,15 @@
 """`make kill9`: kill -9 of random members under load, again and again. Then prove that nothing was lost.
 
 The applications of all members and two clients put, compare and set, and write under locks. Members are killed
-at random moments: often the leader, sometimes two at once. They restart with their own disks. At the end, the
-state of every member is compared with notes that were written without coordlib, and again after all members
-were killed together. No acknowledged write may be lost, no lock may have two holders, and tokens must rise.
+with their applications, at random moments: often the leader, sometimes two at once. They restart with their own
+disks. At the end, the state of every member is compared with notes that were written without coordlib, and again
+after all members were killed together. No acknowledged write may be lost, no lock may have two holders, and tokens
+must rise.
 
 With --log etcd, three etcd servers keep the log. Further faults then come in turn: kill -9 of etcd's leader, of both leaders at
 once, and a pause of the leading member beyond its lease.
 
-With --shards, a kill hits all processes of a member, and the states are read from the disks. Further faults come in turn:
+With --shards, a kill hits all processes of a member. Further faults come in turn:
 kill -9 of the process that leads a shard, a pause of it, and a pause of all processes of a member.
 
     python -m benchmarks.kill9 [--kills N] [--seed N] [--members N] [--minutes M] [--dir PATH] [--log etcd] [--shards N]
@@ -36,9 +37,9 @@ from benchmarks.figures import machine
 from benchmarks.load import COUNTERS, LOCKS, MAPS, Notes, check_notes
 from benchmarks.processes import Application, Fleet
 from coordlib.cli.demo.records import prove_counters, prove_exclusion
-from coordlib.cli.demo.shards import holder_of, kill_shards, shard_pids, stored_maps
 from coordlib.sharding import directory_of
 from coordlib.testing.etcd import EtcdCluster
+from coordlib.testing.hosts import holder_of, stored_maps
 
 __all__ = ["main"]
 
@@ -95,9 +96,10 @@ class _Killing:
         member = self._fleet.members[name]
         if member.has_ended:
             return
-        member.kill()
+        # The line must follow the last work of the process, and precede its end, which frees its locks at once.
+        member.pause()
         self._journal.add(f"killed {monotonic_ns()} {member.pid}")
-        kill_shards(self._fleet.data_dir(name))
+        member.kill()
         self.kills += 1
 
     def _restart(self, name: str) -> None:
@@ -135,7 +137,7 @@ class _Killing:
         leader = self._fleet.leader(CATCH_UP_SECONDS)
         sleep(self._chance.uniform(0.1, 1.2))
         if fault == "leading member paused":
-            _pause([leader.pid])
+            _pause([leader.pid, *leader.member_pids])
             return
         etcd.leader().kill()
         if fault == "both leaders killed":
@@ -160,7 +162,7 @@ class _Killing:
             os.kill(pid, signal.SIGKILL)
             self._fleet.leader(CATCH_UP_SECONDS, shard=index)
         else:
-            _pause([pid] if fault == "its leader paused" else [leader.pid, *shard_pids(directory)])
+            _pause([pid] if fault == "its leader paused" else [leader.pid, *leader.member_pids])
 
     def finish(self) -> dict[str, int]:
         """Stop all load. Return the number of errors by type, from the surviving processes."""
@@ -184,7 +186,7 @@ class _Killing:
         self._starting.clear()
 
     def contents(self) -> dict[str, dict[str, int]]:
-        """Wait until all members have applied the same entries, and return the state of each. Shards are killed for it."""
+        """Wait until all members have applied the same entries, and return the state of each. A disk is read after a kill."""
         deadline = monotonic() + CATCH_UP_SECONDS
         while True:
             stats = {name: member.do("stats") for name, member in self._fleet.members.items()}
@@ -192,7 +194,7 @@ class _Killing:
                 [shard.get("applied_index") for shard in one.get("shards", [one])] for one in stats.values()
             ]
             if all(first) and all(indexes == first for indexes in others):
-                if len(first) == 1:
+                if "etcd" in next(iter(stats.values())):
                     return {
                         name: member.do("contents")["contents"]
                         for name, member in self._fleet.members.items()

@@ -1,6 +1,6 @@
 """What applications feel of a rolling restart, and of the snapshots of a large state.
 
-As a program, this is `benchmarks.application` with a member that times the rounds of its loop.
+As a program, this is `benchmarks.application` with the member on a thread, where it can time the rounds of its loop.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def rolling_restart(report: Report, directory: str, *, rounds: int) -> None:
 def snapshot_rounds(report: Report, directory: str, *, keys: int) -> None:
     """Add the longest round, and the processor time of the most expensive one, for each use of a snapshot."""
     phases: dict[str, dict[str, float]] = {}
-    with Fleet(directory, program=__name__, election_timeout=(2, 4)) as fleet:
+    with Fleet(directory, program=__name__, isolation="thread", election_timeout=(2, 4)) as fleet:
         fleet.leader().do("fill", count=keys)
         leader = fleet.leader()
         away, other = fleet.followers(leader)
@@ -89,7 +89,11 @@ class _TimedApplication(_ThreadApplication):
         super().__init__(coordlib.Cluster(*given["positional"], **given["arguments"]))
         self._directory = given["arguments"]["data_dir"]
         self._longest = {"ms": 0.0, "cpu_ms": 0.0}
-        self._driver = cast(Any, self._cluster._node.driver)
+        self._driver: Any = None
+
+    def start(self, request: dict[str, Any]) -> dict[str, Any]:
+        super().start(request)
+        self._driver = cast(Any, self._cluster._node.driver).supervisor._server.driver
         turn = self._driver._turn
 
         def timed(*arguments: Any) -> Any:
@@ -100,6 +104,7 @@ class _TimedApplication(_ThreadApplication):
             return result
 
         self._driver._turn = timed
+        return {}
 
     def rounds(self, _: dict[str, Any]) -> dict[str, float]:
         """The longest round since the last call."""

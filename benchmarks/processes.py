@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -17,6 +18,7 @@ from typing import Any, Self
 from benchmarks.links import Links
 from coordlib.cli.demo.processes import free_endpoints
 from coordlib.testing.etcd import free_ports
+from coordlib.testing.hosts import kill_member, member_pids
 from coordlib.wire.keys import generate_secret
 
 __all__ = ["Application", "Fleet", "free_ports"]
@@ -31,6 +33,7 @@ class Application:
     Args:
         program: The module to run with `python -m`.
         environment: Added to the environment of this process.
+        directory: That of the member which it starts, if any.
     """
 
     def __init__(
@@ -41,8 +44,10 @@ class Application:
         *,
         program: str = "benchmarks.application",
         environment: Mapping[str, str] = {},
+        directory: Path | None = None,
     ) -> None:
         self.name = name
+        self._directory = directory
         self.log_path = log_path
         with open(log_path, "ab") as log:
             self._process = subprocess.Popen(
@@ -59,6 +64,22 @@ class Application:
     @property
     def pid(self) -> int:
         return self._process.pid
+
+    @property
+    def member_pids(self) -> list[int]:
+        """The processes of its member: one for each shard."""
+        return [] if self._directory is None else member_pids(self._directory)
+
+    def member_usage(self) -> dict[str, float]:
+        """The memory and the CPU time of its member, and the time of this measurement."""
+        stats = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in self.member_pids]
+        assert stats, f"{self.name} has no member"
+        return {
+            "rss_bytes": sum(int(fields[21]) for fields in stats) * os.sysconf("SC_PAGE_SIZE"),
+            "cpu_seconds": sum(int(fields[11]) + int(fields[12]) for fields in stats)
+            / os.sysconf("SC_CLK_TCK"),
+            "now": monotonic(),
+        }
 
     @property
     def has_ended(self) -> bool:
@@ -90,8 +111,13 @@ class Application:
         self.begin(do, **arguments)
         return self.reply()
 
+    def pause(self) -> None:
+        """Send SIGSTOP, and return when none of its threads runs."""
+        os.kill(self.pid, signal.SIGSTOP)
+        os.waitpid(self.pid, os.WUNTRACED)
+
     def kill(self) -> int:
-        """Kill the process with SIGKILL, wait for its end, and return the exit code."""
+        """Kill the process and its member with SIGKILL, wait for their end, and return the exit code."""
         self._process.kill()
         return self._finish()
 
@@ -107,6 +133,9 @@ class Application:
 
     def _finish(self) -> int:
         code = self._process.wait()
+        if self._directory is not None:
+            kill_member(self._directory)
+            self._directory = None  # it may get another application
         for pipe in (self._process.stdin, self._process.stdout):
             if pipe is not None:
                 try:
@@ -119,7 +148,7 @@ class Application:
 
 class Fleet:
     """
-    Members on loopback, each in an application process with its own directory, and clients.
+    Members on loopback, each with an application and its own directory, and clients.
 
     The end of the `with` block ends every process and removes every file.
 
@@ -190,8 +219,12 @@ class Fleet:
             **self._settings,
         }
         given = {"kind": "member", "api": self._api, "positional": ["bench"], "arguments": arguments}
+        directory, environment = self.data_dir(name), dict(self._environment(name))
+        if "log" in arguments:
+            environment["TMPDIR"] = str(directory)  # for the member's runtime directory
+        log = self._log_path(name)
         return Application(
-            name, given, self._log_path(name), program=self._program, environment=self._environment(name)
+            name, given, log, program=self._program, environment=environment, directory=directory
         )
 
     def data_dir(self, name: str) -> Path:

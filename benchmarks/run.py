@@ -213,7 +213,7 @@ class Bench:
         self.report.add(Line(name, figures, shown=shown, value=median(seconds), at_most=at_most, unit="s"))
 
     def failover_kill9(self) -> None:
-        """Kill the leader's process, while the two others and a client write."""
+        """Kill the leading member and its application, while the two others and a client write."""
 
         def kill(leader: Application) -> None:
             leader.kill()
@@ -232,15 +232,15 @@ class Bench:
     # -- footprint -----------------------------------------------------------------------------------------
 
     def idle_cpu(self) -> None:
-        """CPU time of a member in an idle application; the busiest of three."""
+        """CPU time of the member of an idle application; the busiest of three."""
         with Fleet(self.directory) as fleet:
             leader = fleet.leader()
             sleep(1)
-            before = {name: member.do("process") for name, member in fleet.members.items()}
+            before = {name: member.member_usage() for name, member in fleet.members.items()}
             sleep(self.count(20, 5))
             percents = {}
             for name, member in fleet.members.items():
-                now = member.do("process")
+                now = member.member_usage()
                 busy = now["cpu_seconds"] - before[name]["cpu_seconds"]
                 percents[name] = 100 * busy / (now["now"] - before[name]["now"])
         figures = {"leader_percent": round(percents[leader.name], 2), "percents": sorted(percents.values())}
@@ -249,7 +249,7 @@ class Bench:
         self.report.add(Line("idle_cpu", figures, shown=shown, value=worst, at_most=2.0, unit="%"))
 
     def million_keys(self) -> None:
-        """Memory of a process whose member has a million keys of 100 bytes, and the time until it serves them after a kill."""
+        """Memory of a member that has a million keys of 100 bytes, and the time until it serves them after a kill."""
         count = self.count(1_000_000, 20_000)
         with Fleet(self.directory, members=1) as fleet:
             member = fleet.members["n1"]
@@ -257,13 +257,13 @@ class Bench:
             sleep(
                 self.count(5, 1)
             )  # as any member has from time to time: it frees memory and saves its state
-            size = member.do("process")["rss_bytes"] / MIB
+            size = member.member_usage()["rss_bytes"] / MIB
             member.kill()
             began = monotonic()
             fleet.restart("n1")
             fleet.members["n1"].do("read", count=1)
             seconds = monotonic() - began
-            restarted = fleet.members["n1"].do("process")["rss_bytes"] / MIB
+            restarted = fleet.members["n1"].member_usage()["rss_bytes"] / MIB
         shown = f"{size:.0f} MiB for {count} keys, {restarted:.0f} MiB after a restart"
         figures = {"keys": count, "mib": round(size), "mib_after_restart": round(restarted)}
         worst = max(size, restarted)
@@ -273,45 +273,38 @@ class Bench:
         self.report.add(Line("million_keys_start", figures, shown=shown, value=seconds, at_most=20, unit="s"))
 
     def rss(self) -> None:
-        """Memory that a member adds to its process after many puts on 10^4 keys; the largest of three."""
+        """Memory by which a member grows in many puts on 10^4 keys; the largest of three."""
         count = self.count(1_000_000, 50_000)
-        with_fleet = Fleet(self.directory)
-        try:
-            with_fleet.launch()
-            bare = {name: member.do("process")["rss_bytes"] for name, member in with_fleet.members.items()}
-            with_fleet.start()
-            leader = with_fleet.leader()
-            started = {name: member.do("process")["rss_bytes"] for name, member in with_fleet.members.items()}
-            client = with_fleet.client("asyncio")
+        with Fleet(self.directory) as fleet:
+            leader = fleet.leader()
+            started = {name: member.member_usage()["rss_bytes"] for name, member in fleet.members.items()}
+            client = fleet.client("asyncio")
             began = monotonic()
             # In parts, so that the replies stay small.
             for _ in range(10):
                 client.do("put_in_flight", tasks=256, count=count // 10, keys=10_000)
             seconds = monotonic() - began
             sleep(1)
-            after = {name: member.do("process")["rss_bytes"] for name, member in with_fleet.members.items()}
-        finally:
-            with_fleet.close()
-        added = {name: (after[name] - bare[name]) / MIB for name in bare}
+            after = {name: member.member_usage()["rss_bytes"] for name, member in fleet.members.items()}
+        added = {name: (after[name] - started[name]) / MIB for name in started}
         worst = max(added.values())
         figures = {
             "puts": count,
             "per_s": round(count / seconds, 1),
-            "bare_mib": round(max(bare.values()) / MIB, 1),
             "started_mib": round(max(started.values()) / MIB, 1),
             "after_mib": round(max(after.values()) / MIB, 1),
             "leader_added_mib": round(added[leader.name], 1),
             "added_mib": [round(one, 1) for one in sorted(added.values())],
         }
-        shown = f"{figures['bare_mib']} -> {figures['after_mib']} MiB after {count} puts at {count / seconds:.0f}/s"
+        shown = f"{figures['started_mib']} -> {figures['after_mib']} MiB after {count} puts at {count / seconds:.0f}/s"
         self.report.add(Line("rss", figures, shown=shown, value=worst, at_most=30.0, unit="MiB"))
 
     # -- beside CPU-bound threads --------------------------------------------------------------------------
 
-    def _beside_burners(self, isolation: str) -> dict[str, Sequence[int]]:
+    def _beside_burners(self) -> dict[str, Sequence[int]]:
         count = self.count(1000, 200)
         out: dict[str, Sequence[int]] = {}
-        with Fleet(self.directory, isolation=isolation) as fleet:
+        with Fleet(self.directory) as fleet:
             leader, client = fleet.leader(), fleet.client()
             for caller in (leader, client):
                 caller.do("put", count=200)
@@ -326,29 +319,18 @@ class Bench:
                 member.do("disturb")
         return out
 
-    def isolation_process(self) -> None:
-        """
-        A put while every application has a CPU-bound thread, with members in their own processes; compared
-        with idle applications.
-        """
-        samples = self._beside_burners("process")
+    def busy(self) -> None:
+        """A put while every application has a CPU-bound thread, compared with idle applications."""
+        samples = self._beside_burners()
         quiet = quantile(samples["quiet"], 0.5)
         more = {
             "quiet_p50_us": round(quiet, 1),
             "bare_wake_up_p50_us": round(quantile(samples["wake_up"], 0.5) - 1000, 1),
         }
-        self._latency("isolation_process", samples["burning"], to=quiet, at_most=1.5, **more)
+        self._latency("busy", samples["burning"], to=quiet, at_most=1.5, **more)
         quiet = quantile(samples["quiet_client"], 0.5)
         more = {"quiet_p50_us": round(quiet, 1)}
-        self._latency("isolation_process_client", samples["burning_client"], to=quiet, at_most=1.5, **more)
-
-    def gil(self) -> None:
-        """The same with the members on threads of the applications. It has no limit."""
-        samples = self._beside_burners("thread")
-        for suffix in ("", "_client"):
-            quiet = quantile(samples[f"quiet{suffix}"], 0.5)
-            more = {"quiet_p50_us": round(quiet, 1)}
-            self._latency(f"gil{suffix}", samples[f"burning{suffix}"], to=quiet, **more)
+        self._latency("busy_client", samples["burning_client"], to=quiet, at_most=1.5, **more)
 
     # -- transactions --------------------------------------------------------------------------------------
 
@@ -480,8 +462,7 @@ PARTS: Final[dict[str, tuple[str, ...]]] = {
     "failover_kill9": (),
     "stop_graceful": (),
     "idle_cpu": (),
-    "isolation_process": ("isolation_process_client",),
-    "gil": ("gil_client",),
+    "busy": ("busy_client",),
     "rss": (),
     "million_keys": ("million_keys_start",),
     "consistency": consistency.LINES,

@@ -24,8 +24,7 @@ from typing import Any, Final, NamedTuple
 from benchmarks.figures import Line, Report, median
 from benchmarks.processes import Fleet
 from coordlib.api.maps import _MapBase
-from coordlib.cli.demo.shards import holder_of
-from coordlib.sharding import directory_of, shard_of, tag_of
+from coordlib.sharding import shard_of, tag_of
 from coordlib.storage.base import Persist
 from coordlib.testing.simulation.processes import MemberProcess
 from coordlib.testing.simulation.shards import shard_worlds
@@ -54,16 +53,13 @@ def _cpu_ms(pid: int) -> float:
 
 
 class _Cluster:
-    """Three members whose shards have their own processes, and a client."""
+    """Three members, and a client."""
 
     def __init__(self, fleet: Fleet, shards: int) -> None:
         self._fleet = fleet
         self._client = fleet.client("asyncio")
         self._maps = [next(f"m{n}" for n in count() if shard_of(f"m{n}", shards) == i) for i in range(shards)]
-        self._pids = {
-            name: [holder_of(Path(directory_of(str(fleet.data_dir(name)), i, shards))) for i in range(shards)]
-            for name in fleet.members
-        }
+        self._pids = {name: member.member_pids for name, member in fleet.members.items()}
         self._put(IN_FLIGHT, 16 * IN_FLIGHT)
 
     def _put(self, tasks: int, puts: int) -> None:
@@ -177,7 +173,7 @@ def simulated_rate(shards: int, cores: int, costs: Sequence[Cost], sync_ms: floa
 def measure(report: Report, directory: str, *, sync_ms: float, scale: int, rounds: int) -> None:
     """Add `LINES` to the report."""
     puts = 40 * IN_FLIGHT * scale
-    with Fleet(directory, isolation="process") as first, Fleet(directory, shards=4) as second:
+    with Fleet(directory) as first, Fleet(directory, shards=4) as second:
         one, four = _Cluster(first, 1), _Cluster(second, 4)
         paced = [(one.paced_us(10 * scale), four.paced_us(10 * scale)) for _ in range(rounds)]
         full = [(one.full_us(puts), four.full_us(puts)) for _ in range(rounds)]

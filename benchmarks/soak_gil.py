@@ -3,7 +3,7 @@
 Every application has a CPU-bound Python thread, and a C call that holds the GIL for 200 ms in every second.
 The last line of the output is a JSON object. The exit code is 1 if the leader has changed.
 
-    python -m benchmarks.soak_gil [--minutes M] [--hold-ms MS] [--isolation thread|process] [--dir PATH]
+    python -m benchmarks.soak_gil [--minutes M] [--hold-ms MS] [--dir PATH]
 """
 
 from __future__ import annotations
@@ -80,12 +80,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--hold-ms", type=int, default=200, help="time in every second during which a C call holds the GIL"
     )
-    parser.add_argument("--isolation", choices=("thread", "process"), default="thread")
     parser.add_argument("--dir", default="/var/tmp")
     options = parser.parse_args(arguments)
     with (
         tempfile.TemporaryDirectory(prefix="coordlib-soak-", dir=options.dir) as scratch,
-        Fleet(scratch, isolation=options.isolation) as fleet,
+        Fleet(scratch) as fleet,
     ):
         result = _soak(fleet, options.minutes * 60, options.hold_ms)
     for who in ("leader", "follower", "client"):
@@ -96,7 +95,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         )
     is_steady = result["leader_changes"] == 0 and result["terms"][0] == result["terms"][1]
     print("the leader did not change" if is_steady else "MISS: the leader changed")
-    configuration = {"isolation": options.isolation, "hold_ms": options.hold_ms, "minutes": options.minutes}
+    configuration = {"hold_ms": options.hold_ms, "minutes": options.minutes}
     print(json.dumps({"machine": machine(), "configuration": configuration, "soak_gil": result}), flush=True)
     return 0 if is_steady else 1
 

@@ -136,12 +136,12 @@ class Measurement:
     def idle(self) -> list[float]:
         """The busiest server, in percent of one core."""
         sleep(2 * self._seconds)
-        before = {server.pid: _cpu_seconds(server.pid) for server in self._running.servers.values()}
+        before = {pid: _cpu_seconds(pid) for pid in self._running.server_pids()}
         sleep(seconds := 2 * self._rounds * self._seconds)
         return [100 * max(_cpu_seconds(pid) - used for pid, used in before.items()) / seconds]
 
     def memory(self) -> list[float]:
-        return [median([_memory_mib(server.pid) for server in self._running.servers.values()])]
+        return [median([_memory_mib(pid) for pid in self._running.server_pids()])]
 
     @cached_property
     def _turns(self) -> list[list[int]]:
@@ -173,7 +173,7 @@ class Measurement:
         running, gaps = self._running, []
         for _ in range(self._rounds if self._is_replicated else 0):
             leader = running.leader()
-            gaps.append(running.at_follower().do("outage", pid=running.servers[leader].pid)["value"])
+            gaps.append(running.at_follower().do("outage", pids=running.pids(leader))["value"])
             running.stop(leader)
             running.start(leader)
         return gaps

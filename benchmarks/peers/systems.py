@@ -130,7 +130,16 @@ class Running:
 
     def _worker(self, client: str, place: Place) -> Application:
         given = {"client": client, **asdict(place)}
-        return Application(client, given, f"{place.directory}.log", program="benchmarks.peers.worker")
+        log, directory = f"{place.directory}.log", Path(place.directory) if client == "Coordlib" else None
+        return Application(client, given, log, program="benchmarks.peers.worker", directory=directory)
+
+    def pids(self, number: int) -> list[int]:
+        """The processes of a server. The last one has the state; the one before is the application that has started it."""
+        server = self.servers[number]
+        return [server.pid, *(server.member_pids if isinstance(server, Application) else ())]
+
+    def server_pids(self) -> list[int]:
+        return [self.pids(number)[-1] for number in self.servers]
 
     def stop(self, number: int) -> None:
         self.workers.pop(number).kill()

@@ -128,9 +128,9 @@ class Worker:
             sleep(0.02)
         return began
 
-    def outage(self, pid: int) -> float:
-        """Put without a pause while a process is killed. Return the longest time between two acknowledgements."""
-        killer = threading.Timer(0.2, os.kill, (pid, signal.SIGKILL))
+    def outage(self, pids: list[int]) -> float:
+        """Put without a pause while processes are killed. Return the longest time between two acknowledgements."""
+        killer = threading.Timer(0.2, _kill, (pids,))
         killer.start()
         times, puts_afterwards = [monotonic()], 0
         while puts_afterwards < 50:
@@ -138,6 +138,11 @@ class Worker:
             times.append(monotonic())
             puts_afterwards += not killer.is_alive()
         return max(later - earlier for earlier, later in pairwise(times))
+
+
+def _kill(pids: list[int]) -> None:
+    for pid in pids:
+        os.kill(pid, signal.SIGKILL)
 
 
 def main() -> None:
