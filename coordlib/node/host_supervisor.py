@@ -75,7 +75,7 @@ class HostSupervisor(Supervisor):
         self._python = "" if make_server else _interpreter()
         self._version: Version
         self._attachment: PosixLock | None = None
-        self._is_first = False  # of its version, and it has not started a member yet
+        self._is_first = False  # of its version, and it has neither started nor found a member yet
         self._server: Server | None = None  # on a thread of this process
         self._process: _Process | None = None  # that this supervisor has started
         self._error: CoordError | None = None  # that has ended one of these two
@@ -237,6 +237,10 @@ class HostSupervisor(Supervisor):
             return False
         self._has_compared = True
         return True
+
+    def _note_member(self, now: int) -> None:
+        self._is_first = False  # it may have found the member of a killed handle, and has then started none
+        super()._note_member(now)
 
     def _report_here(self, problem: str, *, is_final: bool = False) -> None:
         """Log a problem that the directory cannot record, once in this process."""

@@ -150,6 +150,17 @@ def test_a_killed_member_is_started_again(
     assert len(logged(caplog, "member.failed")) == 1
 
 
+def test_a_handle_reports_the_end_of_a_member_that_a_killed_one_has_started(
+    environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with Program(HOLD, environment) as program:
+        program.line()
+    with coordlib.Cluster.from_env(environment) as cluster:
+        os.kill(host_of(tmp_path / "d"), signal.SIGKILL)
+        cluster.map("m")["k"] = 1
+    assert len(logged(caplog, "member.failed")) == 1
+
+
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_fork_waits_until_the_members_process_is_started(
     environment: dict[str, str], monkeypatch: pytest.MonkeyPatch
