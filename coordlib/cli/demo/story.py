@@ -501,7 +501,7 @@ class _Demo:
             waits = [wait / 1e9 for _, wait in exclusion.handovers_ns]
             view.line(
                 f"locks whose holder was killed: {len(waits)}, granted again after {statistics.median(waits):.2f} s "
-                f"(the members saw its process end; on other machines they wait for the session TTL, {self._session_ttl:g} s)"
+                f"(a member saw its process end; if a whole machine fails, it takes the session TTL, {self._session_ttl:g} s)"
             )
         for claim, figures, violations in findings:
             if not violations:
