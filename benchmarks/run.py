@@ -265,7 +265,7 @@ class Bench:
             seconds = monotonic() - began
             restarted = fleet.members["n1"].member_usage()["rss_bytes"] / MIB
         shown = f"{size:.0f} MiB for {count} keys, {restarted:.0f} MiB after a restart"
-        figures = {"keys": count, "mib": round(size), "mib_after_restart": round(restarted)}
+        figures: dict[str, float] = {"keys": count, "mib": round(size), "mib_after_restart": round(restarted)}
         worst = max(size, restarted)
         self.report.add(Line("million_keys", figures, shown=shown, value=worst, at_most=600, unit="M"))
         figures = {"keys": count, "seconds": round(seconds, 2)}

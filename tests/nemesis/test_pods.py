@@ -22,7 +22,7 @@ IS_REQUIRED = os.environ.get("REQUIRE_FAULTS") == "1"
 
 WRITER = """
 import select, sys, time, coordlib
-with coordlib.connect(sys.argv[1], session_ttl=120, request_timeout=float(sys.argv[2])) as cluster:
+with coordlib.connect(sys.argv[1] or None, session_ttl=120, request_timeout=float(sys.argv[2])) as cluster:
     with cluster.lock("writer") as grant:
         counter, longest, is_last = cluster.counter("writes"), 0, False
         count = counter.add()

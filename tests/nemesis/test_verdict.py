@@ -130,7 +130,7 @@ def test_in_a_ring_each_member_hears_a_different_majority(count: int) -> None:
 def test_the_report_has_one_line_for_each_fault() -> None:
     """With its number and its observed effects."""
     outcome = Outcome(effects={"reset": [Effect(True, {"resets": 3}), Effect(False, {"resets": 0}, "idle")]})
-    assert outcome.lines() == ["reset           x 2   observed 1   3 resets; idle"]
+    assert outcome.lines() == ["reset             x 2   observed 1   3 resets; idle"]
 
 
 def test_every_fault_is_documented() -> None:
