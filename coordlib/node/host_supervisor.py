@@ -191,6 +191,10 @@ class HostSupervisor(Supervisor):
         # Each kill is logged. Another problem is logged once for as long as it lasts.
         reported = last.reported if is_failing and last.reported != _KILLED else ""
         run = Run(self._version, True, reported=reported, next_ms=now + backoff_ms, backoff_ms=backoff_ms)
+        differences = self._version.differences(last.version or self._version)
+        if differences and (self.has_run or last.version in self._directory.attached()):
+            text = "%s: the member of this host is replaced by one that differs in: %s"
+            log.warning(text, self._client.label, differences, extra={"event": "member.replaced"})
         self._directory.remove_unused_versions()
         if not self._directory.write_run(run):
             self._not_before_ms = now + BACKOFF_MS_MAX

@@ -33,7 +33,7 @@ __all__ = ["Server", "driver_maker", "main"]
 LINGER_MS: Final = 5000
 """If its last handle was killed, a member waits so long for the next one: a server soon replaces its workers."""
 
-LOOK_SECONDS: Final = 0.05
+LOOK_SECONDS: Final = 0.1
 LOG_TEXT_MAX: Final = 16_000  # characters
 
 DriverMaker = Callable[[MemberSettings, PosixLock], ServerDriver]
@@ -113,12 +113,6 @@ class Server:
             self._version, self._needed_ms = own, monotonic_ms()
         successor = wanted(attached) or self._version
         if successor != self._version and (successor.is_pinned or successor.made_ms >= self._version.made_ms):
-            log.warning(
-                "%s: the member stops for a newer one, which differs in: %s",
-                self.driver.name,
-                successor.differences(self._version) or "`coordlib serve` runs it",
-                extra={"event": "member.replaced"},
-            )
             return True
         is_late = monotonic_ms() - self._needed_ms >= self.linger_ms
         return own is None and (is_late or self._directory.was_closed(self._version))

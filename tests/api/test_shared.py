@@ -374,7 +374,7 @@ def test_a_newer_handle_replaces_the_member(
             assert host_of(tmp_path / "d") == second
         until(lambda: has_ended(second))
         old.map("m").put("k", 2, guard=grant)
-    assert logged(caplog, "member.replaced")
+    assert len(logged(caplog, "member.replaced")) == 2
     assert not logged(caplog, "member.failed")
 
 
