@@ -167,11 +167,11 @@ class HostSupervisor(Supervisor):
         if run.is_running:
             run.is_running, run.problem = False, _KILLED if error is None else str(error)
         if self._is_emptied():
-            run.problem = _EMPTIED.format(self._directory.path)
+            run.problem, run.is_final = _EMPTIED.format(self._directory.path), True
         if run.problem not in ("", run.reported) and not self._is_first:
             run.reported = run.problem
             if run.problem != self._reported:
-                self._report(run.problem, is_final=run.is_final or self._is_emptied())
+                self._report(run.problem, is_final=run.is_final)
         if run != last and not self._directory.write_run(run):
             self._reported = run.problem
         return run
@@ -181,9 +181,7 @@ class HostSupervisor(Supervisor):
 
     def _is_due(self, run: Run, now: int) -> bool:
         is_held_back = run.is_final or (run.problem and run.next_ms - BACKOFF_MS_MAX <= now < run.next_ms)
-        if (is_held_back and not self._is_first) or self._is_emptied():
-            return False
-        return wanted(self._directory.attached()) == self._version
+        return (self._is_first or not is_held_back) and wanted(self._directory.attached()) == self._version
 
     def _start(self, lock: PosixLock, last: Run, now: int) -> None:
         is_failing = bool(last.problem) and not self._is_first and now < last.next_ms + STABLE_MS
