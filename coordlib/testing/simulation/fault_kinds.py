@@ -13,6 +13,7 @@ __all__ = [
     "FAULT_KINDS",
     "FORMING_KINDS",
     "LEADER_KINDS",
+    "MINORITY_KINDS",
     "RAFT_KINDS",
     "SPOILING_KINDS",
     "Fault",
@@ -44,8 +45,8 @@ class _Kind(NamedTuple):
 
 FAULT_KINDS: Final[dict[str, _Kind]] = {
     # the network
-    "isolate_leader": _Kind("the leader is cut off from all other processes", 700, 8000, 2),
-    "isolate_member": _Kind("a member is cut off from all other processes", 200, 15_000, 2),
+    "isolate_leader": _Kind("the leader's host is cut off from all others", 700, 8000, 2),
+    "isolate_member": _Kind("a member's host is cut off from all others", 200, 15_000, 2),
     "mute_leader": _Kind(
         "the leader receives messages from the other members, but cannot send any", 700, 8000, 2
     ),
@@ -56,13 +57,21 @@ FAULT_KINDS: Final[dict[str, _Kind]] = {
         12_000,
         3,
     ),
-    "cut_pair": _Kind("two members are cut off from each other", 200, 15_000, 2),
+    "cut_pair": _Kind("the hosts of two members are cut off from each other", 200, 15_000, 2),
+    "cut_link": _Kind(
+        "two members are cut off from each other, but their applications are not", 200, 15_000, 2
+    ),
+    "silent_link": _Kind(
+        "nothing arrives between the hosts of two members, and the connections stay open", 200, 15_000, 2
+    ),
     "cut_one_way": _Kind("a member receives no messages from another one", 200, 15_000, 2),
-    "halves": _Kind("the processes are split into two groups", 500, 8000, 2),
+    "halves": _Kind("the hosts are split into two groups", 500, 8000, 2),
     "ring": _Kind("every member reaches a majority, but each a different one", 500, 8000, 3),
     "bridge": _Kind("one member reaches both of two groups, which do not reach each other", 500, 8000, 3),
     "random_graph": _Kind("many connections between members are cut, each in one direction", 500, 8000, 2),
-    "cut_client": _Kind("a client is cut off from some members", 200, 15_000, 1, 1),
+    "cut_client": _Kind(
+        "an application is cut off from some members, perhaps from that of its host", 200, 15_000, 1, 1
+    ),
     "flapping": _Kind(
         "a connection between two members is cut and restored again and again", 1000, 10_000, 2
     ),
@@ -74,9 +83,9 @@ FAULT_KINDS: Final[dict[str, _Kind]] = {
     "reset_all": _Kind("a process loses all its connections", 0, 0),
     # processes; the duration is their downtime
     "crash_leader": _Kind("the leader's machine loses power", 50, 6000),
-    "kill_leader": _Kind("the leader is killed", 50, 6000),
+    "kill_leader": _Kind("the leader is killed, but not its application", 50, 6000),
     "crash": _Kind("a member's machine loses power", 50, 8000),
-    "kill": _Kind("a member is killed", 50, 8000),
+    "kill": _Kind("a member is killed, but not its application", 50, 8000),
     "crash_within": _Kind("a member's machine loses power between two effects", 50, 4000),
     "crash_at_start": _Kind("a member's machine loses power again during recovery", 50, 2000),
     "crash_all": _Kind("all machines lose power", 50, 4000),
@@ -90,8 +99,8 @@ FAULT_KINDS: Final[dict[str, _Kind]] = {
         3,
     ),
     "restart_storm": _Kind("a member is killed after each start", 500, 6000),
-    "pause_leader": _Kind("the leader's process is paused", 300, 10_000),
-    "pause": _Kind("a process is paused", 20, 120_000),
+    "pause_leader": _Kind("the leader hangs, as in a write to its disk", 300, 10_000),
+    "pause": _Kind("a member or an application is paused", 20, 120_000),
     "suspend": _Kind("a machine is suspended", 500, 60_000),
     "slow": _Kind("a process is slow", 500, 10_000),
     # clocks
@@ -109,9 +118,10 @@ FAULT_KINDS: Final[dict[str, _Kind]] = {
     "wipe": _Kind("a member restarts with an empty directory", 1000, 6000, 3),
     "swap": _Kind("two members restart with each other's directory", 500, 3000, 2),
     "old_copy": _Kind("a member restarts with an older copy of its directory", 200, 3000, 3),
-    # clients; the duration is the time until a new client starts
-    "crash_client": _Kind("a client crashes", 50, 4000, 1, 1),
-    "pause_client": _Kind("a client is paused", 50, 20_000, 1, 1),
+    # applications, also those on the hosts of members; the duration is the time until a new client starts
+    "crash_client": _Kind("an application ends, and its connections stay silent", 50, 4000, 1, 1),
+    "kill_client": _Kind("an application is killed", 50, 4000, 1, 1),
+    "pause_client": _Kind("an application is paused", 50, 20_000, 1, 1),
 }
 """All kinds of faults, with their effects."""
 
@@ -161,6 +171,18 @@ FORMING_KINDS: Final = frozenset(
     | {"suspend", "slow", "slow_disk"}
 )
 """Faults that may hit members before they have formed a cluster."""
+
+MINORITY_KINDS: Final = (
+    "pause",
+    "disk_full",
+    "fsync_fails",
+    "kill",
+    "crash",
+    "isolate_member",
+    "cut_link",
+    "silent_link",
+)
+"""Faults of one member, its host or one of its links. Applications must go on despite them: see `minority.py`."""
 
 LEADER_KINDS: Final = tuple(kind for kind in FAULT_KINDS if kind.endswith("_leader"))
 

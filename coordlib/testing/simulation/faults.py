@@ -119,15 +119,15 @@ class FaultInjector:
         for fault in self.faults:
             self._at(fault.at_ms, self._begin, fault)
 
-    def apply(self, fault: Fault) -> bool:
-        """Apply a fault now. Return whether it had a target."""
+    def apply(self, fault: Fault, target: MemberProcess | None = None) -> bool:
+        """Apply a fault now. Return whether it had a target. For `MINORITY_KINDS`, the caller may choose that."""
         chance = Stream(fault.pick, fault.kind)
         kind = fault.kind
         begin: Callable[..., bool] = getattr(self, f"_{kind.removesuffix('_leader')}")
         if kind.endswith("_leader"):
             leader = self.world.leader
             return begin(fault, chance, leader) if leader is not None and not leader.is_paused else False
-        return begin(fault, chance)
+        return begin(fault, chance) if target is None else begin(fault, chance, target)
 
     def _begin(self, fault: Fault, attempts: int = LEADER_ATTEMPTS) -> None:
         if self.apply(fault):
@@ -315,9 +315,9 @@ class FaultInjector:
         ]
         return chance.choice(members) if members else None
 
-    def _some_pair(self, chance: Stream) -> tuple[str, str]:
+    def _some_pair(self, chance: Stream, target: MemberProcess | None = None) -> tuple[str, str]:
         one, other = chance.sample(list(self.world.members), 2)
-        return one, other
+        return (one, other) if target is None or target.name == other else (target.name, other)
 
     @property
     def _damaged_max(self) -> int:
@@ -360,8 +360,8 @@ class FaultInjector:
     def _isolate(self, fault: Fault, chance: Stream, target: MemberProcess) -> bool:
         return self._cut(fault, self.world.pairs_around(target.name))
 
-    def _isolate_member(self, fault: Fault, chance: Stream) -> bool:
-        member = self._some_member(chance)
+    def _isolate_member(self, fault: Fault, chance: Stream, target: MemberProcess | None = None) -> bool:
+        member = target or self._some_member(chance)
         return member is not None and self._isolate(fault, chance, member)
 
     def _mute(self, fault: Fault, chance: Stream, target: MemberProcess) -> bool:
@@ -399,14 +399,29 @@ class FaultInjector:
         one, other = self._some_pair(chance)
         return self._cut(fault, [(one, other), (other, one)])
 
+    def _cut_link(self, fault: Fault, chance: Stream, target: MemberProcess | None = None) -> bool:
+        one, other = self._some_pair(chance, target)
+        pairs = [(one, other), (other, one)]
+        self.world.cut_all(pairs, spares_applications=True)
+        self._later(fault.duration_ms, lambda: self.world.mend_all(pairs, spares_applications=True))
+        return self.world.processes[one].is_up and self.world.processes[other].is_up
+
+    def _silent_link(self, fault: Fault, chance: Stream, target: MemberProcess | None = None) -> bool:
+        one, other = self._some_pair(chance, target)
+        pairs = [(one, other), (other, one)]
+        self.world.hold_all(pairs)
+        self._later(fault.duration_ms, self.world.release_all, pairs)
+        return True
+
     def _cut_one_way(self, fault: Fault, chance: Stream) -> bool:
         return self._cut(fault, [self._some_pair(chance)])
 
     def _halves(self, fault: Fault, chance: Stream) -> bool:
         names = list(self.world.members)
         side = set(chance.sample(names, chance.randint(1, len(names) - 1)))
-        side |= {client.name for client in self.world.up_clients if chance.random() < 0.5}
-        names += [client.name for client in self.world.up_clients]
+        others = [client.host for client in self.world.up_clients if client.host not in names]
+        side |= {name for name in others if chance.random() < 0.5}
+        names += others
         return self._cut(fault, [(a, b) for a in names for b in names if (a in side) != (b in side)])
 
     def _ring(self, fault: Fault, chance: Stream) -> bool:
@@ -486,7 +501,9 @@ class FaultInjector:
         if target is None:
             one, other = self._some_pair(chance)
             return self._hold_pairs(fault, [(one, other)])
-        return self._hold_pairs(fault, [(target.name, o) for o in self.world.processes if o != target.name])
+        return self._hold_pairs(
+            fault, [pair for pair in self.world.pairs_around(target.name) if pair[0] == target.name]
+        )
 
     def _reset(self, fault: Fault, chance: Stream) -> bool:
         has_any = bool(self.world.links())
@@ -679,15 +696,18 @@ class FaultInjector:
             return False
         pairs = self.world.pairs_around(member.name)
         self.world.cut_all(pairs)
-        member.pause()
-        self._later(fault.duration_ms, self._end_suspension, member, pairs, chance.randint(-500, 500))
+        processes = self.world.on_host(member.name)
+        for process in processes:
+            process.pause()
+        self._later(fault.duration_ms, self._end_suspension, processes, pairs, chance.randint(-500, 500))
         return True
 
-    def _end_suspension(self, member: MemberProcess, pairs: list[Pair], wall_step_ms: int) -> None:
-        # The monotonic clock continued. The wall clock was set again, with a small error.
-        member.wall_offset += wall_step_ms
+    def _end_suspension(self, processes: list[Process], pairs: list[Pair], wall_step_ms: int) -> None:
         self.world.mend_all(pairs)
-        member.resume()
+        for process in processes:
+            # The monotonic clock continued. The wall clock was set again, with a small error.
+            process.wall_offset += wall_step_ms
+            process.resume()
 
     def _slow(self, fault: Fault, chance: Stream) -> bool:
         running = [p for p in self.world.processes.values() if p.is_up]
@@ -761,16 +781,18 @@ class FaultInjector:
         self._back_ms[member.name] = fault.duration_ms
         self.world.expect(member.name, StorageFailed, *more)
 
-    def _fails(self, fault: Fault, chance: Stream, operation: str) -> bool:
-        member = self._some_member(chance)
+    def _fails(
+        self, fault: Fault, chance: Stream, operation: str, target: MemberProcess | None = None
+    ) -> bool:
+        member = target or self._some_member(chance)
         if member is not None and member.name not in self._damaged_disks:
             self._expect_failure(fault, member)
             code = errno.ENOSPC if operation == "pwrite" and fault.strength < 0.3 else errno.EIO
             member.fs.fail(operation, error=code, skip=chance.randint(0, 20))
         return False  # counts when it stops the member
 
-    def _fsync_fails(self, fault: Fault, chance: Stream) -> bool:
-        return self._fails(fault, chance, "datasync")
+    def _fsync_fails(self, fault: Fault, chance: Stream, target: MemberProcess | None = None) -> bool:
+        return self._fails(fault, chance, "datasync", target)
 
     def _write_fails(self, fault: Fault, chance: Stream) -> bool:
         return self._fails(fault, chance, "pwrite")
@@ -786,8 +808,8 @@ class FaultInjector:
             self._expect_failure(fault, member)
         return False
 
-    def _disk_full(self, fault: Fault, chance: Stream) -> bool:
-        member = self._some_member(chance)
+    def _disk_full(self, fault: Fault, chance: Stream, target: MemberProcess | None = None) -> bool:
+        member = target or self._some_member(chance)
         if member is None or member.name in self._damaged_disks:
             return False
         disk = member.fs
@@ -949,14 +971,20 @@ class FaultInjector:
 
     # -- clients -----------------------------------------------------------------------------------------------------
 
-    def _crash_client(self, fault: Fault, chance: Stream) -> bool:
+    def _end_client(self, fault: Fault, chance: Stream, *, is_silent: bool) -> bool:
         clients = self.world.up_clients
         if not clients:
             return False
         client = chance.choice(clients)
         self._back_ms[client.name] = fault.duration_ms
-        client.crash()
+        client.end(is_silent=is_silent)
         return True
+
+    def _crash_client(self, fault: Fault, chance: Stream) -> bool:
+        return self._end_client(fault, chance, is_silent=True)
+
+    def _kill_client(self, fault: Fault, chance: Stream) -> bool:
+        return self._end_client(fault, chance, is_silent=False)
 
     def _pause_client(self, fault: Fault, chance: Stream) -> bool:
         clients = [client for client in self.world.up_clients if not client.is_paused]

@@ -35,6 +35,7 @@ decision              a transaction commits exactly if its deadline, guards and 
 pending branch        a committed transaction lists the branches that have yet to confirm it
 horizon               an outcome is forgotten only when this is allowed, and never returns
 current read          a leader answers a read with a state that has all entries committed before the read
+whole TTL             a session expires before its TTL only if its process has ended
 session belief        before the cluster expires a session, its owner has stopped relying on it
 busy loop             a process does not run more turns than a limit
 one cluster           all members belong to one cluster, and a member that backs another candidate forms none itself
@@ -50,7 +51,7 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, cast
 
 from coordlib.machine import commands
-from coordlib.machine.effects import Applied
+from coordlib.machine.effects import Applied, SessionOpened
 from coordlib.machine.limits import Limits
 from coordlib.raft import RawNode, Ready
 from coordlib.raft.messages import (
@@ -66,6 +67,7 @@ from coordlib.raft.messages import (
 from coordlib.storage.base import DiskIdentity, Persist, RecoveredGroup
 from coordlib.testing.simulation.configurations import Configurations
 from coordlib.testing.simulation.decisions import Decisions
+from coordlib.testing.simulation.lifetimes import Lifetimes
 from coordlib.testing.simulation.marks import Marks, during_snapshot
 from coordlib.testing.simulation.model import LogModel, Observed, Violation, parts_of
 
@@ -178,7 +180,7 @@ class Invariants:
     ) -> None:
         self._marks = marks
         self.are_clocks_bounded = are_clocks_bounded
-        self._clients: dict[str, Observed] = {}
+        self.lifetimes = Lifetimes(marks)
         self._configurations = Configurations(
             members, marks, lambda index: self.committed[index].term if index in self.committed else 0
         )
@@ -473,7 +475,7 @@ class Invariants:
         name = process.name
         life = self._lives.get(name)
         if life is None:
-            self._clients[name] = process
+            self.lifetimes.turned(process)
             return
         window = now_ms // ROUNDS_WITHIN_MS
         if window != life.window:
@@ -631,8 +633,13 @@ class Invariants:
             self.decisions.apply(entry, applied, holders)
             self._model.check_released_locks(process.machine)
             self._model.check_services(process.machine)
-            if expired and self.are_clocks_bounded:
-                self._check_beliefs(index, expired)
+            for effect in applied.effects:
+                if isinstance(effect, SessionOpened):
+                    self.lifetimes.opened(effect.session, process.world.now)
+            for session in sorted(expired):
+                self.lifetimes.expired(index, session)
+                if self.are_clocks_bounded:
+                    self.lifetimes.check_beliefs(index, session)
         elif outcome.reply != applied.reply or outcome.effects != applied.effects:
             raise Violation(
                 "same reply",
@@ -642,19 +649,6 @@ class Invariants:
             self.decisions.look(process)
         if index % DIGEST_EVERY == 0:
             self._compare_state(process)
-
-    def _check_beliefs(self, index: int, expired: set[int]) -> None:
-        """Check that no process still relies on an expired session. Only an observer can compare the clocks."""
-        for process in self._clients.values():
-            if not process.is_up:
-                continue
-            view, clock = process._kernel.session.view, process.clock()
-            if view.session_id in expired and view.is_valid(clock):
-                raise Violation(
-                    "session belief",
-                    f"entry {index} ends session {view.session_id} of {process.name}, which relies on it for another "
-                    f"{view.valid_until_ms - clock} ms",
-                )
 
     def _compare_state(self, process: Observed) -> None:
         machine = process.machine

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 
 from coordlib.machine.commands import COMMANDS
 from coordlib.machine.locks import Locks
+from coordlib.testing.simulation.fault_kinds import MINORITY_KINDS
 
 __all__ = ["SOMETIMES", "Marks", "during_snapshot"]
 
@@ -53,9 +54,14 @@ SOMETIMES: dict[str, str] = {
     "map_came_back": "a map that had been empty got a key again",
     "tx_decided_out_of_order": "a transaction was decided after one that had begun later",
     "session_expired": "a session expired",
+    "session_ended_with_process": "a session expired before its TTL, because a member saw its process end",
     "lock_handed_over": "a lock passed from a dead or released holder to a waiter",
     "lock_delay_ended": "the delay after the death of a holder was over",
     "lock_holder_died": "a session ended while it held a lock",
+    **{
+        f"minority_{kind}": f"applications went on despite the fault {kind} of a minority"
+        for kind in MINORITY_KINDS
+    },
     **{
         during_snapshot(number): f"{command.name} was applied while a snapshot was being taken"
         for number, command in COMMANDS.items()

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any, Protocol
 
 from coordlib.cbor import decode
+from coordlib.config import Timing
 from coordlib.errors import CoordError, NotHolder, QuotaExceeded
 from coordlib.machine import Machine, commands
 from coordlib.machine.effects import Applied, LockGranted, SessionEnded, SessionOpened
@@ -40,7 +41,9 @@ class Violation(AssertionError):
 class Observed(Protocol):
     """A simulated process, as observers see it. Only a member has a log, a machine and a disk."""
 
+    world: Any
     name: str
+    timing: Timing
     start_number: int
     is_up: bool
     turn_clock_ms: int

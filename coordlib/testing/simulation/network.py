@@ -371,23 +371,10 @@ class Network:
         self.tunings = tuple(tunings) or (tuning or Tuning(),)
         self.timing, self.tuning = self.timings[0], self.tunings[0]
         self.limits = limits or Limits()
-        self.network = network = network or NetworkProfile()
-        self.disk = disk = disk or DiskProfile()
         self.clock = clock or ClockProfile()
         # With bounded clocks, leases and sessions must keep their promises.
         self.are_clocks_bounded = self.clock.is_bounded(min(each.drift_percent for each in self.timings))
-        self.delays = quantiles(
-            network.delay_ms_min,
-            network.delay_ms_mean,
-            network.delay_ms_max,
-            network.slow_chance,
-            network.slow_ms_max,
-        )
-        self.write_delays = quantiles(
-            disk.write_ms_min, disk.write_ms_mean, disk.write_ms_max, disk.slow_chance, disk.slow_ms_max
-        )
-        self.rare_chance = network.duplicate_chance + network.replay_chance + network.corrupt_chance
-        self.records: dict[Pair, list[bytes]] | None = {} if network.replay_chance else None
+        self.set_surroundings(network or NetworkProfile(), disk or DiskProfile())
         self.is_sealed = is_sealed
         self.reads_by_lease = reads_by_lease
         self.segment_size_bytes = segment_size_bytes
@@ -412,6 +399,22 @@ class Network:
         self.observer: Invariants | None = None  # set before the first start
         self.on_applied: Callable[[str, Entry, Applied], None] | None = None
         self.on_end: Callable[[Any], None] | None = None
+
+    def set_surroundings(self, network: NetworkProfile, disk: DiskProfile) -> None:
+        """Set the quality of network and disks, from now on."""
+        self.network, self.disk = network, disk
+        self.delays = quantiles(
+            network.delay_ms_min,
+            network.delay_ms_mean,
+            network.delay_ms_max,
+            network.slow_chance,
+            network.slow_ms_max,
+        )
+        self.write_delays = quantiles(
+            disk.write_ms_min, disk.write_ms_mean, disk.write_ms_max, disk.slow_chance, disk.slow_ms_max
+        )
+        self.rare_chance = network.duplicate_chance + network.replay_chance + network.corrupt_chance
+        self.records: dict[Pair, list[bytes]] | None = {} if network.replay_chance else None
 
     # -- time
 

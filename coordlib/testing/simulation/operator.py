@@ -70,9 +70,7 @@ class Operator:
         for machine in machines:
             self._recycle(machine)
         self._operations = [one for one in self._operations if one.process.is_up and not one.is_done]
-        callers = [
-            p for p in world.processes.values() if p.is_up and not p.is_paused and p.kernel.has_usable_leader
-        ]
+        callers = [p for p in world.up_clients if not p.is_paused and p.kernel.has_usable_leader]
         if callers and not (self._is_restoring and self._operations):
             caller = chance.choice(callers)
             change = self._restore_gen if self._is_restoring else self._some_change

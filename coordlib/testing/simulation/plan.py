@@ -54,7 +54,7 @@ SMALL_SIZES: Final = {
     "requests_pending_max": (6, 12),
     "requests_unanswered_max": (1, 3),
     "calls_pending_max": (2, 4),
-    "clients_max": (3,),
+    "clients_max": (10,),
     "requests_held_max": (3, 20),
     "lock_waits_max": (1, 3),
     "local_waits_max": (1, 3),
@@ -108,7 +108,7 @@ class Plan:
 
     seed: int
     members: int
-    clients: int
+    clients: int  # with hosts of their own; each member's host has an application, too
     timings: tuple[Timing, ...]  # each process draws one of them at its start
     tunings: tuple[Tuning, ...]  # the same
     limits: Limits
@@ -203,7 +203,7 @@ def draw_plan(seed: int) -> Plan:
         faults=draw_faults(
             chance,
             members=members,
-            clients=clients,
+            clients=members + clients,
             from_ms=FAULTS_FROM_MS,
             to_ms=SAFETY_MS,
             kinds=FAULT_KINDS.keys() - {"mute_leaders"},

@@ -689,6 +689,21 @@ class MemberProcess(SimulatedProcess, MemberDriver):
             super().kill()
 
 
+class _Tap:
+    """Stands for a kernel before its links, and shows an observer the messages that arrive."""
+
+    def __init__(self, kernel: ClientKernel, show: Callable[[Sequence[tuple[int, Any]]], None]) -> None:
+        self._kernel = kernel
+        self._show = show
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._kernel, name)
+
+    def peer_messages(self, name: str, messages: Sequence[tuple[int, Any]], now: int) -> None:
+        self._show(messages)
+        self._kernel.peer_messages(name, messages, now)
+
+
 class ClientProcess(SimulatedProcess, ClientDriver):
     """
     A client that knows the addresses of some members.
@@ -715,7 +730,12 @@ class ClientProcess(SimulatedProcess, ClientDriver):
             process=self.identity,
         )
         self.kernel: ClientKernel = self._kernel
-        self._links = self._make_links(self.kernel, CLUSTER)
+        if self.observer is None:
+            self._links = self._make_links(self.kernel, CLUSTER)
+        else:
+            lifetimes = self.observer.lifetimes
+            self._links = self._make_links(_Tap(self.kernel, partial(lifetimes.received, self)), CLUSTER)
+            self._links.on_send = partial(lifetimes.sending, self)
         for endpoint in endpoints:
             self._links.connect(endpoint)
         self.kernel.set_nearest(host, self.clock())

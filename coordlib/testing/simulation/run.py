@@ -4,7 +4,9 @@
    In some runs an operator changes the members meanwhile. All these changes must end after a repair.
 2. Liveness: a majority is repaired, and the other members are gone for good. All applications in the majority must soon
    succeed again. (TigerBeetle's VOPR: with random faults alone, a stuck cluster may recover only because a fault ends.)
-3. Everything is repaired and restarted. All data is read back, all states must be equal, and the history must be legal.
+3. Everything is repaired and restarted. Then only a minority of the members is faulty, and all applications must go on
+   (`minority.py`).
+4. Everything is repaired again. All data is read back, all states must be equal, and the history must be legal.
 """
 
 from __future__ import annotations
@@ -30,9 +32,10 @@ from coordlib.testing.simulation.fault_kinds import SPOILING_KINDS, Fault
 from coordlib.testing.simulation.faults import FaultInjector
 from coordlib.testing.simulation.invariants import Invariants, Violation
 from coordlib.testing.simulation.marks import Marks
+from coordlib.testing.simulation.minority import FaultyMinority
 from coordlib.testing.simulation.operator import Operator
 from coordlib.testing.simulation.plan import FORMING_MS, Plan, draw_plan
-from coordlib.testing.simulation.processes import MemberProcess, Process
+from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
 from coordlib.testing.simulation.report import FAULTS_MIN, LEADER_CHANGES_MIN, Report
 from coordlib.testing.simulation.shards import ShardedRun
 from coordlib.testing.simulation.workload import PromiseBroken, Workload
@@ -125,6 +128,9 @@ class _Run:
             if plan.has_operator:
                 self._restore_members()
             self._check_liveness()
+            self._repair()
+            if len(self.world.members) >= 3:
+                self._check_minority()
             self._finish()
             return self._report()
 
@@ -152,6 +158,8 @@ class _Run:
         self._await(FORM_MS_MAX, "the cluster does not form", self._has_formed)
         if self.plan.has_operator:
             self.operator.begin()
+        for name in world.members:
+            world.application(name)
         for number in range(self.plan.clients):
             world.start_client(f"c{number + 1}")
         for process in list(world.processes.values()):
@@ -216,13 +224,33 @@ class _Run:
         is_barred = raft is not None and raft.is_barred
         return is_barred or self.injector.is_changed(name) or self.invariants.is_behind(name)
 
-    def _finish(self) -> None:
-        world, workload = self.world, self.workload
+    def _repair(self) -> None:
         self.injector.heal()
         self._probe_all()
         if self._add_faults():
             self.injector.heal()
             self._probe_all()
+
+    def _check_minority(self) -> None:
+        world, committed = self.world, self.invariants.committed_max
+
+        def is_healthy() -> bool:
+            members = [world.member(name) for name in world.members]
+            return (
+                world.leader is not None
+                and all(p.is_up and p.machine.applied_index >= committed for p in members)
+                and not any(map(self._is_behind, world.members))
+                and all(p.kernel.has_usable_leader for p in (*members, *world.up_clients))
+                and all(len(p.kernel.connected) == len(members) for p in world.up_clients)
+            )
+
+        self._await(QUIET_MS_MAX, "the cluster does not become healthy", is_healthy)
+        FaultyMinority(world, self.injector, self.marks).run(self._run_until)
+        self.injector.heal()
+        self._probe_all()
+
+    def _finish(self) -> None:
+        world, workload = self.world, self.workload
         workload.stop()
         self._await(QUIET_MS_MAX, "applications wait for ever", lambda: workload.is_quiet)
         self._await(QUIET_MS_MAX, "the states of the members do not become equal", self._is_settled)
@@ -230,7 +258,7 @@ class _Run:
         self.invariants.finish(world.up_members)
         for process in world.processes.values():
             self._check_events(process)
-        reader = world.up_members[Choices(self.plan.seed).stream("reader").randrange(len(world.up_members))]
+        reader = Choices(self.plan.seed).stream("reader").choice(world.up_clients)
         self._run_to_end(reader, workload.finish(reader))
         self._check()
         if world.now < self.plan.total_ms:
@@ -247,11 +275,9 @@ class _Run:
             # A request may arrive late and be proposed after its caller has given up.
             and not any(p.kernel.log.last_index > p.machine.applied_index for p in members)
             # The sessions of ended processes have expired, and with them their locks and waiters.
-            and len(members[0].machine.sessions) <= sum(p.is_up for p in world.processes.values())
+            and len(members[0].machine.sessions) <= len(world.up_clients)
             # Background work, such as a release after a timeout, has ended.
-            and not any(
-                p._submitted or p._kernel.session.pending_count for p in world.processes.values() if p.is_up
-            )
+            and not any(p._submitted or p.kernel.session.pending_count for p in world.up_clients)
             # The last reply to a snapshot may be lost, and is requested again after some time.
             and not any(process.transfers for process in members)
         )
@@ -285,26 +311,22 @@ class _Run:
         self.workload.check()
 
     def _probe_all(self) -> None:
-        """Check that every running process soon succeeds with its operations."""
+        """Check that every running application soon succeeds with its operations."""
         gone = self.injector.gone  # some of them run, but are cut off
-        waiting = {
-            name: process
-            for name, process in self.world.processes.items()
-            if process.is_up and name not in gone
-        }
+        waiting = {process.name: process for process in self.world.up_clients if process.host not in gone}
         done: set[str] = set()
         for process in waiting.values():
             self._probe(process, done)
         self._await(
             RECOVERY_MS_MAX,
-            "after the repair, some processes get no reply",
+            "after the repair, some applications get no reply",
             lambda: all(name in done or not self._is_same(process) for name, process in waiting.items()),
         )
 
     def _is_same(self, process: Process) -> bool:
         return process.is_up and self.world.processes.get(process.name) is process
 
-    def _probe(self, process: Process, done: set[str]) -> None:
+    def _probe(self, process: ClientProcess, done: set[str]) -> None:
         """Repeat the typical operations of an application until they succeed."""
         if not self._is_same(process):
             return
@@ -323,7 +345,7 @@ class _Run:
         self._probes += 1
         operation = process.start_operation(self._probe_gen(process, self._probes), ended)
 
-    def _probe_gen(self, process: Process, number: int) -> Generator[Any, bytes, None]:
+    def _probe_gen(self, process: ClientProcess, number: int) -> Generator[Any, bytes, None]:
         """Write a value, read it back, and use a lock without other waiters."""
         place = _MapBase(process, "probes")
         yield from place._put_gen(process.name, number, None)
@@ -337,7 +359,7 @@ class _Run:
             return  # applications hold as many locks as this run allows, which is a valid reply
         yield from lock._release_gen(grant)
 
-    def _run_to_end(self, process: MemberProcess, generator: Generator[Any, bytes, Any]) -> None:
+    def _run_to_end(self, process: ClientProcess, generator: Generator[Any, bytes, Any]) -> None:
         operation = process.start_operation(generator)
         while not operation.is_done:  # it may need many requests, if maps come in small pages
 
@@ -355,10 +377,10 @@ class _Run:
             if isinstance(process, MemberProcess) and process.kernel.is_formed:
                 log, applied = process.kernel.log, process.machine.applied_index
                 line += f", {log.status()['role']} of term {log.term}, applied {applied}/{log.last_index}"
-            session = process._kernel.session
-            lines.append(
-                f"{line}, session {session.view.session_id}, {session.pending_count} pending requests"
-            )
+            elif isinstance(process, ClientProcess):
+                session = process.kernel.session
+                line += f", session {session.view.session_id}, {session.pending_count} pending requests"
+            lines.append(line)
         return "; ".join(lines) + f"; {self.workload.describe()}"
 
     def _report(self) -> Report:

@@ -157,7 +157,7 @@ class ShardedRun:
             raise Violation("one group", "shard 0 serves a client that knows nothing of shards")
         client.kill()
 
-    def _start(self, name: str, main: Callable[[Cluster, Process], None]) -> None:
+    def _start(self, name: str, main: Callable[[Cluster, ClientProcess], None]) -> None:
         """Start an application. Like every client, it has to learn the number of shards."""
         first = ClientProcess(self.world, name, list(self.world.members.values()), None)
 

@@ -1,4 +1,4 @@
-"""Settings for the quality of network, disks and clocks. They are constant during a run. The defaults are mild.
+"""Settings for the quality of network, disks and clocks. The defaults are mild.
 
 Most delays are exponential around a mean, up to a maximum. A few are much longer. A table of quantiles makes it
 possible to draw a delay with one random number.

@@ -19,7 +19,7 @@ from coordlib.node.request import OpGen
 from coordlib.testing.checkers import Verdict, check
 from coordlib.testing.history import HistoryWriter
 from coordlib.testing.simulation.choices import Stream
-from coordlib.testing.simulation.processes import Process
+from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
 from coordlib.testing.simulation.workload.archive import Archive
 from coordlib.testing.simulation.workload.bank import Bank
 from coordlib.testing.simulation.workload.counters import Counters
@@ -144,7 +144,7 @@ def draw_load(stream: Stream, *, operations_per_second: int | None = None) -> Lo
 
 class Workload:
     """
-    Applications in the processes of a world.
+    Applications in the clients of a world.
 
     Call `start` for each new process, `process_ended` for each ended one, and `check` after events. At the end call
     `stop`, wait until `is_quiet`, then call `finish` and `judge`.
@@ -181,7 +181,11 @@ class Workload:
     # -- events ------------------------------------------------------------------------------------------------------
 
     def start(self, process: Process) -> None:
-        """Start an application in this process."""
+        """Start an application in this process, if it is a client."""
+        if isinstance(process, MemberProcess):
+            for service in self._services:
+                service.member_started(process)
+            return
         self._starts += 1
         worker = Worker(self._site, process, self._starts)
         self._site.workers[process] = worker
@@ -192,9 +196,11 @@ class Workload:
     def process_ended(self, process: Process) -> None:
         """
         Handle the end of a process. Its unfinished operations have an unknown outcome.
-
-        Does nothing if no application runs in it.
         """
+        if isinstance(process, MemberProcess):
+            for service in self._services:
+                service.member_ended(process)
+            return
         worker = self._site.workers.pop(process, None)
         if worker is not None:
             self._site.worker_ended(worker)
@@ -267,7 +273,7 @@ class Workload:
 
     # -- the end -----------------------------------------------------------------------------------------------------
 
-    def finish(self, process: Process) -> OpGen[None]:
+    def finish(self, process: ClientProcess) -> OpGen[None]:
         """
         An operation that reads all final data in this process. `judge` comes next.
 

@@ -32,7 +32,7 @@ from coordlib.machine.maps import Maps
 from coordlib.node.request import OpGen, Request
 from coordlib.testing.simulation.choices import Stream
 from coordlib.testing.simulation.decisions import Decision, Decisions
-from coordlib.testing.simulation.processes import Process
+from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.testing.simulation.workload.office import VAULT_NAMES, VAULTS, Deal, Office, Settings
 from coordlib.testing.simulation.workload.site import Outcome, Service, Site, Task, Worker
 from coordlib.testing.simulation.workload.stores import (
@@ -131,10 +131,10 @@ class Bank(Service):
             self.locals[machine] = LastBook(self, f"local/{machine}")
         self.offices[worker] = Office(self, worker, self.ledgers[machine], self.locals[machine])
 
-    def _machine(self, process: Process) -> str:
-        """Return the machine of a process: a member has its own. A new client may take over that of an ended client."""
-        if process.name in self.site.world.members:
-            return process.name
+    def _machine(self, process: ClientProcess) -> str:
+        """Return the machine of a process: a member's host is one. A new client may take over that of an ended client."""
+        if process.host in self.site.world.members:
+            return process.host
         used = {office.ledger.name for office in self.offices.values()}
         return next(name for place in count(1) if f"ledger/{(name := f'desk{place}')}" not in used)
 

@@ -11,7 +11,6 @@ from coordlib.api.sequential import _ASK, AsyncSequentialMap
 from coordlib.node.request import OpGen
 from coordlib.testing.simulation.choices import Stream
 from coordlib.testing.simulation.contents import Place
-from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.testing.simulation.workload.site import Outcome, Service, Site, Task, Worker
 
 __all__ = ["Flags"]
@@ -119,7 +118,7 @@ class Flags(Service):
         age, process = flags.age(), reader.process
         if age is None:
             return max(reader.floor, self.site.revision_min)
-        if isinstance(process, ClientProcess) and process.kernel.copies.reloads:
+        if process.kernel.copies.reloads:
             self.site.marks.hit("sequential_copy_loaded_anew")
         if age * 1000 > OLD_MS:
             self.site.marks.hit("sequential_read_of_old_state")

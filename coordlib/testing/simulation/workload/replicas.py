@@ -17,7 +17,7 @@ from coordlib.node.request import OpGen
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.choices import Stream
 from coordlib.testing.simulation.etcd import SimulatedEtcd
-from coordlib.testing.simulation.processes import Process
+from coordlib.testing.simulation.processes import MemberProcess, Process
 from coordlib.testing.simulation.workload.site import Outcome, Service, Site, Task, Worker
 
 __all__ = ["Replicas"]
@@ -154,15 +154,16 @@ class Replicas(Service):
 
     # -- what is safe ------------------------------------------------------------------------------------------------
 
-    def worker_started(self, worker: Worker) -> None:
-        disk = self.site.world.disks.get(worker.name)
-        if disk is not None and self._disks.setdefault(worker.name, disk) is not disk:
+    def member_started(self, member: MemberProcess) -> None:
+        if self._disks.setdefault(member.name, member.fs) is not member.fs:
             self._has_lost = True  # an operator has replaced it by an old copy
 
     def worker_ended(self, worker: Worker) -> None:
         self._written.pop(worker, None)
         self._facts.pop(worker, None)
-        self._look(worker.process)
+
+    def member_ended(self, member: MemberProcess) -> None:
+        self._look(member)
 
     def _look(self, ended: Process | None) -> None:
         """Note which flushed writes are on a disk, and drop those that no process has any more."""

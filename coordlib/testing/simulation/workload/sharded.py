@@ -20,7 +20,7 @@ from coordlib.api.cluster import Cluster
 from coordlib.errors import DefiniteError, IndeterminateError, UsageError
 from coordlib.testing.checkers import Verdict, check
 from coordlib.testing.history import HistoryWriter
-from coordlib.testing.simulation.processes import Process
+from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.testing.simulation.workload import STEPS_MAX
 from coordlib.testing.simulation.workload.load import Load
 from coordlib.testing.simulation.workload.site import Marks, Site
@@ -38,7 +38,7 @@ CRASH_SHARE: Final = 0.2  # of the transactions
 
 
 class _Database(Connection):
-    def __init__(self, book: Book, process: Process) -> None:
+    def __init__(self, book: Book, process: ClientProcess) -> None:
         super().__init__(book, process.chance, FLAKY_SHARE)
         self.process = process
 
@@ -70,7 +70,7 @@ class Shop:
         self._site = Site(world, load, history=history, marks=marks)
         self._chance = world.choices.stream("shop")
         self._book = Book(self, "database", accounts=0)  # an account for each order
-        self._working: list[Process] = []  # once for each thread
+        self._working: list[ClientProcess] = []  # once for each thread
         self._counts: Counter[str] = Counter()  # the highest acknowledged one, by tag
         self._told: dict[str, bool] = {}  # whether an order is committed, as its caller has heard
         self._in_maps: list[Any] = []
@@ -95,7 +95,7 @@ class Shop:
 
     # -- applications
 
-    def work(self, cluster: Cluster, process: Process) -> None:
+    def work(self, cluster: Cluster, process: ClientProcess) -> None:
         database = cluster.resource(_Database(self._book, process))
 
         def order(cluster: Cluster, tag: str) -> None:
@@ -195,7 +195,7 @@ class Shop:
         texts = [f"{process.name} still works" for process in self._working if process.is_up]
         return "; ".join([*texts, *map(str, self._book.prepared.values())])
 
-    def read_back(self, cluster: Cluster, _: Process) -> None:
+    def read_back(self, cluster: Cluster, _: ClientProcess) -> None:
         while self.describe():
             time.sleep(0.1)
         while not self.is_read:

@@ -17,7 +17,7 @@ from coordlib.node.request import OpGen, Request
 from coordlib.testing.history import HistoryWriter
 from coordlib.testing.simulation.choices import Stream
 from coordlib.testing.simulation.contents import Contents
-from coordlib.testing.simulation.processes import ImpatientNode, Operation, Process
+from coordlib.testing.simulation.processes import ClientProcess, ImpatientNode, MemberProcess, Operation
 from coordlib.testing.simulation.workload.load import Load
 from coordlib.testing.simulation.world import World
 
@@ -81,9 +81,9 @@ class Worker:
         "tasks",
     )
 
-    def __init__(self, site: Site, process: Process, start_number: int) -> None:
+    def __init__(self, site: Site, process: ClientProcess, start_number: int) -> None:
         self.process = process
-        self.name = process.name
+        self.name = process.host
         self.arrivals = site.world.choices.stream(f"workload:{process.name}:arrivals")
         self.credit = 0.0
         self.next_ms = float(site.world.now)
@@ -235,7 +235,7 @@ class Site:
         # With bounded clocks, grants and lease reads are reliable.
         self.are_clocks_bounded = world.are_clocks_bounded
         self.are_reads_current = self.are_clocks_bounded or not world.reads_by_lease
-        self.workers: dict[Process, Worker] = {}
+        self.workers: dict[ClientProcess, Worker] = {}
         self.writes: dict[int, Write] = {}
         self.is_stopped = False
         self.started = 0
@@ -429,6 +429,12 @@ class Service:
 
     def check(self) -> None:
         """Check promises after an event. Must be fast."""
+
+    def member_started(self, member: MemberProcess) -> None:
+        """A member has started."""
+
+    def member_ended(self, member: MemberProcess) -> None:
+        """A member has ended."""
 
     def worker_started(self, worker: Worker) -> None:
         """Handle the start of an application in a process."""
