@@ -8,6 +8,8 @@ __all__ = ["MUTANTS"]
 
 _SESSIONS = "coordlib.machine.sessions:Sessions."
 _SERVICE = "coordlib.node.group:RequestService."
+_MEMBER = "coordlib.node.kernel:MemberKernel."
+_ROUTING = "coordlib.node.client:ClientKernel."
 _CLIENT = "coordlib.node.session:SessionClient."
 
 MUTANTS = (
@@ -220,5 +222,38 @@ MUTANTS = (
         ),
         tests=("tests/node/test_session.py",),
         unseen="the simulated cluster has room for all sessions",
+    ),
+    Mutant(
+        "closed-connection-ends-a-session",
+        "Chubby §2.8: a session outlives its connections, because its process may still run",
+        (
+            replace(
+                _MEMBER + "_introduced",
+                "            self.owners.add(info.session, info.process, self.group.machine)",
+                "            self.owners._sessions[repr(route)] = [info.session]",
+            ),
+            replace(
+                _MEMBER + "client_gone",
+                "        self._clients.pop(route, None)\n",
+                "        self._clients.pop(route, None)\n"
+                "        self.owners.process_ended(repr(_mutant_hit(route)), self._now)\n",
+            ),
+        ),
+    ),
+    Mutant(
+        "client-takes-no-detour-around-a-silent-leader",
+        "Alquraan et al., OSDI 2018: a partial partition stops clients that could reach a majority",
+        (replace(_ROUTING + "tick", "if len(self._up) > 1 and", "if _mutant_hit(False) and"),),
+    ),
+    Mutant(
+        "client-uses-only-its-nearest-member",
+        "Huang et al., HotOS 2017 (gray failure): a member whose disk hangs stops the applications of its host",
+        (
+            replace(
+                _ROUTING + "_route",
+                "leader_changed(name, now)",
+                "leader_changed(_mutant_hit(self.nearest) if self.nearest in self._up else name, now)",
+            ),
+        ),
     ),
 )

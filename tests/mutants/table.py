@@ -68,6 +68,7 @@ INVARIANTS = frozenset(
         "current read",
         "decision",
         "durable promise",
+        "early expiry",
         "election safety",
         "exactly once",
         "fencing token",
@@ -104,7 +105,9 @@ _SYMPTOMS = {
     "history": "history checker",
     "liveness": "liveness",
     "member stopped": "crash",
+    "progress": "liveness",
     "scenario": "scenario",
+    "session kept": "liveness",
     "unit test": "unit test",
 }
 

@@ -13,6 +13,7 @@ from coordlib.testing.simulation import (
     decisions,
     etcd_invariants,
     invariants,
+    lifetimes,
     model,
 )
 from tests.mutants import patching, runner
@@ -67,7 +68,7 @@ def test_every_global_invariant_is_in_the_table() -> None:
     """A new invariant belongs in `INVARIANTS`, or in the exceptions here if it does not judge from outside."""
     named = {
         node.args[0].value
-        for module in (configurations, contents, decisions, etcd_invariants, invariants, model)
+        for module in (configurations, contents, decisions, etcd_invariants, invariants, lifetimes, model)
         for node in ast.walk(ast.parse(Path(str(module.__file__)).read_text()))
         if isinstance(node, ast.Call)
         and isinstance(node.func, ast.Name)

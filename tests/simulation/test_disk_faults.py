@@ -26,17 +26,17 @@ def formed(world: World) -> MemberProcess:
 
 
 def put(world: World, key: str, value: int) -> None:
-    leader = world.leader
-    assert leader is not None
-    operation = leader.start_operation(_MapBase(leader, "m")._put_gen(key, value, None))
+    assert world.leader is not None
+    application = world.leader.application
+    operation = application.start_operation(_MapBase(application, "m")._put_gen(key, value, None))
     assert world.run(TIMEOUT_MS, lambda: operation.is_done)
     assert operation.error is None
 
 
 def read(world: World, key: str) -> object:
-    leader = world.leader
-    assert leader is not None
-    operation = leader.start_operation(_MapBase(leader, "m")._get_gen(key, None))
+    assert world.leader is not None
+    application = world.leader.application
+    operation = application.start_operation(_MapBase(application, "m")._get_gen(key, None))
     assert world.run(TIMEOUT_MS, lambda: operation.is_done)
     assert operation.error is None
     return operation.result

@@ -9,6 +9,7 @@ import pytest
 
 from coordlib.testing.simulation.campaign import MARKS_FROM_SEEDS, main
 from coordlib.testing.simulation.fault_kinds import FAULT_KINDS
+from coordlib.testing.simulation.minority import PHASE_MS, PROGRESS_MS
 from coordlib.testing.simulation.report import FAULTS_MIN, LEADER_CHANGES_MIN, OPERATIONS_MIN
 from coordlib.testing.simulation.run import QUIET_MS_MAX, RECOVERY_MS_MAX
 
@@ -55,6 +56,8 @@ def test_the_numbers_agree_with_the_code() -> None:
     text = " ".join(PAGE.split())
     for words in (
         f"get a write done within {RECOVERY_MS_MAX // 1000} seconds",
+        f"get each write done within {PROGRESS_MS // 1000} seconds",
+        f"**A faulty minority**, {PHASE_MS // 1000} seconds",
         f"end what they began, within {QUIET_MS_MAX // 1000} seconds",
         f"fewer than {OPERATIONS_MIN} operations",
         f"A campaign of {MARKS_FROM_SEEDS} seeds or more",

@@ -48,7 +48,7 @@ class Cluster:
 
     def _work(self) -> None:
         self.count += 1
-        running = [process for process in self.world.processes.values() if process.is_up]
+        running = self.world.up_clients
         if running:
             process = running[self.count % len(running)]
             process.start_operation(_MapBase(process, "m")._put_gen("k", bytes(100), None))

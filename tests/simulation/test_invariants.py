@@ -22,6 +22,7 @@ from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.node.effects import LogEvent
+from coordlib.node.request import SessionState
 from coordlib.raft import RaftConfig
 from coordlib.raft.messages import (
     AppendEntries,
@@ -37,9 +38,19 @@ from coordlib.raft.messages import (
 )
 from coordlib.storage.base import DiskIdentity, Persist, RecoveredGroup
 from coordlib.testing.disk import PendingChange
-from coordlib.testing.simulation import configurations, contents, decisions, invariants, marks, model
+from coordlib.testing.simulation import (
+    configurations,
+    contents,
+    decisions,
+    invariants,
+    lifetimes,
+    marks,
+    model,
+)
 from coordlib.testing.simulation.invariants import ROUNDS_MAX, Impostor, Invariants, Violation, WatchedCore
 from coordlib.testing.simulation.marks import Marks
+from coordlib.testing.simulation.surroundings import ClockProfile
+from coordlib.wire.messages import Replies, Reply, ReplyStatus, RequestKind, Requests, WireRequest
 from tests.simulation.test_decisions import WRONG_REPLIES
 
 NAMES: Final = ("n1", "n2", "n3")
@@ -73,8 +84,9 @@ class Log:
 class Member:
     """The parts of a member's process that the invariants read."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, world: Any = None) -> None:
         self.name = name
+        self.world = world
         self.is_up = True
         self.pending: list[tuple[str, PendingChange]] = []
         self.fs = SimpleNamespace(pending=lambda: self.pending, open_files=0)
@@ -96,13 +108,26 @@ class Member:
             **dict.fromkeys(("_pending_bytes", "_reads_asked", "_waits_count"), 0),
             _expiring={},
         )
-        view: Any = SimpleNamespace(session_id=0, valid_until_ms=1000)
-        view.is_valid = lambda now_ms: now_ms < view.valid_until_ms
         raft = SimpleNamespace(term=0, is_leader=False, commit_index=0, log=Log(), progress={})
-        session = SimpleNamespace(view=view)
         self.raft, self.machine, self.service = raft, machine, service
         self.transfers = 0
-        self._kernel = SimpleNamespace(raft=raft, machine=machine, session=session, service=service)
+        self._kernel = SimpleNamespace(raft=raft, machine=machine, service=service)
+
+
+class Client:
+    """The parts of a client's process that the invariants read. It owns session 2, with a TTL of a second."""
+
+    def __init__(self, cluster: Cluster, *, now_ms: int, clock_ms: int) -> None:
+        self.name = "c1"
+        self.is_up = True
+        self.world = cluster.world
+        self.world.now = now_ms
+        self.timing = SimpleNamespace(session_ttl_ms=1000)
+        self.clock = lambda: clock_ms
+        view = SimpleNamespace(session_id=2, valid_until_ms=1000, state=SessionState.CONNECTED)
+        view.is_valid = lambda now_ms: now_ms < view.valid_until_ms
+        self._kernel = SimpleNamespace(session=SimpleNamespace(view=view))
+        cluster.seen.turned(self, now_ms)
 
 
 class Cluster:
@@ -112,7 +137,8 @@ class Cluster:
         self.marks = Marks(())
         seen: Any = Invariants(NAMES, self.marks, are_clocks_bounded=True)
         self.seen = seen  # of stand-ins
-        self.members = {name: Member(name) for name in NAMES}
+        self.world = SimpleNamespace(now=0, clock=ClockProfile())
+        self.members = {name: Member(name, self.world) for name in NAMES}
         self.now = 0
         self.last = 0
         for member in self.members.values():
@@ -189,7 +215,7 @@ class Cluster:
     def restart(
         self, name: str, state: HardState, *entries: Entry, snapshot: SnapshotMeta | None = None
     ) -> None:
-        self.members[name] = Member(name)
+        self.members[name] = Member(name, self.world)
         self.seen.started(self.members[name], RecoveredGroup(state, snapshot, list(entries)))
 
 
@@ -686,9 +712,18 @@ def _read(cluster: Cluster, *, committed: int, answered: int) -> list[Any]:
 
 def a_session_that_ends_under_its_owner() -> None:
     cluster = with_sessions()
-    cluster.kernel("n2").session.view.session_id = 2
-    cluster.members["n2"].clock_ms = 999
-    cluster.turn("n2")
+    Client(cluster, now_ms=1000, clock_ms=999)
+    cluster.happen(Sessions.expire.encode([2]), effects=(SessionEnded(2, "expired"),))
+
+
+def a_session_that_ends_within_the_ttl_of_its_keep_alive() -> None:
+    cluster = with_sessions()
+    client = Client(cluster, now_ms=500, clock_ms=1000)
+    cluster.seen.lifetimes.sending(
+        client, "n1", [(0, Requests((WireRequest(7, RequestKind.KEEP_ALIVE, 2, 0, 0, b""),)))]
+    )
+    cluster.seen.lifetimes.received(client, [(0, Replies((Reply(7, ReplyStatus.OK, b""),)))])
+    cluster.world.now = 1400
     cluster.happen(Sessions.expire.encode([2]), effects=(SessionEnded(2, "expired"),))
 
 
@@ -919,6 +954,7 @@ VIOLATIONS: Final[dict[str, tuple[Callable[[], None], ...]]] = {
         a_member_that_has_forgotten_a_lease,
     ),
     "current read": (a_read_from_before,),
+    "early expiry": (a_session_that_ends_within_the_ttl_of_its_keep_alive,),
     "session belief": (a_session_that_ends_under_its_owner,),
     "busy loop": (a_process_that_never_rests,),
     "one cluster": (two_clusters, a_candidate_that_was_none_any_more),
@@ -941,7 +977,7 @@ def test_the_table_has_exactly_the_existing_checks() -> None:
         "caught up",
     }  # see test_decisions, test_configurations
     assert sorted(rows) == sorted([*VIOLATIONS, *elsewhere])
-    modules = (configurations, contents, decisions, invariants, model)
+    modules = (configurations, contents, decisions, invariants, lifetimes, model)
     source = "".join(Path(str(module.__file__)).read_text(encoding="utf-8") for module in modules)
     assert set(re.findall(r'Violation\(\s*"([a-z ]+)"', source)) == set(VIOLATIONS) | elsewhere
 
@@ -964,11 +1000,16 @@ def test_a_violation_is_found_by_its_check(check: str, wrong: Callable[[], None]
 def test_a_session_may_end_after_its_owner_stops_relying_on_it() -> None:
     """When its own promise ends, the owner no longer relies on the session."""
     cluster = with_sessions()
-    cluster.kernel("n2").session.view.session_id = 2
-    cluster.members["n2"].clock_ms = 1000
-    cluster.turn("n2")
+    Client(cluster, now_ms=1000, clock_ms=1000)
     cluster.happen(Sessions.expire.encode([2]), effects=(SessionEnded(2, "expired"),))
     assert cluster.marks.counts["session_expired"] == 1
+
+
+def test_a_session_may_end_early_with_its_process() -> None:
+    cluster = with_sessions()
+    Client(cluster, now_ms=10, clock_ms=10).is_up = False
+    cluster.happen(Sessions.expire.encode([2]), effects=(SessionEnded(2, "expired"),))
+    assert cluster.marks.counts["session_ended_with_process"] == 1
 
 
 def test_a_read_may_know_more_than_it_must_and_keeps_its_context() -> None:

@@ -23,7 +23,7 @@ def formed(world: World) -> World:
 
 def put(world: World, name: str, value: int) -> bool:
     """Write a value as the application of a member. Return whether it worked."""
-    process = world.member(name)
+    process = world.application(name)
     operation = process.start_operation(_MapBase(process, "m")._put_gen("k", value, None))
     return world.run(TIMEOUT_MS, lambda: operation.is_done) and operation.error is None
 
@@ -33,8 +33,9 @@ def work(world: World, duration_ms: int) -> None:
     end = world.now + duration_ms
     count = 0
     while world.now < end:
-        for process in world.up_members:
+        for member in world.up_members:
             count += 1
+            process = member.application
             process.start_operation(_MapBase(process, "m")._put_gen("k", count, None))
         world.run(20)
 
@@ -135,9 +136,9 @@ def test_a_connection_that_is_cut_twice_must_be_restored_twice() -> None:
         world.cut_all([("n1", "n2"), ("n2", "n3")])
         world.hold_all([("n1", "n2")])
         world.mend_all([("n1", "n2")])
-        assert world.blocked == {("n1", "n2"), ("n2", "n3")}
+        assert world.is_apart("n1", "n2") and world.is_apart("n2", "n3") and not world.is_apart("n1", "n3")
         world.mend_all([("n1", "n2"), ("n2", "n3")])
-        assert world.blocked == {("n1", "n2")}
+        assert world.blocked == {(one, other) for one in ("n1", "n1-app") for other in ("n2", "n2-app")}
         world.release_all([("n1", "n2")])
         assert world.blocked == set()
 

@@ -84,8 +84,11 @@ class Run:
         world = self.world
         world.start_all()
         assert world.run(10_000, lambda: all(p.kernel.has_usable_leader for p in world.up_members))
+        for name in world.members:
+            world.application(name)
         for number in range(self.clients):
             world.start_client(f"c{number}")
+        assert world.run(10_000, lambda: all(p.kernel.has_usable_leader for p in world.up_clients))
         for process in list(world.processes.values()):
             self.workload.start(process)
 
@@ -94,19 +97,20 @@ class Run:
             self.world.run(50)
             self.workload.check()
 
-    def end(self, process: Process, restart: Callable[[], Process]) -> None:
-        """Crash a process, and start a new one later."""
-        process.crash()
-        self.workload.process_ended(process)
-        self.world.after(1000, lambda: self.workload.start(restart()))
+    def end(self, host: str, *restarts: Callable[[], Process]) -> None:
+        """Crash a host, and start new processes later."""
+        for process in self.world.on_host(host):
+            process.crash()
+            self.workload.process_ended(process)
+        self.world.after(1000, lambda: [self.workload.start(restart()) for restart in restarts])
 
     def finish(self) -> None:
         world, workload = self.world, self.workload
         workload.stop()
         if not world.run(20_000, lambda: workload.is_quiet):
             raise PromiseBroken("rest", workload.describe())
-        reader = world.leader
-        assert reader is not None
+        assert world.leader is not None
+        reader = world.leader.application
         operation = reader.start_operation(workload.finish(reader))
         assert world.run(30_000, lambda: operation.is_done), "the final state cannot be read"
         assert operation.error is None
@@ -128,7 +132,7 @@ def run_with_faults(seed: int, duration_ms: int = 20_000) -> Run:
     def crash_leader() -> None:
         leader = world.leader
         if leader is not None:
-            run.end(leader, lambda: world.start_member(leader.name))
+            run.end(leader.name, lambda: world.start_member(leader.name), lambda: leader.application)
 
     def pause(name: str, duration_ms: int) -> None:
         process = world.processes[name]
@@ -139,7 +143,7 @@ def run_with_faults(seed: int, duration_ms: int = 20_000) -> Run:
         run.begin()
         world.after(4000, crash_leader)
         world.after(6000, lambda: pause("c1", 4500))
-        world.after(9000, lambda: run.end(world.processes["c0"], lambda: world.start_client("c2")))
+        world.after(9000, lambda: run.end("c0", lambda: world.start_client("c2")))
         if duration_ms > 12_000:  # later it would kill the process that reads the final state
             world.after(12_000, crash_leader)
         run.run_for(duration_ms)

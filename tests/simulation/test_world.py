@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coordlib.api.maps import _MapBase
-from coordlib.errors import IndeterminateError, StorageFailed
+from coordlib.errors import StorageFailed
 from coordlib.testing.simulation.model import Violation
 from coordlib.testing.simulation.network import AT_ONCE_MAX
 from coordlib.testing.simulation.processes import MemberProcess
@@ -181,14 +181,45 @@ def test_expected_and_unexpected_errors_of_a_member_are_told_apart() -> None:
         world.expect(first.name, StorageFailed)
         for process in (first, second):
             process.fs.fail("datasync")
-        operation = first.start_operation(_MapBase(first, "m")._put_gen("k", 1, None))
+        operation = first.application.start_operation(_MapBase(first.application, "m")._put_gen("k", 1, None))
         assert world.run(TIMEOUT_MS, lambda: not first.is_up and not second.is_up)
         assert [name for _, name, _ in world.stopped] == [first.name]
         assert [name for name, _ in world.fatal] == [second.name]
-        assert isinstance(operation.error, IndeterminateError)  # its write was in progress
+        assert first.application is operation.process, "its application goes on"
         for process in (first, second):
             world.start_member(process.name)
         assert world.run(TIMEOUT_MS, lambda: all_connected(world) and len(world.up_members) == 3)
+
+
+def test_only_a_power_cut_ends_the_application_with_its_member() -> None:
+    """It keeps its session while its member is killed."""
+    with World(1) as world:
+        formed(world)
+        member = follower(world)
+        application = member.application
+        assert world.run(TIMEOUT_MS, lambda: application.kernel.has_usable_leader)
+        view = application.view
+        member.kill()
+        world.run(2 * world.timing.session_ttl_ms)
+        assert view.is_valid(application.clock())
+        world.start_member(member.name).crash()
+        assert not application.is_up
+
+
+@pytest.mark.parametrize(("fault", "is_early"), [("kill", True), ("pause", False), ("disconnect", False)])
+def test_a_member_proves_only_the_end_of_its_application(fault: str, is_early: bool) -> None:
+    with World(1) as world:
+        leader = formed(world)
+        application = follower(world).application
+        world.run(1000)
+        session = application.view.session_id
+        assert leader.machine.sessions.is_alive(session)
+        if fault == "disconnect":
+            world.isolate(application.name)
+        else:
+            getattr(application, fault)()
+        world.run(world.timing.session_ttl_ms // 2)
+        assert leader.machine.sessions.is_alive(session) != is_early
 
 
 def test_the_end_of_a_process_is_reported_once() -> None:

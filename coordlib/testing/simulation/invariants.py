@@ -35,7 +35,7 @@ decision              a transaction commits exactly if its deadline, guards and 
 pending branch        a committed transaction lists the branches that have yet to confirm it
 horizon               an outcome is forgotten only when this is allowed, and never returns
 current read          a leader answers a read with a state that has all entries committed before the read
-whole TTL             a session expires before its TTL only if its process has ended
+early expiry          a session expires before its TTL only if its process has ended
 session belief        before the cluster expires a session, its owner has stopped relying on it
 busy loop             a process does not run more turns than a limit
 one cluster           all members belong to one cluster, and a member that backs another candidate forms none itself

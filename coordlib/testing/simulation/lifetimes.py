@@ -64,7 +64,7 @@ class Lifetimes:
             self._marks.hit("session_ended_with_process")
         elif view.state < SessionState.LOST:  # otherwise the owner has given it up
             raise Violation(
-                "whole TTL",
+                "early expiry",
                 f"entry {index} ends session {session} after {passed_ms} of {ttl_ms} ms, but {owner.name} still runs",
             )
 

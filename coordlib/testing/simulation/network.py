@@ -69,6 +69,7 @@ class Host(Protocol):
     """A process, as the network sees it."""
 
     name: str
+    host: str
     is_up: bool
     is_paused: bool
     lag_ms: int
@@ -96,7 +97,18 @@ class Link:
 class Wire:
     """One connection of a link. Direction 0 is from the dialer to the listener, 1 the opposite."""
 
-    __slots__ = ("arrivals", "held", "in_transit", "is_up", "link", "listener", "pairs", "queue_max", "route")
+    __slots__ = (
+        "arrivals",
+        "held",
+        "in_transit",
+        "is_remote",
+        "is_up",
+        "link",
+        "listener",
+        "pairs",
+        "queue_max",
+        "route",
+    )
 
     def __init__(self, link: Link, listener: SimulatedTransport, route: bytes, queue_max: int) -> None:
         self.link = link
@@ -105,6 +117,7 @@ class Wire:
         self.queue_max = queue_max
         self.is_up = True
         one, other = link.dialer.process.name, listener.process.name
+        self.is_remote = link.dialer.process.host != listener.process.host  # otherwise frames take no time
         self.pairs = ((one, other), (other, one))
         self.arrivals = [0, 0]  # arrival time of the last frame in each direction
         self.in_transit = [0, 0]  # frames sent and not yet received
@@ -228,7 +241,7 @@ class SimulatedTransport:
         world.trace = crc32(event.frame, world.trace)
         draw = world.network_chance.random()
         # One random number decides both: a very small one makes something rare happen, and it also selects the delay.
-        at = world.now + self.process.lag_ms + world.delays[int(draw * QUANTILES)]
+        at = world.now + self.process.lag_ms + (world.delays[int(draw * QUANTILES)] if wire.is_remote else 0)
         if at < arrivals[direction]:
             at = arrivals[direction]
         else:

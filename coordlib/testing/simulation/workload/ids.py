@@ -33,7 +33,7 @@ from coordlib.machine import commands
 from coordlib.machine.ids import IdWindows
 from coordlib.node.request import OpGen, Pause, Request
 from coordlib.testing.simulation.choices import Stream
-from coordlib.testing.simulation.processes import WALL_MS
+from coordlib.testing.simulation.processes import WALL_MS, MemberProcess, Process
 from coordlib.testing.simulation.workload.site import Outcome, Service, Site, Task, Worker
 from coordlib.wire.messages import RequestKind
 
@@ -543,21 +543,25 @@ class Ids(Service):
         process.leave = leave_in_order  # type: ignore[method-assign]  # the API closes more than the node
 
     def worker_ended(self, worker: Worker) -> None:
-        self._check_clock(worker)
+        self._check_clock(worker.process)
         self._handles.pop(worker, None)
         self._leaving.pop(worker, None)
 
     # -- checks from outside -----------------------------------------------------------------------------------------
 
+    def member_ended(self, member: MemberProcess) -> None:
+        self._check_clock(member)
+
     def check(self) -> None:
+        for member in self.site.world.up_members:
+            self._check_clock(member)
         for worker, handles in self._handles.items():
-            self._check_clock(worker)
+            self._check_clock(worker.process)
             if worker.process.is_paused:
                 for handle in handles.values():
                     handle.was_paused = True
 
-    def _check_clock(self, worker: Worker) -> None:
-        process = worker.process
+    def _check_clock(self, process: Process) -> None:
         if process.wall_rate != 1000 or abs(process.wall_offset) > SANE_OFFSET_MS_MAX:
             self._has_sane_clocks = False
 
