@@ -33,8 +33,7 @@ every_kind = pytest.mark.parametrize("make", KINDS.values(), ids=list(KINDS))
 
 def served(cluster: coordlib.Cluster, what: str) -> int:
     """How many requests of a kind the leader has got."""
-    driver: Any = node_of(cluster).driver
-    return int(getattr(driver, "_process", driver)._kernel.group.service.counters[what])
+    return int(node_of(cluster).driver.stats()["counters"][what])
 
 
 def kept(cluster: coordlib.Cluster) -> coordlib.Lock:

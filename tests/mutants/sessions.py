@@ -250,9 +250,9 @@ MUTANTS = (
         "Huang et al., HotOS 2017 (gray failure): a member whose disk hangs stops the applications of its host",
         (
             replace(
-                _ROUTING + "_route",
-                "leader_changed(name, now)",
-                "leader_changed(_mutant_hit(self.nearest) if self.nearest in self._up else name, now)",
+                _ROUTING + "collect",
+                "self.out.send(session.leader, Requests(",
+                "self.out.send(_mutant_hit(self.nearest) if self.nearest in self._up else session.leader, Requests(",
             ),
         ),
     ),

@@ -610,7 +610,7 @@ class Ids(Service):
     def read_back(self, worker: Worker, client: str) -> OpGen[None]:
         """Check the generator with few workers: after all windows have ended, all workers are free, and there are no more."""
         generator = self._generators[1]
-        if not generator.windows or generator.stretch_ms > 3000:
+        if not generator.windows or generator.stretch_ms > 5000:
             return  # the wait would be too long
         layout = generator.layout
         fields = (

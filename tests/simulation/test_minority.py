@@ -1,0 +1,47 @@
+"""While only a minority of the members is faulty, all applications go on. The checks notice if one does not."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from coordlib.config import Timing
+from coordlib.testing.simulation import minority
+from coordlib.testing.simulation.fault_kinds import MINORITY_KINDS
+from coordlib.testing.simulation.faults import FaultInjector
+from coordlib.testing.simulation.marks import Marks
+from coordlib.testing.simulation.model import Violation
+from coordlib.testing.simulation.world import World
+
+
+def run_phase(ttl_ms: int = 5000, meddle: Callable[[World], None] = lambda world: None) -> Marks:
+    """Run the phase with three members and their applications. `meddle` is called just before it."""
+    marks = Marks()
+    with World(1, timing=Timing(session_ttl_ms=ttl_ms)) as world:
+        world.start_all()
+        applications = [world.application(name) for name in world.members]
+        assert world.run(10_000, lambda: all(each.kernel.has_usable_leader for each in applications))
+
+        def run_until(end_ms: int) -> None:
+            world.run(end_ms - world.now)
+
+        meddle(world)
+        minority.FaultyMinority(world, FaultInjector(world, ()), marks).run(run_until)
+    return marks
+
+
+@pytest.mark.parametrize("leader_share", [0, 1])
+@pytest.mark.parametrize("kind", MINORITY_KINDS)
+def test_applications_go_on(monkeypatch: pytest.MonkeyPatch, kind: str, leader_share: int) -> None:
+    monkeypatch.setattr(minority, "MINORITY_KINDS", (kind,))
+    monkeypatch.setattr(minority, "LEADER_SHARE", leader_share)
+    assert run_phase().counts[f"minority_{kind}"] == 1
+
+
+@pytest.mark.parametrize(("ttl_ms", "check"), [(3000, "session kept"), (20_000, "progress")])
+def test_an_application_that_stops_is_found(monkeypatch: pytest.MonkeyPatch, ttl_ms: int, check: str) -> None:
+    monkeypatch.setattr(minority, "MINORITY_KINDS", ("kill",))
+    with pytest.raises(Violation) as caught:
+        run_phase(ttl_ms, lambda world: world.isolate("n1-app"))
+    assert caught.value.check == check
