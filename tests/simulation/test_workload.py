@@ -102,7 +102,8 @@ class Run:
         for process in self.world.on_host(host):
             process.crash()
             self.workload.process_ended(process)
-        self.world.after(1000, lambda: [self.workload.start(restart()) for restart in restarts])
+        for restart in restarts:
+            self.world.after(1000, lambda restart: self.workload.start(restart()), restart)
 
     def finish(self) -> None:
         world, workload = self.world, self.workload
@@ -638,7 +639,7 @@ def test_a_lock_that_is_never_released_is_found_at_the_end() -> None:
         run.begin()
         run.run_for(1000)
         run.workload.stop()
-        process = run.world.processes["c0"]
+        process = run.world.application("n1")
         lock = _LockBase(process, "lock-0.0")
         forgotten = process.start_operation(lock._acquire_gen(None))
         assert run.world.run(5000, lambda: forgotten.is_done and run.workload.is_quiet)

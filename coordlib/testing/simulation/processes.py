@@ -254,6 +254,7 @@ class SimulatedProcess(Driver[Any]):
     transport: SimulatedTransport
     fs: SimulatedFileSystem  # members only
     chance: Stream
+    observer: Any  # `Invariants`, or None. Each of its methods takes either members or clients.
     _kernel: Any
     _links: Any
 

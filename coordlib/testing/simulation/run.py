@@ -140,7 +140,7 @@ class _Run:
 
     def _check_events(self, process: Process) -> None:
         spoiling = self.injector.applied.keys() & SPOILING_KINDS
-        self.invariants.events(process, is_any_disk_spoiled=bool(spoiling) or self.operator.has_wiped)
+        process.observer.events(process, is_any_disk_spoiled=bool(spoiling) or self.operator.has_wiped)
 
     # -- phases ------------------------------------------------------------------------------------------------------
 
@@ -240,7 +240,8 @@ class _Run:
                 world.leader is not None
                 and all(p.is_up and p.machine.applied_index >= committed for p in members)
                 and not any(map(self._is_behind, world.members))
-                and all(p.kernel.has_usable_leader for p in (*members, *world.up_clients))
+                and self._has_formed()
+                and all(p.kernel.has_usable_leader for p in world.up_clients)
                 and all(len(p.kernel.connected) == len(members) for p in world.up_clients)
             )
 

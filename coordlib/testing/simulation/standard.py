@@ -18,7 +18,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, cast
 
 from coordlib.errors import UsageError
 from coordlib.node.driver import Driver
@@ -61,8 +61,8 @@ _time, _time_ns = time.time, time.time_ns
 _monotonic, _monotonic_ns = time.monotonic, time.monotonic_ns
 _perf_counter, _perf_counter_ns = time.perf_counter, time.perf_counter_ns
 _clock_gettime: Any = getattr(time, "clock_gettime", None)  # Windows has none of the three
-_clock_gettime_ns: Any = getattr(time, "clock_gettime_ns", None)
-_fork: Any = getattr(os, "fork", None)
+_clock_gettime_ns: Callable[[int], int] = cast(Any, getattr(time, "clock_gettime_ns", None))
+_fork: Callable[[], int] = cast(Any, getattr(os, "fork", None))
 _sleep = time.sleep
 WALL_CLOCKS: Final = {getattr(time, "CLOCK_REALTIME", None)}
 OWN_CLOCKS: Final = {

@@ -17,7 +17,7 @@ from coordlib.node.request import OpGen
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.choices import Stream
 from coordlib.testing.simulation.etcd import SimulatedEtcd
-from coordlib.testing.simulation.processes import MemberProcess, Process
+from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
 from coordlib.testing.simulation.workload.site import Outcome, Service, Site, Task, Worker
 
 __all__ = ["Replicas"]
