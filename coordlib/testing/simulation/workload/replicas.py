@@ -34,7 +34,7 @@ Place = tuple[bytes, bytes]  # map and key
 class _Node(NamedTuple):
     """A process, as the handles of eventual maps use it."""
 
-    driver: Process
+    driver: ClientProcess
 
     @property
     def clock(self) -> Callable[[], int]:
