@@ -112,7 +112,7 @@ class ClientKernel:
         self.are_endpoints_current = False
         self._status_calls: dict[int, Callable[[str, dict[str, Any]], None]] = {}
         self._status_id = 0
-        self._is_leaderless = False  # according to the last reply
+        self._is_leaderless = False  # according to the last reply or LeaderInfo
         self._is_closing = False
         self._closing_since = now
         self._close_request: Request | None = None
@@ -205,6 +205,7 @@ class ClientKernel:
                     return
                 self._introduce(name)
                 self.leaders_named[name] = message.leader
+                self._is_leaderless = not any(self.leaders_named.values())
                 if message.leader == name and message.term >= self._term:
                     self.wanted_endpoints, self.are_endpoints_current = dict(message.endpoints), True
                 elif message.term > self._term or self._leader not in self._up:
@@ -409,7 +410,8 @@ class ClientKernel:
         self._now = now
         session = self.session
         if session.has_outgoing and session.leader in self._up:
-            requests = session.flush(now)
+            is_leaderless = self._is_leaderless and not any(self.leaders_named.values())
+            requests = session.flush(now, is_leaderless=is_leaderless)
             if requests:
                 self.out.send(session.leader, Requests(tuple(requests)))
                 if self._silent_at == _NEVER and any(one.kind != RequestKind.WAIT for one in requests):

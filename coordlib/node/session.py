@@ -220,8 +220,13 @@ class SessionClient:
 
     # -- sending -------------------------------------------------------------------------------------------
 
-    def flush(self, now: int) -> list[WireRequest]:
-        """Requests for the leader, oldest first. Empty while there is no leader to send them to."""
+    def flush(self, now: int, *, is_leaderless: bool = False) -> list[WireRequest]:
+        """
+        Requests for the leader, oldest first. Empty while there is no member to send them to.
+
+        Args:
+            is_leaderless: No member knows a leader. New commands wait here: only an unsent one has a definite timeout.
+        """
         if not self.leader or now < self._hold_until:
             return []
         out: list[WireRequest] = []
@@ -234,7 +239,7 @@ class SessionClient:
         if not self._queue:
             self.has_outgoing = False
             return out
-        held: list[Request] = []  # commands that need a session, or a place in the window
+        held: list[Request] = []  # commands that need a session, a leader, or a place in the window
         size = 0
         queue, view, opening = self._queue, self.view, self._opening
         while queue and len(out) < FLUSH_MAX and size < FLUSH_SIZE_BYTES_MAX:
@@ -257,7 +262,7 @@ class SessionClient:
             session = sequence = 0
             if request.kind == RequestKind.COMMAND and request is not opening:
                 is_window_full = self._next_sequence - self._lowest >= self._unanswered_max
-                if view.session_id == 0 or (request.sequence == 0 and is_window_full):
+                if view.session_id == 0 or (request.sequence == 0 and (is_window_full or is_leaderless)):
                     request.is_queued = True
                     held.append(request)
                     if len(held) > FLUSH_MAX:
