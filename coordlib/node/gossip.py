@@ -12,6 +12,7 @@ messages are simply asked for again, and a newcomer begins at 0. A client gets i
 
 **Flushes.** A change is *safe* when it is on a member's disk, in etcd, or in two members. While a flush waits, the replies of a
 client say so. Its member then saves and passes on without delay, and says in a reply which changes of the client are safe.
+A backlog in several pieces counts only with its last piece: a key that is overwritten moves to its end.
 
 **Silent members.** A member follows each reply with a query. If none comes, the client chooses another member, which reads all
 that the client has. The client keeps the latest query of the former member, and answers it if it returns.
@@ -101,6 +102,7 @@ class _Peer:
         "active_ms",
         "asked",
         "asked_ms",
+        "cut",
         "has",
         "has_read_all",
         "is_reading",
@@ -124,6 +126,7 @@ class _Peer:
         self.round_ms = ROUND_MS
         self.latest = 0  # number of the last change here when the query came
         self.has = 0  # up to which it has the changes of this replica
+        self.cut = 0  # the end of the last reply that did not have everything
         self.is_reading = False  # it did not get everything in the last reply
         self.has_read_all = False  # it has asked on after a reply with everything
         self.run = 0
@@ -204,6 +207,7 @@ class Gossip:
         self.wanted_horizon_ms = 0  # then it is saved there, before the replica gets it
         self._past: list[Place] = []  # the ends of earlier runs, as far as they were saved
         self._saved = 0  # number of the last change that is on the disk; of a client: that is safe
+        self._saved_cut = 0  # the end of the last batch that did not have everything
         self._known = b""  # what was known of the others when everything was saved
         self._is_saving = False
         self._must_save = False  # although no key has changed
@@ -340,12 +344,6 @@ class Gossip:
         else:
             self._due[source] = None
 
-    def _send(self, source: Source, message: GossipQuery | GossipReply) -> None:
-        if isinstance(source, bytes):
-            self._out.send_client(source, message)
-        else:
-            self._out.send(source, message)
-
     # -- asking --------------------------------------------------------------------------------------------
 
     def _ask(self, source: Source, now: int) -> None:
@@ -359,7 +357,7 @@ class Gossip:
             seen += self._places.values()
         if self._new_start is not None:
             seen = []  # everything must come, also what is the same here
-        self._send(
+        self._out.send_to(
             source,
             GossipQuery(peer.asked, peer.round_ms, self.replica.run, peer.since, self._maps, tuple(seen)),
         )
@@ -419,7 +417,7 @@ class Gossip:
         peer.since = reply.since
         if not isinstance(source, str):
             self._from_clients = replica.log.last
-            if reply.is_flushing:
+            if reply.is_flushing and reply.is_complete:
                 self._awaited = replica.log.last
                 # Keep the oldest, so that it ends although more follow, and the newest, which covers the rest.
                 self._client_flushes.setdefault(source, [])[1:] = [(self._awaited, reply.since)]
@@ -470,11 +468,7 @@ class Gossip:
             is_over |= self._is_sealed and not self.is_kept_by(source)
             is_over |= bool(self._client_flushes) and self._has.get(source, 0) < self._awaited
             # The peer gets the changes of other members from there. Its query does not say so of those that came here later.
-            if (
-                replica.log.last > peer.latest
-                and max(replica.written, self._from_clients) <= peer.has
-                and not is_over
-            ):
+            if replica.log.last > peer.latest and self._from_clients <= peer.has and not is_over:
                 return
             coming = {other.run: peer.latest for name, other in self._peers.items() if isinstance(name, str)}
         changes = replica.changes(
@@ -486,6 +480,7 @@ class Gossip:
             return
         peer.query, peer.active_ms, peer.told = None, now, told
         peer.is_reading = not changes.is_complete
+        peer.cut = changes.up_to if peer.is_reading else peer.cut
         self._quiet_until = now + BATCH_MS
         self.counters["changes_sent"] += len(changes.rows)
         reply = GossipReply(
@@ -499,12 +494,12 @@ class Gossip:
             is_flushing,
             peer.safe,
         )
-        self._send(source, reply)
+        self._out.send_to(source, reply)
 
     # -- the application -----------------------------------------------------------------------------------
 
     def flush(self, request: Request, now: int) -> None:
-        """End this request when its write and those before it are safe, and a client has read all of its maps."""
+        """End this request when its write and those before it are safe, and this client has read all of its maps."""
         if not request.sequence and self._was_alone and not any(self._node.reachable_members()):
             request.reply = b""  # somebody has waited in vain already
             self._out.completed.append(request)
@@ -521,11 +516,12 @@ class Gossip:
         """The number up to which all changes outlive this process."""
         if self._quorum() == 1 and not self._has_disk and not self._is_saved_elsewhere:
             return self.replica.log.last  # nothing of this process survives it
-        return max([self._saved, *self._has.values()])
+        others = [has for name, has in self._has.items() if has > self._peers[name].cut]
+        return max([self._saved if self._saved > self._saved_cut else 0, *others])
 
     @property
     def is_safe(self) -> bool:
-        """Whether everything that this process has written outlives it. For a client, one member is enough."""
+        """Whether one member has everything that this client has written."""
         return self.replica.written <= self._safe
 
     def seal(self) -> None:
@@ -548,7 +544,7 @@ class Gossip:
             if not flushes:
                 del self._client_flushes[source]
         waiting, self._flushes = self._flushes, []
-        has_read = self._is_member or len(self._read) == len(self.replica.maps)
+        has_read = len(self._read) == len(self.replica.maps)
         for number, request in waiting:
             if number <= safe and has_read:
                 request.reply = b""
@@ -677,6 +673,8 @@ class Gossip:
             places = [[name, *place] for name, place in self._places.items()]
             checkpoints = [[*checkpoint] for checkpoint in self._checkpoints]
             self._known = cbor.encode([self.replica.horizon_ms, self._synced_ms(), places, checkpoints])
+        else:
+            self._saved_cut = up_to
         runs = [[self.replica.run, up_to], *([*past] for past in self._past[: PAST_MAX - 1])]
         gone, self._gone, self._must_save = self._gone, [], False
         return SaveStates(states, gone, cbor.encode([runs, self._known]), up_to)

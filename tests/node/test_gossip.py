@@ -32,13 +32,21 @@ def world() -> Iterator[World]:
         yield world
 
 
+def change(process: Process, name: str, key: str, update: Any) -> None:
+    """On a member, it is as if the change had just come from a client."""
+    replica = process.replica
+    replica.write(replica.open(name, LWW.name), key.encode(), update)
+    if isinstance(process, MemberProcess):
+        process.kernel.gossip._from_clients = replica.log.last
+        process.wake()
+
+
 def put(process: Process, key: str, value: str = "", ttl_ms: int = 0, name: str = "presence") -> None:
-    map = process.replica.open(name, LWW.name)
-    process.replica.write(map, key.encode(), lambda _, stamp: LWW.put(value.encode(), stamp, ttl_ms))
+    change(process, name, key, lambda _, stamp: LWW.put(value.encode(), stamp, ttl_ms))
 
 
 def delete(process: Process, key: str) -> None:
-    process.replica.write(process.replica.open("presence", LWW.name), key.encode(), LWW.remove)
+    change(process, "presence", key, LWW.remove)
 
 
 def seen(process: Process, name: str = "presence") -> dict[str, str]:
@@ -53,7 +61,7 @@ def everywhere(world: World) -> dict[str, str]:
     return views[0]
 
 
-def flush(process: Process, timeout_ms: int) -> Request:
+def flush(process: ClientProcess, timeout_ms: int) -> Request:
     request = Request(RequestKind.FLUSH, b"", process.clock() + timeout_ms, sequence=process.replica.written)
     process.submit(request)
     return request
@@ -237,7 +245,7 @@ def test_members_follow_the_median_of_their_clocks() -> None:
         world.run(2000)
         for name in world.members:
             put(world.member(name), name)
-        world.run(2000)
+        world.run(5 * ROUND_MS)  # each round corrects by the answers of the round before
         times = [process.replica.clock.now_ms() for process in world.up_members]
         assert max(times) - min(times) < 1000
         put(world.member("n1"), "a", ttl_ms=10_000)
@@ -506,8 +514,9 @@ def test_what_a_crash_has_lost_comes_back_from_the_others(world: World) -> None:
 
 
 def test_members_that_restart_together_have_lost_nothing(world: World) -> None:
-    put(world.member("n1"), "a")
-    safe = flush(world.member("n1"), 1000)
+    application = world.application("n1")
+    put(application, "a")
+    safe = flush(application, 1000)
     world.run(1000)
     assert safe.reply == b""
     for process in world.up_members:
@@ -518,17 +527,39 @@ def test_members_that_restart_together_have_lost_nothing(world: World) -> None:
     assert everywhere(world) == {"a": ""}
 
 
-def test_a_member_alone_flushes_to_its_disk() -> None:
+@pytest.mark.parametrize("members", [1, 3])
+def test_a_flush_waits_for_a_key_that_was_overwritten_behind_a_backlog(members: int) -> None:
+    """The key moves to the end of the backlog, so the first pieces lack it."""
+    with World(1, members=members) as world:
+        world.start_all()
+        client = client_of(world, "n1")
+        put(client, "key", "flushed")
+        safe = flush(client, 30_000)
+        for number in range(40):
+            put(client, f"other {number}", "x" * 100_000)
+        put(client, "key", "later")
+        assert world.run(30_000, lambda: safe.reply == b"")
+        client.kill()
+        world.member("n1").crash()
+        assert "key" in seen(world.start_member("n1")) or any("key" in seen(m) for m in world.up_members)
+
+
+def test_a_members_disk_is_not_enough_for_a_key_that_was_overwritten_behind_its_backlog() -> None:
     with World(1, members=1) as world:
         world.start_all()
-        member = world.member("n1")
-        put(member, "a")
-        safe = flush(member, 5000)
-        assert safe.reply is None
-        world.run(1000)
-        assert safe.reply == b""
+        member, client = world.member("n1"), client_of(world, "n1")
+        member.write_slow_ms = 300
+        put(member, "keeps the disk busy")
+        world.run(SAVE_MS + 1)
+        put(client, "key", "flushed")
+        safe = flush(client, 30_000)
+        assert world.run(SOON_MS, lambda: "key" in seen(member))
+        for number in range(40):
+            put(member, f"other {number}", "x" * 100_000)
+        put(member, "key", "later")
+        assert world.run(30_000, lambda: safe.reply == b"")
         member.crash()
-        assert seen(world.start_member("n1")) == {"a": ""}
+        assert "key" in seen(world.start_member("n1"))
 
 
 def test_a_restart_does_not_bring_back_a_deleted_key(world: World) -> None:
