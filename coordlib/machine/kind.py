@@ -54,7 +54,7 @@ class Context(Space):
         events: Those that earlier commands have appended. For queries only.
         contacts: Member -> where this member looks for it, and whether it answers. For queries only.
         scan_items_max, scans_max: For queries that read page by page. Each node may have its own. See `Tuning`.
-        is_readable: See `Machine.apply`.
+        is_readable: False while a client changes its copy of the maps, and after its end. Members never clear it.
         is_alive: Whether a session is alive. Set by the sessions, as are the next two.
         owner_of: The name that a session gave itself, empty if it has ended.
         withdraw: Makes sure that an earlier request of the present session is refused if it still arrives.

@@ -206,13 +206,6 @@ class Machine:
         """
         Apply the command at `index`, which must be greater than any before.
 
-        Other threads may read maps without asking the node thread: see `Maps.peek`.
-
-        Invariant: whoever looks something up, and *then* finds `Context.is_readable` true, has not read a part of an entry.
-        The interpreter runs one thread at a time. So the entry that made the value had ended when the reader looked at the
-        mark, and every later lookup finds all of it. Nor does it read a state that was replaced or has failed: such a state
-        never gets its mark back.
-
         Raises:
             UnknownCommand: It is of a newer version. Nothing was changed: stop the node.
             InvariantViolation: A bug. The state is not to be trusted: stop the node.
@@ -230,7 +223,6 @@ class Machine:
             refusal = error
         # Nothing has been changed above this line.
         context = self._context
-        context.is_readable = False
         self.applied_index = context.index = index
         if entry_ms > self.log_time_ms:
             self.log_time_ms = context.now_ms = entry_ms
@@ -242,11 +234,9 @@ class Machine:
             except Overloaded as error:
                 refusal = error
             except CoordError as error:
-                context.is_readable = True
                 return Applied(session, sequence, encode_error(error), tuple(context.effects))
             else:
                 if reply is not None:
-                    context.is_readable = True
                     self._duplicates += 1
                     return Applied(session, sequence, reply, ())
         try:
@@ -268,7 +258,6 @@ class Machine:
             raise InvariantViolation(f"entry {index} could not be applied: {error!r}", index=index) from error
         if session:
             self.sessions.finish(session, sequence, reply)
-        context.is_readable = True
         return Applied(session, sequence, reply, tuple(context.effects))
 
     def skip(self, index: int) -> None:
@@ -394,7 +383,6 @@ class Machine:
                 raise RemoteProtocolError("the snapshot has no header")
             self.close_cursors()
             before = self._context
-            before.is_readable = False  # for ever: a thread that is reading it finds that out
             self._install(restore.context)
             for kind in before.kinds.values():
                 for table in kind.tables().values():

@@ -841,7 +841,7 @@ class Maps(Kind):
         """
         The record of a key, for every thread: its value begins at `VALUE_AT`. None: the key is not there.
 
-        It counts only if `context.is_readable` is true afterwards. Otherwise ask the node thread. See `Machine.apply`.
+        It counts only if `context.is_readable` is true afterwards. Otherwise ask the node thread.
         """
         table = self.maps.get(name)
         return None if table is None else table.get(key)

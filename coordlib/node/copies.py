@@ -1,9 +1,13 @@
 """
 A client's copy of the maps that its application reads without asking. Sans-I/O.
 
-The copy is a state of the members' own class, and read in the same way: see `Machine.apply`. Each map is loaded page by page,
-beside what is shown. Then one chain of local queries follows the log for all maps together, each from where the last one ended.
-Whatever it brings is shown at once, so nobody reads half of a transaction.
+The copy is a state of the members' own class. Each map is loaded page by page, beside what is shown. Then one chain of local
+queries follows the log for all maps together, each from where the last one ended. Whatever it brings is shown at once, so
+nobody reads half of a transaction.
+
+Other threads read the copy without a lock: see `Maps.peek`. Invariant: whoever looks something up, and *then* finds
+`Context.is_readable` true, has not read a part of a change. The interpreter runs one thread at a time. So the change that made
+the value had ended when the reader looked at the mark, and every later lookup finds all of it.
 
 If the members no longer know all changes since the last query, all maps are loaded anew. Until that has ended, the copy shows
 the old state.

@@ -7,8 +7,6 @@ from tests.mutants.patching import Mutant, replace
 __all__ = ["MUTANTS"]
 
 _COPIES = "coordlib.node.copies:Copies."
-_MACHINE = "coordlib.machine.machine:Machine."
-_READERS = ("tests/machine/test_readers.py",)
 _COPIED = ("tests/node/test_copies.py",)
 _RARE = "a client must have missed changes when the members it can reach differ"
 _NO_THREADS = "it runs one thread at a time"
@@ -63,27 +61,8 @@ MUTANTS = (
     Mutant(
         "reader-sees-a-part-of-an-entry",
         "a thread reads one key of a transaction as it is now, and another as it was",
-        (
-            replace(
-                _MACHINE + "apply",
-                "        context.is_readable = False\n        self.applied_index",
-                "        _mutant_hit()\n        self.applied_index",
-            ),
-        ),
-        tests=_READERS,
-        unseen=_NO_THREADS,
-    ),
-    Mutant(
-        "reader-stays-with-a-replaced-state",
-        "a thread goes on with the state that a snapshot has replaced, and finds it empty",
-        (
-            replace(
-                _MACHINE + "begin_restore",
-                "            before.is_readable = False  # for ever: a thread that is reading it finds that out\n",
-                "            _mutant_hit()\n",
-            ),
-        ),
-        tests=_READERS,
+        (replace(_COPIES + "_show", "maps.context.is_readable = False", "_mutant_hit()"),),
+        tests=_COPIED,
         unseen=_NO_THREADS,
     ),
 )

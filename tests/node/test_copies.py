@@ -9,6 +9,7 @@ import pytest
 from coordlib.errors import NoQuorum, Overloaded, QuotaExceeded
 from coordlib.machine import Limits, commands
 from coordlib.machine.maps import VALUE_AT, Maps
+from coordlib.machine.table import BytesTable
 from coordlib.machine.transactions import Transactions
 from coordlib.node.copies import AGAIN_MS, Copies
 from coordlib.node.effects import Effects
@@ -229,3 +230,22 @@ def test_the_application_does_not_wait_for_ever() -> None:
         client.result(many[-1])
     client.answer(member)
     assert client.shown == {}
+
+
+@pytest.mark.patches_core
+def test_a_reader_never_sees_a_part_of_an_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another thread may look after each key that changes. It must find the copy marked until all have changed."""
+    member = Member()
+    member.write(b"1", X, Y)
+    client = following(member)
+    member.write(b"2", X, Y)
+    put, marks = BytesTable.put, []
+
+    def put_and_look(table: BytesTable, key: bytes, value: bytes) -> None:
+        put(table, key, value)
+        marks.append(client.copies.maps.context.is_readable)
+
+    monkeypatch.setattr(BytesTable, "put", put_and_look)
+    client.answer(member)
+    assert marks == [False, False]
+    assert client.shown == {X: b"2", Y: b"2"}
