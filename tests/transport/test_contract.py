@@ -6,13 +6,22 @@ from pathlib import Path
 
 import pytest
 
-from coordlib.testing.suites.transport import TransportSuite
-from coordlib.transport.base import Transport, TransportSettings
+from coordlib.testing.suites.transport import TransportSuite, pump
+from coordlib.transport.base import RouteEnded, Transport, TransportSettings
 from coordlib_memory import MemoryTransport
 from coordlib_zmq import ZmqTransport
 
 
-class TestMemory(TransportSuite):
+class Suite(TransportSuite):
+    """Also what the contract leaves to each transport."""
+
+    def test_the_end_of_a_route_is_reported_without_a_reply(self) -> None:
+        server, client, connection, route = self.open_route()
+        client.transport.disconnect(connection)
+        pump(server, client, until=lambda: server.saw(RouteEnded(0, route)))
+
+
+class TestMemory(Suite):
     def make(self, settings: TransportSettings) -> Transport:
         return MemoryTransport(settings)
 
@@ -23,7 +32,7 @@ class TestMemory(TransportSuite):
         return "memory://nobody"
 
 
-class TestTcp(TransportSuite):
+class TestTcp(Suite):
     def make(self, settings: TransportSettings) -> Transport:
         return ZmqTransport(settings)
 

@@ -22,6 +22,7 @@ from coordlib.transport.base import (
     FrameReceived,
     HandshakeFailed,
     Lane,
+    RouteEnded,
     TransportEvent,
     TransportSettings,
 )
@@ -304,6 +305,7 @@ class MemoryTransport:
         if acceptor is not None:
             del acceptor._routes[link.route]
             acceptor._counters["disconnected"] += 1
+            acceptor._enqueue(None, RouteEnded(0, link.route))
         waiting = self._hub.waiting.get(link.endpoint, [])
         if link in waiting:
             waiting.remove(link)
