@@ -285,12 +285,12 @@ class Claims:
         part, _, key = counter.partition(".")
         kernel = process._kernel
         tables: dict[str, Any] = {
-            "raft": lambda: process.raft.counters,
+            "raft": lambda: self._raft(name).counters,
             "wire": lambda: process._links.counters,
             "node": lambda: kernel.counters,
-            "service": lambda: process.service.counters,
-            "session": lambda: kernel.session.counters,
-            "machine": lambda: process.machine.counters,
+            "service": lambda: self.member(name).service.counters,
+            "session": lambda: process.client.kernel.session.counters,
+            "machine": lambda: self.member(name).machine.counters,
             "disk": lambda: self.member(name).fs.counts,
         }
         self._compare(f"{counter} of {name}", number, tables[part]().get(key, 0))
@@ -347,7 +347,7 @@ class Claims:
     # -- sessions, maps, locks
 
     def claim_session(self, name: str, state: str) -> None:
-        view = self.actor(name)._kernel.session.view
+        view = self.actor(name).client.kernel.session.view
         self._equal(f"session of {name}", state.upper(), SessionState(view.state).name)
 
     def claim_sessions(self, name: str, *number: str) -> None:

@@ -174,7 +174,7 @@ class Play(Claims):
             self._wait(
                 "all processes have a session",
                 3000,
-                lambda: all(p.kernel.has_usable_leader for p in stage.actors),
+                lambda: all(p.client.kernel.has_usable_leader for p in stage.actors),
             )
         self._quiet()
 
@@ -534,7 +534,7 @@ class Play(Claims):
             leader.turn()
 
     def _begin(self, process: Actor, generator: Any, name: str) -> None:
-        operation = process.start_operation(generator)
+        operation = process.client.start_operation(generator)
         self._serial += 1
         self.operations[name or f"({self._serial})"] = operation
         process.turn()
@@ -543,7 +543,7 @@ class Play(Claims):
         process = self._up(node)
         if "timeout" in options:
             return _MapBase(ImpatientNode(process.clock, _milliseconds(options["timeout"])), "m")
-        return _MapBase(process, "m")
+        return _MapBase(process.client, "m")
 
     def _guard(self, options: dict[str, str]) -> Any:
         if "guard" not in options:
@@ -580,7 +580,11 @@ class Play(Claims):
     def do_read(self, words: list[str], options: dict[str, str], name: str) -> None:
         """`read n1 key [sequential] [as r1]`."""
         node, key, *rest = words
-        place = _SequentialBase(self._up(node), "m") if rest == ["sequential"] else self._map(node, options)
+        place = (
+            _SequentialBase(self._up(node).client, "m")
+            if rest == ["sequential"]
+            else self._map(node, options)
+        )
         self._begin(self._up(node), place._get_gen(key, None), name)
 
     def do_cancel(self, words: list[str], options: dict[str, str]) -> None:
@@ -595,19 +599,20 @@ class Play(Claims):
     def do_open(self, words: list[str], options: dict[str, str]) -> None:
         for name in words:
             process = self._up(name)
-            process._kernel.open_session(process.clock())
+            process.client.kernel.open_session(process.clock())
             process.turn()
 
     def do_close(self, words: list[str], options: dict[str, str]) -> None:
         """Begin a clean shutdown: close the session, then hand over the leadership."""
         process = self._up(words[0])
-        process._kernel.begin_close(process.clock(), process.clock() + 5000)
+        for kernel in (process.client.kernel, process.kernel):
+            kernel.begin_close(process.clock(), process.clock() + 5000)
         process.turn()
 
     def do_leave(self, words: list[str], options: dict[str, str]) -> None:
         """Continue a clean shutdown, as the driver does before each stop."""
         process = self._up(words[0])
-        has_left = process._kernel.has_left(process.clock())
+        has_left = all(kernel.has_left(process.clock()) for kernel in (process.client.kernel, process.kernel))
         process.turn()
         if has_left:
             self.do_kill(words, {})
@@ -616,7 +621,7 @@ class Play(Claims):
         """`acquire n1 lock [timeout=5s] [as a1]`; `timeout=0` does not wait."""
         node, lock_name = words
         process = self._up(node)
-        lock = _LockBase(process, lock_name)
+        lock = _LockBase(process.client, lock_name)
         timeout = _milliseconds(options["timeout"]) / 1000 if "timeout" in options else None
         self._begin(process, lock._acquire_gen(timeout), name)
 
@@ -627,7 +632,7 @@ class Play(Claims):
         if not isinstance(grant, Grant):
             raise ScenarioError(f"{words[0]} has no grant")
         process = self._up(operation.process.name)
-        lock = _LockBase(process, grant.name)
+        lock = _LockBase(process.client, grant.name)
         self._begin(process, lock._release_gen(grant), name)
 
     # -- snapshots

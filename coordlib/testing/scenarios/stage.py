@@ -2,6 +2,9 @@
 
 Each process has its own disk, and its own clock, which only `advance` moves. Election timeouts are fixed, so nothing
 depends on chance. After every turn of a process, the invariants of the random simulations are checked.
+
+Each member has a client beside it, for the operations "on" this member. It has the member's name, clock and faults. It is
+connected to this member alone, and their messages arrive at once. So the scenario decides what this client can learn.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from coordlib.errors import CoordError
 from coordlib.node.client import ClientKernel
 from coordlib.node.disk import DiskAgent
 from coordlib.node.kernel import MemberKernel
+from coordlib.node.links import Links
 from coordlib.storage.base import Persist
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow, PendingChange, SimulatedFileSystem
@@ -140,9 +144,18 @@ class _StageProcess(SimulatedProcess):
             late_ms = 0
             if not self.is_up:
                 return
-            now = self.clock()
-            if not self._submitted and not self.transport_events and self._kernel.deadline > now:
+            if not self._has_work:
                 return
+
+    @property
+    def deadline(self) -> int:
+        """When the next timer is due."""
+        deadline: int = self._kernel.deadline
+        return deadline
+
+    @property
+    def _has_work(self) -> bool:
+        return bool(self.transport_events) or self.deadline <= self.clock()
 
     @property
     def transport_events(self) -> list[Any]:
@@ -156,7 +169,7 @@ class _StageProcess(SimulatedProcess):
         try:
             self._turn(kernel, links, self.transport.poll(0), now, late_ms)
         except CrashNow:
-            stage.invariants.turned(self, stage.now)
+            self._observe()
             self.crash()
             return
         except CoordError as error:
@@ -164,8 +177,11 @@ class _StageProcess(SimulatedProcess):
             stage.unexpected_errors[self.name] = error
             self.end()
             return
-        stage.invariants.turned(self, stage.now)
+        self._observe()
         self._check_after_turn()
+
+    def _observe(self) -> None:
+        """Show a turn to the invariants. Those of clients need one time for all processes, so only members do."""
 
     def _check_after_turn(self) -> None:
         """Check the process between two turns."""
@@ -212,6 +228,7 @@ class StageMember(_StageProcess, MemberProcess):
             replica=self.replica,
             random_bytes=chance.randbytes,
             random_ticks=election_timeout,
+            watch_process=self._processes.watch,
             now=self.clock(),
             reads_by_lease=stage.reads_by_lease,
             wants_bootstrap=bootstrap,
@@ -223,8 +240,18 @@ class StageMember(_StageProcess, MemberProcess):
         self._redirect(self.kernel, self._links)
         stage.invariants.started(self, recovered.groups.get(0), is_damaged=name in stage.damaged)
         stage.damaged.discard(name)
-        if stage.has_sessions:
-            self._kernel.open_session(self.clock())
+        self.client = StageClient(stage, name, [stage.members[name]], has_session=stage.has_sessions)
+
+    @property
+    def deadline(self) -> int:
+        return min(super().deadline, self.client.deadline)
+
+    @property
+    def _has_work(self) -> bool:
+        return super()._has_work or self.client._has_work
+
+    def _abandon(self) -> None:
+        self.client.end()
 
     def count_effect(self) -> None:
         disk = self.fs
@@ -237,6 +264,14 @@ class StageMember(_StageProcess, MemberProcess):
         super()._turn_once(late_ms)
         if disk.is_stopping and self.is_up:
             self.crash()  # after the last operation of this turn
+        if self.is_up:
+            transport = self.client.transport
+            assert isinstance(transport, StageTransport)
+            transport.dial()
+            self.client.turn(late_ms)
+
+    def _observe(self) -> None:
+        self.stage.invariants.turned(self, self.stage.now)
 
     def _check_after_turn(self) -> None:
         raft = self.raft
@@ -260,7 +295,9 @@ class StageMember(_StageProcess, MemberProcess):
 class StageClient(_StageProcess, ClientProcess):
     """A client without a vote."""
 
-    def __init__(self, stage: Stage, name: str, endpoints: Sequence[str]) -> None:
+    def __init__(
+        self, stage: Stage, name: str, endpoints: Sequence[str], *, has_session: bool = True
+    ) -> None:
         self._begin(stage, name)
         self._kernel = ClientKernel(
             name=name,
@@ -274,7 +311,21 @@ class StageClient(_StageProcess, ClientProcess):
         self._links = _links(self, False, b"")
         for endpoint in endpoints:
             self._links.connect(endpoint)
-        self._kernel.open_session(self.clock())
+        if has_session:
+            self._kernel.open_session(self.clock())
+
+    @property
+    def client(self) -> StageClient:
+        """Runs the operations of this process, like `StageMember.client`."""
+        return self
+
+    @property
+    def _has_work(self) -> bool:
+        return super()._has_work or bool(self._submitted)
+
+    def _follow_members(self, kernel: ClientKernel, links: Links) -> None:
+        if self.name not in self.stage.members:
+            super()._follow_members(kernel, links)
 
 
 Actor = StageMember | StageClient
@@ -294,7 +345,7 @@ def _links(process: Actor, is_member: bool, disk_id: bytes) -> Any:
         process.kernel,
         random_bytes=process.chance.randbytes,
     )
-    if is_member:
+    if isinstance(process, StageMember):
         links.on_send = partial(stage.invariants.sending, process)
     return links
 
@@ -457,7 +508,7 @@ class Stage(MessageList):
             self.clocks[name] = end
             return
         while self.clocks[name] < end:
-            due = process._kernel.deadline if process.is_up and not process.is_paused else end
+            due = process.deadline if process.is_up and not process.is_paused else end
             self.clocks[name] = min(end, max(due, self.clocks[name] + 1))
             process.turn()
         self.run_automatic()
@@ -474,7 +525,7 @@ class Stage(MessageList):
             step = min(STEP_MS_MAX, left)
             for actor in self.actors:
                 if not actor.is_paused:
-                    step = min(step, max(1, actor._kernel.deadline - actor.clock()))
+                    step = min(step, max(1, actor.deadline - actor.clock()))
             left -= step
             self.now += step
             for name in self.clocks:

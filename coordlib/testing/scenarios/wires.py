@@ -158,6 +158,11 @@ class _Wire:
         self.listener: StageTransport | None = None  # while it is up
         self.route = b""
 
+    @property
+    def is_local(self) -> bool:
+        """Whether it connects a member and the client beside it."""
+        return self.listener is not None and self.listener.process.name == self.dialer.process.name
+
 
 class MessageList(World):
     """A world that keeps messages in transit until a scenario delivers them."""
@@ -234,25 +239,29 @@ class StageTransport(SimulatedTransport):
             self.lose(wire)
 
     def send(self, connection: int, frame: bytes) -> bool:
-        self.process.count_effect()
         wire = self.wires.get(connection)
+        if wire is None or not wire.is_local:
+            self.process.count_effect()
         if wire is None or wire.listener is None:
             return False
         self._post(wire.listener, FrameReceived(0, wire.route, frame))
         return True
 
     def reply(self, route: bytes, frame: bytes) -> bool:
-        self.process.count_effect()
         wire = self.accepted.get(route)
+        if wire is None or not wire.is_local:
+            self.process.count_effect()
         if wire is None:
             return False
         self._post(wire.dialer, FrameReceived(wire.id, b"", frame))
         return True
 
     def _post(self, to: StageTransport, event: FrameReceived) -> None:
-        self.stage.in_transit.append(
-            Envelope(self.process.name, to, self.next_kind, self.next_message, event)
-        )
+        if to.process.name == self.process.name:
+            to.events.append(event)
+        else:
+            envelope = Envelope(self.process.name, to, self.next_kind, self.next_message, event)
+            self.stage.in_transit.append(envelope)
 
     def has_room(self) -> bool:
         return True
