@@ -45,7 +45,7 @@ BUDGET_MS_MAX: Final = 3_600_000
 """No call waits for longer, whatever its deadline. So its entry here is removed at some time."""
 
 SERVING_EVERY_MS: Final = 5000
-"""How often Serving is sent again. One may be lost, or arrive before the member trusts this node."""
+"""How often Serving is sent again. One may be lost."""
 
 _STALE_MAX: Final = 64
 _NEVER: Final = 1 << 62
@@ -243,7 +243,7 @@ class CallRouter(_Numbered):
         self._replied(source, ServiceReply(call_id, CallStatus.UNREACHABLE, b""), now)
 
     def link_down(self, source: Source) -> None:
-        """Calls sent there may be lost. The known way to it stays."""
+        """Calls sent there may be lost."""
         for id in [id for id, forward in self._forwards.items() if forward.via == source]:
             forward = self._forwards.pop(id)
             if self._node.can_reach(forward.asker):
@@ -412,7 +412,7 @@ class Calls(_Numbered):
     # -- connections ---------------------------------------------------------------------------------------
 
     def link_up(self, name: str) -> None:
-        """A member is connected (again), and trusts this node."""
+        """A member is connected (again)."""
         if self.is_serving and self.session:
             self._out.send(name, Serving(self.session))
 

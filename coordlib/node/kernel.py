@@ -451,9 +451,8 @@ class MemberKernel:
     def _introduced(self, route: bytes, info: ClientInfo) -> None:
         if info.wants_log:
             self._log_readers[route] = None
-        if (
-            info.session and info.cluster_uuid == self.cluster_uuid
-        ):  # elsewhere the number means another session
+        # In another cluster, the number means another session.
+        if info.session and info.cluster_uuid == self.cluster_uuid:
             self.owners.add(info.session, info.process, self.group.machine)
 
     @property

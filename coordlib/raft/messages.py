@@ -100,7 +100,7 @@ class AppendReply(NamedTuple):
     match_index: int  # success: prev_index + len(entries), durable; rejection: hint, see `Follower`
     match_term: int  # success: term of match_index; rejection: the follower's term at the hint
     last_index: int  # the follower's last durable index
-    wants_commits: bool = False  # tell the follower at once what is committed: its application waits for news
+    wants_commits: bool = False  # tell the follower at once what is committed: its clients wait for news
 
 
 class Heartbeat(NamedTuple):

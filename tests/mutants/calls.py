@@ -30,7 +30,7 @@ MUTANTS = (
         "at-least-once delivery: a message that the network duplicates executes twice",
         (
             replace(
-                _CALLS + "_called",
+                "coordlib.node.calls:_Numbered._is_new",
                 "        if call_id <= self._newest_from.get(source, 0):\n",
                 "        if call_id < self._newest_from.get(source, 0) + _mutant_hit(0):\n",
             ),
@@ -43,7 +43,7 @@ MUTANTS = (
         "retries below the application: a call that may have arrived is sent again over another connection",
         (
             replace(
-                _CALLS + "_end_calls_via",
+                _CALLS + "source_gone",
                 "            self._lost(self._pending.pop(id).call)\n",
                 "            self._try_ways(_mutant_hit(self._pending.pop(id)), 0)\n",
             ),
@@ -56,9 +56,9 @@ MUTANTS = (
         "a restarted process gets calls that rely on the memory of its previous run",
         (
             replace(
-                _CALLS + "_called",
+                _CALLS + "receive",
                 "        if target and target == self.session and self.is_serving:\n",
-                "        if target and not self._way_to.get(target) and self.is_serving and _mutant_hit():\n",
+                "        if target and self.is_serving and _mutant_hit():\n",
             ),
         ),
         tests=_TESTS,
@@ -80,10 +80,10 @@ MUTANTS = (
         "proxies that remember one caller for each connection: replies reach the wrong caller",
         (
             replace(
-                _CALLS + "_replied",
-                "            self._send(forward.asker, ServiceReply(forward.asked_id, status, body))\n",
+                "coordlib.node.calls:CallRouter._replied",
+                "            self._out.send_to(forward.asker, reply._replace(call_id=forward.asked_id))\n",
                 "            last = max(self._forwards.values(), key=lambda one: one.asked_id, default=forward)\n"
-                "            self._send(_mutant_hit(last).asker, ServiceReply(last.asked_id, status, body))\n",
+                "            self._out.send_to(_mutant_hit(last).asker, reply._replace(call_id=last.asked_id))\n",
             ),
         ),
         tests=_TESTS,

@@ -278,7 +278,7 @@ MUTANTS = (
         "Raft figure 7: after a power cut during the truncation, the disk seems to have lost acknowledged entries",
         (
             replace(
-                "coordlib.node.driver:MemberDriver._carry_out",
+                "coordlib.node.member_driver:MemberDriver._carry_out",
                 "            if out.identity is not None:\n",
                 "            if out.identity is not None and out.persist is not None and _mutant_hit():\n"
                 "                batch, out.persist = out.persist, None\n"

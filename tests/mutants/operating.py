@@ -13,18 +13,6 @@ _RESTORE = ("tests/cli/test_operating.py",)
 
 MUTANTS = (
     Mutant(
-        "follower-reads-before-it-has-the-read-index",
-        "Thesis §6.4: a follower answers from a state that lacks acknowledged writes",
-        (
-            replace(
-                "coordlib.node.follower_reads:FollowerReads.advance",
-                "sequence=index",
-                "sequence=_mutant_hit(0)",
-            ),
-        ),
-        tests=_LEADERSHIP,
-    ),
-    Mutant(
         "member-with-priority-0-never-campaigns",
         "it alone has the newest entries, so a quorum has no leader",
         (

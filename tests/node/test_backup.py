@@ -26,7 +26,7 @@ from coordlib.storage.memory import MemoryEvents
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow
 from coordlib.testing.simulation.plain import CLUSTER
-from coordlib.testing.simulation.processes import WALL_MS, Process
+from coordlib.testing.simulation.processes import WALL_MS, MemberProcess
 from coordlib.testing.simulation.world import World
 from coordlib.txn.gtid import cluster_tag
 from coordlib.wire.messages import LeaderInfo, RequestKind
@@ -45,7 +45,8 @@ def world() -> Iterator[World]:
         yield world
 
 
-def piece(process: Process, number: int = 0, name: str = "") -> tuple[str, bytes]:
+def piece(member: MemberProcess, number: int = 0, name: str = "") -> tuple[str, bytes]:
+    process = member.application
     name, data = run(process, ask_gen(process, RequestKind.BACKUP, cbor.encode((number, name))))
     return name, data
 
@@ -56,7 +57,7 @@ def test_a_backup_has_the_state_and_the_events_of_its_beginning(world: World) ->
     append(world, leader, 100)
     name, header = piece(leader)
     digest = leader.machine.digest()
-    run(leader, ask_gen(leader, RequestKind.COMMAND, Streams.retain.encode(5, 0)))
+    run(leader.application, ask_gen(leader.application, RequestKind.COMMAND, Streams.retain.encode(5, 0)))
     append(world, leader, 100, 101)
     world.run(1000)
     pieces = [header]
@@ -83,7 +84,7 @@ def test_abandoned_backups_are_bounded_and_end(world: World) -> None:
 def test_the_next_leader_does_not_continue_a_backup(world: World) -> None:
     leader = leader_of(world)
     name, _ = piece(leader)
-    run(leader, transfer_gen(leader, None))
+    run(leader.application, transfer_gen(leader.application, None))
     assert leader.machine.counters["snapshots_open"] == 0
     piece(leader)
     with pytest.raises(ConditionFailed, match="leader has changed"):

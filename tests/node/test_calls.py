@@ -25,13 +25,13 @@ from coordlib.errors import (
 )
 from coordlib.machine import commands
 from coordlib.node import calls as module
-from coordlib.node.calls import Calls, check_answer
+from coordlib.node.calls import CallRouter, Calls, check_answer
 from coordlib.node.driver import monotonic_ms
 from coordlib.node.effects import Effects, InboundCall
 from coordlib.node.request import Request, run
 from coordlib.node.session import BODY_SIZE_BYTES_MAX
 from coordlib.testing import Simulation
-from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
+from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import CallStatus, RequestKind, ServiceCall, ServiceReply, Serving
@@ -51,38 +51,22 @@ def definite(answer: bytes) -> CoordError | None:
     return commands.error_reply(answer)
 
 
-class Bench:
-    """The `Calls` of one process. The test is its node."""
+class Node:
+    """The test in place of a kernel."""
 
-    def __init__(
-        self, *, is_member: bool = True, members: tuple[str, ...] = ("n2", "n3"), pending_max: int = 8192
-    ) -> None:
+    calls: Calls | CallRouter
+
+    def __init__(self, members: tuple[str, ...], routes: tuple[bytes, ...] = ()) -> None:
         self.effects = Effects(0)
         self.members = list(members)
-        self.routes = [ROUTE, ANOTHER] if is_member else []
+        self.routes = list(routes)
         self.now = 1000
-        self.calls = Calls(
-            self,
-            self.effects,
-            lambda size: b"\1" * size,
-            is_member=is_member,
-            pending_max=pending_max,
-        )
-        self.calls.session_changed(ME, self.now)
 
     def can_reach(self, source: str | bytes) -> bool:
         return source in self.members or source in self.routes
 
     def reachable_members(self) -> list[str]:
         return self.members
-
-    def call(self, target: int, body: bytes = b"body", deadline_ms: int = NEVER) -> Request:
-        call = new_call(target, body, deadline_ms)
-        self.calls.submit(call, self.now)
-        return call
-
-    def hear(self, source: str | bytes, message: Serving | ServiceCall | ServiceReply) -> None:
-        self.calls.receive(source, message, self.now)
 
     def sent(self) -> list[tuple[str | bytes, Any]]:
         """Messages sent since the last look."""
@@ -98,6 +82,44 @@ class Bench:
         (one,) = self.sent()
         return one
 
+    def pass_time(self, ms: int) -> None:
+        self.now += ms
+        if self.now >= self.calls.next_ms:
+            self.calls.tick(self.now)
+
+
+class Router(Node):
+    """The `CallRouter` of a member."""
+
+    calls: CallRouter
+
+    def __init__(self, *, pending_max: int = 8192) -> None:
+        super().__init__(("n2", "n3"), (ROUTE, ANOTHER))
+        self.calls = CallRouter(self, self.effects, lambda size: b"\1" * size, pending_max)
+
+    def hear(self, source: str | bytes, message: Serving | ServiceCall | ServiceReply) -> None:
+        self.calls.receive(source, message, self.now)
+
+
+class Bench(Node):
+    """The `Calls` of a client."""
+
+    calls: Calls
+
+    def __init__(self, *, members: tuple[str, ...] = ("n2", "n3"), pending_max: int = 8192) -> None:
+        super().__init__(members)
+        self.calls = Calls(self, self.effects, lambda size: b"\1" * size, pending_max)
+        self.calls.session_changed(ME, self.now)
+
+    def call(self, target: int, body: bytes = b"body", deadline_ms: int = NEVER) -> Request:
+        call = new_call(target, body, deadline_ms)
+        self.calls.submit(call, self.now)
+        return call
+
+    def hear(self, member: str | bytes, message: ServiceCall | ServiceReply) -> None:
+        assert isinstance(member, str)
+        self.calls.receive(member, message, self.now)
+
     def arrived(self) -> list[InboundCall]:
         calls, self.effects.calls = self.effects.calls, []
         return calls
@@ -106,26 +128,18 @@ class Bench:
         completed, self.effects.completed = self.effects.completed, []
         return completed
 
-    def pass_time(self, ms: int) -> None:
-        self.now += ms
-        if self.now >= self.calls.next_ms:
-            self.calls.tick(self.now)
-
 
 # -- one process ---------------------------------------------------------------------------------------------
 
 
-def test_a_call_takes_the_known_way() -> None:
-    """A call is sent to the member or client that announced the session, and ends with its answer."""
-    for host in ("n3", ROUTE):
-        bench = Bench()
-        bench.hear(host, Serving(OTHER))
-        call = bench.call(OTHER, b"question", bench.now + 500)
-        to, message = bench.sent_one()
-        assert (to, message) == (host, ServiceCall(message.call_id, OTHER, ME, 500, b"question"))
-        bench.hear(host, ServiceReply(message.call_id, CallStatus.OK, b"answer"))
-        assert bench.ended() == [call]
-        assert (call.reply, call.error) == (b"answer", None)
+def test_a_call_goes_to_the_first_member_and_ends_with_its_answer() -> None:
+    bench = Bench()
+    call = bench.call(OTHER, b"question", bench.now + 500)
+    to, message = bench.sent_one()
+    assert (to, message) == ("n2", ServiceCall(message.call_id, OTHER, ME, 500, b"question"))
+    bench.hear("n2", ServiceReply(message.call_id, CallStatus.OK, b"answer"))
+    assert bench.ended() == [call]
+    assert (call.reply, call.error) == (b"answer", None)
 
 
 def test_a_process_calls_itself_without_a_connection() -> None:
@@ -144,9 +158,8 @@ def test_a_process_calls_itself_without_a_connection() -> None:
 
 
 def test_an_undelivered_call_is_tried_on_every_way() -> None:
-    """A call goes the known way first, then to each member once, and each attempt has a new number."""
-    bench = Bench()
-    bench.hear(ROUTE, Serving(OTHER))
+    """A call goes to each member once, and each attempt has a new number."""
+    bench = Bench(members=("n1", "n2", "n3"))
     call = bench.call(OTHER)
     tried, numbers = [], []
     for _ in range(3):
@@ -155,7 +168,7 @@ def test_an_undelivered_call_is_tried_on_every_way() -> None:
         numbers.append(message.call_id)
         assert call.error is None
         bench.hear(to, ServiceReply(message.call_id, CallStatus.UNREACHABLE, b""))
-    assert tried == [ROUTE, "n2", "n3"]
+    assert tried == ["n1", "n2", "n3"]
     assert numbers == sorted(set(numbers))
     assert isinstance(call.error, ServiceUnreachable)
     assert call.error.target == OTHER
@@ -164,7 +177,7 @@ def test_an_undelivered_call_is_tried_on_every_way() -> None:
 
 def test_without_any_way_a_call_ends_at_once() -> None:
     """`ServiceUnreachable` comes at once and is retryable, so the caller can decide whether to wait."""
-    bench = Bench(is_member=False, members=())
+    bench = Bench(members=())
     call = bench.call(OTHER)
     assert isinstance(call.error, ServiceUnreachable)
     assert call.error.retryable
@@ -180,7 +193,7 @@ def test_a_call_that_may_have_been_delivered_is_not_sent_again() -> None:
     ((to, _),) = bench.sent()
     assert isinstance(to, str)
     bench.members.remove(to)
-    bench.calls.link_down(to)
+    bench.calls.source_gone(to)
     assert isinstance(first.error, CallLost)
     second = bench.call(OTHER)
     to, message = bench.sent_one()
@@ -247,10 +260,9 @@ def test_a_reply_must_come_from_the_called_node() -> None:
     call = bench.call(OTHER)
     to, message = bench.sent_one()
     assert to == "n2"
-    for stranger in ("n3", ROUTE):
-        bench.hear(stranger, ServiceReply(message.call_id, CallStatus.OK, b"mine"))
+    bench.hear("n3", ServiceReply(message.call_id, CallStatus.OK, b"mine"))
     assert call.reply is None
-    assert bench.calls.counters["replies_unknown"] == 2
+    assert bench.calls.counters["replies_unknown"] == 1
 
 
 def test_a_call_is_delivered_once_and_only_to_its_session() -> None:
@@ -305,108 +317,111 @@ def test_an_answer_to_an_ended_call_is_dropped() -> None:
 
 
 def test_a_member_passes_on_calls_by_one_hop() -> None:
-    """A member forwards calls of clients to any session, and calls of members only to clients."""
-    bench = Bench()
-    bench.hear("n2", Serving(OTHER))
-    bench.hear(ANOTHER, Serving(33))
-    bench.hear(ROUTE, ServiceCall(5, OTHER, 44, 700, b"question"))
-    to, message = bench.sent_one()
+    """A member passes calls of clients on to other members too, and calls of members only to its clients."""
+    router = Router()
+    router.hear(ANOTHER, Serving(33))
+    router.hear(ROUTE, ServiceCall(5, OTHER, 44, 700, b"question"))
+    to, message = router.sent_one()
     assert (to, message) == ("n2", ServiceCall(message.call_id, OTHER, 44, 700, b"question"))
-    bench.hear("n2", ServiceReply(message.call_id, CallStatus.OK, b"answer"))
-    assert bench.sent_one() == (ROUTE, ServiceReply(5, CallStatus.OK, b"answer"))
-    bench.hear("n3", ServiceCall(5, 33, 44, 700, b"question"))
-    to, message = bench.sent_one()
-    assert to == ANOTHER
-    bench.hear("n3", ServiceCall(6, OTHER, 44, 700, b"question"))
-    assert bench.sent_one() == ("n3", ServiceReply(6, CallStatus.UNREACHABLE, b""))
+    router.hear("n2", ServiceReply(message.call_id, CallStatus.OK, b"answer"))
+    assert router.sent_one() == (ROUTE, ServiceReply(5, CallStatus.OK, b"answer"))
+    router.hear("n3", ServiceCall(5, 33, 44, 700, b"question"))
+    assert router.sent_one()[0] == ANOTHER
+    router.hear("n3", ServiceCall(6, OTHER, 44, 700, b"question"))
+    assert router.sent_one() == ("n3", ServiceReply(6, CallStatus.UNREACHABLE, b""))
     # A call is not sent back to the client that it came from.
-    bench.hear(ANOTHER, ServiceCall(7, 33, 44, 700, b"question"))
-    assert bench.sent_one() == (ANOTHER, ServiceReply(7, CallStatus.UNREACHABLE, b""))
+    router.hear(ANOTHER, ServiceCall(7, 33, 44, 700, b"question"))
+    assert router.sent_one() == (ANOTHER, ServiceReply(7, CallStatus.UNREACHABLE, b""))
+
+
+def test_a_member_passes_a_call_on_once_and_takes_the_answer_only_from_there() -> None:
+    router = Router()
+    for _ in range(2):
+        router.hear(ROUTE, ServiceCall(5, OTHER, 44, 700, b"question"))
+    to, message = router.sent_one()
+    assert to == "n2"
+    for stranger in ("n3", ANOTHER):
+        router.hear(stranger, ServiceReply(message.call_id, CallStatus.OK, b"mine"))
+    assert router.sent() == []
+    assert (router.calls.counters["calls_repeated"], router.calls.counters["replies_unknown"]) == (1, 2)
 
 
 def test_a_member_tries_all_ways_for_a_clients_call() -> None:
     """The known way first, then the other members. It tries the next one only if the last has not delivered the call."""
-    bench = Bench()
-    bench.members.remove("n2")
-    bench.hear("n2", Serving(OTHER))
-    bench.hear(ROUTE, ServiceCall(5, OTHER, 44, 700, b"question"))
-    to, message = bench.sent_one()
-    assert to == "n3"  # n2 is not connected
-    bench.hear("n3", ServiceReply(message.call_id, CallStatus.UNREACHABLE, b""))
-    assert bench.sent_one() == (ROUTE, ServiceReply(5, CallStatus.UNREACHABLE, b""))
+    router = Router()
+    router.hear(ANOTHER, Serving(OTHER))
+    router.members.remove("n2")
+    router.hear(ROUTE, ServiceCall(5, OTHER, 44, 700, b"question"))
+    for way in (ANOTHER, "n3"):  # n2 is not connected
+        to, message = router.sent_one()
+        assert to == way
+        router.hear(way, ServiceReply(message.call_id, CallStatus.UNREACHABLE, b""))
+    assert router.sent_one() == (ROUTE, ServiceReply(5, CallStatus.UNREACHABLE, b""))
 
-    bench.members.append("n2")
-    bench.hear(ROUTE, ServiceCall(6, OTHER, 44, 700, b"question"))
-    to, message = bench.sent_one()
-    assert to == "n2"
-    bench.pass_time(300)
-    bench.hear("n2", ServiceReply(message.call_id, CallStatus.UNREACHABLE, b""))
-    to, message = bench.sent_one()
+    router.members.append("n2")
+    router.hear(ROUTE, ServiceCall(6, OTHER, 44, 700, b"question"))
+    _, message = router.sent_one()
+    router.pass_time(300)
+    router.hear(ANOTHER, ServiceReply(message.call_id, CallStatus.UNREACHABLE, b""))
+    to, message = router.sent_one()
     assert (to, message) == ("n3", ServiceCall(message.call_id, OTHER, 44, 400, b"question"))
-    bench.hear("n3", ServiceReply(message.call_id, CallStatus.UNKNOWN, b""))
-    assert bench.sent_one() == (ROUTE, ServiceReply(6, CallStatus.UNKNOWN, b""))
+    router.hear("n3", ServiceReply(message.call_id, CallStatus.UNKNOWN, b""))
+    assert router.sent_one() == (ROUTE, ServiceReply(6, CallStatus.UNKNOWN, b""))
 
 
 def test_a_client_passes_no_calls_on() -> None:
-    bench = Bench(is_member=False)
-    bench.hear("n2", Serving(OTHER))
+    bench = Bench()
     bench.hear("n3", ServiceCall(5, OTHER, 44, 700, b"question"))
     assert bench.sent_one() == ("n3", ServiceReply(5, CallStatus.UNREACHABLE, b""))
 
 
 def test_a_broken_way_ends_calls_that_were_passed_on() -> None:
     """Forwarded calls end as soon as the connection breaks or the called application gets a new one."""
-    bench = Bench()
-    bench.hear("n2", Serving(OTHER))
-    bench.hear(ROUTE, ServiceCall(5, OTHER, 44, 700, b""))
-    bench.sent()
-    bench.members.remove("n2")
-    bench.calls.link_down("n2")
-    assert bench.sent_one() == (ROUTE, ServiceReply(5, CallStatus.UNKNOWN, b""))
-    bench.members.append("n2")
-    bench.hear(ROUTE, ServiceCall(7, OTHER, 44, 700, b""))
-    assert bench.sent_one()[0] == "n2"  # the way is known until the process is replaced
+    router = Router()
+    router.hear(ROUTE, ServiceCall(5, OTHER, 44, 700, b""))
+    assert router.sent_one()[0] == "n2"
+    router.members.remove("n2")
+    router.calls.link_down("n2")
+    assert router.sent_one() == (ROUTE, ServiceReply(5, CallStatus.UNKNOWN, b""))
 
-    bench.hear(ANOTHER, Serving(33))
-    bench.hear(ROUTE, ServiceCall(8, 33, 44, 700, b""))
-    bench.sent()
-    bench.routes.append(b"new")
-    bench.hear(b"new", Serving(33))
-    assert bench.sent_one() == (ROUTE, ServiceReply(8, CallStatus.UNKNOWN, b""))
-    bench.hear(ROUTE, ServiceCall(9, 33, 44, 700, b""))
-    assert bench.sent_one()[0] == b"new"
+    router.hear(ANOTHER, Serving(33))
+    router.hear(ROUTE, ServiceCall(8, 33, 44, 700, b""))
+    router.sent()
+    router.routes.append(b"new")
+    router.hear(b"new", Serving(33))
+    assert router.sent_one() == (ROUTE, ServiceReply(8, CallStatus.UNKNOWN, b""))
+    router.hear(ROUTE, ServiceCall(9, 33, 44, 700, b""))
+    assert router.sent_one()[0] == b"new"
 
 
 def test_a_call_dropped_before_it_was_sent_was_not_delivered() -> None:
-    """The node tries another way, or answers UNREACHABLE to the node that asked it to forward the call."""
-    bench = Bench()
-    bench.hear(ROUTE, Serving(OTHER))
-    bench.hear("n3", ServiceCall(5, OTHER, 44, 700, b""))
-    call = bench.call(OTHER)
-    (to, passed_on), (also_to, own) = bench.sent()
+    """The member tries another way for a client, and answers UNREACHABLE to another member."""
+    router = Router()
+    router.hear(ROUTE, Serving(OTHER))
+    router.hear("n3", ServiceCall(5, OTHER, 44, 700, b""))
+    router.hear(ANOTHER, ServiceCall(5, OTHER, 44, 700, b""))
+    (to, of_member), (also_to, of_client) = router.sent()
     assert (to, also_to) == (ROUTE, ROUTE)
-    bench.calls.not_sent(ROUTE, passed_on.call_id, bench.now)
-    assert bench.sent_one() == ("n3", ServiceReply(5, CallStatus.UNREACHABLE, b""))
-    bench.calls.not_sent(ROUTE, own.call_id, bench.now)
-    bench.calls.source_gone(ROUTE)
-    to, message = bench.sent_one()
+    router.calls.not_sent(ROUTE, of_member.call_id, router.now)
+    assert router.sent_one() == ("n3", ServiceReply(5, CallStatus.UNREACHABLE, b""))
+    router.calls.not_sent(ROUTE, of_client.call_id, router.now)
+    router.calls.source_gone(ROUTE)
+    to, message = router.sent_one()
     assert (to, message.target) == ("n2", OTHER)
-    assert call.error is None
 
 
 def test_calls_passed_on_for_a_dead_asker_are_forgotten() -> None:
     """Forwarded calls are removed when their caller is gone, and at their deadlines."""
-    bench = Bench()
-    bench.hear("n2", Serving(OTHER))
-    bench.hear(ROUTE, ServiceCall(5, OTHER, 44, 700, b""))
-    bench.hear(ANOTHER, ServiceCall(5, OTHER, 44, 300, b""))
-    (_, for_route), (_, for_another) = bench.sent()
-    bench.calls.source_gone(ROUTE)
-    bench.pass_time(300)
-    assert bench.calls.sizes == {"pending": 0, "forwards": 0, "inbound": 0, "ways": 1}
+    router = Router()
+    router.hear(ROUTE, ServiceCall(5, OTHER, 44, 700, b""))
+    router.hear(ANOTHER, ServiceCall(5, OTHER, 44, 300, b""))
+    (_, for_route), (_, for_another) = router.sent()
+    router.calls.source_gone(ROUTE)
+    router.pass_time(300)
+    assert router.calls.sizes == {"forwards": 0, "ways": 0}
     for message in (for_route, for_another):
-        bench.hear("n2", ServiceReply(message.call_id, CallStatus.OK, b""))
-    assert bench.sent() == []
+        router.hear("n2", ServiceReply(message.call_id, CallStatus.OK, b""))
+    assert router.sent() == []
 
 
 def test_serving_is_sent_to_every_member_and_repeated() -> None:
@@ -445,27 +460,27 @@ def test_serving_is_sent_to_every_member_and_repeated() -> None:
 
 
 def test_a_way_is_forgotten_with_its_source() -> None:
-    """A way is forgotten when its node announces so, or when its process was replaced."""
-    bench = Bench(members=("n2",))
-    bench.hear("n2", Serving(OTHER))
-    bench.hear("n2", Serving(OTHER + 1))
-    bench.hear(ROUTE, Serving(33))
-    assert bench.calls.sizes["ways"] == 2
-    bench.hear("n2", Serving(0))
-    bench.calls.source_gone(ROUTE)
-    assert bench.calls.sizes["ways"] == 0
+    """A way is forgotten when its client announces so, or is gone."""
+    router = Router()
+    router.hear(ANOTHER, Serving(OTHER))
+    router.hear(ANOTHER, Serving(OTHER + 1))
+    router.hear(ROUTE, Serving(33))
+    assert router.calls.sizes["ways"] == 2
+    router.hear(ANOTHER, Serving(0))
+    router.calls.source_gone(ROUTE)
+    assert router.calls.sizes["ways"] == 0
 
 
 def test_every_queue_is_limited() -> None:
     """A full queue refuses a call with `Overloaded`, which says that it was not delivered."""
     bench = Bench(pending_max=2)
-    bench.hear("n2", Serving(OTHER))
     refused = [bench.call(OTHER).error for _ in range(3)]
     assert [type(error) for error in refused] == [type(None), type(None), Overloaded]
     assert len(bench.sent()) == 2
+    router = Router(pending_max=2)
     for id in range(1, 4):
-        bench.hear(ROUTE, ServiceCall(id, OTHER, 44, 500, b""))
-    *passed_on, (to, reply) = bench.sent()
+        router.hear(ROUTE, ServiceCall(id, OTHER, 44, 500, b""))
+    *passed_on, (to, reply) = router.sent()
     assert [name for name, _ in passed_on] == ["n2", "n2"]
     assert (to, reply.call_id, reply.status) == (ROUTE, 3, CallStatus.ERROR)
     assert isinstance(definite(reply.body), Overloaded)
@@ -537,10 +552,11 @@ def test_an_invalid_answer_is_refused() -> None:
 
 
 class Village:
-    """Members and clients that call each other. It records every call and every delivery."""
+    """Clients that call each other through members. It records every call and every delivery."""
 
-    def __init__(self, world: World, *, clients: int = 2) -> None:
+    def __init__(self, world: World, *, clients: int = 3) -> None:
         self.world = world
+        self.clients: dict[str, ClientProcess] = {}
         self.delivered: Counter[bytes] = Counter()
         self.delivered_to: dict[bytes, int] = {}
         self.made: dict[bytes, Request] = {}
@@ -549,12 +565,12 @@ class Village:
         world.start_all()
         assert world.run(15_000, lambda: all(p.kernel.has_usable_leader for p in world.up_members))
         for n in range(1, clients + 1):
-            world.start_client(f"c{n}")
-        for process in list(world.processes.values()):
-            self.serve(process)
+            self.serve(world.start_client(f"c{n}"))
         assert self.settle()
 
-    def serve(self, process: Process) -> None:
+    def serve(self, process: ClientProcess) -> None:
+        self.clients[process.name] = process
+
         def handle(inbound: InboundCall) -> None:
             self.delivered[inbound.body] += 1
             self.delivered_to[inbound.body] = process.kernel.session.id
@@ -567,21 +583,19 @@ class Village:
 
         process.set_call_handler(handle)
 
-    def answer(self, process: Process, inbound: InboundCall) -> None:
+    def answer(self, process: ClientProcess, inbound: InboundCall) -> None:
         if process.is_up:
             process.answer(inbound, CallStatus.OK, b"to " + inbound.body)
 
     def session(self, name: str) -> int:
-        return self.world.processes[name].kernel.session.id
+        return self.clients[name].kernel.session.id
 
     def settle(self) -> bool:
-        """
-        Wait until all processes have sessions and connections, and members know the ways to their clients.
-        """
-        processes = [p for p in self.world.processes.values() if p.is_up]
-        members = {p.name: p for p in processes if isinstance(p, MemberProcess)}
+        """Wait until all clients have sessions and connections, and members know the ways to them."""
+        processes = self.world.up_clients
+        members = {p.name: p for p in self.world.up_members}
 
-        def is_known(process: Process) -> bool:
+        def is_known(process: ClientProcess) -> bool:
             session, near = process.kernel.session.id, process.kernel.reachable_members()
             return session > 0 and all(session in members[name].kernel.calls._way_to for name in near)
 
@@ -593,7 +607,7 @@ class Village:
         return self.world.run(30_000, is_settled)
 
     def call(self, source: str, target: int, patience_ms: int = 2000) -> Request:
-        process = self.world.processes[source]
+        process = self.clients[source]
         body = b"call %d" % len(self.made)
         call = self.made[body] = new_call(target, body, process.clock() + patience_ms)
         process.submit(call)
@@ -631,6 +645,10 @@ class Village:
         return outcomes
 
 
+def open_calls(calls: Calls | CallRouter) -> int:
+    return sum(size for table, size in calls.sizes.items() if table != "ways")
+
+
 @pytest.fixture
 def village() -> Iterator[Village]:
     with World(7) as world:
@@ -638,39 +656,32 @@ def village() -> Iterator[Village]:
 
 
 def test_all_processes_can_call_each_other(village: Village) -> None:
-    """Members and clients can all call each other and themselves, and each call is delivered once."""
-    names = list(village.world.processes)
+    """Clients can call each other and themselves, and each call is delivered once."""
+    names = list(village.clients)
     calls = [village.ask(one, village.session(other)) for one in names for other in names]
     assert all(call.error is None for call in calls)
     assert village.check() == {"answered": len(names) ** 2}
 
 
 def test_a_client_calls_through_one_member(village: Village) -> None:
-    """One member forwards a client's call; members call each other directly."""
+    """The leader passes the call on, and no other member sees it."""
     world = village.world
-    leader = world.leader
-    assert leader is not None
-    others = [member for member in world.up_members if member is not leader]
     village.ask("c1", village.session("c2"))
-    assert leader.kernel.calls.counters["calls_forwarded"] == 1
-    village.ask("c1", leader.kernel.session.id)
-    village.ask(others[0].name, others[1].kernel.session.id)
-    village.ask(others[0].name, village.session("c1"))
-    assert [m.kernel.calls.counters["calls_forwarded"] for m in world.up_members].count(0) == 2
-    assert leader.kernel.calls.counters["calls_forwarded"] == 1
+    for member in world.up_members:
+        assert member.kernel.calls.counters["calls_forwarded"] == (member is world.leader)
 
 
 def test_a_client_is_called_through_the_member_that_reaches_it(village: Village) -> None:
-    """Members and clients reach such a client after the other ways have failed."""
+    """A call reaches such a client after the other ways have failed."""
     world = village.world
     leader = world.leader
     assert leader is not None
-    caller, other = (member for member in world.up_members if member is not leader)
+    follower, other = (member for member in world.up_members if member is not leader)
     world.cut_all(
-        [(m.name, "c1") for m in (leader, caller)] + [("c1", m.name) for m in (leader, caller)],
+        [(m.name, "c1") for m in (leader, follower)] + [("c1", m.name) for m in (leader, follower)],
     )
     world.run(2000)
-    for source in (caller.name, "c2"):
+    for source in ("c2", "c3"):
         call = village.ask(source, village.session("c1"))
         assert call.error is None
     assert other.kernel.calls.counters["calls_forwarded"] >= 2
@@ -693,7 +704,7 @@ def test_a_client_calls_a_client_that_no_common_member_reaches(village: Village)
 def test_a_lost_connection_ends_its_calls(village: Village) -> None:
     """A call on a lost connection raises `CallLost`, and its later answer is dropped."""
     world = village.world
-    one, other = world.up_members[:2]
+    one, other = world.up_clients[:2]
     village.answer_after_ms = 500
     call = village.call(one.name, other.kernel.session.id)
     assert world.run(1000, lambda: bool(village.delivered))
@@ -714,58 +725,53 @@ def test_a_call_without_an_answer_times_out(
     village.stalls.add("c2")
     call = village.ask("c1", village.session("c2"), patience_ms=700)
     assert isinstance(call.error, CallTimeout)
-    assert village.ask("c1", village.session("n1")).error is None
+    assert village.ask("c1", village.session("c3")).error is None
     village.world.run(100)
     for process in village.world.processes.values():
-        sizes = process.kernel.calls.sizes
-        assert (sizes["pending"], sizes["forwards"], sizes["inbound"]) == (0, 0, 0)
+        assert not open_calls(process.kernel.calls)
 
 
 def test_a_call_to_an_ended_session_is_not_delivered(village: Village) -> None:
     """A process has a new session after a restart, and only calls to that one reach it."""
     world = village.world
-    before = {name: village.session(name) for name in ("n1", "c1")}
-    world.processes["n1"].kill()
-    world.processes["c1"].kill()
+    before = village.session("c1")
+    village.clients["c1"].kill()
     world.run(500)
-    village.serve(world.start_member("n1"))
     village.serve(world.start_client("c1"))
     assert village.settle()
-    for name, session in before.items():
-        for source in ("n2", "c2", name):
-            call = village.ask(source, session)
-            assert isinstance(call.error, ServiceUnreachable)
-            assert village.ask(source, village.session(name)).error is None
-    assert village.check()["answered"] == 6
+    for source in ("c2", "c1"):
+        assert isinstance(village.ask(source, before).error, ServiceUnreachable)
+        assert village.ask(source, village.session("c1")).error is None
+    assert village.check()["answered"] == 2
 
 
 def test_a_handler_can_be_removed_and_set_again(village: Village) -> None:
     """A process without a call handler refuses calls, and keeps its session."""
-    session = village.session("n2")
-    village.world.processes["n2"].set_call_handler(None)
+    session = village.session("c2")
+    village.clients["c2"].set_call_handler(None)
     village.world.run(100)
-    for source in ("n1", "n2", "c1"):
+    for source in ("c1", "c2"):
         assert isinstance(village.ask(source, session).error, ServiceUnreachable)
-    village.serve(village.world.processes["n2"])
+    village.serve(village.clients["c2"])
     village.world.run(100)
-    for source in ("n1", "n2", "c1"):
+    for source in ("c1", "c2"):
         assert village.ask(source, session).error is None
 
 
 def test_a_closing_process_ends_its_calls(village: Village) -> None:
     """A closing process refuses new calls, and ends those under way."""
     world = village.world
-    leaving = world.processes["c1"]
+    leaving = village.clients["c1"]
     session = village.session("c1")
-    village.stalls.add("n1")
-    under_way = village.call("c1", village.session("n1"), 60_000)
+    village.stalls.add("c3")
+    under_way = village.call("c1", village.session("c3"), 60_000)
     world.run(50)
     leaving.leave()
-    refused = village.call("c1", village.session("n1"))
+    refused = village.call("c1", village.session("c3"))
     assert world.run(5000, lambda: not leaving.is_up)
     assert isinstance(refused.error, ClusterClosed)
     assert under_way.error is None  # a real driver would end it; here the process just ended
-    call = village.ask("n2", session)
+    call = village.ask("c2", session)
     assert isinstance(call.error, ServiceUnreachable)
     village.check()
 
@@ -779,7 +785,7 @@ def test_a_cluster_without_calls_sends_no_messages_for_them() -> None:
         for process in world.processes.values():
             calls = process.kernel.calls
             assert calls.next_ms == NEVER
-            assert calls.sizes["ways"] == 0
+            assert not any(calls.sizes.values())
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -793,10 +799,10 @@ def test_every_call_has_a_correct_outcome_under_faults(seed: int) -> None:
         duplicate_chance=0.01, replay_chance=0.01, corrupt_chance=0.01, slow_chance=0.05, slow_ms_max=200
     )
     with World(seed, network=network) as world:
-        village = Village(world, clients=3)
+        village = Village(world, clients=5)
         village.answer_after_ms = 20
-        known = [village.session(name) for name in world.processes]
-        clients = 3
+        known = [village.session(name) for name in village.clients]
+        clients = 5
         for _ in range(250):
             draw = chance.random()
             up = [p for p in world.processes.values() if p.is_up and not p.is_paused]
@@ -812,9 +818,7 @@ def test_every_call_has_a_correct_outcome_under_faults(seed: int) -> None:
             elif draw < 0.10:
                 for name in world.members:
                     if not world.processes[name].is_up:
-                        member = world.try_start_member(name)
-                        assert member is not None
-                        village.serve(member)
+                        world.start_member(name)
             elif draw < 0.12:
                 paused = chance.choice(up)
                 paused.pause()
@@ -823,16 +827,17 @@ def test_every_call_has_a_correct_outcome_under_faults(seed: int) -> None:
                 one, other = chance.sample([p.name for p in up], 2)
                 world.cut(one, other)
                 world.after(chance.randint(100, 3000), world.mend_all, [(one, other)])
-            known += [p.kernel.session.id for p in up if p.kernel.session.id not in (0, *known)]
+            callers = [p for p in up if isinstance(p, ClientProcess)] or world.up_clients
+            known += [p.kernel.session.id for p in callers if p.kernel.session.id not in (0, *known)]
             for _ in range(3):
-                village.call(chance.choice(up).name, chance.choice(known[-12:]), chance.randint(5, 3000))
+                village.call(chance.choice(callers).name, chance.choice(known[-12:]), chance.randint(5, 3000))
             world.run(chance.randint(1, 150))
         for process in world.processes.values():
             process.resume()
         world.heal()
         for name in world.members:
             if not world.processes[name].is_up:
-                village.serve(world.start_member(name))
+                world.start_member(name)
         world.run(15_000)
         outcomes = village.check()
         assert outcomes["answered"] > 100
@@ -841,12 +846,10 @@ def test_every_call_has_a_correct_outcome_under_faults(seed: int) -> None:
         # No caller waits any more, and no node keeps an entry.
         for process in world.processes.values():
             if process.is_up:
-                sizes = process.kernel.calls.sizes
-                assert (sizes["pending"], sizes["forwards"], sizes["inbound"]) == (0, 0, 0)
+                assert not open_calls(process.kernel.calls)
         assert village.settle()
-        up = [p for p in world.processes.values() if p.is_up]
-        for caller in up:
-            for called in up:
+        for caller in world.up_clients:
+            for called in world.up_clients:
                 answered = False
                 for _ in range(4):  # frames are still damaged: a call may be lost
                     answered = answered or village.ask(caller.name, called.kernel.session.id).error is None

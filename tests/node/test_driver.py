@@ -8,13 +8,15 @@ from typing import Any, cast
 import pytest
 
 from coordlib.config import Timing, Tuning
-from coordlib.errors import ClusterClosed, CoordError, StorageFailed
+from coordlib.errors import ClusterClosed, CoordError, FatalError, StorageFailed
 from coordlib.machine.limits import Limits
 from coordlib.machine.maps import Maps
-from coordlib.node.driver import Flag, MemberDriver
+from coordlib.node.client import ClientKernel
+from coordlib.node.driver import Flag
 from coordlib.node.effects import Effects
 from coordlib.node.kernel import MemberKernel
-from coordlib.node.request import Request, SessionState
+from coordlib.node.member_driver import MemberDriver
+from coordlib.node.request import Request
 from coordlib.raft.messages import HardState
 from coordlib.storage.base import FORMAT_VERSION, DiskIdentity, Persist
 from coordlib.storage.memory import MemoryEvents
@@ -42,25 +44,29 @@ class Script:
     """A kernel that returns the given effects."""
 
     def __init__(self, *effects: Effects) -> None:
+        self.out = effects[0]
         self.effects = list(effects)
 
     def collect(self, now: int) -> Effects | None:
         return self.effects.pop(0) if self.effects else None
 
 
-class OutOfService:
-    """Links that send nothing."""
+class Recorder:
+    """Links that only note their replies."""
 
-    def send(self, name: str, messages: Any) -> bool:
-        return False
+    def __init__(self) -> None:
+        self.replies: list[tuple[bytes, Any]] = []
+
+    def reply(self, route: bytes, messages: Any) -> bool:
+        self.replies.append((route, messages))
+        return True
 
 
 def driver_on(disk: Disk) -> MemberDriver:
     driver = MemberDriver.__new__(MemberDriver)  # a driver without keys, transport and thread
     driver._shard_text = ""
-    driver._listeners = []
-    driver._name = "n1"
-    driver._links = cast(Any, OutOfService())
+    driver.name = "n1"
+    driver._links = cast(Any, Recorder())
     driver._storage = cast(Any, disk)
     driver._disk = cast(Any, object())
     return driver
@@ -80,43 +86,38 @@ def make_kernel(members: dict[str, str], tuning: Tuning | None = None) -> Member
         replica=new_replica(),
         random_bytes=lambda size: b"\1" * size,
         random_ticks=lambda low, high: low,
+        watch_process=lambda process: False,
         now=NOW,
     )
 
 
-def test_what_has_ended_is_told_even_if_the_disk_fails() -> None:
-    """A completed request keeps its outcome, which says more than the failure of the disk."""
-    woken: list[str] = []
-    request = Request(RequestKind.QUERY, b"", NOW)
-    request.wake = lambda: woken.append("request")
+def test_replies_leave_even_if_the_disk_fails() -> None:
+    """A reply says more to its client than the failure of the disk."""
     effects = Effects(0)
-    effects.completed.append(request)
+    effects.send_client(ROUTE, Replies(()))
     effects.persist = [Persist(0, HardState(1, "n1"), (), None)]
     driver = driver_on(Disk(StorageFailed("the disk is gone")))
-    told: list[SessionState] = []
-    driver.add_listener(lambda view, state: told.append(state))
-    effects.changes.append((make_kernel({"n1": ""}).session.view, SessionState.LOST))
     with pytest.raises(StorageFailed):
         driver._carry_out(cast(MemberKernel, Script(effects)), NOW)
-    assert woken == ["request"]
-    assert told == [SessionState.LOST]
+    assert cast(Recorder, driver._links).replies == [(ROUTE, [(0, Replies(()))])]
 
 
 def test_a_kernel_that_fails_still_tells_what_had_ended() -> None:
     """Requests that ended before the failure keep their own outcomes, and each is reported once."""
-    kernel = make_kernel({"n1": "tcp://a:1", "n2": "tcp://b:1"})
+    kernel = ClientKernel(
+        name="c1", timing=Timing(), tuning=Tuning(), replica=new_replica(), random_bytes=bytes, now=NOW
+    )
     waits = Request(RequestKind.COMMAND, Maps.put.encode(b"m", b"k", b"v"), NOW + 1000)
     kernel.submit(waits, NOW)
     kernel.begin_close(NOW, NOW + 1000)
     refused = Request(RequestKind.QUERY, b"", NOW + 1000)
     kernel.submit(refused, NOW)
-    error = StorageFailed("the disk is gone")
+    error = FatalError("the cluster was restored")
     effects = kernel.fail(error)
     assert effects.completed == [refused, waits]
     assert isinstance(refused.error, ClusterClosed)
     assert waits.error is error
     assert not effects.sends
-    assert effects.persist is None
 
 
 def test_reads_confirmed_as_the_leadership_is_lost_are_handed_back() -> None:

@@ -26,11 +26,16 @@ from coordlib.node.etcd.requests import Delete, Put, Txn
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation import plain
 from coordlib.testing.simulation.etcd import EtcdProcess, SimulatedEtcd
-from coordlib.testing.simulation.processes import MemberProcess, Process
+from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
 from coordlib.testing.simulation.workload.replicas import _Map, _Node
 from coordlib.testing.simulation.world import World
 from coordlib.wire.keys import ClusterKeys, generate_secret
 from coordlib.wire.messages import RequestKind
+
+
+def client_on(process: Process) -> ClientProcess:
+    """A client itself, or the application beside a member."""
+    return process.application if isinstance(process, MemberProcess) else process
 
 
 class Fleet(World):
@@ -55,17 +60,17 @@ class Fleet(World):
         assert self.run(20_000, condition)
 
     def do(self, process: Process, generator: Any) -> Any:
-        operation = process.start_operation(generator)
+        operation = client_on(process).start_operation(generator)
         self.until(lambda: operation.is_done)
         if operation.error is not None:
             raise operation.error
         return operation.result
 
     def put(self, process: Process, value: Any, key: str = "key") -> None:
-        self.do(process, _MapBase(process, "map")._put_gen(key, value, None))
+        self.do(process, _MapBase(client_on(process), "map")._put_gen(key, value, None))
 
     def get(self, process: Process) -> Any:
-        return self.do(process, _MapBase(process, "map")._get_gen("key", None))
+        return self.do(process, _MapBase(client_on(process), "map")._get_gen("key", None))
 
     def close(self, member: MemberProcess) -> None:
         member.leave()
@@ -88,8 +93,14 @@ def fleet() -> Iterator[Fleet]:
 
 
 def eventual(process: Process) -> _Map:
+    """The map in the replica of this very process."""
     node: Any = _Node(process)
     return _Map(node, "presence", "last-writer-wins")
+
+
+def flush(fleet: Fleet, client: ClientProcess, **values: int) -> None:
+    eventual(client).update(values)
+    fleet.do(client, eventual(client)._flush_gen(None))
 
 
 # -- members
@@ -101,15 +112,14 @@ def test_new_members_go_on_where_the_dead_ones_stopped(fleet: Fleet) -> None:
     client = fleet.start_client("c1", ["memory://service"])
     grant = fleet.do(client, _LockBase(client, "lock")._acquire_gen(5))
     fleet.put(client, 1)
-    eventual(first)["ann"] = "here"
-    fleet.do(first, eventual(first)._flush_gen(None))
+    flush(fleet, first.application, ann=7)
     first.crash()
     second = fleet.launch()
-    assert eventual(second)["ann"] == "here"
+    assert eventual(second)["ann"] == 7
     fleet.launch(endpoint="memory://service")
     assert fleet.get(client) == 1
     assert not grant.lost
-    assert fleet.do(second, _LockBase(second, "other")._acquire_gen(5)).token > grant.token
+    assert fleet.do(second, _LockBase(second.application, "other")._acquire_gen(5)).token > grant.token
 
 
 def test_members_that_close_leave_their_data_and_nothing_else(fleet: Fleet) -> None:
@@ -125,12 +135,11 @@ def test_members_that_close_leave_their_data_and_nothing_else(fleet: Fleet) -> N
 @pytest.mark.parametrize("is_client", [False, True])
 def test_the_last_member_saves_the_flushed_writes_of_others(fleet: Fleet, is_client: bool) -> None:
     leader, follower = fleet.launch(), fleet.launch()
-    writer = fleet.start_client("c1", ["memory://n2"]) if is_client else leader
+    writer = fleet.start_client("c1", ["memory://n2"]) if is_client else leader.application
     for value in range(3):  # the leader saves the first one at once
-        eventual(writer)["ann"] = value
-        fleet.do(writer, eventual(writer)._flush_gen(None))
-    for process in dict.fromkeys((leader, writer)):
-        process.crash()
+        flush(fleet, writer, ann=value)
+    leader.crash()
+    writer.crash()
     follower.leave(5000)
     fleet.until(lambda: not follower.is_up)
     assert eventual(fleet.launch())["ann"] == 2
@@ -139,8 +148,7 @@ def test_the_last_member_saves_the_flushed_writes_of_others(fleet: Fleet, is_cli
 def test_a_client_of_a_lone_member_flushes_to_etcd(fleet: Fleet) -> None:
     member, client = fleet.launch(), fleet.start_client("c1")
     for value in range(3):  # the member saves the first one at once
-        eventual(client)["ann"] = value
-        fleet.do(client, eventual(client)._flush_gen(None))
+        flush(fleet, client, ann=value)
     client.crash()
     member.crash()
     assert eventual(fleet.launch())["ann"] == 2
@@ -149,24 +157,28 @@ def test_a_client_of_a_lone_member_flushes_to_etcd(fleet: Fleet) -> None:
 def test_there_may_be_more_members_than_raft_allows(fleet: Fleet) -> None:
     members = [fleet.launch() for _ in range(17)]
     fleet.close(members[0])
-    seats, _ = fleet.do(members[-1], ask_gen(members[-1], RequestKind.QUERY, Members.roster.encode()))
+    seats, _ = fleet.do(
+        members[-1], ask_gen(members[-1].application, RequestKind.QUERY, Members.roster.encode())
+    )
     assert {seat[0] for seat in seats} == {member.name for member in members[1:]}
 
 
 def test_a_member_waits_while_another_one_has_its_name(fleet: Fleet) -> None:
     first = fleet.launch()
+    client = fleet.start_client("c1", ["memory://n1", "memory://elsewhere"])
     fleet.members["n1"] = "memory://elsewhere"
     second = EtcdProcess(fleet, "n1", fleet.etcd)
     assert not fleet.run(5000, lambda: second.kernel.has_usable_leader)
     assert "memory://n1 has the name 'n1'" in second.kernel.log.problems()[0]
-    fleet.put(first, 1)
+    fleet.put(client, 1)
     first.kill()
-    assert fleet.get(second) == 1
+    assert fleet.get(client) == 1
+    assert second.is_leader
 
 
 def test_transfers_and_priorities_choose_the_leader(fleet: Fleet) -> None:
     first, _, third = (fleet.launch() for _ in range(3))
-    fleet.do(first, transfer_gen(first, third.name))
+    fleet.do(first, transfer_gen(first.application, third.name))
     assert fleet.leader is third
     fleet.tuning = Tuning(priority=2)
     best = fleet.launch()
@@ -193,7 +205,7 @@ def test_streams_and_changes_of_members_are_refused_in_words(fleet: Fleet) -> No
         (RequestKind.COMMAND, Members.request.encode((), ["n1"], (), ()), "Start or stop a process"),
     ):
         with pytest.raises(UsageError, match=words):
-            fleet.do(member, ask_gen(member, kind, body))
+            fleet.do(member, ask_gen(member.application, kind, body))
 
 
 def test_a_command_is_refused_while_an_older_member_runs(fleet: Fleet) -> None:
@@ -214,11 +226,17 @@ def test_a_command_is_refused_while_an_older_member_runs(fleet: Fleet) -> None:
 
 def test_writes_that_come_together_are_one_transaction(fleet: Fleet) -> None:
     member = fleet.launch()
+    fleet.put(member, 0)  # the session is open
     revision = fleet.etcd.revision
-    puts = [member.start_operation(_MapBase(member, "map")._put_gen(str(n), n, None)) for n in range(64)]
+    puts = [
+        member.application.start_operation(_MapBase(member.application, "map")._put_gen(str(n), n, None))
+        for n in range(64)
+    ]
     fleet.until(lambda: all(put.is_done for put in puts))
     assert fleet.etcd.revision == revision + 1
-    member.start_operation(_MapBase(member, "map")._put_gen("first of the next batch", 1, None))
+    member.application.start_operation(
+        _MapBase(member.application, "map")._put_gen("first of the next batch", 1, None)
+    )
     fleet.run(0)
     fleet.put(member, 1)
     assert fleet.etcd.revision == revision + 2
@@ -229,7 +247,9 @@ def test_a_large_entry_is_written_in_pieces_and_counts_only_when_complete(fleet:
     fleet.put(first, b"1" * 1_000_000)
     assert max(map(len, fleet.etcd.values.values())) < 300_000
     tail = fleet.etcd.values[TAIL]
-    first.start_operation(_MapBase(first, "map")._put_gen("key", b"2" * 1_000_000, None))
+    first.application.start_operation(
+        _MapBase(first.application, "map")._put_gen("key", b"2" * 1_000_000, None)
+    )
     fleet.until(lambda: fleet.etcd.values[TAIL] != tail)
     first.kill()
     assert fleet.get(second) == b"1" * 1_000_000
@@ -272,10 +292,9 @@ def test_a_large_state_is_not_saved_for_a_few_small_writes(fleet: Fleet) -> None
 def test_the_stored_changes_of_an_eventual_map_do_not_pile_up(fleet: Fleet) -> None:
     member = fleet.launch()
     for number in range(330):
-        eventual(member)["ann"] = number
-        fleet.do(member, eventual(member)._flush_gen(None))
+        flush(fleet, member.application, ann=number)
     assert len(fleet.stored(b"replica/")) < 210
-    member.kill()
+    member.crash()
     assert eventual(fleet.launch())["ann"] == 329
 
 
@@ -321,7 +340,7 @@ def test_the_secret_changes_while_members_run(fleet: Fleet) -> None:
     assert "another secret" in str(fleet.launch(new).fatal)
     for secrets in ((new, old), (new,)):
         before, running = running, fleet.launch(*secrets)
-        fleet.do(before, transfer_gen(before, running.name))
+        fleet.do(before, transfer_gen(before.application, running.name))
         assert fleet.get(before) == "confidential"
         fleet.close(before)
     fleet.run(1000)
@@ -336,7 +355,8 @@ def test_the_secret_changes_while_members_run(fleet: Fleet) -> None:
 @pytest.mark.parametrize("damage", ["changed", "copied", "deleted"])
 def test_no_member_starts_on_damaged_data(fleet: Fleet, key: bytes, damage: str) -> None:
     member = fleet.launch()
-    eventual(member)["ann"] = 1
+    fleet.put(member, 1)
+    flush(fleet, member.application, ann=1)
     fleet.close(member)
     values, key = dict(fleet.etcd.values), fleet.stored(key)[-1]
     value = values.pop(key)

@@ -27,8 +27,9 @@ def world() -> Iterator[World]:
         yield world
 
 
-def run(world: World, process: MemberProcess, *commands: bytes) -> None:
-    """Run commands one after the other."""
+def run(world: World, member: MemberProcess, *commands: bytes) -> None:
+    """Let the application beside a member run commands, one after the other."""
+    process = member.application
 
     def asking() -> Any:
         for command in commands:

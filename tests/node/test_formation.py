@@ -363,11 +363,12 @@ def test_a_reconnect_does_not_make_a_member_look_as_if_its_disk_had_lost_somethi
         other, *rest = [process for process in world.up_members if process is not leader]
         for process in rest:
             process.crash()
+        application = leader.application
         world.run(1500)
         pairs = [(leader.name, other.name), (other.name, leader.name)]
         world.hold_all(pairs)
         for number in range(3):  # the leader's log becomes the longer one: it needs the other's vote
-            leader.start_operation(_MapBase(leader, "m")._put_gen("k", number, None))
+            application.start_operation(_MapBase(application, "m")._put_gen("k", number, None))
         world.run(50)
         for link in world.links():
             if link.dialer.process is leader and link.endpoint == world.members[other.name]:
@@ -382,7 +383,9 @@ def test_the_first_commands_of_a_new_cluster_are_dated_right(world: World) -> No
     """
     A new leader opens sessions only after it has heard the clocks of a quorum, so their log time is right.
     """
-    world.start_all()
+    for name in world.members:
+        world.start_member(name)
+        world.application(name)
     dates: list[int] = []
 
     def opened(name: str, entry: Entry, applied: Applied) -> None:
@@ -428,6 +431,7 @@ def test_nobody_is_invited_before_the_cluster_is_on_the_disk() -> None:
         replica=new_replica(),
         random_bytes=lambda size: b"r" * size,
         random_ticks=lambda low, high: low,
+        watch_process=lambda process: False,
         now=0,
         wants_bootstrap=True,
     )

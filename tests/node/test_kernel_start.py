@@ -45,5 +45,6 @@ def test_a_log_that_ends_before_its_snapshot_is_damage_and_not_a_bug() -> None:
             replica=new_replica(),
             random_bytes=bytes,
             random_ticks=lambda low, high: low,
+            watch_process=lambda process: False,
             now=0,
         )

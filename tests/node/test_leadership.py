@@ -1,4 +1,4 @@
-"""Who leads, who answers reads, and what a leader does for operators and for older members. In the simulated world."""
+"""Who leads, and what a leader does for operators and for older members. In the simulated world."""
 
 from __future__ import annotations
 
@@ -17,11 +17,10 @@ from coordlib.errors import CommitTimeout, ConditionFailed, ConfigError, RemoteP
 from coordlib.machine.counters import Counters
 from coordlib.machine.versions import FIRST_FEATURES
 from coordlib.node import profiles
-from coordlib.node.follower_reads import PATIENCE_MS as FOLLOWER_MS
 from coordlib.node.leadership import STALLS_MAX, STALLS_MS, succession
 from coordlib.node.request import OpGen
 from coordlib.sharding import group_of
-from coordlib.testing.simulation.processes import Process
+from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import RequestKind
 from tests.node.test_transfer import PATIENCE_MS, follower_of, leader_of, write
@@ -34,15 +33,15 @@ def world() -> Iterator[World]:
         assert world.fatal == []
 
 
-def start(world: World, *, follower_reads: bool = False, **priorities: int) -> None:
+def start(world: World, **priorities: int) -> None:
     """Start these members, or all, and let them settle."""
     for name, priority in (priorities or dict.fromkeys(world.members, 1)).items():
-        world.tuning = Tuning(priority=priority, follower_reads=follower_reads)
+        world.tuning = Tuning(priority=priority)
         world.start_member(name)
     world.run(4000)
 
 
-def run(process: Process, generator: OpGen[Any]) -> Any:
+def run(process: ClientProcess, generator: OpGen[Any]) -> Any:
     operation = process.start_operation(generator)
     assert process.world.run(PATIENCE_MS, lambda: operation.is_done)
     if operation.error is not None:
@@ -86,7 +85,7 @@ def test_a_shard_follows_its_succession_but_priorities_come_first() -> None:
             start(world, n3=priority)
             assert leader_of(world).name == expected
         with pytest.raises(ConditionFailed, match="spreads its leaders"):
-            run(leader_of(world), transfer_gen(leader_of(world), "n1"))
+            run(leader_of(world).application, transfer_gen(leader_of(world).application, "n1"))
 
 
 def test_a_member_with_priority_0_lets_the_others_win(world: World) -> None:
@@ -95,7 +94,7 @@ def test_a_member_with_priority_0_lets_the_others_win(world: World) -> None:
         leader = leader_of(world)
         leader.kill()
         world.run(2500)
-        start(world, follower_reads=False, **{leader.name: 1})
+        start(world, **{leader.name: 1})
     assert world.member("n1").raft.counters["elected"] == 0
 
 
@@ -107,7 +106,7 @@ def test_a_member_with_priority_0_passes_on_what_only_it_has(world: World) -> No
     world.member("n2").kill()
     start(world, n3=1)
     assert leader_of(world).name == "n3"
-    assert run(leader_of(world), _MapBase(leader_of(world), "m")._len_gen()) == 3
+    assert run(leader_of(world).application, _MapBase(leader_of(world).application, "m")._len_gen()) == 3
 
 
 def test_a_leader_that_keeps_stalling_lets_others_lead_for_a_while(world: World) -> None:
@@ -141,14 +140,14 @@ def test_a_transfer_that_cannot_succeed_says_why(world: World) -> None:
     other = world.member("n2" if leader.name == "n3" else "n3")
     other.pause()
     with pytest.raises(CommitTimeout):
-        run(leader, transfer_gen(leader, other.name))
+        run(leader.application, transfer_gen(leader.application, other.name))
     world.run(1000)
     for target, reason in (("n1", "lower priority"), ("n9", "These are: n1"), (other.name, "These are: n1")):
         with pytest.raises(ConditionFailed, match=reason):
-            run(leader, transfer_gen(leader, target))
+            run(leader.application, transfer_gen(leader.application, target))
     for body in (b"", b"\x01", cbor.encode(("a", 1))):
         with pytest.raises(RemoteProtocolError):
-            run(leader, ask_gen(leader, RequestKind.TRANSFER, body))
+            run(leader.application, ask_gen(leader.application, RequestKind.TRANSFER, body))
     write(world, leader, 1)
 
 
@@ -169,36 +168,6 @@ def test_members_connect_at_once_to_one_that_has_restarted(world: World) -> None
 def test_a_priority_out_of_range_is_refused() -> None:
     with pytest.raises(ConfigError, match="0 to 100"):
         Tuning(priority=-1)
-
-
-# -- reads of followers
-
-
-@pytest.mark.parametrize("is_client", [False, True])
-def test_a_follower_answers_many_reads_for_one_question(world: World, is_client: bool) -> None:
-    """It has not applied the last write when they begin."""
-    start(world, follower_reads=True)
-    leader, reader = leader_of(world), world.start_client("c") if is_client else follower_of(world)
-    write(world, leader, 50)
-    before = leader.service.counters["queries"]
-    reads = [reader.start_operation(_MapBase(reader, "m")._get_gen(key, None)) for key in range(50)]
-    world.run(100)
-    assert [read.result for read in reads] == ["x" * 300] * 50
-    assert leader.service.counters["queries"] == before + 1
-    assert (reader.kernel.reads.answered, reader.kernel.reads.count) == (50, 0)
-
-
-def test_the_leader_answers_for_a_follower_that_is_behind(world: World) -> None:
-    start(world, follower_reads=True)
-    client = world.start_client("c")
-    world.run(500)
-    leader, asked = leader_of(world), client.kernel.local.member
-    assert asked is not None and asked != leader.name
-    world.cut(leader.name, asked)
-    write(world, leader, 1)
-    began = world.now
-    assert [run(client, _MapBase(client, "m")._len_gen()) for _ in range(5)] == [1] * 5
-    assert world.now - began < 2 * FOLLOWER_MS
 
 
 # -- older members
@@ -227,23 +196,23 @@ def test_a_command_is_refused_while_a_member_cannot_apply_it(
     write(world, leader, 1)
     last_index = leader.raft.last_index
     with pytest.raises(UpgradeNeeded, match="n3"):
-        run(leader, ask_gen(leader, RequestKind.COMMAND, ADD))
+        run(leader.application, ask_gen(leader.application, RequestKind.COMMAND, ADD))
     assert leader.raft.last_index == last_index
     world.member("n3").kill()
     world.run(100)
-    assert run(leader, ask_gen(leader, RequestKind.COMMAND, ADD)) == [1]
+    assert run(leader.application, ask_gen(leader.application, RequestKind.COMMAND, ADD)) == [1]
     # It comes back too late, and must not end a feature that is in use.
     make_old(world, monkeypatch, "n3")
-    assert run(leader, ask_gen(leader, RequestKind.COMMAND, ADD)) == [2]
+    assert run(leader.application, ask_gen(leader.application, RequestKind.COMMAND, ADD)) == [2]
 
 
 def test_no_lock_is_kept_while_a_member_may_go_back(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     def is_kept(name: str) -> bool:
         leader = leader_of(world)
-        lock = _Kept(leader, name)
-        run(leader, lock._acquire_gen(5))._give_back()
-        run(leader, lock._acquire_gen(5))
-        return bool(run(leader, lock._contenders_gen())[0].state == "keeping")
+        lock = _Kept(leader.application, name)
+        run(leader.application, lock._acquire_gen(5))._give_back()
+        run(leader.application, lock._acquire_gen(5))
+        return bool(run(leader.application, lock._contenders_gen())[0].state == "keeping")
 
     start(world, n1=2, n2=1, n3=1)
     make_old(world, monkeypatch, "n3")
@@ -265,10 +234,11 @@ def test_older_members_that_are_down_count_if_a_quorum_needs_them(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     start(world, n1=2, n2=1, n3=1)
+    write(world, leader_of(world), 1)  # so that its application has a session
     for name in ("n2", "n3"):
         make_old(world, monkeypatch, name)
     for name in ("n2", "n3"):
         world.member(name).kill()
     world.run(50)
     with pytest.raises(UpgradeNeeded, match="n2, n3"):
-        run(leader_of(world), ask_gen(leader_of(world), RequestKind.COMMAND, ADD))
+        run(leader_of(world).application, ask_gen(leader_of(world).application, RequestKind.COMMAND, ADD))

@@ -9,7 +9,7 @@ from coordlib.errors import ClusterClosed, CoordError, NoQuorum, Overloaded
 from coordlib.machine import commands
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
-from coordlib.node.effects import Effects, Source
+from coordlib.node.effects import Effects
 from coordlib.node.local import SILENCE_MS, WAIT_MS, LocalClient
 from coordlib.node.request import Interruption, Request
 from coordlib.wire.messages import LocalQuery, LocalReply, RequestKind
@@ -32,7 +32,7 @@ class Lock:
         self.query = Locks.acquisition.encode(b"x", self.session, 2)
         self.local = self.member.group.local
 
-    def ask(self, source: Source, number: int, index: int = 0) -> None:
+    def ask(self, source: bytes, number: int, index: int = 0) -> None:
         self.local.ask(source, LocalQuery(number, index, self.query), self.member.now)
 
     def release(self) -> None:
@@ -40,7 +40,7 @@ class Lock:
         self.member.ask(RequestKind.COMMAND, release, session=self.session, sequence=3)
         self.member.apply()
 
-    def replies(self) -> dict[tuple[Source, int], bytes]:
+    def replies(self) -> dict[tuple[bytes, int], bytes]:
         replies, self.local.replies = self.local.replies, {}
         return {(source, reply.number): reply.body for source, batch in replies.items() for reply in batch}
 
@@ -60,13 +60,13 @@ def test_a_follower_answers_from_its_own_state() -> None:
 
 def test_equal_queries_wait_together_and_are_answered_when_there_is_news() -> None:
     lock = Lock()
-    for source in (b"c1", b"c2", ""):
+    for source in (b"c1", b"c2", b"c3"):
         lock.ask(source, 7)
     lock.ask(b"c1", 7)  # sent again
     assert lock.replies() == {}
     lock.release()
     replies = lock.replies()
-    assert list(replies) == [(b"c1", 7), (b"c2", 7), ("", 7)]
+    assert list(replies) == [(b"c1", 7), (b"c2", 7), (b"c3", 7)]
     assert {state(reply) for reply in replies.values()} == {"held"}
 
 
@@ -144,11 +144,11 @@ def test_committed_entries_are_wanted_at_once_while_somebody_asks() -> None:
 class Client:
     """A `LocalClient` with members that answer as the test says."""
 
-    def __init__(self, *members: str, leader: str = "", choice: int = 0) -> None:
+    def __init__(self, *members: str, leader: str = "", nearest: str = "", choice: int = 0) -> None:
         self.out = Effects(0)
         self.now = 0
         self.local = LocalClient(self.out, Tuning(requests_pending_max=3), choice=choice)
-        self.local.choose(members, leader, self.now)
+        self.local.choose(members, leader, nearest, self.now)
 
     def ask(self, body: bytes = SIZE, deadline_ms: int = 100_000) -> Request:
         request = Request(RequestKind.LOCAL_QUERY, body, deadline_ms)
@@ -194,10 +194,31 @@ def test_followers_are_preferred_and_shared_among_clients() -> None:
     assert {Client(*members, leader="n1", choice=n).local.member for n in range(4)} == {"n2", "n3"}
     client = Client("n1", leader="n1")
     assert client.local.member == "n1"
-    client.local.choose(("n1", "n3"), "n1", 0)
+    client.local.choose(("n1", "n3"), "n1", "", 0)
     assert client.local.member == "n3"
-    client.local.choose(("n1", "n3"), "n3", 0)  # it was elected: no reason to leave it
+    client.local.choose(("n1", "n3"), "n3", "", 0)  # it was elected: no reason to leave it
     assert client.local.member == "n3"
+
+
+@pytest.mark.parametrize("choice", range(3))
+def test_the_nearest_member_is_preferred_even_if_it_leads(choice: int) -> None:
+    client = Client("n1", "n2", leader="n1", nearest="n1", choice=choice)
+    assert client.local.member == "n1"
+    client.local.choose(("n1", "n2", "n3"), "n1", "n1", 0)
+    assert client.local.member == "n1"
+
+
+def test_a_silent_nearest_member_is_left_until_it_connects_again() -> None:
+    client = Client("n1", "n2", nearest="n1")
+    client.ask()
+    client.sent()
+    client.pass_time(SILENCE_MS)
+    assert (client.local.member, client.sent()) == ("n2", [1])
+    client.local.choose(("n1", "n2"), "n2", "n1", client.now)
+    client.local.choose(("n2",), "n2", "n1", client.now)
+    assert (client.local.member, client.sent()) == ("n2", [])
+    client.local.choose(("n2", "n1"), "n2", "n1", client.now)
+    assert (client.local.member, client.sent()) == ("n1", [1])
 
 
 @pytest.mark.parametrize("reason", ["gone", "cannot tell", "silent"])
@@ -208,7 +229,7 @@ def test_all_open_queries_go_to_another_member(reason: str) -> None:
     client.ask(b"other")
     client.sent()
     if reason == "gone":
-        client.local.choose([name for name in ("n1", "n2") if name != first], "", 0)
+        client.local.choose([name for name in ("n1", "n2") if name != first], "", "", 0)
     elif reason == "cannot tell":
         client.answer(1, b"")
     else:

@@ -189,7 +189,8 @@ def test_a_learner_counts_only_after_its_promotion(site: Site) -> None:
     site.run(500)
     assert "`coordlib members add n4=memory://n4`" in newcomer.kernel.log.problems()[0]
     site.change("n4", learner=True)
-    assert site.do(_MapBase(newcomer, "m")._get_gen("first", None), newcomer) == 1
+    beside = site.start_client("c2", list(at("n4").values()))
+    assert site.do(_MapBase(beside, "m")._get_gen("first", None), beside) == 1
     assert newcomer.kernel.status(0)["role"] == "learner"
     for name in ("n3", "n4"):
         site.member(name).pause()
@@ -236,12 +237,13 @@ def test_a_replacement_that_is_taken_back_is_no_success(site: Site) -> None:
 
 @pytest.mark.parametrize("can_hand_over", [True, False])
 def test_the_leader_removes_itself(site: Site, can_hand_over: bool) -> None:
-    """Its own call returns. It remembers its removal, and does not start again."""
+    """The call of its application returns. It remembers its removal, and does not start again."""
     site.lead("n1")
     leader = site.member("n1")
     if not can_hand_over:
         leader.kernel._reconfiguration._hand_over = lambda _: None
-    site.do(_MembersBase(leader)._change_gen(None, ["n1"], False, 10), leader)
+    application = leader.application
+    site.do(_MembersBase(application)._change_gen(None, ["n1"], False, 10), application)
     site.until(lambda: isinstance(leader.fatal, MemberRemoved))
     assert site.voters() == "n2 n3"
     with pytest.raises(MemberRemoved):

@@ -91,7 +91,8 @@ class Members:
     def start(self, *names: str) -> None:
         self.entries.update((name, []) for name in names)
         kernels = [self.world.start_member(name).kernel for name in names]
-        self.until(lambda: all(kernel.has_usable_leader for kernel in kernels))
+        others = len(self.world.up_members) - 1
+        self.until(lambda: all(k.has_usable_leader and len(k.reachable_members()) == others for k in kernels))
         for kernel in kernels:
             kernel.group.log = Tap(kernel.log, self.reads)
 

@@ -17,7 +17,7 @@ from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions
-from coordlib.node.effects import Source
+from coordlib.node.effects import Asker
 from coordlib.node.group import Group
 from coordlib.node.membership import Membership
 from coordlib.storage.memory import MemoryEvents
@@ -67,7 +67,7 @@ class Leader:
         kind: int,
         body: bytes = b"",
         *,
-        source: Source = "n2",
+        source: Asker = b"client",
         session: int = 0,
         sequence: int = 0,
         acknowledged: int = 0,
@@ -153,7 +153,9 @@ def test_too_many_held_requests_are_refused() -> None:
     """A request beyond `requests_held_max` is refused with `Overloaded`."""
     room = 5
     leader = Leader(Tuning(requests_held_max=room))
-    leader.service.handle("n2", [WireRequest(i, RequestKind.COMMAND, 0, 0, 0, b"") for i in range(room)], 0)
+    leader.service.handle(
+        b"client", [WireRequest(i, RequestKind.COMMAND, 0, 0, 0, b"") for i in range(room)], 0
+    )
     asked = leader.ask(RequestKind.QUERY, Maps.size.encode(b"m"))
     assert isinstance(error_of(leader.replies()[asked]), Overloaded)
 
@@ -177,7 +179,7 @@ def test_a_copy_of_a_request_is_attached_to_the_first() -> None:
     leader = ready_leader()
     session = leader.open()
     before = leader.log.last_index
-    first = leader.ask(RequestKind.COMMAND, put(), session=session, sequence=1, source="n2")
+    first = leader.ask(RequestKind.COMMAND, put(), session=session, sequence=1, source=("n2", b"route"))
     second = leader.ask(RequestKind.COMMAND, put(), session=session, sequence=1, source=b"route")
     assert leader.log.last_index == before + 1
     leader.apply()
@@ -449,7 +451,8 @@ def test_a_wait_ends_with_the_acquisition_that_is_withdrawn() -> None:
         assert leader is not None
         other = next(process for process in world.up_members if process is not leader)
 
-        def acquire(process: MemberProcess, timeout: float | None) -> Operation:
+        def acquire(member: MemberProcess, timeout: float | None) -> Operation:
+            process = member.application
             lock = _LockBase(process, "door")
             operation = process.start_operation(lock._acquire_gen(timeout))
             assert world.run(5000, lambda: operation.is_done)

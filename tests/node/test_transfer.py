@@ -17,7 +17,7 @@ from coordlib.node.transfer import SnapshotReceiver, SnapshotSenders
 from coordlib.raft import RaftConfig, RawNode
 from coordlib.raft.messages import Configuration, HardState, SnapshotMeta, SnapshotStatus
 from coordlib.storage.memory import MemoryEvents
-from coordlib.testing.simulation.processes import MemberProcess, Process
+from coordlib.testing.simulation.processes import MemberProcess
 from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import SnapshotAck, SnapshotChunk
@@ -44,8 +44,9 @@ def follower_of(world: World) -> MemberProcess:
     return next(process for process in world.up_members if not process.is_leader)
 
 
-def write(world: World, process: Process, count: int, start: int = 0) -> None:
-    """Put the given number of keys one after the other."""
+def write(world: World, member: MemberProcess, count: int, start: int = 0) -> None:
+    """Let the application beside a member put the given number of keys, one after the other."""
+    process = member.application
 
     def puts() -> Any:
         numbers = _MapBase(process, "m")

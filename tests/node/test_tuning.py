@@ -171,7 +171,6 @@ def test_so_many_entries_stay_behind_a_snapshot() -> None:
 
 REACHED: dict[str, object] = {
     "priority": test_leadership.test_the_preferred_member_leads_whenever_it_is_there,
-    "follower_reads": test_leadership.test_a_follower_answers_many_reads_for_one_question,
     "requests_pending_max": test_session.test_too_many_requests_are_refused,
     "requests_unanswered_max": test_session.test_unanswered_commands_are_limited,
     "calls_pending_max": test_calls.test_every_queue_is_limited,
