@@ -2,7 +2,7 @@
 Sequential maps: `SequentialMap` for threads, `AsyncSequentialMap` for tasks. Reads ask nobody.
 
 They are the replicated maps of `maps`; only reads differ. Each process reads its own copy of
-the map (`node.copies`). A single key is read in the caller's thread, without a lock: see `node.copies`.
+the map. A single key is read in the caller's thread, without a lock: see `node.copies`.
 Everything else, and a single key while the node thread is changing the state, is a request to this process's own node.
 """
 
