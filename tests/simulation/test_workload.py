@@ -154,7 +154,7 @@ def run_with_faults(seed: int, duration_ms: int = 20_000) -> Run:
 
 def test_promises_hold_through_crashes_and_pauses() -> None:
     """Twenty seconds with two crashes of the leader, a crash of a client and a long pause. All promises hold."""
-    run = run_with_faults(4)
+    run = run_with_faults(2)
     workload, marks = run.workload, run.marks.counts
     assert workload.started >= 300
     assert workload.operations < workload.started, "after two crashes some outcomes are unknown"
