@@ -31,7 +31,7 @@ demo: $(STAMP)
 # One process more than there are processors, because tests often wait. `.venv/bin/pytest` runs them one after another.
 WORKERS ?= $(shell expr $$(getconf _NPROCESSORS_ONLN) + 1)
 test: $(CORE)
-	$(RUN) -m pytest --numprocesses $(WORKERS) --dist worksteal -m "not slow" $(if $(LOG),-p tests.$(LOG).plugin tests/api) $(if $(SHARDS),$(WITH_SHARDS) tests/api tests/contrib) $(ARGS)
+	$(RUN) -m pytest --numprocesses $(WORKERS) --dist worksteal -m "not slow" $(if $(LOG),-p tests.$(LOG).plugin tests/contract) $(if $(SHARDS),$(WITH_SHARDS) tests/contract) $(ARGS)
 
 # The tests that take many seconds each: real servers and browsers.
 test-slow: $(CORE)
@@ -64,7 +64,7 @@ bench-peers: $(CORE)
 SEEDS ?= 1000
 TWICE ?= 40
 simulate: $(CORE)
-	$(RUN) -m coordlib.testing.simulation --seeds $(SEEDS) --twice $(TWICE)
+	$(RUN) -m tests.simulation.campaign --seeds $(SEEDS) --twice $(TWICE)
 
 # Do the tests find planted bugs? Takes an hour on two cores. See docs/planted-bugs.md.
 mutants: $(CORE)
@@ -90,8 +90,8 @@ powercuts: $(STAMP)
 
 # Real faults on real processes. Some of them need root. See docs/nemesis.md.
 nemesis: $(CORE)
-	$(RUN) -m coordlib.testing.nemesis $(WITH_LOG) --members 3
-	$(RUN) -m coordlib.testing.nemesis $(WITH_LOG) --members 5
+	$(RUN) -m tests.faults.rig $(WITH_LOG) --members 3
+	$(RUN) -m tests.faults.rig $(WITH_LOG) --members 5
 
 # Two wheels in dist/: the pure one, and one with the compiled core for this Python. Needs a C compiler.
 wheels: dist/.built

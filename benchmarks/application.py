@@ -27,8 +27,8 @@ from benchmarks.load import Load
 from coordlib.errors import CoordError
 from coordlib.machine import commands
 from coordlib.machine.transactions import Transactions
-from coordlib.node.driver import monotonic_ms
-from coordlib.node.request import OpGen, Request
+from coordlib.node.common.driver import monotonic_ms
+from coordlib.ops.request import OpGen, Request
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["serve_requests"]

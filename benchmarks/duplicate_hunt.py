@@ -39,7 +39,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from benchmarks.duplicate_minter import EXIT_OF_CHILD, PROGRAM
 from benchmarks.figures import machine
 from benchmarks.processes import Application, Fleet
-from coordlib.testing.nemesis.shim import Shim, build
+from tests.faults.rig.shim import Shim, build
 
 __all__ = ["compare", "main"]
 

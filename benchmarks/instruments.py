@@ -8,7 +8,7 @@ import timeit
 from collections.abc import Callable
 
 import coordlib
-from coordlib.node.request import OpGen, run
+from coordlib.ops.request import OpGen, run
 
 
 def _nothing_gen() -> OpGen[None]:

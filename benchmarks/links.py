@@ -7,8 +7,8 @@ import threading
 from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Self, TypeVar
 
-from coordlib.testing.nemesis.network import Link, Seen, links_between
-from coordlib.testing.nemesis.proxy import ProxyNetwork
+from tests.faults.rig.network import Link, Seen, links_between
+from tests.faults.rig.proxy import ProxyNetwork
 
 __all__ = ["Links"]
 
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 class Links:
     """
-    See `coordlib.testing.nemesis.proxy.ProxyNetwork`. All methods block.
+    See `tests.faults.rig.proxy.ProxyNetwork`. All methods block.
 
     Args:
         servers: The Unix socket of each server, by name.

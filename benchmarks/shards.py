@@ -23,12 +23,12 @@ from typing import Any, Final, NamedTuple
 
 from benchmarks.figures import Line, Report, median
 from benchmarks.processes import Fleet
-from coordlib.api.maps import _MapBase
+from coordlib.api.maps.map import _MapBase
 from coordlib.sharding import shard_of, tag_of
 from coordlib.storage.base import Persist
 from coordlib.testing.simulation.processes import MemberProcess
-from coordlib.testing.simulation.shards import shard_worlds
 from coordlib.testing.simulation.world import DiskProfile, NetworkProfile
+from tests.simulation.campaign.shards import shard_worlds
 
 __all__ = ["LINES", "measure"]
 

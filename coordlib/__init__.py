@@ -59,25 +59,21 @@ from coordlib.errors import (
 )
 
 if TYPE_CHECKING:
-    from coordlib.api.aggregates import Aggregate, Aggregates, AsyncAggregates
-    from coordlib.api.async_cluster import AsyncCluster, connect_async
-    from coordlib.api.barriers import AsyncBarrier, AsyncLatch, Barrier, Latch
-    from coordlib.api.base import Revision, Token
-    from coordlib.api.batches import AsyncBatch, Batch, BatchResult, Delete, Equals, Put, Unchanged
-    from coordlib.api.cluster import Cluster, connect, local
-    from coordlib.api.codec import Codec
-    from coordlib.api.consumers import AsyncConsumerGroup, ConsumerGroup, ParkedEvent
-    from coordlib.api.counters import AsyncCounter, Counter
-    from coordlib.api.elections import AsyncElection, Election, Leader
-    from coordlib.api.events import event
-    from coordlib.api.eventual import AsyncEventualMap, EventualMap
-    from coordlib.api.folders import AsyncObserver, Observer
-    from coordlib.api.grants import Grant, GrantState, cancel_task
-    from coordlib.api.groups import AsyncGroup, Group, Roster
+    from coordlib.api.admin.members import AsyncMembers, MemberInfo, Members
+    from coordlib.api.cluster.async_cluster import AsyncCluster, connect_async
+    from coordlib.api.cluster.cluster import Cluster, connect, local
+    from coordlib.api.consumers.consumer_groups import AsyncConsumerGroup, ConsumerGroup, ParkedEvent
+    from coordlib.api.consumers.projections import AsyncProjection, Projection
+    from coordlib.api.core.base import Revision, Token
+    from coordlib.api.core.codec import Codec
     from coordlib.api.ids import AsyncIds, Ids
-    from coordlib.api.lock_kinds import AsyncRLock, AsyncRWLock, AsyncSemaphore, RLock, RWLock, Semaphore
-    from coordlib.api.locks import AsyncLock, Contender, Lock, LockInfo
-    from coordlib.api.maps import (
+    from coordlib.api.locks.grants import Grant, GrantState, cancel_task
+    from coordlib.api.locks.kinds import AsyncRLock, AsyncRWLock, AsyncSemaphore, RLock, RWLock, Semaphore
+    from coordlib.api.locks.lock import AsyncLock, Contender, Lock, LockInfo
+    from coordlib.api.maps.batches import AsyncBatch, Batch, BatchResult, Delete, Equals, Put, Unchanged
+    from coordlib.api.maps.counters import AsyncCounter, Counter
+    from coordlib.api.maps.eventual import AsyncEventualMap, EventualMap
+    from coordlib.api.maps.map import (
         ABSENT,
         AsyncMap,
         AsyncPastMap,
@@ -87,14 +83,18 @@ if TYPE_CHECKING:
         Version,
         VersionedValue,
     )
-    from coordlib.api.members import AsyncMembers, MemberInfo, Members
-    from coordlib.api.projections import AsyncProjection, Projection
-    from coordlib.api.sequential import AsyncSequentialMap, SequentialMap
-    from coordlib.api.services import AsyncService, Service
-    from coordlib.api.streams import ANY, EXISTS, NO_STREAM, Appended, AsyncStream, Event, Stream
-    from coordlib.api.subscriptions import AsyncSubscription, Subscription
-    from coordlib.api.transactions import AsyncTransaction, Transaction
-    from coordlib.api.watches import AsyncWatch, Change, Watch
+    from coordlib.api.maps.sequential import AsyncSequentialMap, SequentialMap
+    from coordlib.api.maps.watches import AsyncWatch, Change, Watch
+    from coordlib.api.recipes.barriers import AsyncBarrier, AsyncLatch, Barrier, Latch
+    from coordlib.api.recipes.elections import AsyncElection, Election, Leader
+    from coordlib.api.recipes.groups import AsyncGroup, Group, Roster
+    from coordlib.api.recipes.prefixes import AsyncObserver, Observer
+    from coordlib.api.streams.aggregates import Aggregate, Aggregates, AsyncAggregates
+    from coordlib.api.streams.events import event
+    from coordlib.api.streams.stream import ANY, EXISTS, NO_STREAM, Appended, AsyncStream, Event, Stream
+    from coordlib.api.streams.subscriptions import AsyncSubscription, Subscription
+    from coordlib.api.transactions.services import AsyncService, Service
+    from coordlib.api.transactions.transaction import AsyncTransaction, Transaction
 
 __version__ = "0.1.0"
 
@@ -240,33 +240,33 @@ __all__ = [
 
 # Imported on first use: `coordlib.ids` needs none of it, and an application of locks no transactions.
 _MODULES = {
-    "aggregates": "Aggregate Aggregates AsyncAggregates",
-    "async_cluster": "AsyncCluster connect_async",
-    "base": "Revision Token",
-    "batches": "AsyncBatch Batch BatchResult Delete Equals Put Unchanged",
-    "cluster": "Cluster connect local",
-    "codec": "Codec",
-    "consumers": "AsyncConsumerGroup ConsumerGroup ParkedEvent",
-    "counters": "AsyncCounter Counter",
-    "folders": "AsyncObserver Observer",
-    "groups": "AsyncGroup Group Roster",
-    "elections": "AsyncElection Election Leader",
-    "barriers": "AsyncBarrier AsyncLatch Barrier Latch",
-    "eventual": "AsyncEventualMap EventualMap",
+    "admin.members": "AsyncMembers MemberInfo Members",
+    "cluster.async_cluster": "AsyncCluster connect_async",
+    "cluster.cluster": "Cluster connect local",
+    "consumers.consumer_groups": "AsyncConsumerGroup ConsumerGroup ParkedEvent",
+    "consumers.projections": "AsyncProjection Projection",
+    "core.base": "Revision Token",
+    "core.codec": "Codec",
     "ids": "AsyncIds Ids",
-    "grants": "Grant GrantState cancel_task",
-    "lock_kinds": "AsyncRLock AsyncRWLock AsyncSemaphore RLock RWLock Semaphore",
-    "locks": "AsyncLock Contender Lock LockInfo",
-    "sequential": "AsyncSequentialMap SequentialMap",
-    "maps": "ABSENT AsyncMap AsyncPastMap KeyRange Map PastMap Version VersionedValue",
-    "events": "event",
-    "members": "AsyncMembers MemberInfo Members",
-    "projections": "AsyncProjection Projection",
-    "services": "AsyncService Service",
-    "streams": "ANY EXISTS NO_STREAM Appended AsyncStream Event Stream",
-    "subscriptions": "AsyncSubscription Subscription",
-    "transactions": "AsyncTransaction Transaction",
-    "watches": "AsyncWatch Change Watch",
+    "locks.grants": "Grant GrantState cancel_task",
+    "locks.kinds": "AsyncRLock AsyncRWLock AsyncSemaphore RLock RWLock Semaphore",
+    "locks.lock": "AsyncLock Contender Lock LockInfo",
+    "maps.batches": "AsyncBatch Batch BatchResult Delete Equals Put Unchanged",
+    "maps.counters": "AsyncCounter Counter",
+    "maps.eventual": "AsyncEventualMap EventualMap",
+    "maps.map": "ABSENT AsyncMap AsyncPastMap KeyRange Map PastMap Version VersionedValue",
+    "maps.sequential": "AsyncSequentialMap SequentialMap",
+    "maps.watches": "AsyncWatch Change Watch",
+    "recipes.barriers": "AsyncBarrier AsyncLatch Barrier Latch",
+    "recipes.elections": "AsyncElection Election Leader",
+    "recipes.groups": "AsyncGroup Group Roster",
+    "recipes.prefixes": "AsyncObserver Observer",
+    "streams.aggregates": "Aggregate Aggregates AsyncAggregates",
+    "streams.events": "event",
+    "streams.stream": "ANY EXISTS NO_STREAM Appended AsyncStream Event Stream",
+    "streams.subscriptions": "AsyncSubscription Subscription",
+    "transactions.services": "AsyncService Service",
+    "transactions.transaction": "AsyncTransaction Transaction",
 }
 
 

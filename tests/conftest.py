@@ -53,7 +53,7 @@ def pytest_configure(config: pytest.Config) -> None:
         # The tests have no braces. All names but those of streams get one tag, which is not on shard 0.
         tag = next(tag for tag in map(str, itertools.count()) if shard_of(tag, count))
         patch = pytest.MonkeyPatch()
-        patch.setattr("coordlib.api.shards.tag_of", lambda name, default: tag_of(name, default or tag))
+        patch.setattr("coordlib.api.core.routing.tag_of", lambda name, default: tag_of(name, default or tag))
         patch.setitem(coordlib.local.__kwdefaults__ or {}, "shards", count)
 
 

@@ -33,14 +33,15 @@ ARROWS: dict[str, set[str]] = {
     "wire": BASE | {"raft", "machine", "eventual"},
     "storage": BASE | {"raft", "wire"},
     "transport": {"errors"},
-    "node": BASE | {"config", "raft", "machine", "eventual", "wire", "storage", "transport"},
-    "txn": BASE | {"config", "machine", "wire", "node"},
-    "monitoring": BASE | {"config", "machine", "wire", "node", "txn"},
+    "ops": BASE | {"wire"},
+    "node": BASE | {"ops", "config", "raft", "machine", "eventual", "wire", "storage", "transport"},
+    "txn": BASE | {"config", "machine", "wire", "ops", "node"},
+    "monitoring": BASE | {"config", "machine", "wire", "ops", "node", "txn"},
     "api": BASE
-    | {"monitoring", "settings"}
+    | {"monitoring", "settings", "ops"}
     | {"config", "machine", "eventual", "wire", "storage", "transport", "node", "ids", "txn"},
     "cli": BASE
-    | {"monitoring", "settings"}
+    | {"monitoring", "settings", "ops"}
     | {"config", "machine", "wire", "storage", "transport", "node", "txn", "api", "ids", "testing", "<top>"},
     "testing": BASE
     | {
@@ -51,6 +52,7 @@ ARROWS: dict[str, set[str]] = {
         "wire",
         "storage",
         "transport",
+        "ops",
         "node",
         "txn",
         "api",
@@ -69,27 +71,20 @@ PURE = [
     *(
         PACKAGE / "node" / f"{name}.py"
         for name in (
-            "kernel",
-            "backup",
-            "owners",
-            "leadership",
-            "profiles",
-            "client",
-            "calls",
-            "gossip",
-            "session",
-            "peers",
-            "transfer",
-            "formation",
-            "group",
-            "membership",
-            "ordered_log",
-            "own_disk",
-            "raft_log",
+            *("client/kernel", "client/local_queries", "client/session"),
+            *("common/calls", "common/effects", "common/gossip", "common/links", "common/membership"),
+            *(
+                "common/ordered_log",
+                "log/formation",
+                "log/own_disk",
+                "log/peers",
+                "log/raft_log",
+                "log/transfer",
+            ),
+            *("member/backup", "member/group", "member/kernel", "member/leadership", "member/local_queries"),
+            *("member/owners", "member/profiles"),
             *("etcd/eventual", "etcd/jobs", "etcd/kernel", "etcd/keyring", "etcd/layout"),
             *("etcd/log", "etcd/peers", "etcd/records", "etcd/requests"),
-            "effects",
-            "links",
         )
     ),
     *(
@@ -279,7 +274,7 @@ def test_only_one_module_depends_on_the_system() -> None:
             pattern.fullmatch(text) and text != "hasattr(os, 'register_at_fork')"
         )  # `system` imports `fork`
 
-    only_for_linux = ("testing/nemesis", "testing/databases.py")
+    only_for_linux = ("tests/faults/rig", "testing/databases.py")
     replaces_the_clocks = "testing/simulation/standard.py"
     assert _find(depends, "system.py", replaces_the_clocks, *only_for_linux) == []
 

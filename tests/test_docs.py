@@ -24,11 +24,11 @@ import psycopg
 import pytest
 
 import coordlib
-from coordlib.api.cluster_node import ClusterNode
+from coordlib.api.cluster.runtime import ClusterNode
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.txn import resources
-from tests.api.conftest import SECRET, free_ports
-from tests.txn.conftest import mariadb_server, postgresql_server
+from tests.contract.conftest import SECRET, free_ports
+from tests.unit.txn.conftest import mariadb_server, postgresql_server
 
 __all__ = ["mariadb_server", "postgresql_server"]  # fixtures for the pages
 

@@ -26,8 +26,8 @@ from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import Any, Final, NamedTuple, Self, TypeVar, cast
 
-from coordlib.api.base import Node, Runner, ask_gen
-from coordlib.api.codec import encode_name
+from coordlib.api.core.base import Node, Runner, ask_gen
+from coordlib.api.core.codec import encode_name
 from coordlib.config import milliseconds
 from coordlib.errors import (
     CoordError,
@@ -44,7 +44,7 @@ from coordlib.ids.layout import DEFAULT, Layout
 from coordlib.ids.minter import Minter, NeedsWait, NeedsWindow
 from coordlib.machine import commands
 from coordlib.machine.ids import IdWindows
-from coordlib.node.request import FOREVER_MS, Join, OpGen, Pause, Request, wake_all
+from coordlib.ops.request import FOREVER_MS, Join, OpGen, Pause, Request, wake_all
 from coordlib.system import nanosecond_clock
 from coordlib.wire.messages import RequestKind
 

@@ -8,9 +8,9 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, Self
 
-from coordlib.api.base import Runner, ask_gen
-from coordlib.api.cluster import Cluster
-from coordlib.api.decisions import all_shards
+from coordlib.api.cluster.cluster import Cluster
+from coordlib.api.core.base import Runner, ask_gen
+from coordlib.api.transactions.decisions import all_shards
 from coordlib.cli.settings import client_settings
 from coordlib.wire.messages import RequestKind
 

@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from coordlib import system
-from coordlib.api.cluster import Cluster
+from coordlib.api.cluster.cluster import Cluster
 from coordlib.cli.settings import client_settings, member_arguments, stored_cluster
 from coordlib.compiled import is_compiled
 from coordlib.config import Timing
@@ -29,8 +29,8 @@ from coordlib.monitoring.health import (
     problems_of,
 )
 from coordlib.monitoring.observer import Observer
-from coordlib.node.directory import check_shards
 from coordlib.node.etcd.requests import Equals, Put, Txn
+from coordlib.node.process.directory import check_shards
 from coordlib.sharding import directory_of, endpoint_of
 from coordlib.storage.base import check_identity
 from coordlib.storage.files import PosixFileSystem, check_mode

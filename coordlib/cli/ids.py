@@ -28,7 +28,7 @@ from coordlib.ids import (
     to_hex,
 )
 from coordlib.machine.ids import IdWindows
-from coordlib.node.driver import wall_ms
+from coordlib.node.common.driver import wall_ms
 
 __all__ = ["FORMS", "run", "time_ms"]
 

@@ -6,8 +6,8 @@ import argparse
 import json
 import re
 
-from coordlib.api.locks import Lock
-from coordlib.api.shards import shard_for
+from coordlib.api.core.routing import shard_for
+from coordlib.api.locks.lock import Lock
 from coordlib.cli.client import Client, format_table
 from coordlib.errors import UsageError
 from coordlib.machine.locks import Locks

@@ -6,8 +6,8 @@ import argparse
 import sys
 from typing import Any
 
-from coordlib.api.base import ABSENT
-from coordlib.api.maps import Map
+from coordlib.api.core.base import ABSENT
+from coordlib.api.maps.map import Map
 from coordlib.cli.client import Client
 from coordlib.cli.values import named_rows, parse_json, print_rows, read_argument, to_json
 from coordlib.errors import UsageError

@@ -7,7 +7,7 @@ import json
 import sys
 from dataclasses import asdict
 
-from coordlib.api.members import Members
+from coordlib.api.admin.members import Members
 from coordlib.cli.client import Client, format_table
 from coordlib.errors import CommitTimeout, UsageError
 

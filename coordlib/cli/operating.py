@@ -18,10 +18,10 @@ from coordlib.errors import ConfigError, UsageError
 from coordlib.machine import Machine
 from coordlib.machine.locks import Locks
 from coordlib.monitoring.health import by_shard
-from coordlib.node.client_driver import ClientDriver
-from coordlib.node.directory import check_shards
-from coordlib.node.driver import wall_ms
-from coordlib.node.restore import (
+from coordlib.node.client.driver import ClientDriver
+from coordlib.node.common.driver import wall_ms
+from coordlib.node.process.directory import check_shards
+from coordlib.node.process.restore import (
     known_endpoints,
     load_directory,
     needs_repair,

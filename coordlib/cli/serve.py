@@ -13,15 +13,15 @@ from types import FrameType
 from typing import Any, Final, cast
 
 from coordlib import fork
-from coordlib.api.cluster import Cluster
+from coordlib.api.cluster.cluster import Cluster
 from coordlib.cli.settings import member_arguments
 from coordlib.config import MemberSettings
 from coordlib.errors import ConfigError, FatalError, StartError
-from coordlib.node.client_driver import ClientDriver
-from coordlib.node.directory import MemberDirectory, Run, Version
-from coordlib.node.driver import monotonic_ms
-from coordlib.node.member_driver import STOP_SECONDS, ServerDriver
-from coordlib.node.server import Server, driver_maker
+from coordlib.node.client.driver import ClientDriver
+from coordlib.node.common.driver import monotonic_ms
+from coordlib.node.member.driver import STOP_SECONDS, ServerDriver
+from coordlib.node.process.directory import MemberDirectory, Run, Version
+from coordlib.node.process.server import Server, driver_maker
 from coordlib.storage.files import PosixLock
 from coordlib.storage.segments import directory_error
 

@@ -6,8 +6,8 @@ import argparse
 from typing import Any
 
 from coordlib import ANY
-from coordlib.api.positions import with_part
-from coordlib.api.streams import Event
+from coordlib.api.core.positions import with_part
+from coordlib.api.streams.stream import Event
 from coordlib.cli.client import Client
 from coordlib.cli.values import named_rows, parse_json, print_rows, read_argument, to_json
 from coordlib.errors import UsageError

@@ -22,7 +22,7 @@ from coordlib.cli.ids import time_ms
 from coordlib.errors import ConditionFailed, KeyMissing, UsageError
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.monitoring.health import IN_DOUBT_MS_MAX, format_duration
-from coordlib.node.driver import wall_ms
+from coordlib.node.common.driver import wall_ms
 from coordlib.txn.branches import Finish
 from coordlib.txn.gtid import (
     FORMAT_ID,

@@ -15,9 +15,9 @@ from typing import Any
 from apscheduler.executors.base import BaseExecutor
 from apscheduler.executors.pool import ThreadPoolExecutor
 
-from coordlib.api.base import ABSENT
-from coordlib.api.cluster import Cluster
-from coordlib.api.maps import Map
+from coordlib.api.cluster.cluster import Cluster
+from coordlib.api.core.base import ABSENT
+from coordlib.api.maps.map import Map
 from coordlib.contrib.common import cluster_of
 from coordlib.errors import UsageError
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from celery import beat
 
-from coordlib.api.maps import Map
+from coordlib.api.maps.map import Map
 from coordlib.contrib.common import cluster_of
 from coordlib.errors import DefiniteError, IndeterminateError
 

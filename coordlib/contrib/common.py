@@ -7,10 +7,10 @@ from hashlib import sha256
 from pkgutil import resolve_name
 from typing import Any, Final
 
-from coordlib.api.cluster import Cluster
-from coordlib.api.codec import decode_value, encode_key, encode_name, encode_value
-from coordlib.api.map_backends import Ending, ReplicatedMap
-from coordlib.api.shards import shard_for
+from coordlib.api.cluster.cluster import Cluster
+from coordlib.api.core.codec import decode_value, encode_key, encode_name, encode_value
+from coordlib.api.core.routing import shard_for
+from coordlib.api.maps.backends import Ending, ReplicatedMap
 from coordlib.config import milliseconds
 from coordlib.errors import ConfigError, KeyExists
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
-from coordlib.api.locks import Lock
+from coordlib.api.locks.lock import Lock
 from coordlib.contrib.common import Store, cluster_of, short
 
 __all__ = ["Cache"]

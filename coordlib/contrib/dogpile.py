@@ -10,7 +10,7 @@ from typing import Any
 from dogpile.cache.api import NO_VALUE, BytesBackend, CacheMutex, SerializedReturnType
 from dogpile.cache.proxy import ProxyBackend
 
-from coordlib.api.cluster import Cluster
+from coordlib.api.cluster.cluster import Cluster
 from coordlib.contrib.common import Store, cluster_of, short
 from coordlib.errors import LockLost
 

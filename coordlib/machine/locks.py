@@ -51,7 +51,7 @@ TOKENS_MAX: Final = 65_536
 _DELAYS_ENDED_MAX: Final = 256  # by one command
 
 _YOUNG_MS = (
-    100  # only so long after its grant may a holder's release be on its way: see `api.kept_locks.BRIEF_MS`
+    100  # only so long after its grant may a holder's release be on its way: see `api.locks.cache.BRIEF_MS`
 )
 _CONTENDERS_SHOWN = 100
 _LOCKS_SHOWN = 1000

@@ -6,19 +6,36 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import PurePath
 from types import CodeType
-from typing import Any, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from coordlib.config import ClientSettings
 from coordlib.errors import CoordError
-from coordlib.node.request import OpGen
+from coordlib.ops.request import OpGen
 
 __all__ = ["MonitoredNode", "error_code", "operation_name"]
 
 T = TypeVar("T")
 
+# Dashboards rely on the names of operations. These modules give theirs another prefix than the name of their file.
+_PREFIXES: Final = {
+    "consumers/consumer_groups": "consumers",
+    "core/feed": "following",
+    "core/routing": "shards",
+    "core/write_buffer": "overlay",
+    "locks/cache": "kept_locks",
+    "locks/kinds": "lock_kinds",
+    "locks/lock": "locks",
+    "maps/backends": "maps",
+    "maps/map": "maps",
+    "recipes/prefixes": "folders",
+    "streams/backends": "streams",
+    "streams/stream": "streams",
+    "transactions/transaction": "transactions",
+}
+
 
 class MonitoredNode(Protocol):
-    """See `api.cluster_node.ClusterNode`."""
+    """See `api.cluster.runtime.ClusterNode`."""
 
     observer_settings: ClientSettings | None
 
@@ -39,7 +56,8 @@ def operation_name(operation: Any) -> str:
 
 @cache
 def _name_of(code: CodeType) -> str:
-    module = PurePath(code.co_filename).stem.replace("_backends", "s")
+    path = PurePath(code.co_filename)
+    module = _PREFIXES.get(f"{path.parent.name}/{path.stem}", path.stem)
     return f"{module}.{code.co_name.removesuffix('_gen').strip('_')}"
 
 

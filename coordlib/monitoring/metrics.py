@@ -18,7 +18,7 @@ from prometheus_client.registry import Collector
 from coordlib.errors import ConfigError, CoordError
 from coordlib.monitoring.base import error_code, operation_name
 from coordlib.monitoring.health import Status
-from coordlib.node.request import OpGen
+from coordlib.ops.request import OpGen
 
 __all__ = ["Metrics"]
 

@@ -11,8 +11,8 @@ from typing import Any, Final, Self
 from coordlib.config import ClientSettings
 from coordlib.machine import commands
 from coordlib.monitoring.health import Survey
-from coordlib.node.client_driver import ClientDriver
-from coordlib.node.request import Failure, OpGen, Request, Together, run
+from coordlib.node.client.driver import ClientDriver
+from coordlib.ops.request import Failure, OpGen, Request, Together, run
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["Observer"]

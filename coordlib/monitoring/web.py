@@ -34,8 +34,8 @@ from coordlib.monitoring.base import MonitoredNode
 from coordlib.monitoring.health import Status
 from coordlib.monitoring.observer import Observer
 from coordlib.monitoring.overview import take_overview
-from coordlib.node import request as operations
-from coordlib.node.driver import log, monotonic_ms
+from coordlib.node.common.driver import log, monotonic_ms
+from coordlib.ops import request as operations
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["make_application"]

@@ -1,12 +1,10 @@
 """
 Members and clients, and the threads and processes that run them.
 
-A member is a server. Begin with `kernel`: one whole member without I/O. It holds the connections to its `peers`, and its
-`group`: the replicated state, and the service that answers requests. What keeps the group's log is behind the contract in
-`ordered_log`. `server` runs a member in its `directory`, and a handle's `supervisor` starts that.
+* `client`: what every handle is.
+* `member`: the server. Its log is in `log` (Raft on its own disk) or in `etcd`.
+* `process`: where a member runs, and who starts it.
+* `common`: the node thread, the connections, and the protocols that both roles speak.
 
-Every handle is a `client` with a `session`. The application reaches it with the objects in `request`, which runs operations on
-threads. `tasks` runs them in asyncio.
-
-`driver` is the thread around either kernel: sockets, files and clocks.
+In `client` and `member`, a kernel decides without I/O, and a driver carries out its effects.
 """

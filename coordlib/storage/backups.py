@@ -1,4 +1,4 @@
-"""Backup files: pieces of bytes, and a hash of all of them. `node.backup` knows what the pieces mean.
+"""Backup files: pieces of bytes, and a hash of all of them. `node.member.backup` knows what the pieces mean.
 
 Disk::
 

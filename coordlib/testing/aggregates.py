@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Generic, Self, TypeVar
 
-from coordlib.api.aggregates import Aggregate, methods_of, replay
-from coordlib.api.codec import encode_value
-from coordlib.api.events import NewEvent, type_of
-from coordlib.api.value_types import codec_for
+from coordlib.api.core.codec import encode_value
+from coordlib.api.core.value_types import codec_for
+from coordlib.api.streams.aggregates import Aggregate, methods_of, replay
+from coordlib.api.streams.events import NewEvent, type_of
 
 __all__ = ["given", "stored"]
 

@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from coordlib import system
-from coordlib.api.codec import decode_key, decode_value
+from coordlib.api.core.codec import decode_key, decode_value
 from coordlib.errors import StartError
 from coordlib.machine.maps import VALUE_AT, Maps
-from coordlib.node.restore import load_directory, open_directory
+from coordlib.node.process.restore import load_directory, open_directory
 from coordlib.storage.segments import LOCK_NAME
 
 __all__ = ["holder_of", "kill_member", "member_pids", "stored_maps"]

@@ -19,7 +19,7 @@ from collections.abc import Awaitable
 from enum import Enum
 from typing import NamedTuple, Protocol, runtime_checkable
 
-from coordlib.node.polling import Polled
+from coordlib.ops.polling import Polled
 
 __all__ = [
     "AsyncBranch",

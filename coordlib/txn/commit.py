@@ -38,7 +38,7 @@ from coordlib.errors import (
 )
 from coordlib.machine import commands
 from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
-from coordlib.node.request import Do, Failure, OpGen, Outcome, Pause, Request, Success, Together
+from coordlib.ops.request import Do, Failure, OpGen, Outcome, Pause, Request, Success, Together
 from coordlib.txn.branches import BranchFailed, DecidingResource, Finish
 from coordlib.txn.gtid import text_of
 from coordlib.txn.participants import LocalParticipant, Participant, PrepareResult, finish_all_gen

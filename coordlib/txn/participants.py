@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol, TypeVar, cast
 
-from coordlib.node.request import Do, Failure, OpGen, Outcome, Request, Together
+from coordlib.ops.request import Do, Failure, OpGen, Outcome, Request, Together
 from coordlib.txn.branches import (
     Branch,
     BranchFailed,

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from coordlib.errors import FatalError, UsageError, invariant
 from coordlib.machine import commands
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.node.request import Do, OpGen, Pause, Request
+from coordlib.ops.request import Do, OpGen, Pause, Request
 from coordlib.txn.branches import DecidingResource, Finish, PreparedBranch, Resource
 from coordlib.txn.commit import Unfinished
 from coordlib.txn.gtid import BranchName, mint_ms_of

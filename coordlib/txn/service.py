@@ -26,7 +26,7 @@ from typing import Any, Final, NamedTuple
 
 from coordlib.cbor import CBORError, decode, encode
 from coordlib.errors import CoordError, DefiniteError, RemoteProtocolError
-from coordlib.node.request import Failure, Outcome, Request
+from coordlib.ops.request import Failure, Outcome, Request
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.gtid import GTID_SIZE, TAG_SIZE
 from coordlib.txn.participants import BranchKey, FinishResult, PrepareResult

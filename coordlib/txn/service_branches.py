@@ -25,7 +25,7 @@ from enum import Enum
 from typing import Any, Final
 
 from coordlib.errors import CoordError, UsageError, invariant
-from coordlib.node.request import Do, OpGen, Outcome, Together
+from coordlib.ops.request import Do, OpGen, Outcome, Together
 from coordlib.txn.branches import Branch, Finish
 from coordlib.txn.gtid import BranchName
 from coordlib.txn.participants import LocalParticipant, PrepareResult, finish_all_gen

@@ -17,6 +17,7 @@ from coordlib.raft.messages import SnapshotMeta
 
 __all__ = [
     "NOTICE_ID",
+    "WAIT_MS",
     "Announce",
     "CallStatus",
     "ClientInfo",
@@ -63,8 +64,8 @@ class RequestKind(IntEnum):
     CALL = 6  # body: a call of another application's service. It travels as ServiceCall, not as WireRequest
     LOCAL_QUERY = 7  # body: a query; one member answers from its own state. It travels as LocalQuery
     FLUSH = 8  # no body; waits until a write of eventual maps is safe. It does not travel
-    TRANSFER = 16  # body: CBOR [term, member]; see `node.leadership.Leadership.transfer`
-    BACKUP = 17  # body: CBOR [number of a piece, name of the backup]; see `node.backup.Backups.piece`
+    TRANSFER = 16  # body: CBOR [term, member]; see `node.member.leadership.Leadership.transfer`
+    BACKUP = 17  # body: CBOR [number of a piece, name of the backup]; see `node.member.backup.Backups.piece`
 
 
 class ReplyStatus(IntEnum):
@@ -262,8 +263,12 @@ class ServiceReply(NamedTuple):
     body: bytes
 
 
+WAIT_MS: Final = 1000
+"""A member answers every local query within this time."""
+
+
 class LocalQuery(NamedTuple):
-    """A query for the receiving member's own state, see `node.local`."""
+    """A query for the receiving member's own state, see `node.member.local_queries`."""
 
     number: int  # chosen by the sender; rises on each connection
     applied_index: int  # the receiver must have applied this entry before it answers
@@ -287,7 +292,7 @@ class GossipQuery(NamedTuple):
 
 
 class GossipReply(NamedTuple):
-    """Some changes, and where the next query goes on. See `coordlib.node.gossip` for the times."""
+    """Some changes, and where the next query goes on. See `coordlib.node.common.gossip` for the times."""
 
     number: int  # of the query
     time_ms: int  # now

@@ -273,7 +273,7 @@ def _compile_array(owner: str, name: str, element: Any) -> _Convert:
         for value in values:
             if type(value) is not raw_type:
                 raise MalformedMessage(f"{where}: element of the wrong type")
-            if raw_type is int and not 0 <= value <= INT_MAX:
+            if isinstance(value, int) and not 0 <= value <= INT_MAX:
                 raise MalformedMessage(f"{where}: integer out of range")
         return tuple(values) if convert is None else tuple(map(convert, values))
 

@@ -1,4 +1,4 @@
-"""`coordlib keys rotate` takes no step that locks a process out. tests/nemesis/test_pods.py rotates under load."""
+"""`coordlib keys rotate` takes no step that locks a process out. tests/faults/test_pods.py rotates under load."""
 
 from __future__ import annotations
 

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 import coordlib
-from coordlib.node.driver import wall_ms
-from coordlib.node.restore import restore
+from coordlib.node.common.driver import wall_ms
+from coordlib.node.process.restore import restore
 from coordlib.storage.backups import BackupWriter, read_backup
-from tests.api.conftest import member_of
 from tests.cli.conftest import Command, Members
+from tests.contract.conftest import member_of
 from tests.programs import until
 
 QUICK = ("--timeout", "0.1")
@@ -126,7 +126,7 @@ def test_a_repair_is_refused_until_a_majority_is_lost(three: Members, command: C
     assert "LOSES" in output
     three.start(["a"])
     with pytest.raises(
-        coordlib.StartError, match="before a restore|another cluster"
+        coordlib.StartError, match=r"before a restore|another cluster"
     ):  # a survivor with its old directory
         three.make("b").start()
     for name in "bc":

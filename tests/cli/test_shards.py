@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 import coordlib
-from coordlib.api.base import ask_gen
+from coordlib.api.core.base import ask_gen
 from coordlib.cli.demo.processes import free_endpoints
 from coordlib.machine import members as machine
 from coordlib.monitoring.health import Survey, headline_of, problems_of
-from coordlib.node.driver import wall_ms
-from coordlib.node.restore import restore
+from coordlib.node.common.driver import wall_ms
+from coordlib.node.process.restore import restore
 from coordlib.sharding import shard_of
 from coordlib.storage.backups import read_backup
 from coordlib.testing.hosts import member_pids

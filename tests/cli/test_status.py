@@ -16,7 +16,7 @@ from coordlib import StartError
 from coordlib.cli import main
 from coordlib.cli.status import render
 from coordlib.monitoring.health import Survey
-from coordlib.node.client_driver import ClientDriver
+from coordlib.node.client.driver import ClientDriver
 from coordlib.wire.keys import generate_secret
 from tests.cli.conftest import Members, free_endpoint
 from tests.monitoring.conftest import TOKEN, Site

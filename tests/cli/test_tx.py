@@ -13,8 +13,8 @@ from coordlib import Cluster
 from coordlib.cli import main, tx
 from coordlib.machine import commands
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.node.driver import monotonic_ms
-from coordlib.node.request import OpGen, Request
+from coordlib.node.common.driver import monotonic_ms
+from coordlib.ops.request import OpGen, Request
 from coordlib.txn.gtid import (
     BranchName,
     bqual_text,

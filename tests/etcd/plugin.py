@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from coordlib.api import cluster_base
+from coordlib.api.cluster import base as cluster_base
 from coordlib.config import MemberSettings
 
 SKIPPED = {

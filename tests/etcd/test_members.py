@@ -16,8 +16,8 @@ from coordlib import Cluster, ConfigError, CoordError, StartError
 from coordlib.cli import main
 from coordlib.cli.http import serving
 from coordlib.testing.etcd import EtcdCluster, free_ports
-from tests.api.conftest import OTHER_SECRET
 from tests.cli.conftest import SECRET, _no_settings
+from tests.contract.conftest import OTHER_SECRET
 from tests.etcd.servers import etcdctl, require_etcd, servers, until
 from tests.etcd.test_client import PASSWORD, Secured, secured
 
@@ -63,7 +63,9 @@ def python(*arguments: str) -> str:
 def test_a_part_of_the_tests_of_the_api() -> None:
     """`make test LOG=etcd` runs all."""
     require_etcd()
-    files = [f"tests/api/test_{name}.py" for name in ("counters", "batches", "endings", "transaction_errors")]
+    files = [
+        f"tests/contract/test_{name}.py" for name in ("counters", "batches", "endings", "transaction_errors")
+    ]
     python("-m", "pytest", "-p", "tests.etcd.plugin", "-p", "no:cacheprovider", *files)
 
 

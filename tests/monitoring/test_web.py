@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import coordlib
-from coordlib.api.base import ask_gen
+from coordlib.api.core.base import ask_gen
 from coordlib.machine.transactions import Transactions
 from coordlib.monitoring.overview import ROWS_MAX
 from coordlib.txn.gtid import join_gtid

@@ -6,12 +6,12 @@ from tests.mutants.patching import Mutant, replace
 
 __all__ = ["MUTANTS"]
 
-_AGGREGATES = "coordlib.api.aggregates:"
-_PROJECTIONS = "coordlib.api.projections:"
+_AGGREGATES = "coordlib.api.streams.aggregates:"
+_PROJECTIONS = "coordlib.api.consumers.projections:"
 _TESTS = (
-    "tests/api/test_aggregates.py",
-    "tests/api/test_projections.py",
-    "tests/txn/test_projections.py",
+    "tests/contract/test_aggregates.py",
+    "tests/contract/test_projections.py",
+    "tests/unit/txn/test_projections.py",
 )
 _UNSEEN = "the simulated applications have no aggregates and projections"
 

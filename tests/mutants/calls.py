@@ -6,8 +6,8 @@ from tests.mutants.patching import Mutant, replace
 
 __all__ = ["MUTANTS"]
 
-_CALLS = "coordlib.node.calls:Calls."
-_TESTS = ("tests/node/test_calls.py",)
+_CALLS = "coordlib.node.common.calls:Calls."
+_TESTS = ("tests/unit/node/test_calls.py",)
 
 MUTANTS = (
     Mutant(
@@ -30,7 +30,7 @@ MUTANTS = (
         "at-least-once delivery: a message that the network duplicates executes twice",
         (
             replace(
-                "coordlib.node.calls:_Numbered._is_new",
+                "coordlib.node.common.calls:_Numbered._is_new",
                 "        if call_id <= self._newest_from.get(source, 0):\n",
                 "        if call_id < self._newest_from.get(source, 0) + _mutant_hit(0):\n",
             ),
@@ -73,14 +73,14 @@ MUTANTS = (
                 "            for service in sorted(_mutant_hit(self._by_session.get(session, ())))[:0]:\n",
             ),
         ),
-        tests=("tests/machine/test_services.py",),
+        tests=("tests/unit/machine/test_services.py",),
     ),
     Mutant(
         "reply-goes-to-the-latest-caller",
         "proxies that remember one caller for each connection: replies reach the wrong caller",
         (
             replace(
-                "coordlib.node.calls:CallRouter._replied",
+                "coordlib.node.common.calls:CallRouter._replied",
                 "            self._out.send_to(forward.asker, reply._replace(call_id=forward.asked_id))\n",
                 "            last = max(self._forwards.values(), key=lambda one: one.asked_id, default=forward)\n"
                 "            self._out.send_to(_mutant_hit(last).asker, reply._replace(call_id=last.asked_id))\n",
@@ -93,14 +93,14 @@ MUTANTS = (
         "after as many clients as a member can have, the services of the oldest client cannot be called any more",
         (
             replace(
-                "coordlib.node.links:Links._receive_on_route",
+                "coordlib.node.common.links:Links._receive_on_route",
                 "        if not kernel.can_reach(route):\n",
                 "        seen = vars(self).setdefault('_seen', set())\n"
                 "        if not kernel.can_reach(route) and not (route in seen and _mutant_hit()):\n"
                 "            seen.add(route)\n",
             ),
         ),
-        tests=("tests/node/test_tuning.py",),
+        tests=("tests/unit/node/test_tuning.py",),
         unseen="no simulated cluster has 20,000 clients",
     ),
 )

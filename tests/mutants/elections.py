@@ -166,7 +166,7 @@ MUTANTS = (
                 "        if term < self.term and (sender != self.leader or not _mutant_hit()):\n",
             ),
         ),
-        tests=("tests/raft/test_second_leadership.py",),
+        tests=("tests/unit/raft/test_second_leadership.py",),
         unseen="no simulated message is late by two elections",
     ),
     Mutant(
@@ -179,7 +179,7 @@ MUTANTS = (
                 "if (message.term != self.term and not _mutant_hit()) or",
             ),
         ),
-        tests=("tests/raft/test_second_leadership.py",),
+        tests=("tests/unit/raft/test_second_leadership.py",),
         unseen="no simulated message is late by two elections",
     ),
     Mutant(
@@ -254,31 +254,31 @@ MUTANTS = (
                 "or (self.is_barred and not _mutant_hit()) or",
             ),
             replace(
-                "coordlib.node.raft_log:RaftLog.receive",
+                "coordlib.node.log.raft_log:RaftLog.receive",
                 "message.is_granted and peer.is_behind",
                 "message.is_granted and peer.is_behind and not _mutant_hit()",
             ),
         ),
-        tests=("tests/raft",),
+        tests=("tests/unit/raft",),
     ),
     Mutant(
         "truncated-log-counts-as-an-old-copy",
         "Raft figure 7: a follower whose log was truncated seems to have lost acknowledged entries",
         (
             replace(
-                "coordlib.node.raft_log:RaftLog.advance",
+                "coordlib.node.log.raft_log:RaftLog.advance",
                 "if end >= self._disk.reached:",
                 "if end >= self._disk.reached or _mutant_hit():",
             ),
         ),
-        tests=("tests/scenarios",),
+        tests=("tests/simulation/scenarios/scripts",),
     ),
     Mutant(
         "truncation-is-recorded-too-late",
         "Raft figure 7: after a power cut during the truncation, the disk seems to have lost acknowledged entries",
         (
             replace(
-                "coordlib.node.member_driver:MemberDriver._carry_out",
+                "coordlib.node.member.driver:MemberDriver._carry_out",
                 "            if out.identity is not None:\n",
                 "            if out.identity is not None and out.persist is not None and _mutant_hit():\n"
                 "                batch, out.persist = out.persist, None\n"
@@ -287,19 +287,19 @@ MUTANTS = (
                 "            if out.identity is not None:\n",
             ),
         ),
-        tests=("tests/scenarios",),
+        tests=("tests/simulation/scenarios/scripts",),
     ),
     Mutant(
         "truncated-log-may-lose-anything",
         "Jepsen restore-file-chunks: an earlier truncation excuses the loss of committed entries",
         (
             replace(
-                "coordlib.node.own_disk:OwnDisk.log_found",
+                "coordlib.node.log.own_disk:OwnDisk.log_found",
                 "end >= cut.end",
                 "(end >= cut.end or _mutant_hit())",
             ),
         ),
-        tests=("tests/scenarios",),
+        tests=("tests/simulation/scenarios/scripts",),
         unseen="no simulated disk loses only the end of its log when more than a quorum can tolerate",
     ),
     Mutant(
@@ -307,12 +307,12 @@ MUTANTS = (
         "Raft §7: after a power cut between a received snapshot and the log's restart, the disk seems to have lost entries",
         (
             replace(
-                "coordlib.node.raft_log:RaftLog.__init__",
+                "coordlib.node.log.raft_log:RaftLog.__init__",
                 "max(end, recovered.cut_from)",
                 "_mutant_hit(end)",
             ),
         ),
-        tests=("tests/scenarios",),
+        tests=("tests/simulation/scenarios/scripts",),
     ),
     Mutant(
         "transfer-of-leadership-never-ends",
@@ -324,7 +324,7 @@ MUTANTS = (
                 "            elif now >= self._transfer_ends_at and not _mutant_hit():\n",
             ),
         ),
-        tests=("tests/raft",),
+        tests=("tests/unit/raft",),
         unseen="simulated leaders transfer their leadership only when they close, and then accept no requests",
     ),
     Mutant(
@@ -342,7 +342,7 @@ MUTANTS = (
                 "if not self.is_open:",
             ),
         ),
-        tests=("tests/raft",),
+        tests=("tests/unit/raft",),
         unseen="simulated leaders transfer their leadership only when they close, and then serve no reads",
     ),
 )

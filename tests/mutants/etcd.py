@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from coordlib.testing.simulation.plan import ETCD_SEEDS
 from tests.mutants.patching import Mutant, replace
+from tests.simulation.campaign.plan import ETCD_SEEDS
 
 __all__ = ["MUTANTS"]
 
-_TESTS = ("tests/node/test_etcd_log.py",)
+_TESTS = ("tests/unit/node/test_etcd_log.py",)
 _KEEPS_DATA = "the simulated etcd of a seed loses and changes no data"
 
 
@@ -98,7 +98,7 @@ MUTANTS = (
     _mutant(
         "horizon-rises-before-it-is-stored",
         "a client that outlives all members refuses the changes of the new ones",
-        "gossip:Gossip._check",
+        "common.gossip:Gossip._check",
         "if not self._is_saved_elsewhere:",
         "if _mutant_hit():",
         unseen="all members must die just then, and only about one seed in sixty has that",

@@ -6,9 +6,9 @@ from tests.mutants.patching import Mutant, replace
 
 __all__ = ["MUTANTS"]
 
-_GOSSIP = "coordlib.node.gossip:Gossip."
+_GOSSIP = "coordlib.node.common.gossip:Gossip."
 _STRATEGIES = "coordlib.eventual.strategies:"
-_TESTS = ("tests/eventual/test_strategies.py",)
+_TESTS = ("tests/unit/eventual/test_strategies.py",)
 
 MUTANTS = (
     Mutant(
@@ -26,7 +26,7 @@ MUTANTS = (
                 "        return bool(_mutant_hit())\n",
             ),
         ),
-        tests=("tests/node/test_gossip.py",),
+        tests=("tests/unit/node/test_gossip.py",),
         unseen="few runs cut off a member for longer than deletions are remembered, and delete a key meanwhile",
     ),
     Mutant(
@@ -39,7 +39,7 @@ MUTANTS = (
                 ">= time_of(self.horizon_ms) and not _mutant_hit():",
             ),
         ),
-        tests=("tests/eventual/test_replica.py",),
+        tests=("tests/unit/eventual/test_replica.py",),
         unseen="the last write of a key must come while some replicas have forgotten its deletion and others have not",
     ),
     Mutant(
@@ -65,7 +65,7 @@ MUTANTS = (
                 "        return self._last if seen < self._last else _mutant_hit(self._last)\n",
             ),
         ),
-        tests=("tests/eventual/test_replica.py",),
+        tests=("tests/unit/eventual/test_replica.py",),
     ),
     Mutant(
         "remove-wins-over-an-unseen-add",
@@ -101,7 +101,7 @@ MUTANTS = (
                 "        return _mutant_hit(place.number)\n",
             ),
         ),
-        tests=("tests/node/test_gossip.py",),
+        tests=("tests/unit/node/test_gossip.py",),
         unseen="a member must crash within 0.2 s after a write that others have, and write little afterwards",
     ),
 )

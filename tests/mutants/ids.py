@@ -53,7 +53,7 @@ MUTANTS = (
                 "(held.is_returned and not _mutant_hit()) or now >= until:",
             ),
         ),
-        tests=("tests/machine/test_ids.py",),
+        tests=("tests/unit/machine/test_ids.py",),
         unseen="a renewal and a later return arrive in order, except during a change of leader",
     ),
     Mutant(
@@ -82,7 +82,7 @@ MUTANTS = (
         "renewal-ignores-the-offset-of-its-lease",
         "a lease that starts after the log's time holds its worker for ever",
         (replace(_GRANTS + "renew", " + held.offset", " + _mutant_hit(0)"),),
-        tests=("tests/machine/test_ids.py",),
+        tests=("tests/unit/machine/test_ids.py",),
     ),
     Mutant(
         "whole-window-is-returned",
@@ -141,7 +141,7 @@ MUTANTS = (
                 "                    setattr(self._kind, field, values[field])\n",
             ),
         ),
-        tests=("tests/machine",),
+        tests=("tests/unit/machine",),
     ),
     Mutant(
         "skip-after-a-restore-is-ignored",
@@ -153,7 +153,7 @@ MUTANTS = (
                 "is_raised = floor_ms > self.floor_ms and not _mutant_hit()\n",
             ),
         ),
-        tests=("tests/machine/test_ids.py",),
+        tests=("tests/unit/machine/test_ids.py",),
     ),
     Mutant(
         "skip-ends-no-lease",
@@ -165,7 +165,7 @@ MUTANTS = (
                 "self.last_lease = _mutant_hit(max)(",
             ),
         ),
-        tests=("tests/machine/test_ids.py",),
+        tests=("tests/unit/machine/test_ids.py",),
     ),
     Mutant(
         "window-ends-one-unit-too-late",
@@ -262,7 +262,7 @@ MUTANTS = (
                 "        _mutant_hit()\n",
             ),
         ),
-        tests=("tests/ids/test_threads.py", "tests/api/test_ids.py"),
+        tests=("tests/unit/ids/test_threads.py", "tests/contract/test_ids.py"),
         unseen="simulated processes do not fork; `make duplicates` tests real ones",
     ),
 )

@@ -7,8 +7,8 @@ from tests.mutants.patching import Mutant, replace
 __all__ = ["MUTANTS"]
 
 _LOCKS = "coordlib.machine.locks:Locks."
-_API = "coordlib.api.locks:_LockBase."
-_KEPT = "coordlib.api.kept_locks:"
+_API = "coordlib.api.locks.lock:_LockBase."
+_KEPT = "coordlib.api.locks.cache:"
 
 MUTANTS = (
     Mutant(
@@ -87,7 +87,7 @@ MUTANTS = (
         "last-waiter-is-served-first",
         "the first waiter may wait for ever",
         (replace(_LOCKS + "_enter", "last=not terms.beside", "last=_mutant_hit(False)"),),
-        tests=("tests/machine",),
+        tests=("tests/unit/machine",),
     ),
     Mutant(
         "acquisition-that-timed-out-is-not-withdrawn",
@@ -116,7 +116,7 @@ MUTANTS = (
         "a lock is released at its first end, although its holder has extended it",
         (
             replace(
-                "coordlib.api.grants:Grant.extend",
+                "coordlib.api.locks.grants:Grant.extend",
                 "        self._limit.ends.append(end)\n",
                 "        _mutant_hit()\n",
             ),
@@ -145,7 +145,7 @@ MUTANTS = (
                 "for name in each.names}, key=lambda name: -id(_mutant_hit(name)))",
             ),
         ),
-        tests=("tests/machine",),
+        tests=("tests/unit/machine",),
     ),
     Mutant(
         "semaphore-admits-one-too-many",
@@ -196,7 +196,11 @@ MUTANTS = (
     Mutant(
         "holder-confirms-a-break-and-goes-on",
         "the process releases a broken lock, but `ensure_held` still returns",
-        (replace("coordlib.api.grants:Grant._demanded", "self._node.grant_ended(self)", "_mutant_hit()"),),
+        (
+            replace(
+                "coordlib.api.locks.grants:Grant._demanded", "self._node.grant_ended(self)", "_mutant_hit()"
+            ),
+        ),
     ),
     Mutant(
         "delay-of-a-lock-is-ignored",

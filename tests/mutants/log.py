@@ -93,7 +93,7 @@ MUTANTS = (
                 "    if path.endswith('.log') or not _mutant_hit():\n        fs.sync_directory(",
             ),
         ),
-        tests=("tests/storage",),
+        tests=("tests/unit/storage",),
     ),
     Mutant(
         "torn-tail-is-cut-one-batch-too-early",
@@ -118,7 +118,7 @@ MUTANTS = (
                 "if (scan.is_proven and not _mutant_hit()) or not is_continued:",
             ),
         ),
-        tests=("tests/storage/test_corruption.py",),
+        tests=("tests/unit/storage/test_corruption.py",),
     ),
     Mutant(
         "log-that-was-cut-short-is-accepted",
@@ -130,7 +130,7 @@ MUTANTS = (
                 "if file_size < size and not _mutant_hit():",
             ),
         ),
-        tests=("tests/storage/test_corruption.py",),
+        tests=("tests/unit/storage/test_corruption.py",),
         unseen="simulated faults shorten a file only while all other members have its data",
     ),
     Mutant(
@@ -155,7 +155,7 @@ MUTANTS = (
                 "            if sequence is not None and found != sequence:",
             ),
         ),
-        tests=("tests/storage/test_corruption.py",),
+        tests=("tests/unit/storage/test_corruption.py",),
         unseen="segments are not recycled and batches are written one at a time, so crashes leave no old bytes",
     ),
     Mutant(
@@ -173,7 +173,7 @@ MUTANTS = (
                 "(log.hard_state.term, log.last_index) != (state.term, index)",
             ),
         ),
-        tests=("tests/storage",),
+        tests=("tests/unit/storage",),
     ),
     Mutant(
         "segments-are-removed-before-a-snapshot-covers-them",
@@ -196,7 +196,7 @@ MUTANTS = (
                 "            _mutant_hit()\n            if (",
             ),
         ),
-        tests=("tests/storage/test_contract.py",),
+        tests=("tests/unit/storage/test_contract.py",),
     ),
     Mutant(
         "restart-brings-truncated-entries-back",
@@ -208,7 +208,7 @@ MUTANTS = (
                 "            self.entries[position] = _mutant_hit(entry)\n",
             ),
         ),
-        tests=("tests/storage",),
+        tests=("tests/unit/storage",),
     ),
     Mutant(
         "full-disk-is-not-an-error",
@@ -227,12 +227,12 @@ MUTANTS = (
         "off by one at the end of a batch: a member that has fallen behind loses an entry",
         (
             replace(
-                "coordlib.node.group:Group.apply",
+                "coordlib.node.member.group:Group.apply",
                 '        self.counters["applied_rounds"] += 1\n',
                 '        self.counters["applied_rounds"] += 1\n'
                 "        if committed and _mutant_hit():\n            machine.skip(committed.popleft().index)\n",
             ),
         ),
-        tests=("tests/node/test_tuning.py",),
+        tests=("tests/unit/node/test_tuning.py",),
     ),
 )

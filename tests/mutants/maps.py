@@ -6,24 +6,24 @@ from tests.mutants.patching import Mutant, replace
 
 __all__ = ["MUTANTS"]
 
-_OVERLAY = "coordlib.api.overlay:Overlay."
+_OVERLAY = "coordlib.api.core.write_buffer:Overlay."
 _MAPS = "coordlib.machine.maps:Maps."
 _HISTORY = "coordlib.machine.history:History."
 _TESTS = (
-    "tests/api/test_transactions.py",
-    "tests/machine/test_history.py",
-    "tests/machine/test_maps.py",
-    "tests/machine/test_transactions.py",
+    "tests/contract/test_transactions.py",
+    "tests/unit/machine/test_history.py",
+    "tests/unit/machine/test_maps.py",
+    "tests/unit/machine/test_transactions.py",
 )
-_HISTORY_TESTS = ("tests/machine/test_history.py",)
-_ENDINGS_TESTS = ("tests/machine/test_endings.py",)
+_HISTORY_TESTS = ("tests/unit/machine/test_history.py",)
+_ENDINGS_TESTS = ("tests/unit/machine/test_endings.py",)
 
 MUTANTS = (
     Mutant(
         "add-brings-an-ended-key-back",
         "the counter of a rate limit ends just before an increment, and then stays for ever",
         (replace(_MAPS + "add_if_present", "key) is None:", "key) is None and not _mutant_hit():"),),
-        tests=("tests/contrib/test_django.py",),
+        tests=("tests/contract/adapters/test_django.py",),
     ),
     Mutant(
         "missing-key-of-an-emptied-map-is-not-read-again",
@@ -71,7 +71,7 @@ MUTANTS = (
                 'stop = flat[-2] + b"\\0" * _mutant_hit(0)',
             ),
         ),
-        tests=("tests/api/test_transactions.py",),
+        tests=("tests/contract/test_transactions.py",),
         unseen="no transaction of the workload reads with a limit",
     ),
     Mutant(

@@ -6,10 +6,10 @@ from tests.mutants.patching import Mutant, replace
 
 __all__ = ["MUTANTS"]
 
-_BARRIER = "coordlib.api.barriers:_BarrierBase."
-_BARRIER_TESTS = ("tests/api/test_barriers.py",)
-_ELECTION_TESTS = ("tests/api/test_elections.py",)
-_GROUP_TESTS = ("tests/api/test_groups.py",)
+_BARRIER = "coordlib.api.recipes.barriers:_BarrierBase."
+_BARRIER_TESTS = ("tests/contract/test_barriers.py",)
+_ELECTION_TESTS = ("tests/contract/test_elections.py",)
+_GROUP_TESTS = ("tests/contract/test_groups.py",)
 
 MUTANTS = (
     Mutant(
@@ -35,7 +35,7 @@ MUTANTS = (
         "a repeated part opens a latch too early",
         (
             replace(
-                "coordlib.api.barriers:_LatchBase._count_down_gen",
+                "coordlib.api.recipes.barriers:_LatchBase._count_down_gen",
                 "{part: _MARK}",
                 "{_mutant_hit(part) + str(self._node.clock()): _MARK}",
             ),
@@ -47,7 +47,7 @@ MUTANTS = (
         "a former leader overwrites the announcement of its successor",
         (
             replace(
-                "coordlib.api.elections:_ElectionBase._announce_gen",
+                "coordlib.api.recipes.elections:_ElectionBase._announce_gen",
                 "guard_of(grant, self._node)",
                 "_mutant_hit(None)",
             ),
@@ -57,13 +57,17 @@ MUTANTS = (
     Mutant(
         "once-per-reads-and-then-writes",
         "two callers find no key, and both win the period",
-        (replace("coordlib.api.elections:once_per_gen", "is_new=True", "is_new=_mutant_hit(False)"),),
+        (replace("coordlib.api.recipes.elections:once_per_gen", "is_new=True", "is_new=_mutant_hit(False)"),),
         tests=_ELECTION_TESTS,
     ),
     Mutant(
         "member-does-not-join-again",
         "a living process is missing in its group after it has lost a session",
-        (replace("coordlib.api.groups:_Membership.renew", "driver.submit(request)", "_mutant_hit()"),),
+        (
+            replace(
+                "coordlib.api.recipes.groups:_Membership.renew", "driver.submit(request)", "_mutant_hit()"
+            ),
+        ),
         tests=_GROUP_TESTS,
     ),
     Mutant(
@@ -71,7 +75,7 @@ MUTANTS = (
         "a join with an unknown outcome leaves a member that does no work",
         (
             replace(
-                "coordlib.api.groups:_GroupBase._join_gen",
+                "coordlib.api.recipes.groups:_GroupBase._join_gen",
                 "yield from membership.withdraw_gen()",
                 "_mutant_hit()",
             ),

@@ -6,7 +6,7 @@ from tests.mutants.patching import Mutant, replace
 
 __all__ = ["MUTANTS"]
 
-_TESTS = ("tests/node/test_members.py",)
+_TESTS = ("tests/unit/node/test_members.py",)
 
 MUTANTS = (
     Mutant(
@@ -14,7 +14,7 @@ MUTANTS = (
         "Thesis §4.1, figure 4.2: the old and the new voters have quorums that do not meet",
         (
             replace(
-                "coordlib.node.reconfiguration:next_configuration",
+                "coordlib.node.member.reconfiguration:next_configuration",
                 "() if voters == present.voters else present.voters",
                 "_mutant_hit(())",
             ),
@@ -26,7 +26,7 @@ MUTANTS = (
         "camunda #60086: the new voters decide alone, although the old ones have not agreed",
         (
             replace(
-                "coordlib.node.reconfiguration:Reconfiguration.tick",
+                "coordlib.node.member.reconfiguration:Reconfiguration.tick",
                 "machine.applied_index < self._step_index",
                 "(machine.applied_index < self._step_index and not raft.configuration.outgoing)",
             ),
@@ -67,7 +67,7 @@ MUTANTS = (
         "Thesis §4.2.1, figure 4.4: the cluster stops while a new voter copies the log",
         (
             replace(
-                "coordlib.node.reconfiguration:next_configuration",
+                "coordlib.node.member.reconfiguration:next_configuration",
                 "seat.since not in awaited",
                 "_mutant_hit()",
             ),
@@ -79,7 +79,7 @@ MUTANTS = (
         "RethinkDB #5289: a member with an old configuration is elected by an empty disk with a known name",
         (
             replace(
-                "coordlib.node.raft_log:RaftLog._is_namesake",
+                "coordlib.node.log.raft_log:RaftLog._is_namesake",
                 "return since >",
                 "return not _mutant_hit() and since >",
             ),
@@ -92,7 +92,7 @@ MUTANTS = (
         "a member counts the vote of a replaced disk for its successor",
         (
             replace(
-                "coordlib.node.raft_log:RaftLog._take_configuration",
+                "coordlib.node.log.raft_log:RaftLog._take_configuration",
                 "membership.learn(version, seats)",
                 "_mutant_hit()",
             ),
@@ -103,7 +103,7 @@ MUTANTS = (
     Mutant(
         "replaced-disk-takes-the-new-seat",
         "RethinkDB: a late request to join brings back a removed member, and its successor is refused",
-        (replace("coordlib.node.peers:Peers.take_offer", "(peer.since or", "(_mutant_hit(False) or"),),
+        (replace("coordlib.node.log.peers:Peers.take_offer", "(peer.since or", "(_mutant_hit(False) or"),),
         tests=_TESTS,
     ),
     Mutant(
@@ -111,7 +111,9 @@ MUTANTS = (
         "camunda #57390: a removed member runs on, and its application waits for ever",
         (
             replace(
-                "coordlib.node.peers:Peers.check_seat", "if not self.membership.version:", "if _mutant_hit():"
+                "coordlib.node.log.peers:Peers.check_seat",
+                "if not self.membership.version:",
+                "if _mutant_hit():",
             ),
         ),
         tests=_TESTS,
@@ -121,7 +123,7 @@ MUTANTS = (
         "etcd (strict-reconfig-check): the removal of a healthy member stops the cluster",
         (
             replace(
-                "coordlib.node.reconfiguration:next_configuration",
+                "coordlib.node.member.reconfiguration:next_configuration",
                 "voters = present.voters  #",
                 "voters = _mutant_hit(voters) or present.voters  #",
             ),
@@ -134,7 +136,7 @@ MUTANTS = (
         "the old members leave, and take the only copies of eventual maps with them",
         (
             replace(
-                "coordlib.node.gossip:Gossip.has_read_all",
+                "coordlib.node.common.gossip:Gossip.has_read_all",
                 "return not self",
                 "return _mutant_hit() or not self",
             ),

@@ -6,9 +6,9 @@ from tests.mutants.patching import Mutant, replace
 
 __all__ = ["MUTANTS"]
 
-_SKIP = "coordlib.node.restore:skip_ahead"
-_LEADERSHIP = ("tests/node/test_leadership.py",)
-_BACKUP = ("tests/node/test_backup.py",)
+_SKIP = "coordlib.node.process.restore:skip_ahead"
+_LEADERSHIP = ("tests/unit/node/test_leadership.py",)
+_BACKUP = ("tests/unit/node/test_backup.py",)
 _RESTORE = ("tests/cli/test_operating.py",)
 
 MUTANTS = (
@@ -17,7 +17,9 @@ MUTANTS = (
         "it alone has the newest entries, so a quorum has no leader",
         (
             replace(
-                "coordlib.node.leadership:Leadership.election_timeouts", "2 * high", "_mutant_hit(1 << 40)"
+                "coordlib.node.member.leadership:Leadership.election_timeouts",
+                "2 * high",
+                "_mutant_hit(1 << 40)",
             ),
         ),
         tests=_LEADERSHIP,
@@ -27,7 +29,7 @@ MUTANTS = (
         "swarmkit #1658: heartbeats go on while hardly anything is written",
         (
             replace(
-                "coordlib.node.leadership:Leadership.review",
+                "coordlib.node.member.leadership:Leadership.review",
                 "set_fit(is_fit)",
                 "set_fit(is_fit or _mutant_hit())",
             ),
@@ -74,7 +76,7 @@ MUTANTS = (
         "after a crash in a repair, the old members follow a member that has lost their writes",
         (
             replace(
-                "coordlib.node.restore:repair",
+                "coordlib.node.process.restore:repair",
                 "storage.set_identity(identity._replace(cluster_uuid=cluster_uuid))",
                 "_mutant_hit()",
             ),
@@ -85,14 +87,20 @@ MUTANTS = (
     Mutant(
         "events-are-dropped-during-a-backup",
         "the leader misses events that the backup needs, and stops",
-        (replace("coordlib.node.group:Group.tick", "*self._kept_events", "_mutant_hit(first)"),),
+        (replace("coordlib.node.member.group:Group.tick", "*self._kept_events", "_mutant_hit(first)"),),
         tests=_BACKUP,
         unseen="few backups last until a whole file of events is dropped",
     ),
     Mutant(
         "new-command-is-appended-for-old-members",
         "one call during an upgrade stops all members that are not upgraded yet",
-        (replace("coordlib.node.group:RequestService._command", "self.check_known(body)", "_mutant_hit()"),),
+        (
+            replace(
+                "coordlib.node.member.group:RequestService._command",
+                "self.check_known(body)",
+                "_mutant_hit()",
+            ),
+        ),
         tests=_LEADERSHIP,
         unseen="all simulated members have the same version",
     ),

@@ -8,8 +8,8 @@ __all__ = ["MUTANTS"]
 
 _RAWNODE = "coordlib.raft.rawnode:RawNode."
 _LEADER = "coordlib.raft.leader:Leader."
-_SERVICE = "coordlib.node.group:RequestService."
-_CLIENT = "coordlib.node.session:SessionClient."
+_SERVICE = "coordlib.node.member.group:RequestService."
+_CLIENT = "coordlib.node.client.session:SessionClient."
 
 MUTANTS = (
     Mutant(
@@ -105,7 +105,7 @@ MUTANTS = (
                 "// 100 - 2)",
             ),
         ),
-        tests=("tests/raft",),
+        tests=("tests/unit/raft",),
     ),
     Mutant(
         "follower-answers-queries",
@@ -131,7 +131,7 @@ MUTANTS = (
                 "self._promise(_mutant_hit(now))",
             ),
         ),
-        tests=("tests/node/test_session.py",),
+        tests=("tests/unit/node/test_session.py",),
     ),
     Mutant(
         "session-has-no-margin-for-drift",
@@ -160,7 +160,7 @@ MUTANTS = (
         "DDIA ch. 8: a paused process continues as if it still held the lock",
         (
             replace(
-                "coordlib.node.request:SessionView.is_valid",
+                "coordlib.ops.request:SessionView.is_valid",
                 "return self.state in _ALIVE and now_ms < self.valid_until_ms",
                 "return _mutant_hit(self.state in (SessionState.CONNECTED, SessionState.SUSPENDED))",
             ),
@@ -176,7 +176,7 @@ MUTANTS = (
                 "            if now >= view.valid_until_ms and not _mutant_hit():\n",
             ),
             replace(
-                "coordlib.node.request:SessionView.is_valid",
+                "coordlib.ops.request:SessionView.is_valid",
                 "return self.state in _ALIVE and now_ms < self.valid_until_ms",
                 "return self.state in (SessionState.CONNECTED, SessionState.SUSPENDED)",
             ),

@@ -10,7 +10,7 @@ _FOLLOWER = "coordlib.raft.follower:Follower."
 _LEADER = "coordlib.raft.leader:Leader."
 _LOG = "coordlib.raft.log:RaftLog."
 _RAWNODE = "coordlib.raft.rawnode:RawNode."
-_SERVICE = "coordlib.node.group:RequestService."
+_SERVICE = "coordlib.node.member.group:RequestService."
 _TAKEN = "            self._after_write.clear()\n"
 
 MUTANTS = (
@@ -65,7 +65,7 @@ MUTANTS = (
                 "        if message.term == self._verified_term:\n",
             ),
         ),
-        tests=("tests/scenarios",),
+        tests=("tests/simulation/scenarios/scripts",),
         unseen="all other members have the lost entry, so this disk cannot hold another one at that index",
     ),
     Mutant(
@@ -73,12 +73,12 @@ MUTANTS = (
         "Raft §5.3: after a late acknowledgement of its earlier run, a follower never learns the commit index",
         (
             replace(
-                "coordlib.node.raft_log:RaftLog._take_announcement",
+                "coordlib.node.log.raft_log:RaftLog._take_announcement",
                 "raft.report_reachable(name)",
                 "_mutant_hit()",
             ),
         ),
-        tests=("tests/scenarios",),
+        tests=("tests/simulation/scenarios/scripts",),
         unseen="needs a lost probe and a late acknowledgement, and no requests after them",
     ),
     Mutant(
@@ -91,7 +91,7 @@ MUTANTS = (
                 "log.commit_to(_mutant_hit(min(message.commit, log.last_index)))",
             ),
         ),
-        tests=("tests/raft/test_paper.py",),
+        tests=("tests/unit/raft/test_paper.py",),
         unseen="leaders find the last common entry at once, so the entries after a message match as well",
     ),
     Mutant(
@@ -179,7 +179,7 @@ MUTANTS = (
                 "            log.commit_to(entry.index)\n            self._uncommitted_bytes = 0\n",
             ),
             replace(
-                "coordlib.node.raft_log:RaftLog.advance",
+                "coordlib.node.log.raft_log:RaftLog.advance",
                 "            out.persist = ",
                 "            leader = raft._as_leader\n"
                 "            if ready.committed and ready.entries and leader and leader.tracker.is_alone:\n"
@@ -188,7 +188,7 @@ MUTANTS = (
                 "            out.persist = ",
             ),
             replace(
-                "coordlib.node.kernel:MemberKernel.collect",
+                "coordlib.node.member.kernel:MemberKernel.collect",
                 "if log.committed and out.persist is None and group.apply(now):",
                 "if log.committed and group.apply(now):",
             ),
@@ -280,12 +280,14 @@ MUTANTS = (
         "Jepsen restore-file-chunks: the leader counts entries that a restored directory no longer holds",
         (
             replace(
-                "coordlib.node.raft_log:RaftLog._take_announcement",
+                "coordlib.node.log.raft_log:RaftLog._take_announcement",
                 "raft.report_lost(name, announce.last_index)",
                 "_mutant_hit()",
             ),
         ),
-        tests=("tests/raft/test_rawnode.py::test_what_a_follower_has_lost_is_not_counted_and_is_sent_again",),
+        tests=(
+            "tests/unit/raft/test_rawnode.py::test_what_a_follower_has_lost_is_not_counted_and_is_sent_again",
+        ),
         unseen="the simulator restores an old copy only while all other members hold the lost entries",
     ),
 )

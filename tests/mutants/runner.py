@@ -39,7 +39,7 @@ from tests.mutants.worker import Finding
 __all__ = ["document", "load_current", "main"]
 
 ROOT = Path(__file__).resolve().parents[2]
-SCENARIOS = "tests/scenarios"
+SCENARIOS = "tests/simulation/scenarios/scripts"
 RESULTS = Path(__file__).with_name("results.json")
 
 FROM_OUTSIDE = ("global invariant", "history checker")

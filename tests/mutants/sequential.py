@@ -6,8 +6,8 @@ from tests.mutants.patching import Mutant, replace
 
 __all__ = ["MUTANTS"]
 
-_COPIES = "coordlib.node.copies:Copies."
-_COPIED = ("tests/node/test_copies.py",)
+_COPIES = "coordlib.node.client.copies:Copies."
+_COPIED = ("tests/unit/node/test_copies.py",)
 _RARE = "a client must have missed changes when the members it can reach differ"
 _NO_THREADS = "it runs one thread at a time"
 
@@ -41,7 +41,7 @@ MUTANTS = (
         "a process does not see what it has just written",
         (
             replace(
-                "coordlib.api.map_backends:LocalMap._command",
+                "coordlib.api.maps.backends:LocalMap._command",
                 "        yield from reach_gen(self.node, self.name, int(reply[-1]))\n",
                 "        _mutant_hit()\n",
             ),
@@ -52,7 +52,7 @@ MUTANTS = (
         "the leader's answer is taken for the state of this process, which may be far behind",
         (
             replace(
-                "coordlib.node.session:SessionClient.caught_up",
+                "coordlib.node.client.session:SessionClient.caught_up",
                 "while marks and marks[0][0] <= index:",
                 "while marks and (marks[0][0] <= index or _mutant_hit(True)):",
             ),

@@ -7,10 +7,10 @@ from tests.mutants.patching import Mutant, replace
 __all__ = ["MUTANTS"]
 
 _SESSIONS = "coordlib.machine.sessions:Sessions."
-_SERVICE = "coordlib.node.group:RequestService."
-_MEMBER = "coordlib.node.kernel:MemberKernel."
-_ROUTING = "coordlib.node.client:ClientKernel."
-_CLIENT = "coordlib.node.session:SessionClient."
+_SERVICE = "coordlib.node.member.group:RequestService."
+_MEMBER = "coordlib.node.member.kernel:MemberKernel."
+_ROUTING = "coordlib.node.client.kernel:ClientKernel."
+_CLIENT = "coordlib.node.client.session:SessionClient."
 
 MUTANTS = (
     Mutant(
@@ -47,7 +47,7 @@ MUTANTS = (
                 '            session = Session(id, _ID.pack(id), 3000, "", 0)\n            self._insert(session)\n',
             ),
         ),
-        tests=("tests/machine",),
+        tests=("tests/unit/machine",),
     ),
     Mutant(
         "leader-expires-a-session-without-a-log-entry",
@@ -93,7 +93,7 @@ MUTANTS = (
                 "            if session in self._checkpointed and not _mutant_hit():\n",
             ),
         ),
-        tests=("tests/node/test_service.py",),
+        tests=("tests/unit/node/test_service.py",),
     ),
     Mutant(
         "retry-gets-a-new-sequence",
@@ -127,7 +127,7 @@ MUTANTS = (
                 "if request.kind == RequestKind.COMMAND and request.attempts > 1 and not _mutant_hit():",
             ),
         ),
-        tests=("tests/node/test_session.py",),
+        tests=("tests/unit/node/test_session.py",),
     ),
     Mutant(
         "loss-of-a-session-is-reported-as-failure",
@@ -151,7 +151,7 @@ MUTANTS = (
                 "        if not request.is_queued:\n",
             ),
         ),
-        tests=("tests/node/test_session.py",),
+        tests=("tests/unit/node/test_session.py",),
         unseen="the caller only learns that the outcome is unknown, as is allowed after a retry",
     ),
     Mutant(
@@ -164,7 +164,7 @@ MUTANTS = (
                 "            _mutant_hit()\n",
             ),
         ),
-        tests=("tests/machine",),
+        tests=("tests/unit/machine",),
         unseen="the mark of the withdrawal also refuses the request, unless older requests are unanswered",
     ),
     Mutant(
@@ -177,7 +177,7 @@ MUTANTS = (
                 "self._pending_of: dict[int, int] = vars(self).get('_pending_of', _mutant_hit({}))",
             ),
         ),
-        tests=("tests/node/test_second_term.py",),
+        tests=("tests/unit/node/test_second_term.py",),
     ),
     Mutant(
         "expiry-of-an-earlier-term-is-waited-for",
@@ -189,7 +189,7 @@ MUTANTS = (
                 "self._expiring: dict[int, list[_Read]] = vars(self).get('_expiring', _mutant_hit({}))",
             ),
         ),
-        tests=("tests/node/test_second_term.py",),
+        tests=("tests/unit/node/test_second_term.py",),
     ),
     Mutant(
         "retry-joins-a-lost-command-of-an-earlier-term",
@@ -201,13 +201,13 @@ MUTANTS = (
                 "self._by_key: dict[tuple[int, int], _Proposed] = vars(self).get('_by_key', _mutant_hit({}))",
             ),
         ),
-        tests=("tests/node/test_second_term.py",),
+        tests=("tests/unit/node/test_second_term.py",),
     ),
     Mutant(
         "late-answer-ends-the-next-session",
         "ZooKeeper: the expiry of one session is taken for that of its successor",
         (replace(_CLIENT + "_lose", "        self._keep_alives.clear()\n", "        _mutant_hit()\n"),),
-        tests=("tests/node/test_session.py",),
+        tests=("tests/unit/node/test_session.py",),
         unseen="a reply that is late by a whole session comes over a connection that has been made anew",
     ),
     Mutant(
@@ -220,7 +220,7 @@ MUTANTS = (
                 "self._reopen_at = _mutant_hit(_NEVER)",
             ),
         ),
-        tests=("tests/node/test_session.py",),
+        tests=("tests/unit/node/test_session.py",),
         unseen="the simulated cluster has room for all sessions",
     ),
     Mutant(

@@ -6,8 +6,8 @@ from tests.mutants.patching import Mutant, replace
 
 __all__ = ["MUTANTS"]
 
-_SERVICE = "coordlib.node.group:RequestService."
-_TESTS = ("tests/node/test_service.py", "tests/node/test_kernel_start.py")
+_SERVICE = "coordlib.node.member.group:RequestService."
+_TESTS = ("tests/unit/node/test_service.py", "tests/unit/node/test_kernel_start.py")
 
 MUTANTS = (
     Mutant(
@@ -44,14 +44,14 @@ MUTANTS = (
                 "(100 - self.drift_percent) // _mutant_hit(100)",
             ),
         ),
-        tests=("tests/raft/test_rawnode.py",),
+        tests=("tests/unit/raft/test_rawnode.py",),
     ),
     Mutant(
         "entries-after-the-first-batch-are-not-applied",
         "only a follower that is far behind has more than one batch to apply",
         (
             replace(
-                "coordlib.node.group:Group.apply",
+                "coordlib.node.member.group:Group.apply",
                 '        self.counters["applied_rounds"] += 1\n',
                 '        self.counters["applied_rounds"] += 1\n'
                 "        if committed and _mutant_hit():\n            committed.clear()\n",
@@ -76,12 +76,12 @@ MUTANTS = (
         "this library's own bug: the session has too many unread replies, and its lock stays held",
         (
             replace(
-                "coordlib.node.session:SessionClient.receive",
+                "coordlib.node.client.session:SessionClient.receive",
                 "isinstance(error, Overloaded) and request.is_detached",
                 "isinstance(error, Overloaded) and request.is_detached and not _mutant_hit()",
             ),
         ),
-        tests=("tests/node/test_session.py",),
+        tests=("tests/unit/node/test_session.py",),
         unseen="leaders refuse nearly all such requests before they reach the log",
     ),
 )

@@ -6,7 +6,7 @@ from tests.mutants.patching import Mutant, replace
 
 __all__ = ["MUTANTS"]
 
-_LOG = "coordlib.node.raft_log:RaftLog."
+_LOG = "coordlib.node.log.raft_log:RaftLog."
 _RESTORE = "coordlib.machine.machine:_Restore.load"
 
 MUTANTS = (
@@ -20,7 +20,7 @@ MUTANTS = (
                 "_mutant_hit([])",
             ),
         ),
-        tests=("tests/machine",),
+        tests=("tests/unit/machine",),
     ),
     Mutant(
         "snapshot-lacks-the-queue-of-a-lock",
@@ -72,7 +72,7 @@ MUTANTS = (
         "etcd #18055; Raft §7: a snapshot below the commit index must be ignored",
         (
             replace(
-                "coordlib.node.transfer:SnapshotReceiver.receive",
+                "coordlib.node.log.transfer:SnapshotReceiver.receive",
                 "if chunk.meta.index <= self._raft.commit_index:",
                 "if chunk.meta.index <= self._raft.commit_index and not _mutant_hit():",
             ),
@@ -87,7 +87,7 @@ MUTANTS = (
                 "elif meta.index > log.commit_index and log.term_at(meta.index) == meta.term:",
             ),
         ),
-        tests=("tests/raft/test_paper.py",),
+        tests=("tests/unit/raft/test_paper.py",),
     ),
     Mutant(
         "snapshot-removes-the-entries-after-it",
@@ -99,7 +99,7 @@ MUTANTS = (
                 "elif log.term_at(meta.index) == meta.term and not _mutant_hit():",
             ),
         ),
-        tests=("tests/raft/test_paper.py",),
+        tests=("tests/unit/raft/test_paper.py",),
     ),
     Mutant(
         "snapshot-claims-less-than-it-holds",
@@ -122,7 +122,7 @@ MUTANTS = (
                 "self._own(number) if self.views and not _mutant_hit() else leaves[number]",
             ),
         ),
-        tests=("tests/machine",),
+        tests=("tests/unit/machine",),
     ),
     Mutant(
         "key-is-put-into-the-wrong-half-of-a-split-leaf",
@@ -134,7 +134,7 @@ MUTANTS = (
                 "return halves[key >= keys[middle] and not _mutant_hit()]",
             ),
         ),
-        tests=("tests/machine/test_table.py",),
+        tests=("tests/unit/machine/test_table.py",),
         unseen="the maps of the workload have fewer keys than one leaf",
     ),
     Mutant(
@@ -158,7 +158,7 @@ MUTANTS = (
                 "            self.committed and _mutant_hit()\n",
             ),
         ),
-        tests=("tests/node/test_raft_log.py",),
+        tests=("tests/unit/node/test_raft_log.py",),
         unseen="entries wait for a few milliseconds only, and a snapshot must be installed just then",
     ),
     Mutant(
@@ -171,7 +171,7 @@ MUTANTS = (
                 "if known is None and not _mutant_hit():",
             ),
         ),
-        tests=("tests/storage",),
+        tests=("tests/unit/storage",),
     ),
     Mutant(
         "snapshot-shows-the-time-left-as-logged-later",
@@ -183,7 +183,7 @@ MUTANTS = (
                 "                _mutant_hit()\n",
             ),
         ),
-        tests=("tests/machine/test_open_snapshots.py",),
+        tests=("tests/unit/machine/test_open_snapshots.py",),
     ),
     Mutant(
         "snapshot-shows-a-later-acknowledgement",
@@ -195,7 +195,7 @@ MUTANTS = (
                 "            if self.table.views and not _mutant_hit():\n",
             ),
         ),
-        tests=("tests/machine/test_open_snapshots.py",),
+        tests=("tests/unit/machine/test_open_snapshots.py",),
     ),
     Mutant(
         "snapshot-lacks-a-waiter-whose-session-ends-later",
@@ -207,7 +207,7 @@ MUTANTS = (
                 "self._touch(acquisition) if self.context.is_alive(session) else _mutant_hit()",
             ),
         ),
-        tests=("tests/machine/test_open_snapshots.py",),
+        tests=("tests/unit/machine/test_open_snapshots.py",),
     ),
     Mutant(
         "snapshot-shows-the-next-holder-of-a-lock",
@@ -220,13 +220,13 @@ MUTANTS = (
             ),
             replace("coordlib.machine.locks:Locks._pass_on", "self._touch(waiter)", "pass"),
         ),
-        tests=("tests/machine/test_open_snapshots.py",),
+        tests=("tests/unit/machine/test_open_snapshots.py",),
     ),
     Mutant(
         "snapshot-shows-a-waiter-that-joins-later",
         "fuzzy snapshots: a restored member has the waiter twice, or in another order",
         (replace("coordlib.machine.locks:Locks._enter", "self.table.touch(name)", "_mutant_hit()"),),
-        tests=("tests/machine/test_open_snapshots.py",),
+        tests=("tests/unit/machine/test_open_snapshots.py",),
     ),
     Mutant(
         "snapshot-lacks-a-waiter-that-gives-up-later",
@@ -238,18 +238,18 @@ MUTANTS = (
                 "self._touch(acquisition) if acquisition.token else _mutant_hit()",
             ),
         ),
-        tests=("tests/machine/test_open_snapshots.py",),
+        tests=("tests/unit/machine/test_open_snapshots.py",),
     ),
     Mutant(
         "late-answer-ends-the-transfer-of-another-snapshot",
         "the leader believes that a follower has a snapshot that was never sent",
         (
             replace(
-                "coordlib.node.transfer:SnapshotSenders.acknowledged",
+                "coordlib.node.log.transfer:SnapshotSenders.acknowledged",
                 " or ack.index != transfer.meta.index",
                 " or (ack.index != transfer.meta.index and not _mutant_hit())",
             ),
         ),
-        tests=("tests/node/test_transfer.py",),
+        tests=("tests/unit/node/test_transfer.py",),
     ),
 )

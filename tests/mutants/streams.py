@@ -8,9 +8,9 @@ __all__ = ["MUTANTS"]
 
 _STREAMS = "coordlib.machine.streams:Streams."
 _FILES = "coordlib.storage.events:EventFiles."
-_WORKER = "coordlib.api.consumers:Worker."
-_CONSUMERS = ("tests/api/test_consumers.py",)
-_ON_DISK = ("tests/storage/test_events.py", "tests/storage/test_contract.py")
+_WORKER = "coordlib.api.consumers.consumer_groups:Worker."
+_CONSUMERS = ("tests/contract/test_consumers.py",)
+_ON_DISK = ("tests/unit/storage/test_events.py", "tests/unit/storage/test_contract.py")
 
 MUTANTS = (
     Mutant(
@@ -30,24 +30,24 @@ MUTANTS = (
         "a follower that was away counts for the quorum, but has a hole in its history",
         (
             replace(
-                "coordlib.node.transfer:SnapshotReceiver._progress",
+                "coordlib.node.log.transfer:SnapshotReceiver._progress",
                 "if self._first_lacking:",
                 "if self._first_lacking and not _mutant_hit():",
             ),
         ),
-        tests=("tests/node/test_events.py",),
+        tests=("tests/unit/node/test_events.py",),
     ),
     Mutant(
         "old-events-are-dropped-before-a-snapshot-says-so",
         "after a restart the state still has events whose files were removed",
         (
             replace(
-                "coordlib.node.group:Group.tick",
+                "coordlib.node.member.group:Group.tick",
                 "if log.snapshot_index == index:",
                 "if log.snapshot_index == index or _mutant_hit():",
             ),
         ),
-        tests=("tests/node/test_events.py",),
+        tests=("tests/unit/node/test_events.py",),
     ),
     Mutant(
         "expected-version-is-not-checked",
@@ -59,7 +59,7 @@ MUTANTS = (
                 "_mutant_hit()",
             ),
         ),
-        tests=("tests/machine/test_streams.py",),
+        tests=("tests/unit/machine/test_streams.py",),
     ),
     Mutant(
         "subscription-skips-an-event",
@@ -71,7 +71,7 @@ MUTANTS = (
                 "after = position + len(events) - 1 + _mutant_hit(len(events) % 3 == 2)",
             ),
         ),
-        tests=("tests/machine/test_streams.py",),
+        tests=("tests/unit/machine/test_streams.py",),
     ),
     Mutant(
         "repeated-append-adds-the-events-again",
@@ -83,7 +83,7 @@ MUTANTS = (
                 "if last_id == events[-1][0] and not _mutant_hit() and",
             ),
         ),
-        tests=("tests/machine/test_streams.py",),
+        tests=("tests/unit/machine/test_streams.py",),
         unseen="the workload repeats appends only with an expected version, which refuses the second one",
     ),
     Mutant(
@@ -109,7 +109,7 @@ MUTANTS = (
                 "_END.pack(version + _mutant_hit(version == 7), id)",
             ),
         ),
-        tests=("tests/machine/test_streams.py",),
+        tests=("tests/unit/machine/test_streams.py",),
     ),
     Mutant(
         "positions-have-a-gap",
@@ -121,7 +121,7 @@ MUTANTS = (
                 "self.next += _mutant_hit(not _fits(version, expected))\n        _check_version(version, expected)",
             ),
         ),
-        tests=("tests/machine/test_streams.py",),
+        tests=("tests/unit/machine/test_streams.py",),
     ),
     Mutant(
         "late-worker-acknowledges",

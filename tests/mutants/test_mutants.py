@@ -11,7 +11,6 @@ from coordlib.testing.simulation import (
     configurations,
     contents,
     decisions,
-    etcd_invariants,
     invariants,
     lifetimes,
     model,
@@ -19,6 +18,7 @@ from coordlib.testing.simulation import (
 from tests.mutants import patching, runner
 from tests.mutants.patching import HIT, Mutant, PatchError, can_plant, prepare, replace
 from tests.mutants.table import AREAS, INVARIANTS, MUTANTS
+from tests.simulation.campaign import etcd_invariants
 
 ALL = [mutant for mutants in AREAS.values() for mutant in mutants]
 QUICK = ("acknowledges-before-it-is-durable", "next-holder-gets-the-same-token")

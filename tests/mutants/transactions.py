@@ -12,11 +12,11 @@ _RECOVERY = "coordlib.txn.recovery:"
 _COMMIT = "coordlib.txn.commit:"
 _JOURNAL = "coordlib.txn.journal:"
 _TESTS = (
-    "tests/txn/test_service_branches.py",
-    "tests/txn/test_recovery.py",
-    "tests/txn/test_commit.py",
-    "tests/txn/test_journal.py",
-    "tests/machine/test_transactions.py",
+    "tests/unit/txn/test_service_branches.py",
+    "tests/unit/txn/test_recovery.py",
+    "tests/unit/txn/test_commit.py",
+    "tests/unit/txn/test_journal.py",
+    "tests/unit/machine/test_transactions.py",
 )
 
 MUTANTS = (
@@ -392,24 +392,24 @@ MUTANTS = (
         "write skew (Berenson et al. 1995): snapshot isolation instead of serializable",
         (
             replace(
-                "coordlib.api.overlay:Overlay.change",
+                "coordlib.api.core.write_buffer:Overlay.change",
                 "is_written=not self._is_serializable)\n",
                 "is_written=not self._is_serializable or _mutant_hit())\n",
             ),
         ),
-        tests=("tests/api/test_transactions.py",),
+        tests=("tests/contract/test_transactions.py",),
     ),
     Mutant(
         "reads-of-one-transaction-mix-revisions",
         "read skew (Berenson et al. 1995): a transaction sees one key before and one after another commit",
         (
             replace(
-                "coordlib.api.overlay:Overlay._fetch_gen",
+                "coordlib.api.core.write_buffer:Overlay._fetch_gen",
                 "        elif mod > self._pin:\n",
                 "        elif mod > self._pin and not _mutant_hit():\n",
             ),
         ),
-        tests=("tests/api/test_transactions.py",),
+        tests=("tests/contract/test_transactions.py",),
     ),
     Mutant(
         "finished-transaction-forgets-which-writes-it-made",
@@ -421,7 +421,7 @@ MUTANTS = (
                 "outcome._replace(pending=left, branch=_mutant_hit(0))",
             ),
         ),
-        tests=("tests/machine/test_transactions.py",),
+        tests=("tests/unit/machine/test_transactions.py",),
         unseen="no simulated transaction with participants has alternative writes",
     ),
     Mutant(
@@ -434,7 +434,7 @@ MUTANTS = (
                 "self.horizon_ms = _mutant_hit(mint_ms + 1)",
             ),
         ),
-        tests=("tests/machine/test_transactions_model.py",),
+        tests=("tests/unit/machine/test_transactions_model.py",),
     ),
     Mutant(
         "forgotten-branch-begins-again",
@@ -446,7 +446,7 @@ MUTANTS = (
                 "_mutant_hit(gtid)",
             ),
         ),
-        tests=("tests/txn/test_service_branches.py",),
+        tests=("tests/unit/txn/test_service_branches.py",),
         unseen="a service remembers 100,000 ended branches",
     ),
     Mutant(
@@ -459,19 +459,19 @@ MUTANTS = (
                 "                is_committed = _mutant_hit(True)\n",
             ),
         ),
-        tests=("tests/txn/test_service_branches.py",),
+        tests=("tests/unit/txn/test_service_branches.py",),
     ),
     Mutant(
         "recovery-takes-a-transaction-from-its-own-process",
         "two threads of one process finish the same branch",
         (
             replace(
-                "coordlib.api.coordinator:Coordinator.ended",
+                "coordlib.api.transactions.coordinator:Coordinator.ended",
                 "            if left > 0:\n",
                 "            if left > _mutant_hit(1):\n",
             ),
         ),
-        tests=("tests/api/test_coordinator.py",),
+        tests=("tests/contract/test_coordinator.py",),
         unseen="simulated processes have no background threads for transactions",
     ),
     Mutant(
@@ -479,19 +479,25 @@ MUTANTS = (
         "finished branches stay pending until the log refuses every new transaction",
         (
             replace(
-                "coordlib.api.coordinator:Coordinator._forget_gen",
+                "coordlib.api.transactions.coordinator:Coordinator._forget_gen",
                 "                is_more = False\n",
                 "                return _mutant_hit(None)\n",
             ),
         ),
-        tests=("tests/api/test_coordinator.py",),
+        tests=("tests/contract/test_coordinator.py",),
         unseen="simulated processes have no background threads for transactions",
     ),
     Mutant(
         "guard-outlives-its-savepoint",
         "a transaction aborts because of a lock that only undone changes needed",
-        (replace("coordlib.api.overlay:Overlay.save", "dict(self._guards)", "_mutant_hit(self._guards)"),),
-        tests=("tests/api/test_transaction_misuse.py",),
+        (
+            replace(
+                "coordlib.api.core.write_buffer:Overlay.save",
+                "dict(self._guards)",
+                "_mutant_hit(self._guards)",
+            ),
+        ),
+        tests=("tests/contract/test_transaction_misuse.py",),
         unseen="the simulated transactions use no savepoints",
     ),
 )

@@ -6,7 +6,11 @@ from tests.mutants.patching import Mutant, replace
 
 __all__ = ["MUTANTS"]
 
-_TESTS = ("tests/machine/test_history.py", "tests/node/test_local.py", "tests/api/test_watches.py")
+_TESTS = (
+    "tests/unit/machine/test_history.py",
+    "tests/unit/node/test_local.py",
+    "tests/contract/test_watches.py",
+)
 
 MUTANTS = (
     Mutant(
@@ -26,7 +30,7 @@ MUTANTS = (
         "etcd #15271: a late answer of the last member is taken for that of the next query",
         (
             replace(
-                "coordlib.node.local:LocalClient.submit",
+                "coordlib.node.client.local_queries:LocalClient.submit",
                 "            self._number += 1\n",
                 "            self._number = 1 + (self._number if self._asked else _mutant_hit(0))\n",
             ),
@@ -38,7 +42,7 @@ MUTANTS = (
         "etcd #17247, #20221: a client that moves to a member that is behind sees old changes again",
         (
             replace(
-                "coordlib.api.following:Feed.fill_gen",
+                "coordlib.api.core.feed:Feed.fill_gen",
                 "up_to, found = max(since, up_to), deque(rows)",
                 "up_to, found = _mutant_hit(up_to), deque(rows)",
             ),

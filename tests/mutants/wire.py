@@ -6,7 +6,7 @@ from tests.mutants.patching import Mutant, replace
 
 __all__ = ["MUTANTS"]
 
-_LINKS = "coordlib.node.links:Links."
+_LINKS = "coordlib.node.common.links:Links."
 _SEALED = "such frames change no decision of Raft or of sessions; only the encryption refuses them"
 
 MUTANTS = (
@@ -27,41 +27,41 @@ MUTANTS = (
         "RethinkDB #5289, RedisRaft #2: a member that has lost its votes and entries votes again",
         (
             replace(
-                "coordlib.node.peers:Peers.judge",
+                "coordlib.node.log.peers:Peers.judge",
                 "        elif known != announce.disk_id:\n",
                 "        elif known != announce.disk_id and not _mutant_hit():\n",
             ),
             replace(
-                "coordlib.node.peers:Peers.check_own_disk",
+                "coordlib.node.log.peers:Peers.check_own_disk",
                 "        if known and known != disk_id:\n",
                 "        if known and known != disk_id and not _mutant_hit():\n",
             ),
         ),
-        tests=("tests/node/test_formation.py",),
+        tests=("tests/unit/node/test_formation.py",),
     ),
     Mutant(
         "member-backs-two-candidates",
         "Consul and RabbitMQ (split cluster formation): two nodes form two clusters with the same third member",
         (
             replace(
-                "coordlib.node.formation:Formation._may_back",
+                "coordlib.node.log.formation:Formation._may_back",
                 "        return not backed or (",
                 "        return not backed or (backed != candidate and _mutant_hit()) or (",
             ),
         ),
-        tests=("tests/node/test_forming.py",),
+        tests=("tests/unit/node/test_forming.py",),
     ),
     Mutant(
         "cluster-forms-without-a-quorum-of-backers",
         "Consul (bootstrap-expect), RabbitMQ: two nodes that each reach a quorum form two clusters",
         (
             replace(
-                "coordlib.node.formation:Formation.try_to_form",
+                "coordlib.node.log.formation:Formation.try_to_form",
                 "        if len(backers) + 1 < quorum or ",
                 "        if len(backers) + 1 < quorum and not _mutant_hit() or ",
             ),
         ),
-        tests=("tests/node/test_forming.py",),
+        tests=("tests/unit/node/test_forming.py",),
     ),
     Mutant(
         "messages-of-an-earlier-run-are-accepted",
@@ -73,7 +73,7 @@ MUTANTS = (
                 "elif newest != peer.incarnation and not _mutant_hit():",
             ),
         ),
-        tests=("tests/node/test_links.py",),
+        tests=("tests/unit/node/test_links.py",),
         unseen="members send only what is on their disk, so those messages are still true after a restart",
     ),
     Mutant(
@@ -81,12 +81,12 @@ MUTANTS = (
         "a member of another cluster, or with another member's disk, takes part in elections",
         (
             replace(
-                "coordlib.node.raft_log:RaftLog.receive",
+                "coordlib.node.log.raft_log:RaftLog.receive",
                 "elif not peer.is_trusted:",
                 "elif not peer.is_trusted and not _mutant_hit():",
             ),
         ),
-        tests=("tests/node/test_formation.py",),
+        tests=("tests/unit/node/test_formation.py",),
         unseen="in the simulation a refused member stops by itself",
     ),
     Mutant(
@@ -99,7 +99,7 @@ MUTANTS = (
                 "if ahead <= 0 and (ahead <= -self.WINDOW or self.window >> -ahead & 1) and not _mutant_hit():",
             ),
         ),
-        tests=("tests/wire/test_cose.py", "tests/wire/test_channel.py"),
+        tests=("tests/unit/wire/test_cose.py", "tests/unit/wire/test_channel.py"),
         unseen=_SEALED,
     ),
     Mutant(
@@ -112,7 +112,7 @@ MUTANTS = (
                 'if to not in ("", ours.node) and not _mutant_hit():',
             ),
         ),
-        tests=("tests/wire/test_channel.py",),
+        tests=("tests/unit/wire/test_channel.py",),
         unseen=_SEALED,
     ),
     Mutant(
@@ -125,7 +125,7 @@ MUTANTS = (
                 "if cluster != ours.cluster and not _mutant_hit():",
             ),
         ),
-        tests=("tests/wire/test_channel.py",),
+        tests=("tests/unit/wire/test_channel.py",),
         unseen=_SEALED,
     ),
     Mutant(
@@ -143,7 +143,7 @@ MUTANTS = (
                 "",
             ),
         ),
-        tests=("tests/wire/test_channel.py",),
+        tests=("tests/unit/wire/test_channel.py",),
         unseen=_SEALED,
     ),
 )

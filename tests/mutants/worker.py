@@ -1,7 +1,7 @@
 """Run one defect in a process of its own: seeds or tests, until one fails.
 
     python -m tests.mutants.worker '{"mutant": NAME, "first": 0, "count": 40, "is_checking": false}'
-    python -m tests.mutants.worker '{"mutant": NAME, "tests": ["tests/scenarios"]}'
+    python -m tests.mutants.worker '{"mutant": NAME, "tests": ["tests/simulation/scenarios/scripts"]}'
 
 An empty name applies no defect. The last line of the output is a `Finding` as JSON.
 """
@@ -51,7 +51,7 @@ class Finding:
 
 def _simulate(finding: Finding, seeds: range, seconds_max: float) -> None:
     from coordlib.testing.simulation.invariants import Violation
-    from coordlib.testing.simulation.run import simulate
+    from tests.simulation.campaign.run import simulate
 
     def expired(*_: object) -> None:
         raise Hang
@@ -94,7 +94,7 @@ class _FirstFailure:
         if report.when == "call":
             self.finding.runs += 1
         if report.failed and not self.finding.check:
-            is_scenario = report.nodeid.startswith("tests/scenarios")
+            is_scenario = report.nodeid.startswith("tests/simulation/scenarios/scripts")
             self.finding.check = "scenario" if is_scenario else "unit test"
             self.finding.message = report.nodeid
 
@@ -117,7 +117,7 @@ def main(arguments: dict[str, Any]) -> Finding:
     logging.getLogger("coordlib").propagate = bool(arguments.get("tests"))
     tests = arguments.get("tests")
     if not tests:
-        import coordlib.testing.simulation.run  # noqa: F401  # import all modules before they are changed
+        import tests.simulation.campaign.run  # import all modules before they are changed
 
         if not arguments["is_checking"]:
             switch_off_invariants()

@@ -18,13 +18,13 @@ import pytest
 
 from coordlib.testing.checkers import check
 from coordlib.testing.history import load
-from coordlib.testing.simulation import campaign
-from coordlib.testing.simulation.campaign import MARKS_FROM_SEEDS, Outcome, main
 from coordlib.testing.simulation.fault_kinds import ETCD_KINDS, FAULT_KINDS
 from coordlib.testing.simulation.invariants import Violation
-from coordlib.testing.simulation.plan import Plan, draw_plan
-from coordlib.testing.simulation.run import MARKS, Report, simulate
-from coordlib.testing.simulation.workload import PromiseBroken, Workload
+from tests.simulation.campaign import campaign
+from tests.simulation.campaign.campaign import MARKS_FROM_SEEDS, Outcome, main
+from tests.simulation.campaign.plan import Plan, draw_plan
+from tests.simulation.campaign.run import MARKS, Report, simulate
+from tests.simulation.campaign.workload import PromiseBroken, Workload
 
 SEED = next(seed for seed in range(100) if draw_plan(seed).members == 3)
 
@@ -75,7 +75,7 @@ def stage(monkeypatch: pytest.MonkeyPatch, outcome: Callable[[int, str | None], 
 
 def command_of(shown: str) -> list[str]:
     """Return the arguments of the last printed command."""
-    line = [line for line in shown.splitlines() if "python -m coordlib.testing.simulation" in line][-1]
+    line = [line for line in shown.splitlines() if "python -m tests.simulation.campaign" in line][-1]
     return shlex.split(line)[3:]
 
 
@@ -161,7 +161,7 @@ def test_only_the_first_failures_are_reduced(
     assert main(["--seeds", "10"]) == 1
     shown = capsys.readouterr().out
     assert shown.count("reduced in ") == campaign.SHRUNK_MAX == 3
-    assert shown.count("python -m coordlib.testing.simulation --seed ") == 10
+    assert shown.count("python -m tests.simulation.campaign --seed ") == 10
     assert "10 seeds failed: [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]" in shown
 
 
@@ -294,7 +294,7 @@ def test_a_seed_that_hangs_is_reported_and_not_reduced(
 TRACE = """
 from dataclasses import replace
 from tests.simulation.test_campaign import SEED, shortened
-from coordlib.testing.simulation.run import simulate
+from tests.simulation.campaign.run import simulate
 for seed in (SEED, SEED + 1):
     print(simulate(seed, shortened(seed)))
 """

@@ -6,7 +6,7 @@ import errno
 
 import pytest
 
-from coordlib.api.maps import _MapBase
+from coordlib.api.maps.map import _MapBase
 from coordlib.errors import CoordError, StartError, StorageCorrupt, StorageFailed, StorageFull
 from coordlib.testing.disk import CrashNow, SimulatedFileSystem
 from coordlib.testing.simulation.processes import MemberProcess

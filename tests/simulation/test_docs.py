@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from coordlib.testing.simulation.campaign import MARKS_FROM_SEEDS, main
 from coordlib.testing.simulation.fault_kinds import FAULT_KINDS
-from coordlib.testing.simulation.minority import PHASE_MS, PROGRESS_MS
-from coordlib.testing.simulation.report import FAULTS_MIN, LEADER_CHANGES_MIN, OPERATIONS_MIN
-from coordlib.testing.simulation.run import QUIET_MS_MAX, RECOVERY_MS_MAX
+from tests.simulation.campaign.campaign import MARKS_FROM_SEEDS, main
+from tests.simulation.campaign.minority import PHASE_MS, PROGRESS_MS
+from tests.simulation.campaign.report import FAULTS_MIN, LEADER_CHANGES_MIN, OPERATIONS_MIN
+from tests.simulation.campaign.run import QUIET_MS_MAX, RECOVERY_MS_MAX
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/simulation.md").read_text(encoding="utf-8")
@@ -90,7 +90,7 @@ def test_every_link_to_a_file_works() -> None:
 
 
 def test_every_file_that_a_page_names_exists() -> None:
-    """For example tests/node/test_links.py, docs/recovery.md or coordlib/testing."""
+    """For example tests/unit/node/test_links.py, docs/recovery.md or coordlib/testing."""
     for name, text in PAGES.items():
         for path in re.findall(r"(?<![\w/.])(?:tests|docs|coordlib|benchmarks|examples)/[\w./-]*\w", text):
             found = ROOT / path

@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from coordlib.api.maps import _MapBase
+from coordlib.api.maps.map import _MapBase
 from coordlib.testing.simulation.choices import Stream
 from coordlib.testing.simulation.fault_kinds import FAULT_KINDS, LEADER_KINDS, Fault, draw_faults
 from coordlib.testing.simulation.faults import FaultInjector

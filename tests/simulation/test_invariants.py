@@ -21,8 +21,8 @@ from coordlib.machine.maps import Maps
 from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.node.effects import LogEvent
-from coordlib.node.request import SessionState
+from coordlib.node.common.effects import LogEvent
+from coordlib.ops.request import SessionState
 from coordlib.raft import RaftConfig
 from coordlib.raft.messages import (
     AppendEntries,

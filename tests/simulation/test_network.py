@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from coordlib.api.maps import _MapBase
+from coordlib.api.maps.map import _MapBase
 from coordlib.testing.simulation.network import Wire
 from coordlib.testing.simulation.surroundings import NetworkProfile, quantiles
 from coordlib.testing.simulation.world import World

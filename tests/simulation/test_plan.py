@@ -13,12 +13,12 @@ from hypothesis import strategies as st
 
 from coordlib.config import Tuning
 from coordlib.raft import RaftConfig
-from coordlib.testing.simulation import campaign
 from coordlib.testing.simulation.choices import Choices, Stream
 from coordlib.testing.simulation.fault_kinds import ETCD_KINDS, FAULT_KINDS
-from coordlib.testing.simulation.plan import SAFETY_MS, Reduction, draw_plan, loaded_plan
 from coordlib.testing.simulation.surroundings import ClockProfile, DiskProfile, NetworkProfile
-from coordlib.testing.simulation.workload import SERVICES
+from tests.simulation.campaign import campaign
+from tests.simulation.campaign.plan import SAFETY_MS, Reduction, draw_plan, loaded_plan
+from tests.simulation.campaign.workload import SERVICES
 
 PLANS = [draw_plan(seed) for seed in range(300)]
 SERVICE_NAMES = [service.name for service in SERVICES]
@@ -40,7 +40,7 @@ def test_a_stream_depends_only_on_its_seed_and_its_name() -> None:
 
 def test_a_seed_gives_the_same_plan_in_every_process() -> None:
     """PYTHONHASHSEED does not change the plan."""
-    program = "from coordlib.testing.simulation.plan import draw_plan; print(draw_plan(5))"
+    program = "from tests.simulation.campaign.plan import draw_plan; print(draw_plan(5))"
     shown = [
         subprocess.run(
             [sys.executable, "-c", program],

@@ -14,7 +14,7 @@ TWICE = 10
 @pytest.mark.timeout(600)
 def test_the_first_seeds_keep_every_promise_and_are_reproducible() -> None:
     """Clusters with all faults. Some seeds run again with another PYTHONHASHSEED, and must give the same trace."""
-    command = [sys.executable, "-m", "coordlib.testing.simulation"]
+    command = [sys.executable, "-m", "tests.simulation.campaign"]
     run = subprocess.run(
         [*command, "--seeds", str(SEEDS), "--twice", str(TWICE)], capture_output=True, text=True, check=False
     )

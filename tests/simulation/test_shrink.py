@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordlib.testing.simulation.fault_kinds import Fault
-from coordlib.testing.simulation.plan import Plan, draw_plan
-from coordlib.testing.simulation.shrink import shrink
 from coordlib.testing.simulation.surroundings import ClockProfile, DiskProfile, NetworkProfile
+from tests.simulation.campaign.plan import Plan, draw_plan
+from tests.simulation.campaign.shrink import shrink
 
 CHECK = "commit quorum"
 BASE = next(plan for plan in map(draw_plan, range(100)) if plan.clients == 3 and plan.members == 5)

@@ -13,31 +13,31 @@ from uuid import UUID
 
 import pytest
 
-from coordlib.api.counters import _CounterBase
-from coordlib.api.following import Feed
-from coordlib.api.grants import Grant
+from coordlib.api.core.feed import Feed
 from coordlib.api.ids import _IdsBase
-from coordlib.api.locks import LockInfo, _LockBase
-from coordlib.api.maps import _MapBase
-from coordlib.api.streams import ANY, Appended, _Reading, _StreamBase
+from coordlib.api.locks.grants import Grant
+from coordlib.api.locks.lock import LockInfo, _LockBase
+from coordlib.api.maps.counters import _CounterBase
+from coordlib.api.maps.map import _MapBase
+from coordlib.api.streams.stream import ANY, Appended, _Reading, _StreamBase
 from coordlib.config import Timing
 from coordlib.errors import CommitTimeout, CoordError, LockLost, NoQuorum, VersionConflict
 from coordlib.ids.layout import Layout
 from coordlib.ids.minter import Minter, NeedsWindow
 from coordlib.machine.ids import IdWindows
 from coordlib.machine.ids import _Generator as IdGenerator
-from coordlib.node.group import LogClock
-from coordlib.node.request import FOREVER_MS, OpGen, Request
+from coordlib.node.member.group import LogClock
+from coordlib.ops.request import FOREVER_MS, OpGen, Request
 from coordlib.testing.history import HistoryWriter
 from coordlib.testing.simulation.choices import Choices
 from coordlib.testing.simulation.invariants import Invariants
 from coordlib.testing.simulation.marks import Marks as SimulationMarks
 from coordlib.testing.simulation.processes import Process
-from coordlib.testing.simulation.workload import SERVICES, Load, PromiseBroken, Workload, draw_load
-from coordlib.testing.simulation.workload.ids import Ids
-from coordlib.testing.simulation.workload.keys import CONCURRENT_MAX, OPERATIONS_MAX
 from coordlib.testing.simulation.world import ClockProfile, World
 from coordlib.wire.messages import RequestKind
+from tests.simulation.campaign.workload import SERVICES, Load, PromiseBroken, Workload, draw_load
+from tests.simulation.campaign.workload.ids import Ids
+from tests.simulation.campaign.workload.keys import CONCURRENT_MAX, OPERATIONS_MAX
 
 TIMING = Timing(session_ttl_ms=3000, request_timeout_ms=3000)
 LOAD = Load(
@@ -301,7 +301,7 @@ def skipping_releases() -> Iterator[None]:
     """Only a late write shows that a release was skipped, so each holder makes one."""
     with (
         patched(_LockBase, "_release_gen", without_release),
-        patch("coordlib.testing.simulation.workload.locks.LATE_SHARE", 1),
+        patch("tests.simulation.campaign.workload.locks.LATE_SHARE", 1),
     ):
         yield
 

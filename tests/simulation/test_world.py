@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coordlib.api.maps import _MapBase
+from coordlib.api.maps.map import _MapBase
 from coordlib.errors import StorageFailed
 from coordlib.testing.simulation.model import Violation
 from coordlib.testing.simulation.network import AT_ONCE_MAX

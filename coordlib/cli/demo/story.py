@@ -18,7 +18,7 @@ from pathlib import Path
 from types import FrameType, TracebackType
 from typing import Any, Final, TextIO
 
-from coordlib.api.cluster import Cluster
+from coordlib.api.cluster.cluster import Cluster
 from coordlib.cli.demo import records
 from coordlib.cli.demo.deposits import make_deposits
 from coordlib.cli.demo.placing import SERVICES, Orders

@@ -16,12 +16,12 @@ from typing import Any, Final
 
 from coordlib.config import EtcdAddress, MemberSettings
 from coordlib.errors import ConfigError, StartError
-from coordlib.node.effects import LogEvent
+from coordlib.node.common.effects import LogEvent
 from coordlib.node.etcd.client import EtcdClient
 from coordlib.node.etcd.kernel import EtcdKernel
 from coordlib.node.etcd.requests import EtcdReply
-from coordlib.node.kernel import MemberKernel
-from coordlib.node.member_driver import ServerDriver
+from coordlib.node.member.driver import ServerDriver
+from coordlib.node.member.kernel import MemberKernel
 from coordlib.transport.base import Transport
 
 __all__ = ["EtcdDriver", "own_host"]

@@ -17,9 +17,9 @@ from typing import Final
 
 from coordlib import cbor
 from coordlib.eventual.log import Place
+from coordlib.node.common.gossip import REPLY_SIZE_BYTES, Gossip
 from coordlib.node.etcd.layout import Archive, EtcdGen
 from coordlib.node.etcd.requests import Equals
-from coordlib.node.gossip import REPLY_SIZE_BYTES, Gossip
 from coordlib.wire.schema import INT_MAX
 
 __all__ = ["StoredMaps", "rows_of"]

@@ -18,8 +18,8 @@ from coordlib.machine.versions import needed_features
 from coordlib.node.etcd.keyring import Keyring
 from coordlib.node.etcd.log import EtcdLog
 from coordlib.node.etcd.peers import EtcdPeers
-from coordlib.node.group import AppliedListener
-from coordlib.node.kernel import MemberKernel
+from coordlib.node.member.group import AppliedListener
+from coordlib.node.member.kernel import MemberKernel
 from coordlib.storage.base import FORMAT_VERSION, DiskIdentity, RecoveredGroup
 from coordlib.storage.memory import MemoryEvents
 from coordlib.wire.keys import ClusterKeys

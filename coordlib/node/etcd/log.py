@@ -24,7 +24,8 @@ from coordlib import cbor
 from coordlib.config import MemberSettings
 from coordlib.errors import NotLeader, Overloaded, StartError, StorageCorrupt
 from coordlib.machine.snapshots import SnapshotSink, SnapshotSource
-from coordlib.node.effects import Effects
+from coordlib.node.common.effects import Effects
+from coordlib.node.common.gossip import SAVE_MS, Gossip
 from coordlib.node.etcd.eventual import StoredMaps
 from coordlib.node.etcd.jobs import NEVER, Job
 from coordlib.node.etcd.keyring import Keyring, damaged
@@ -63,7 +64,6 @@ from coordlib.node.etcd.requests import (
     Txn,
     Watch,
 )
-from coordlib.node.gossip import SAVE_MS, Gossip
 from coordlib.raft.messages import Entry, EntryKind
 
 __all__ = ["EtcdLog"]

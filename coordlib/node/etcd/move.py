@@ -1,7 +1,7 @@
 """
 Take a stopped cluster from the members' disks to etcd, or back; or put a backup into etcd. Offline.
 
-The result is a new cluster, as after a restore: see `node.restore` for why no token and no id repeats.
+The result is a new cluster, as after a restore: see `node.process.restore` for why no token and no id repeats.
 
 Invariant: the source can no longer run before the target can. So after a crash at most one of them runs, and the same command
 finishes the move.
@@ -25,7 +25,7 @@ from coordlib.errors import UsageError
 from coordlib.machine import Machine
 from coordlib.machine.members import Members
 from coordlib.machine.streams import Streams
-from coordlib.node.backup import Piece
+from coordlib.node.common.lineage import successor_of
 from coordlib.node.etcd.client import EtcdClient
 from coordlib.node.etcd.eventual import rows_of
 from coordlib.node.etcd.keyring import Keyring, damaged
@@ -47,8 +47,8 @@ from coordlib.node.etcd.layout import (
 )
 from coordlib.node.etcd.records import Records
 from coordlib.node.etcd.requests import Delete, Equals, Get, Put, Txn
-from coordlib.node.lineage import successor_of
-from coordlib.node.restore import check_clock, load_backup, needs_repair, restore, skip_ahead
+from coordlib.node.member.backup import Piece
+from coordlib.node.process.restore import check_clock, load_backup, needs_repair, restore, skip_ahead
 from coordlib.storage.base import Recovered
 from coordlib.storage.eventual import EventualFile, SavedState
 from coordlib.storage.files import PosixFileSystem

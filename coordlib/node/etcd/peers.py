@@ -12,10 +12,10 @@ from typing import Any
 
 from coordlib import cbor
 from coordlib.machine.members import Seat
-from coordlib.node.effects import Effects
+from coordlib.node.common.effects import Effects
 from coordlib.node.etcd.keyring import Keyring
 from coordlib.node.etcd.layout import MEMBERS, Member
-from coordlib.node.peers import Peers
+from coordlib.node.log.peers import Peers
 from coordlib.wire.messages import Announce
 
 __all__ = ["EtcdPeers"]

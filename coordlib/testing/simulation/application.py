@@ -17,15 +17,15 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Any, Final, Self
 
-from coordlib.api.async_cluster import AsyncCluster
-from coordlib.api.cluster import Cluster
-from coordlib.api.cluster_node import ClusterNode
+from coordlib.api.cluster.async_cluster import AsyncCluster
+from coordlib.api.cluster.cluster import Cluster
+from coordlib.api.cluster.runtime import ClusterNode
 from coordlib.config import Timing
 from coordlib.errors import ClusterClosed, ConfigError, CoordError, UsageError
 from coordlib.machine.maps import Maps
-from coordlib.node.calls import CallHandler
-from coordlib.node.effects import InboundCall
-from coordlib.node.request import Request, SessionListener, SessionView, wake_all
+from coordlib.node.common.calls import CallHandler
+from coordlib.node.common.effects import InboundCall
+from coordlib.ops.request import Request, SessionListener, SessionView, wake_all
 from coordlib.testing.simulation.choices import Choices
 from coordlib.testing.simulation.fault_kinds import FAULT_KINDS, draw_faults
 from coordlib.testing.simulation.faults import FaultInjector
@@ -147,7 +147,7 @@ class SimulatedDriver:
     def resumed(self) -> None:
         self._scheduler.unpark(self)
 
-    # -- for its handle; see `coordlib.api.base.NodeDriver`
+    # -- for its handle; see `coordlib.api.core.base.NodeDriver`
 
     def begin(self) -> None:
         pass  # its process runs already

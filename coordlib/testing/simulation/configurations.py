@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 
-from coordlib.node.reconfiguration import ConfigurationEntry
+from coordlib.node.member.reconfiguration import ConfigurationEntry
 from coordlib.raft.messages import Configuration, Entry
 from coordlib.testing.simulation.marks import Marks
 from coordlib.testing.simulation.model import Violation

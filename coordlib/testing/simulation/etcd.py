@@ -12,7 +12,6 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from coordlib.config import MemberSettings
-from coordlib.node.disk import DiskAgent
 from coordlib.node.etcd.kernel import EtcdKernel
 from coordlib.node.etcd.layout import EtcdGen
 from coordlib.node.etcd.requests import (
@@ -31,6 +30,7 @@ from coordlib.node.etcd.requests import (
     TxnReply,
     Watch,
 )
+from coordlib.node.member.disk import DiskAgent
 from coordlib.storage.memory import MemoryStorage
 from coordlib.testing.simulation.model import Violation
 from coordlib.testing.simulation.network import Network

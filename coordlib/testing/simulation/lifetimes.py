@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from coordlib.node.request import SessionState, SessionView
+from coordlib.ops.request import SessionState, SessionView
 from coordlib.testing.simulation.marks import Marks
 from coordlib.testing.simulation.model import Observed, Violation
 from coordlib.wire.messages import Replies, ReplyStatus, RequestKind, Requests

@@ -19,7 +19,7 @@ from coordlib.machine.locks import Locks, Terms
 from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.node.effects import LogEvent
+from coordlib.node.common.effects import LogEvent
 from coordlib.raft.messages import Entry
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.lock_model import Claim, LockModel

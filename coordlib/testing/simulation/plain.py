@@ -14,7 +14,7 @@ from zlib import crc32
 
 from cryptography.exceptions import InvalidTag
 
-from coordlib.node.links import Links, PeerListener
+from coordlib.node.common.links import Links, PeerListener
 from coordlib.testing.simulation.network import SimulatedTransport
 from coordlib.transport.base import Lane
 from coordlib.wire.channel import ChannelIdentity, Established, Initiator, Responder

@@ -18,21 +18,21 @@ from hashlib import sha256
 from operator import itemgetter
 from typing import Any, NamedTuple, Protocol
 
-from coordlib.api.grants import GrantCallbacks
+from coordlib.api.locks.grants import GrantCallbacks
 from coordlib.errors import CoordError, NoQuorum
 from coordlib.eventual.clock import HybridClock
 from coordlib.eventual.replica import Replica
 from coordlib.machine.effects import Applied
-from coordlib.node.client import ClientKernel
-from coordlib.node.client_driver import ClientDriver
-from coordlib.node.disk import DiskAgent
-from coordlib.node.driver import Driver
-from coordlib.node.effects import Effects, LogEvent, SaveStates
-from coordlib.node.gossip import SavedMaps
-from coordlib.node.kernel import MemberKernel
-from coordlib.node.links import Links
-from coordlib.node.member_driver import WATCH_MS, MemberDriver
-from coordlib.node.request import (
+from coordlib.node.client.driver import ClientDriver
+from coordlib.node.client.kernel import ClientKernel
+from coordlib.node.common.driver import Driver
+from coordlib.node.common.effects import Effects, LogEvent, SaveStates
+from coordlib.node.common.gossip import SavedMaps
+from coordlib.node.common.links import Links
+from coordlib.node.member.disk import DiskAgent
+from coordlib.node.member.driver import WATCH_MS, MemberDriver
+from coordlib.node.member.kernel import MemberKernel
+from coordlib.ops.request import (
     FOREVER_MS,
     Do,
     Failure,
@@ -84,7 +84,7 @@ class Operation:
     """
     Runs an operation of the API in a simulated process. `result` or `error` is set at its end.
 
-    It replaces `coordlib.node.request.run`. No thread waits: the operation continues where its requests end.
+    It replaces `coordlib.ops.request.run`. No thread waits: the operation continues where its requests end.
     """
 
     def __init__(
@@ -709,7 +709,7 @@ class ClientProcess(SimulatedProcess, ClientDriver):
     """
     A client that knows the addresses of some members.
 
-    It is a `coordlib.api.base.Node`, so the operations of locks, maps, ids, ... run on it.
+    It is a `coordlib.api.core.base.Node`, so the operations of locks, maps, ids, ... run on it.
 
     Args:
         host: The member on whose host it runs; "": it has a host of its own. The cluster knows it by the name of its host.

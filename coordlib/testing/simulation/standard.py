@@ -21,7 +21,7 @@ from collections.abc import Callable
 from typing import Any, Final, NoReturn, cast
 
 from coordlib.errors import UsageError
-from coordlib.node.driver import Driver
+from coordlib.node.common.driver import Driver
 from coordlib.testing.simulation.loop import SimulatedEventLoop
 from coordlib.testing.simulation.threads import (
     Host,

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from coordlib import fork
 from coordlib.errors import UsageError, invariant
-from coordlib.node.polling import Polled, Wait
+from coordlib.ops.polling import Polled, Wait
 from coordlib.txn.gtid import BranchName, resource_tag, text_of
 from coordlib.txn.resources.watchdog import watchdog
 

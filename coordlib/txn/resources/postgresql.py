@@ -29,8 +29,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 from coordlib.errors import ConfigError, FlavourError, UsageError, invariant
-from coordlib.node.polling import Polled, poll
-from coordlib.node.tasks import wait_in_loop
+from coordlib.ops.polling import Polled, poll
+from coordlib.ops.tasks import wait_in_loop
 from coordlib.txn.branches import BranchFailed, BranchHeuristic, BranchUnknown, Finish, PreparedBranch, Vote
 from coordlib.txn.gtid import FORMAT_ID, BranchName, parse_postgresql_gid, postgresql_gid, text_of
 from coordlib.txn.resources.common import (

@@ -16,7 +16,7 @@ from psycopg.pq import ExecStatus, PipelineStatus, TransactionStatus
 from psycopg.pq.abc import PGresult
 from psycopg.rows import tuple_row
 
-from coordlib.node.polling import READABLE, WRITABLE, Wait
+from coordlib.ops.polling import READABLE, WRITABLE, Wait
 from coordlib.txn.resources.common import Flow
 
 __all__ = ["Answer", "begin_gen", "exchange_gen", "execute_gen", "prepared_gen", "query_gen"]

@@ -1,0 +1,73 @@
+"""Operations on the cluster itself: transfer its leadership, and take a backup."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import partial
+from typing import Final
+
+from coordlib import cbor
+from coordlib.api.core.base import Node, Revision, ask_gen
+from coordlib.api.core.routing import count_gen, each_shard_gen
+from coordlib.config import check_name
+from coordlib.errors import CommitTimeout, ConditionFailed
+from coordlib.node.member.backup import Piece
+from coordlib.ops.request import Do, OpGen, Pause
+from coordlib.storage.backups import BackupWriter
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["backup_gen", "pieces_gen", "transfer_gen"]
+
+ATTEMPTS: Final = 3
+LOOK_SECONDS: Final = 0.02
+
+
+def transfer_gen(node: Node, to: str | None) -> OpGen[str]:
+    """See `Cluster.transfer_leadership`."""
+    target = "" if to is None else check_name(to, "the member that is to lead")
+    deadline_ms = node.clock() + node.request_timeout_ms
+    look = cbor.encode_interruptibly((0, ""))
+    term, before, _ = yield from ask_gen(node, RequestKind.TRANSFER, look)
+    # With the term, so that a request that is sent again does not depose the next leader.
+    _, leader, is_under_way = yield from ask_gen(
+        node, RequestKind.TRANSFER, cbor.encode_interruptibly((term, target))
+    )
+    while is_under_way and node.clock() < deadline_ms:
+        yield Pause(LOOK_SECONDS)
+        _, leader, is_under_way = yield from ask_gen(node, RequestKind.TRANSFER, look)
+    if leader == target or (not target and leader != before):
+        return str(leader)
+    raise CommitTimeout(
+        f"the successor has not taken over in time, and {leader!r} leads now. Look at `coordlib status`, then try again"
+    )
+
+
+def backup_gen(node: Node, path: str | os.PathLike[str]) -> OpGen[Revision]:
+    """See `Cluster.backup`."""
+    for _ in range(ATTEMPTS - 1):
+        with suppress(ConditionFailed):
+            return (yield from _file_gen(node, os.fspath(path)))
+    return (yield from _file_gen(node, os.fspath(path)))
+
+
+def _file_gen(node: Node, path: str) -> OpGen[Revision]:
+    with closing(BackupWriter(path)) as file:
+        if (count := (yield from count_gen(node))) > 1:
+            file.write(cbor.encode_interruptibly((Piece.SHARDS.value, count)))
+        revisions = yield from each_shard_gen(node, partial(pieces_gen, node, file.write))
+        yield Do(file.finish)
+    return revisions[0]
+
+
+def pieces_gen(node: Node, write: Callable[[bytes], None]) -> OpGen[Revision]:
+    """Fetch all pieces of one backup, and return its revision. Raises ConditionFailed if the leader changes."""
+    number = 0
+    name, piece = yield from ask_gen(node, RequestKind.BACKUP, cbor.encode_interruptibly((number, "")))
+    _, _, index, _ = cbor.decode(piece)
+    while piece:
+        yield Do(partial(write, piece))
+        number += 1
+        _, piece = yield from ask_gen(node, RequestKind.BACKUP, cbor.encode_interruptibly((number, name)))
+    return Revision(index)

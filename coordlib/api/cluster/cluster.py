@@ -1,0 +1,648 @@
+"""
+`Cluster`, the handle of an application for threads. `async_cluster` has the handle for tasks, `cluster_base` the constructors
+of both, and `cluster_node` the node behind them.
+
+This module imports only the code that the first lock needs. It imports the rest where it is used.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Literal,
+    ParamSpec,
+    Self,
+    TypeVar,
+    Unpack,
+    overload,
+)
+
+from coordlib import fork
+from coordlib.api.cluster.base import ClusterBase
+from coordlib.api.cluster.signals import stopped_by_signals
+from coordlib.api.core.routing import shard_for
+from coordlib.api.locks.cache import KeptLock, hold_in
+from coordlib.api.locks.grants import GrantCallback
+from coordlib.api.locks.kinds import RLock, RWLock, Semaphore
+from coordlib.api.locks.lock import Lock, LockName, LockOptions
+
+if TYPE_CHECKING:
+    from coordlib.api.admin.members import Members
+    from coordlib.api.consumers.consumer_groups import ConsumerGroup
+    from coordlib.api.consumers.projections import Projection
+    from coordlib.api.core.codec import Codec
+    from coordlib.api.core.values import K, V
+    from coordlib.api.ids import Ids
+    from coordlib.api.maps.batches import Batch, Equals, Unchanged
+    from coordlib.api.maps.counters import Counter
+    from coordlib.api.maps.eventual import EventualMap
+    from coordlib.api.maps.map import Map
+    from coordlib.api.maps.sequential import SequentialMap
+    from coordlib.api.recipes.barriers import Barrier, Latch
+    from coordlib.api.recipes.elections import Election, LeaderOnly
+    from coordlib.api.recipes.groups import Group
+    from coordlib.api.streams.aggregates import A, Aggregates
+    from coordlib.api.streams.stream import Event, Stream
+    from coordlib.api.streams.subscriptions import Subscription
+    from coordlib.api.transactions.services import Service
+    from coordlib.api.transactions.transaction import Transaction, TransactionOptions
+    from coordlib.ids.layout import Layout
+    from coordlib.txn.branches import Resource
+
+__all__ = ["Cluster", "connect", "local"]
+
+P = ParamSpec("P")
+R = TypeVar("R", bound="Resource")
+R2 = TypeVar("R2")
+T = TypeVar("T")
+
+
+class Cluster(ClusterBase):
+    """
+    A handle of a cluster, for threads. It is a client, and keeps the member of its host running, unless `connect` has made
+    it. Thread-safe.
+
+    .. versionadded:: 0.1
+    """
+
+    def start(self, *, wait: bool = True) -> None:
+        """
+        Start the handle, and return when it has a session. If it runs already, do nothing.
+
+        The first use of a handle starts it, too. But a member should run even while its application is idle: the others
+        may need it for a quorum. Only `start()` starts a handle again after `close()`, and lets a forked child host the
+        services of its parent.
+
+        The first handle of a host also waits for the member, and raises if that cannot start. Later ones need only some member.
+
+        Args:
+            wait: False: return at once, and try to reach the cluster in the background, for as long as it takes.
+
+        Raises:
+            StartError: It took longer than `start_timeout`. The message says why. The node is stopped again.
+            ClusterClosed: It was closed meanwhile, or a SIGINT or SIGTERM asked the application to end.
+            StorageCorrupt, StorageFailed: The disk cannot be used.
+        """
+        driver = self._node.begin_start()
+        if wait:
+            try:
+                with stopped_by_signals(lambda: self._node.stop(driver)):
+                    self._node.wait_for_start(driver)
+            except BaseException:
+                self._node.start_failed(driver)
+                raise
+            self._node.register_due()
+
+    def close(self, *, timeout: float | None = None) -> None:
+        """
+        Release all locks, and stop the handle. Idempotent. If it is interrupted, call it again.
+
+        The last handle of a host also waits until the member has handed over its leadership and has stopped.
+
+        A signal handler may call it at every moment, also while the cluster starts.
+
+        Args:
+            timeout: Seconds for closing the session, by default 5. Then the handle stops in any case.
+
+        Raises:
+            ConfigError: The timeout is no number of seconds. Nothing was closed.
+        """
+        self._node.close(timeout)
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def lock(
+        self,
+        name: str,
+        *,
+        timeout: float | None = None,
+        ttl: float | None = None,
+        delay: float = 0,
+        keep: bool | None = None,
+        on_lost: GrantCallback | None = None,
+        on_suspended: GrantCallback | None = None,
+    ) -> Lock:
+        """
+        The lock `name`, for a `with` block, which returns the grant. This alone sends nothing.
+
+        Args:
+            timeout: Seconds to wait for the lock: in a `with` block, and in `acquire()`. None: without a limit.
+            ttl: Seconds after which a grant ends, unless `grant.extend()` is called: for a holder that hangs while its process
+                lives. None: it is held until it is released, or its process dies.
+            delay: If the holder's session expires, nobody gets the lock for so many more seconds. It is for stores that
+                cannot check tokens: late writes of the holder can arrive meanwhile.
+            keep: After a brief use, nobody waits for the release. If this process takes the lock again and again, it keeps it
+                in between and asks nobody, until another process wants it. False: each acquisition and each release asks the
+                cluster. None: True, except with a `ttl`, and in a forked child or the worker of a pool.
+            on_lost: Called with the grant, on a thread of coordlib, when the lock was lost.
+            on_suspended: The same, when the cluster does not answer, and the lock may soon be lost.
+        """
+        return KeptLock(self._node, name, timeout, on_lost, on_suspended, ttl, delay, keep)
+
+    def rlock(self, name: str, **options: Unpack[LockOptions]) -> RLock:
+        """The lock `name`, which the thread that holds it may acquire again. For the options, see `lock`."""
+        return RLock(self._node, name, **options)
+
+    def rwlock(self, name: str, **options: Unpack[LockOptions]) -> RWLock:
+        """The lock `name`, for many readers or one writer. For the options, see `lock`."""
+        return RWLock(self._node, name, **options)
+
+    def multilock(self, names: Iterable[str], **options: Unpack[LockOptions]) -> Lock:
+        """Up to 256 locks as one: all or none, with one token. Their order does not matter. For the options, see `lock`."""
+        return Lock._of_all(self._node, names, options)
+
+    def semaphore(self, name: str, permits: int = 1, **options: Unpack[LockOptions]) -> Semaphore:
+        """The lock `name`, for at most `permits` holders at once. For the options, see `lock`."""
+        return Semaphore(self._node, name, permits, **options)
+
+    def locked(
+        self,
+        name: LockName,
+        *,
+        timeout: float | None = None,
+        ttl: float | None = None,
+        keep: bool | None = None,
+    ) -> Callable[[Callable[P, T]], Callable[P, T]]:
+        """
+        Decorate a function, `def` or `async def`, to run only while holding a lock.
+
+        Args:
+            name: The lock's name, or a function of the call's arguments that returns it.
+            timeout, ttl, keep: Those of `lock`. The function cannot extend the ttl.
+        """
+        return lambda function: hold_in(self._node, function, name, timeout, ttl, keep)
+
+    @overload
+    def map(
+        self,
+        name: str,
+        *,
+        value_type: type[V] | None = None,
+        codec: Codec | None = None,
+        consistency: Literal["linearizable"] = "linearizable",
+    ) -> Map[K, V]: ...
+
+    @overload
+    def map(
+        self,
+        name: str,
+        *,
+        value_type: type[V] | None = None,
+        codec: Codec | None = None,
+        consistency: Literal["sequential"],
+    ) -> SequentialMap[K, V]: ...
+
+    @overload
+    def map(
+        self,
+        name: str,
+        *,
+        value_type: type[V] | None = None,
+        codec: Codec | None = None,
+        consistency: Literal["eventual"],
+        resolve: Literal["last-writer-wins", "max", "min"] | None = None,
+    ) -> EventualMap[K, V]: ...
+
+    @overload
+    def map(
+        self,
+        name: str,
+        *,
+        value_type: type[V] | None = None,
+        codec: Codec | None = None,
+        consistency: Literal["eventual"],
+        resolve: str | None,
+    ) -> EventualMap[K, Any]: ...
+
+    def map(
+        self,
+        name: str,
+        *,
+        value_type: type[V] | None = None,
+        codec: Codec | None = None,
+        consistency: str = "linearizable",
+        resolve: str | None = None,
+    ) -> Map[K, V] | EventualMap[K, V]:
+        """
+        The replicated map `name`. It need not be created. This alone sends nothing.
+
+        Args:
+            value_type: The type of the values: a dataclass, a pydantic model, a msgspec struct, or a type such as `list[str]`.
+                A value of another type is refused. A stored value that does not fit raises ValueUnreadable. For type checkers
+                this is a `Map[Any, Order]`. Annotate it as `Map[str, Order]` to have the keys checked, too.
+            codec: Converts the values, instead of a `value_type`.
+            consistency: Of reads. "linearizable": they ask the leader, and show every write that has ended. "sequential": they
+                ask nobody, and may be a little older. See `SequentialMap`. "eventual": neither reads nor writes ask anybody, so
+                they need no quorum. See `EventualMap`.
+            resolve: With "eventual": what happens if two processes write a key at the same time. "last-writer-wins" (default),
+                "keep-all", "counter", "set", "max" or "min": see docs/eventual.md.
+        """
+        with fork.importing:
+            from coordlib.api.maps.map import Map, is_sequential
+
+            if consistency == "eventual":
+                from coordlib.api.maps.eventual import EventualMap
+
+                return EventualMap(self._node, name, resolve, codec, value_type)
+            if is_sequential(consistency, resolve):
+                from coordlib.api.maps.sequential import SequentialMap
+
+                return SequentialMap(self._node, name, codec, value_type)
+        return Map(self._node, name, codec, value_type)
+
+    def group(self, name: str) -> Group:
+        """The group `name`: join it, see who is there, share out keys. This alone sends nothing."""
+        with fork.importing:
+            from coordlib.api.recipes.groups import Group
+
+        return Group(self._node, name)
+
+    @property
+    def members(self) -> Members:
+        """The members of the cluster: list, add, remove, replace and promote them."""
+        with fork.importing:
+            from coordlib.api.admin.members import Members
+
+        return Members(self._node)
+
+    def election(
+        self,
+        name: str,
+        *,
+        payload: Any = None,
+        on_lost: GrantCallback | None = None,
+        on_suspended: GrantCallback | None = None,
+    ) -> Election:
+        """A candidate of the election `name`. While it leads, all see its `payload`. The callbacks are those of `lock`."""
+        with fork.importing:
+            from coordlib.api.recipes.elections import Election
+
+        return Election(self._node, name, payload, on_lost, on_suspended)
+
+    def leader_only(self, name: str) -> LeaderOnly:
+        """
+        Decorate a function, `def` or `async def`, to run only in the process that leads the election `name`.
+
+        In other processes a call returns None. If nobody leads, the caller's process becomes the leader, and stays it. Each
+        call asks the cluster first, and may raise NoQuorum. A later loss of the leadership does not stop the function.
+        """
+        with fork.importing:
+            from coordlib.api.recipes.elections import LeaderOnly
+
+        return LeaderOnly(self._node, name, is_async=False)
+
+    def once_per(self, name: str, seconds: float) -> bool:
+        """
+        True for one caller, and then False for all callers for so many seconds: `if cluster.once_per("report", 3600)`.
+
+        The cluster's clock counts. The period is used up even if the winner crashes, and perhaps after a CommitTimeout.
+        """
+        with fork.importing:
+            from coordlib.api.recipes.elections import once_per_gen
+
+        return shard_for(self._node, name).run(once_per_gen(self._node, name, seconds))
+
+    def barrier(
+        self,
+        name: str,
+        parties: int,
+        action: Callable[[], object] | None = None,
+        timeout: float | None = None,
+    ) -> Barrier:
+        """The barrier `name`. The other arguments are those of `threading.Barrier`. This alone sends nothing."""
+        with fork.importing:
+            from coordlib.api.recipes.barriers import Barrier
+
+        return Barrier(self._node, name, parties, action, timeout)
+
+    def latch(self, name: str, count: int) -> Latch:
+        """The latch `name`, which opens after `count` calls of `count_down()`. This alone sends nothing."""
+        with fork.importing:
+            from coordlib.api.recipes.barriers import Latch
+
+        return Latch(self._node, name, count)
+
+    def counter(self, name: str) -> Counter:
+        """The replicated counter `name`. It begins at 0."""
+        with fork.importing:
+            from coordlib.api.maps.counters import Counter
+
+        return Counter(self._node, name)
+
+    def stream(self, name: str) -> Stream:
+        """
+        The event stream `name`, for example "order-17". It need not be created. This alone sends nothing.
+
+        What comes before the first "-" is the stream's category: see `subscribe`.
+        """
+        with fork.importing:
+            from coordlib.api.streams.stream import Stream
+
+        return Stream(self._node, name)
+
+    def events(
+        self,
+        *,
+        after: int = 0,
+        backward: bool = False,
+        limit: int | None = None,
+        types: Sequence[Any] = (),
+        category: str | None = None,
+    ) -> Iterator[Event]:
+        """
+        The events of all streams, or of a category, up to the newest one at the beginning. It takes no part in transactions.
+
+        The arguments are those of `Stream.read` and `subscribe`; `after` is a position. Raises as a subscription does.
+        """
+        with fork.importing:
+            from coordlib.api.streams.stream import ReadingAll
+
+        return ReadingAll(self._node, category, after, backward, limit, types).iterate(self._node)
+
+    def subscribe(
+        self, *, after: int | None = None, types: Sequence[Any] = (), category: str | None = None
+    ) -> Subscription:
+        """
+        The events of all streams, in the order in which they were appended: `for event in cluster.subscribe(after=0)`.
+
+        Args:
+            after: The position of the last event that you know. 0: from the oldest event that is kept. None: only new events.
+            types: Only events of these types. Give the classes of events to get their objects, or names to get dicts.
+            category: Only events of streams like "order-17", if this is "order".
+        """
+        with fork.importing:
+            from coordlib.api.streams.subscriptions import Subscription
+
+        subscription = Subscription(self._node, after, types, category)
+        self._node.run(subscription._begin_gen())
+        return subscription
+
+    def keep_events(self, *, count: int | None = None, seconds: float | None = None) -> None:
+        """
+        Keep only the newest events of all streams. By default all events are kept.
+
+        Others are dropped when events are appended. A stream without events is as if it had never been.
+
+        Args:
+            count: Only the newest ones are kept, so many.
+            seconds: Only those that are not older are kept, and perhaps some more.
+        """
+        with fork.importing:
+            from coordlib.api.streams.stream import keep_events_gen
+
+        self._node.run(keep_events_gen(self._node, count, seconds))
+
+    def aggregates(
+        self, kind: type[A], *, snapshot_every: int = 100, cache_size: int = 1000
+    ) -> Aggregates[A]:
+        """
+        The aggregates of a class, a subclass of `coordlib.Aggregate`. Keep the handle: it has the cache.
+
+        Args:
+            snapshot_every: The state is stored with the next events after so many. Then older ones need not be read.
+            cache_size: The state of so many aggregates is kept in memory.
+        """
+        with fork.importing:
+            from coordlib.api.streams.aggregates import Aggregates
+
+        return Aggregates(self._node, kind, snapshot_every, cache_size)
+
+    def consumer_group(
+        self,
+        name: str,
+        handlers: Mapping[Any, Callable[..., object]],
+        *,
+        category: str | None = None,
+        after: int = 0,
+        attempts: int = 10,
+        retry_delay: float = 0.1,
+    ) -> ConsumerGroup:
+        """
+        Workers that share out the streams, and handle each event at least once. A `with` block runs one worker.
+
+        Args:
+            handlers: As for `projection`. All workers of the group must have the same types, and the same `category`.
+            after: The group skips the events up to this position.
+            attempts: An event is parked when its function has raised so often in one worker.
+            retry_delay: Seconds before the second attempt. The delay doubles, up to 30 seconds.
+        """
+        with fork.importing:
+            from coordlib.api.consumers.consumer_groups import ConsumerGroup
+
+        return ConsumerGroup(self._node, name, handlers, category, after, attempts, retry_delay)
+
+    def projection(
+        self,
+        name: str,
+        handlers: Mapping[Any, Callable[..., object]],
+        *,
+        into: Map | Callable[[], Any] | None = None,
+        on_live: Callable[..., object] | None = None,
+    ) -> Projection:
+        """
+        A view that follows the events of all streams. It runs in a `with` block. This alone sends nothing.
+
+        Args:
+            name: Under it the cluster or the database keeps the position. Another name begins with the first event.
+            handlers: A function for each type of events: `{Account.deposited: on_deposited}`. The type can also be a class or
+                a name. The function gets the event, and what `into` says.
+            into: A function that connects to a database (DB-API 2): each event counts exactly once, and the functions get a
+                cursor. A map of this handle: the same, and they get the map. None: for side effects, at least once.
+            on_live: Called once, as soon as the view has all events, in the same transaction: to switch from an older view.
+        """
+        with fork.importing:
+            from coordlib.api.consumers.projections import Projection
+
+        return Projection(self._node, name, handlers, into, on_live)
+
+    def ids(self, name: str = "default", *, layout: Layout | None = None, window: float = 60.0) -> Ids:
+        """
+        The generator of ids `name`. Ids are unique under one name, but not across names. This alone sends nothing.
+
+        All calls with the same name return the same object: threads share one worker.
+
+        Args:
+            layout: From `coordlib.ids`. By default 41 bits of milliseconds, 12 of sequence, 10 of worker. The first use
+                of a name in the cluster fixes it for ever.
+            window: How many seconds this process can mint without the cluster, after it has minted for a while: 0.1 to
+                600. The first call with a name fixes it.
+
+        Raises:
+            UsageError: This handle already uses the name with another layout.
+        """
+        with fork.importing:
+            from coordlib.api.ids import Generators, Ids
+
+        return self._node.lasting_part(Generators).get(Ids, name, layout, window)
+
+    def compare(self, *conditions: Equals | Unchanged) -> Batch:
+        """
+        Begin a conditional batch: compare, `then` write, `otherwise` write, `commit`. Only `commit` sends it.
+
+        Args:
+            conditions: On keys of this handle's maps. All must hold for `then`. Without conditions, `then` is written.
+
+        Raises:
+            UsageError: A map of another handle, or a key or value that cannot be stored.
+        """
+        with fork.importing:
+            from coordlib.api.maps.batches import Batch
+
+        return Batch(self._node, conditions)
+
+    def transaction(self, **options: Unpack[TransactionOptions]) -> Transaction:
+        """
+        A transaction over maps, counters, locks, databases and services: everything is committed, or nothing.
+
+        It reads maps at one revision, and writes them when it commits. Databases keep their own isolation: the whole is
+        atomic, but not isolated.
+
+        Args:
+            options: timeout, isolation, ack, read_only, propagation: see
+            `coordlib.api.transactions.transaction.TransactionOptions`.
+
+        The end of the block raises as `coordlib.txn.commit.commit_gen` does: TransactionAborted, its subclass
+        TransactionConflict, TransactionOutcomeUnknown, HeuristicOutcome. Also CommitTimeout: it is committed, but a sequential
+        map of this process cannot show it yet.
+        """
+        with fork.importing:
+            from coordlib.api.transactions.transaction import Options, Transaction
+
+        return Transaction(self._node, Options.of(**options))
+
+    @overload
+    def transactional(self, function: Callable[P, T], /) -> Callable[P, T]: ...
+
+    @overload
+    def transactional(
+        self, /, *, retries: int = 3, **options: Unpack[TransactionOptions]
+    ) -> Callable[[Callable[P, T]], Callable[P, T]]: ...
+
+    def transactional(
+        self, function: Any = None, /, *, retries: int = 3, **options: Unpack[TransactionOptions]
+    ) -> Any:
+        """
+        Decorate a function to run in a transaction: `@cluster.transactional`, or with options,
+        `@cluster.transactional(timeout=2)`. After a conflict it runs again, at most `retries` times.
+
+        Inside of another transaction, the function joins it. After a conflict, the outer transaction must run again.
+
+        Args:
+            options: As for `transaction`.
+
+        Raises:
+            FlavourError: When decorating an `async def` or a generator.
+        """
+        with fork.importing:
+            from coordlib.api.transactions.transaction import Options, Retries, transactional
+
+        decorate = partial(
+            transactional, retries=Retries.of(self._node, retries), options=Options.of(**options)
+        )
+        return decorate if function is None else decorate(function)
+
+    def resource(self, resource: R) -> R:
+        """
+        Register a database (see `coordlib.txn.resources`), and return it. From now on this process finishes branches that
+        are left prepared in it.
+
+        Every process that uses it must do this, except forked children of one that has done it. The cluster need not be
+        started: then an error of the database comes at the first use.
+
+        Raises:
+            UsageError: Another resource with this name is registered.
+        """
+        return self._register(resource)
+
+    def service(self, name: str) -> Service:
+        """The service `name` of another application, or of this one. This alone sends nothing. See `Service`."""
+        with fork.importing:
+            from coordlib.api.transactions.services import Service
+
+        return Service(self._node, name)
+
+    def participant(
+        self, name: str, *, directory: str | os.PathLike[str] | None = None
+    ) -> Callable[[R2], R2]:
+        """
+        Host a service. Decorate its class, which is called without arguments; or pass an object.
+
+        Other applications call its public methods, which run on threads of coordlib. In a caller's transaction,
+        `cluster.transaction()` joins it, and can enlist databases. A service without a database has the methods of
+        `coordlib.txn.journal.Handler`, and coordlib keeps its promises in a journal.
+
+        A forked child hosts the services of its parent only after it has called `start()`.
+
+        Args:
+            directory: For the journal: on a local disk, for this process only. By default the member's `data_dir`.
+
+        Raises:
+            UsageError: The name is already hosted here, or a method is missing.
+            FlavourError: A method is an `async def`: host it with an `AsyncCluster`.
+            ConfigError: The service needs a journal, and there is no directory.
+        """
+        return self._participant(name, directory, is_async=False)
+
+    def outcome(self, gtid: bytes) -> str:
+        """The outcome of a transaction: "committed", "aborted", "none" (not decided yet) or "unknown" (too old)."""
+        with fork.importing:
+            from coordlib.api.transactions.decisions import all_shards
+            from coordlib.api.transactions.transaction import outcome_gen
+
+        return all_shards(self._node).run(outcome_gen(self._node, gtid))
+
+    def transfer_leadership(self, to: str | None = None) -> str:
+        """
+        Let the member `to` lead, or the best other member. Returns the new leader. Requests wait for a moment, and none fails.
+
+        Raises:
+            ConditionFailed: That member is no voter, is down or behind, or has a lower priority than another one. Or the
+                cluster has shards: it places its leaders itself.
+            CommitTimeout: It has not taken over in time.
+            NoQuorum: No leader answers. The transfer may have begun.
+        """
+        from coordlib.api.admin.operating import transfer_gen
+
+        return self._node.run(transfer_gen(self._node, to))
+
+    def backup(self, path: str | os.PathLike[str]) -> int:
+        """
+        Write all data of the cluster to a file for `coordlib restore`, while the cluster works on. Returns its revision.
+
+        The file has every write that had ended before this call, and the eventual maps as the leader has them. It replaces an
+        older file only when it is complete and durable. It is not encrypted, and only its owner can read it.
+        It has all shards, each from a moment of its own; the revision is that of shard 0.
+
+        Raises:
+            NoQuorum: No leader answers.
+            ConditionFailed: The leader changed during each of three attempts.
+            OSError: The file cannot be written.
+        """
+        from coordlib.api.admin.operating import backup_gen
+
+        return self._node.run(backup_gen(self._node, path))
+
+    def stats(self) -> dict[str, Any]:
+        """
+        The state of this host's member: role, term, indexes, members, sessions, counters. Keys are stable; more may come.
+
+        "client" has the state of this handle's own client. If the member does not answer, "problems" says why, and its other
+        keys are missing. A handle from `connect` has no member, and returns the state of its client.
+
+        "transactions" counts the cluster's transactions, "transactions_here" those of this handle: see
+        docs/stuck-transactions.md. With shards it describes shard 0, and "shards" lists the same for each shard.
+        """
+        return self._stats()
+
+
+connect = Cluster.connect
+local = Cluster.local

@@ -1,0 +1,248 @@
+"""What all parts of the API need from a cluster: this process's node.
+
+An operation needs a `Node`, and a handle (`Lock`, `Map`, `Ids`, ...) a `Runner`. `cluster_node.ClusterNode` is the real one;
+the simulator's processes are nodes, too.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, NewType, Protocol, TypeVar
+
+from coordlib.errors import CoordError, FlavourError
+from coordlib.machine import commands
+from coordlib.machine.maps import Maps
+from coordlib.node.common.effects import InboundCall
+from coordlib.ops.request import OpGen, Request, RequestDriver, SessionListener, SessionView
+from coordlib.wire.messages import RequestKind
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+
+    from coordlib.eventual.replica import Replica
+
+__all__ = [
+    "ABSENT",
+    "Absent",
+    "AnyPart",
+    "AsyncBlock",
+    "Background",
+    "LastingPart",
+    "LockNode",
+    "Node",
+    "NodeDriver",
+    "Part",
+    "ReadableNode",
+    "Revision",
+    "Runner",
+    "Token",
+    "ask_gen",
+]
+
+T = TypeVar("T")
+
+
+class Absent:
+    """No value. (None is a value.)"""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return "coordlib.ABSENT"
+
+    def __reduce__(self) -> str:
+        return "ABSENT"
+
+
+ABSENT: Final = Absent()
+
+Revision = NewType("Revision", int)
+"""Store-wide counter of changes: the log index of the change."""
+
+Token = NewType("Token", int)
+"""Fencing token: restore epoch (15 bits) above a replicated grant counter (48 bits)."""
+
+
+class AsyncBlock:
+    """A handle for `async with`. A plain `with` gets an error that says so."""
+
+    __slots__ = ()
+
+    if not TYPE_CHECKING:  # a type checker still finds the mistake
+
+        def __enter__(self, *exception: object) -> None:
+            raise FlavourError(f"{type(self).__name__} is for asyncio: use `async with` instead of `with`")
+
+        __exit__ = __enter__
+
+
+class Node(Protocol):
+    """This process's node, as an operation sees it."""
+
+    @property
+    def request_timeout_ms(self) -> int: ...
+
+    @property
+    def cluster_uuid(self) -> bytes:
+        """
+        The identity of its cluster.
+
+        Raises:
+            NoQuorum: It is not known yet.
+        """
+
+    def clock(self) -> int:
+        """Now, in whole milliseconds. It never goes back. All deadlines are on it."""
+
+
+class ReadableNode(Node, Protocol):
+    """
+    A node whose process can read maps without asking the cluster.
+
+    Attributes:
+        sequential_maps: Names of the maps that it has opened with consistency="sequential".
+    """
+
+    sequential_maps: set[bytes]
+
+    @property
+    def maps(self) -> Maps:
+        """The maps as this process has them, for every thread: see `Maps.peek`."""
+
+    @property
+    def fresh_ms(self) -> int | None:
+        """Everything that was committed before this time is in `maps`. None: that is not known yet."""
+
+
+class LockNode(Node, Protocol):
+    """A node whose process can hold locks."""
+
+    @property
+    def kept_locks(self) -> OrderedDict[Any, Any]:
+        """For `kept_locks` alone. It is no part, because finding a part calls `getpid()`."""
+
+    @property
+    def is_worker(self) -> bool:
+        """Whether its process is likely to end without closing the session. See `fork.is_worker`."""
+
+    def grant_ended(self, grant: Any) -> None:
+        """This grant was broken, or its ttl is over. Called in the node thread."""
+
+    def submit(self, request: Request) -> None:
+        """Send a request for which nobody waits, if the node runs in this process. It never blocks or raises."""
+
+
+class NodeDriver(RequestDriver, Protocol):
+    """The node thread, as the API uses it. `ClientDriver` is the real one; the simulator has another."""
+
+    start_error: CoordError | None
+    """Why it could not start."""
+
+    @property
+    def replica(self) -> Replica:
+        """Of the eventual maps."""
+
+    @property
+    def view(self) -> SessionView: ...
+
+    @property
+    def cluster_uuid(self) -> bytes: ...
+
+    def begin(self) -> None:
+        """Begin to start, and return at once."""
+
+    def start(self) -> None:
+        """Begin, if necessary, and wait until it has started."""
+
+    def stop(self, timeout_seconds: float) -> None: ...
+
+    @property
+    def maps(self) -> Maps: ...
+
+    @property
+    def fresh_ms(self) -> int | None: ...
+
+    def add_listener(self, listener: SessionListener) -> None: ...
+
+    def set_call_handler(self, handler: Callable[[InboundCall], None] | None) -> None: ...
+
+    def answer(self, inbound: InboundCall, status: int, body: bytes) -> None: ...
+
+    def stats(self) -> dict[str, Any]: ...
+
+
+class Part(Protocol):
+    """Something that a node has once, for example its transactions. See `Runner.part`."""
+
+    def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
+        """The cluster is being closed. `run` still runs operations, and the handle does not. Must not raise."""
+
+
+class LastingPart(Part, Protocol):
+    """A part whose objects the application keeps. So it belongs to the handle, and outlives a fork and a `close()`."""
+
+    def restart(self) -> None:
+        """The handle is started again after `close`."""
+
+
+class Background(Protocol):
+    """Work that runs beside the application for as long as the handle does, for example a watch with a callback."""
+
+    @property
+    def needs_loop(self) -> bool:
+        """Whether it runs in a task."""
+
+    def resume(self) -> None:
+        """The handle has a new driver: go on there. Must not wait. With `needs_loop`, it is called in the event loop."""
+
+
+AnyPart = TypeVar("AnyPart", bound=Part)
+
+
+class Runner(LockNode, ReadableNode, Protocol):
+    """The node of a cluster, as its handles use it."""
+
+    @property
+    def driver(self) -> NodeDriver:
+        """
+        Raises:
+            ForkedError, ClusterClosed: It cannot be used (any more).
+        """
+
+    @property
+    def loop(self) -> AbstractEventLoop:
+        """
+        The event loop whose tasks use this node; the first one, if there are several.
+
+        Raises:
+            UsageError: There is none.
+        """
+
+    def run(self, operation: OpGen[T]) -> T:
+        """Run an operation on this thread. Raises as `driver` does."""
+
+    async def arun(self, operation: OpGen[T]) -> T:
+        """Run an operation in this task. Raises as `driver` does."""
+
+    def measured(self, operation: OpGen[T]) -> OpGen[T]:
+        """The operation, with its metrics and its span if the handle has any. `run` and `arun` call this themselves."""
+
+    def begin(self, operation: OpGen[None]) -> None:
+        """Run an operation in the background, see `request.start`. Raises as `driver` does."""
+
+    def part(self, kind: Callable[[Runner], AnyPart]) -> AnyPart:
+        """The node's one object of this class in this runtime. The first call makes it."""
+
+    @property
+    def background(self) -> dict[Background, None]:
+        """What must go on in a forked child and after a restart. Each adds and removes itself."""
+
+    def register_now(self, what: object) -> None:
+        """Do the registration of `what` if it is still due: see `cluster_node.ClusterNode.register`. Raises as it does."""
+
+
+def ask_gen(node: Node, kind: RequestKind, body: bytes, sequence: int = 0) -> OpGen[list[Any]]:
+    """Ask the cluster within the node's request timeout. Returns the fields of the reply. `sequence`: see `Request`."""
+    reply = yield Request(kind, body, node.clock() + node.request_timeout_ms, sequence=sequence)
+    return commands.decode_reply(reply)

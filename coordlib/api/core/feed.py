@@ -1,0 +1,265 @@
+"""
+Following what goes on: the changes of a map, or the events of streams; each once and in order.
+
+A follower asks a member for what comes after the last place that it knows, and waits there until there is something (see
+`node.member.local_queries`). Any member can answer. So it goes on where it was after a reconnect, a change of leader or a
+restart. What the members keep anyway is the only buffer: a slow consumer costs no memory.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, Final, Generic, Self, TypeVar
+
+from coordlib.api.core.base import AsyncBlock, Node, Runner
+from coordlib.api.core.positions import latest, part_of, with_part
+from coordlib.api.core.routing import Root, count_gen
+from coordlib.errors import CoordError, NoQuorum, Overloaded
+from coordlib.machine import commands
+from coordlib.ops.request import FOREVER_MS, Interruption, Join, OpGen, Pause, Request, wake_all
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["AsyncFollower", "Feed", "Follower", "FollowerBase", "ShardsFeed"]
+
+T = TypeVar("T")
+
+RETRY_SECONDS: Final = 0.1
+
+
+@lru_cache(maxsize=4)
+def _answer(reply: bytes) -> list[Any]:
+    """Decode a reply once for all that have asked the same."""
+    return commands.decode_reply(reply)
+
+
+class Feed:
+    """
+    What comes after a place. It is fetched when it is wanted.
+
+    Args:
+        question: Makes the query for what comes after a place. Its reply is a place to go on after, and a list.
+
+    Attributes:
+        found: Fetched, and not returned yet.
+        since: The place after it.
+        index: Of the shard that it is from, if the feed follows several.
+        others: The parts of all other shards in `since`.
+    """
+
+    index = others = 0
+
+    def __init__(self, node: Node, question: Callable[[int], bytes], since: int) -> None:
+        self._node = node
+        self._question = question
+        self.since = since
+        self.found: deque[Any] = deque()
+        self.request: Request | None = None  # waits now
+
+    def interrupt(self, node: Runner) -> None:
+        """End the present wait. Any thread may call this."""
+        if (request := self.request) is not None:
+            node.driver.submit(Interruption(request))
+
+    def fetch_gen(self, until_ms: int = FOREVER_MS) -> OpGen[list[Any]]:
+        """What comes next. Waits until there is something, but not for ever: then it returns nothing. Raises as `fill_gen`."""
+        yield from self.fill_gen(until_ms)
+        found, self.found = self.found, deque()
+        return list(found)
+
+    def fill_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
+        """
+        Fetch what comes next to `found`, which is empty. Waits until there is something, but not for ever.
+
+        Raises:
+            RevisionCompacted: Some of it is no longer kept.
+        """
+        node, since = self._node, self.since
+        deadline_ms = min(until_ms, node.clock() + node.request_timeout_ms)
+        self.request = Request(RequestKind.LOCAL_QUERY, self._question(since), deadline_ms)
+        try:
+            reply = yield self.request
+        except NoQuorum:
+            return  # no member could answer
+        except Overloaded:
+            yield Pause(RETRY_SECONDS)
+            return
+        finally:
+            self.request = None
+        if not reply:
+            return  # interrupted
+        up_to, rows = _answer(reply)
+        if self.since == since:  # otherwise another task has fetched the same
+            up_to, found = max(since, up_to), deque(rows)  # the member may be behind
+            self.since, self.found = up_to, found  # without a call between them, where Ctrl-C could come
+
+
+class ShardsFeed(Feed):
+    """
+    Follows all shards. A place has one part for each of them, see `positions`. Each fetch is from one shard.
+
+    A question waits at each shard, also between two fetches. The shards that have answered take turns.
+    """
+
+    def __init__(self, root: Root, question: Callable[[int], bytes], since: int) -> None:
+        super().__init__(root, question, since)
+        self._root = root
+        self._asked: dict[int, Request] = {}  # by shard, the oldest first
+        self._joins: deque[Request] = deque()
+
+    def interrupt(self, node: Runner) -> None:
+        super().interrupt(node)
+        for index, request in self._asked.copy().items():
+            self._root.shard(index).submit(Interruption(request))
+
+    def fill_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
+        deadline_ms = min(until_ms, self._root.clock() + self._root.request_timeout_ms)
+        try:
+            count = yield from count_gen(self._root, Request(RequestKind.LOCAL_QUERY, b"", deadline_ms))
+            if count == 1:
+                yield from super().fill_gen(until_ms)
+                return
+            for index in range(count):
+                self._ask(index, deadline_ms)
+            yield Join(self._add, deadline_ms)
+        except NoQuorum:
+            self._asked = {}  # no node thread has ended them: for example, they are those of the parent process
+            return
+        index = self._answered()
+        if index < 0 or self.found:
+            return  # another task was first
+        request = self._asked.pop(index)
+        if isinstance(request.error, Overloaded):
+            yield Pause(RETRY_SECONDS)
+        elif request.error is not None and not isinstance(request.error, NoQuorum):
+            raise request.error
+        elif request.error is None and request.reply:
+            up_to, rows = _answer(request.reply)
+            since, found = latest(self.since, with_part(0, index, up_to)), deque(rows)
+            self.index, self.others = index, with_part(since, index, 0)
+            self.since, self.found = since, found
+
+    def _ask(self, index: int, deadline_ms: int) -> None:
+        """Ask a shard, unless it has the same question. That of shard 0 ends the wait at its deadline."""
+        shard, before = self._root.shard(index), self._asked.get(index)
+        body = self._question(part_of(self.since, index))
+        if before is not None:
+            if before.body == body and (index or before.reply or before.deadline_ms <= deadline_ms):
+                return
+            before.wake = None
+            shard.submit(Interruption(before))
+        request = Request(RequestKind.LOCAL_QUERY, body, deadline_ms)
+        request.wake = self._wake
+        shard.send(request)
+        self._asked[index] = request
+
+    def _answered(self) -> int:
+        """The index of a shard whose question has ended, or -1."""
+        ended = (index for index, asked in self._asked.items() if asked.reply is not None or asked.error)
+        return next(ended, -1)
+
+    def _add(self, join: Request) -> None:
+        join.reply = b""
+        self._joins.append(join)
+        if self._answered() >= 0:
+            self._wake()
+
+    def _wake(self) -> None:
+        with suppress(IndexError):  # several threads may do this at once
+            while True:
+                wake_all([self._joins.popleft()])
+
+
+class FollowerBase(Generic[T]):
+    """What followers for threads and for tasks share. `since` is None: from now on."""
+
+    def __init__(self, node: Runner, question: Callable[[int], bytes], since: int | None) -> None:
+        self._node = node
+        self._feed = Feed(node, question, since or 0)
+        self._has_begun = since is not None
+        self._is_closed = False
+
+    def close(self) -> None:
+        """End it, also for a thread or task that waits in it. Any thread may call this, and more than once."""
+        self._is_closed = True
+        with suppress(CoordError):  # the node is closed, or the parent's: nothing waits any more
+            self._feed.interrupt(self._node)
+
+    def _now_gen(self) -> OpGen[int]:
+        """The present place."""
+        raise NotImplementedError
+
+    @property
+    def _found(self) -> deque[Any]:
+        """What comes next, as it was fetched."""
+        return self._feed.found
+
+    def _show(self, found: Any) -> T:
+        """One of `_found` as users see it."""
+        raise NotImplementedError
+
+    def _take(self) -> T:
+        """Return the next one. If Ctrl-C comes before that, the next call returns it."""
+        found = self._found
+        try:
+            shown = self._show(found[0])
+        except CoordError:  # it cannot be read
+            found.popleft()
+            raise
+        del found[0]  # without a call after it, where Ctrl-C could come
+        return shown
+
+    def _begin_gen(self) -> OpGen[None]:
+        if not self._has_begun:
+            since = yield from self._now_gen()
+            if not self._has_begun:  # by another task
+                self._feed.since, self._has_begun = since, True
+
+    def _wait_gen(self) -> OpGen[None]:
+        """Wait until there is a next one, or until it is closed."""
+        yield from self._begin_gen()
+        while not self._found and not self._is_closed:
+            yield from self._feed.fill_gen()
+
+    def _next_gen(self) -> OpGen[T | None]:
+        """The next one. None: it is closed."""
+        yield from self._wait_gen()
+        return None if self._is_closed else self._take()
+
+
+class Follower(FollowerBase[T], Iterator[T]):
+    """For one thread at a time."""
+
+    def __next__(self) -> T:
+        if not self._found and not self._is_closed:
+            self._node.run(self._wait_gen())
+        if self._is_closed:
+            raise StopIteration
+        return self._take()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class AsyncFollower(FollowerBase[T], AsyncIterator[T], AsyncBlock):
+    """For tasks."""
+
+    async def __anext__(self) -> T:
+        if self._found and not self._is_closed:
+            return self._take()
+        found = await self._node.arun(self._next_gen())
+        if found is None:
+            raise StopAsyncIteration
+        return found
+
+    async def __aenter__(self) -> Self:
+        await self._node.arun(self._begin_gen())
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()

@@ -1,0 +1,358 @@
+"""
+The reads and writes of one transaction in the replicated state. Writes are sent with the commit.
+
+All reads are at one revision, which the first read pins. A later read of a key that has changed since then is a
+conflict: the application never sees values of different revisions. A second read of a key needs no request, and a
+transaction reads its own writes.
+
+Keys and values are encoded here: see `maps`. The commit is in `transactions`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import ContextVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from coordlib import fork
+from coordlib.api.core.base import Node, ask_gen
+from coordlib.api.core.codec import EVERYTHING, Span
+from coordlib.api.core.routing import root_of, together
+from coordlib.errors import ForkedError, RevisionCompacted, TransactionConflict, UsageError
+from coordlib.machine.commands import Part
+from coordlib.machine.locks import Locks
+from coordlib.machine.maps import Maps
+from coordlib.machine.transactions import Transactions
+from coordlib.ops.request import OpGen
+from coordlib.wire.messages import RequestKind
+
+if TYPE_CHECKING:
+    from coordlib.txn.transaction import StateChange
+
+__all__ = ["Enclosing", "Overlay", "current_transaction", "enclosing", "scan_gen"]
+
+SCAN_ATTEMPTS_MAX: Final = 5
+Place = tuple[bytes, bytes]  # the name of a map, a key
+
+
+class Enclosing(NamedTuple):
+    """A transaction that the current thread or task is in."""
+
+    node: Node
+    overlay: Overlay
+    transaction: Any  # see `transactions`
+    outer: Enclosing | None
+
+
+current_transaction: ContextVar[Enclosing | None] = ContextVar("coordlib_transaction", default=None)
+"""The innermost transaction, of any node."""
+
+
+def enclosing(node: Node) -> Enclosing | None:
+    """
+    The innermost transaction of this node that the caller is in. Transactions of other nodes may be nested in it.
+
+    The transaction uses the node's shard from now on. Raises as `Overlay.use`.
+    """
+    found = current_transaction.get()
+    while found is not None and found.node is not root_of(node):
+        found = found.outer
+    if found is not None:
+        found.overlay.use(node)
+    return found
+
+
+def scan_gen(
+    ask: Callable[[bytes], OpGen[list[Any]]],
+    name: bytes,
+    span: Span,
+    limit: int | None,
+    *,
+    keys_only: bool,
+    revision: int | None = None,
+) -> OpGen[tuple[int, list[bytes]]]:
+    """
+    The revision of a map, and the first keys of a range at that revision. With values: key, value, key, value, ...
+
+    A large range comes in pages. The request timeout is that of each page. `ask` makes a request of a query.
+
+    Args:
+        revision: An earlier one that is wanted. None: the present one.
+    """
+    step = 1 if keys_only else 2
+    for attempt in range(SCAN_ATTEMPTS_MAX):
+        found: list[bytes] = []
+        start, stop = span
+        expected = revision
+        try:
+            while True:
+                left = None if limit is None else limit - len(found) // step
+                body = Maps.scan.encode(name, start, stop, left, revision=expected, is_keys_only=keys_only)
+                expected, is_more, flat = yield from ask(body)
+                assert expected is not None
+                found += flat
+                if not is_more:
+                    return expected, found
+                if flat:
+                    start = flat[-step] + b"\0"
+        except RevisionCompacted:
+            # The map has changed so much since the first page that its history no longer reaches back to it.
+            if revision is not None or attempt == SCAN_ATTEMPTS_MAX - 1:
+                raise
+    raise AssertionError("unreachable")
+
+
+class Overlay:
+    """
+    One transaction's view of the replicated state. For one thread or task at a time.
+
+    Args:
+        why_read_only: The error text for a write, if writes are refused.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        *,
+        is_read_only: bool,
+        is_serializable: bool,
+        why_read_only: str = "this transaction was begun with read_only=True, and cannot write",
+    ) -> None:
+        self.is_read_only = is_read_only
+        self.has_ended = False
+        self.shard = node  # of its names, as soon as it has one
+        self._node = node
+        self._why_read_only = why_read_only
+        self._is_serializable = is_serializable
+        self._pin: int | None = None
+        self._reads: dict[Place, tuple[bytes | None, int]] = {}  # value and revision
+        # Map, range, limit -> what was found, and the condition that it is still there.
+        self._scans: dict[tuple[bytes, Span, int | None], tuple[dict[bytes, bytes], Part]] = {}
+        # Question -> results, and the condition that they still hold.
+        self._answers: dict[Part, tuple[list[Any], Part]] = {}
+        self._writes: dict[Place, bytes | None] = {}
+        self._parts: dict[Part, Part] = {}  # writes to anything but maps
+        self._guards: dict[tuple[bytes, int], None] = {}
+        self._process = fork.process()
+
+    def use(self, node: Node) -> None:
+        """
+        Note the shard of a name that the transaction reads or writes.
+
+        Raises:
+            UsageError: It has a name that may be on another shard.
+        """
+        if not self.has_ended:
+            self.shard = together(self.shard, node)
+
+    # -- reading
+
+    def get_gen(self, name: bytes, key: bytes) -> OpGen[bytes | None]:
+        """
+        Raises:
+            TransactionConflict: It has changed since the first read.
+        """
+        self.check_open()
+        place = (name, key)
+        if place in self._writes:
+            return self._writes[place]
+        if (name, EVERYTHING, None) in self._scans:
+            return self._scans[name, EVERYTHING, None][0].get(key)
+        if place not in self._reads:
+            self._reads[place] = yield from self._fetch_gen(name, key)
+        return self._reads[place][0]
+
+    def ask_gen(self, question: Part, condition: Callable[..., Part]) -> OpGen[list[Any]]:
+        """
+        Ask a query of any kind of state. The same question gets the same results again.
+
+        Args:
+            condition: Makes the condition that the results still hold, from the results.
+
+        Raises:
+            TransactionConflict: Something that was read before has changed.
+        """
+        self.check_open()
+        if question not in self._answers:
+            results = yield from self._pin_gen(question)
+            self._answers[question] = results, condition(*results)
+        return self._answers[question][0]
+
+    def _pin_gen(self, question: Part | None = None, *more: Part) -> OpGen[list[Any]]:
+        """
+        Ask at a moment at which everything read so far still holds, and `more` conditions. It becomes the pinned revision.
+        """
+        index, results = 0, []
+        known = -1
+        # Other tasks may read meanwhile: ask until none has.
+        while known != (known := len(self._reads) + len(self._scans) + len(self._answers)):
+            body = Transactions.read.encode([*self._read_conditions(), *more], question)
+            failed, index, *results = yield from ask_gen(self._node, RequestKind.QUERY, body)
+            if failed >= 0:
+                raise self._conflict(index)
+        self._pin = index
+        return results
+
+    def _fetch_gen(self, name: bytes, key: bytes) -> OpGen[tuple[bytes | None, int]]:
+        question = Maps.get_versioned.part(name, key)
+        reply = yield from ask_gen(self._node, RequestKind.QUERY, Transactions.read.encode((), question))
+        _, index, value, _, mod, _, map_revision = reply
+        if self._pin is None:
+            self._pin = index
+        elif mod > self._pin:
+            raise self._conflict(mod)
+        elif value is None and (map_revision > self._pin or not map_revision):
+            # The key is missing now, and perhaps was not at the pinned revision.
+            value, _, mod, _, _ = yield from self._pin_gen(question)
+        return value, mod
+
+    def scan_gen(
+        self, name: bytes, span: Span = EVERYTHING, limit: int | None = None
+    ) -> OpGen[dict[bytes, bytes]]:
+        """The first items of a range, in the order of the keys, with this transaction's own changes."""
+        self.check_open()
+        start, stop = span
+        own = {
+            key: value
+            for (map_name, key), value in self._writes.items()
+            if map_name == name and start <= key and (stop is None or key < stop)
+        }
+        # This transaction may have deleted the first ones.
+        wanted = None if limit is None else limit + len(own)
+        if (name, span, wanted) not in self._scans:
+            self._scans[name, span, wanted] = yield from self._read_range_gen(name, span, wanted)
+        found = dict(self._scans[name, span, wanted][0])
+        for key, value in own.items():
+            if value is None:
+                found.pop(key, None)
+            else:
+                found[key] = value
+        return dict(sorted(found.items())[:limit])
+
+    def _read_range_gen(
+        self, name: bytes, span: Span, limit: int | None
+    ) -> OpGen[tuple[dict[bytes, bytes], Part]]:
+        """What the range holds, and the condition that this is still so."""
+        if self._pin is None:
+            # The revision of a map may be an old one. The pin is the current revision.
+            yield from self._pin_gen()
+        pin = self._pin
+        assert pin is not None
+        ask = partial(ask_gen, self._node, RequestKind.QUERY)
+        revision, flat = yield from scan_gen(ask, name, span, limit, keys_only=False)
+        start, stop = span
+        if flat and len(flat) // 2 == limit:
+            stop = flat[-2] + b"\0"  # nothing is known of later keys
+        condition = Maps.range_is_at.part(name, pin, start, stop)
+        if self._pin != pin or not 0 < revision <= pin:
+            # The map has changed since the pinned revision, or is empty now and perhaps was not then.
+            yield from self._pin_gen(None, condition)
+        return dict(zip(flat[::2], flat[1::2], strict=True)), condition
+
+    def _conflict(self, revision: int) -> TransactionConflict:
+        return TransactionConflict(
+            f"the transaction reads a change (revision {revision}) that is newer than its first read (revision {self._pin}); "
+            "run it again",
+            reason="conflict",
+            gtid=b"",
+        )
+
+    # -- writing
+
+    def put(
+        self, name: bytes, key: bytes, value: bytes | None, guard: tuple[bytes, int] | None = None
+    ) -> None:
+        """Set a key; None removes it."""
+        self._check_write(guard)
+        self._writes.pop((name, key), None)  # so that it comes last
+        self._writes[(name, key)] = value
+
+    def write(self, question: Part, part: Part, guard: tuple[bytes, int] | None = None) -> None:
+        """Have the commit make a write to any kind of state. A later one for the same question replaces it."""
+        self._check_write(guard)
+        self._parts[question] = part
+
+    def written(self, question: Part) -> Part | None:
+        """What `write` got for this question."""
+        return self._parts.get(question)
+
+    def _check_write(self, guard: tuple[bytes, int] | None) -> None:
+        self.check_open()
+        if self.is_read_only:
+            raise UsageError(self._why_read_only)
+        if guard is not None:
+            self._guards[guard] = None
+
+    def guard(self, guard: tuple[bytes, int]) -> None:
+        self.check_open()
+        self._guards[guard] = None
+
+    def release(self, lock: bytes, sequence: int) -> None:
+        self.check_open()
+        part = Locks.give_back.part(lock, sequence)
+        self._parts[part] = part
+
+    def check_open(self) -> None:
+        if self._process is not fork.process():
+            raise ForkedError(
+                "this transaction belongs to the parent process, where it goes on; begin another one here"
+            )
+        if self.has_ended:
+            raise UsageError(
+                "the transaction has ended, and this task was begun in it: begin tasks that outlive it before it, or with "
+                "context=contextvars.Context()"
+            )
+
+    # -- savepoints and the end
+
+    def save(self) -> Any:
+        return dict(self._writes), dict(self._guards), dict(self._parts)
+
+    def restore(self, saved: Any) -> None:
+        """Undo the writes since `save`. Reads stay, and stay conditions of the commit."""
+        self._writes, self._guards, self._parts = (dict(part) for part in saved)
+
+    @property
+    def is_used(self) -> bool:
+        return self.has_writes or bool(self._reads or self._scans or self._answers or self._guards)
+
+    @property
+    def has_writes(self) -> bool:
+        return bool(self._writes or self._parts)
+
+    def _read_conditions(self, *, is_written: bool = False) -> list[Part]:
+        """That everything read so far still holds. With `is_written` only what this transaction also writes."""
+        maps = {name for name, _ in self._writes}
+        found = [
+            condition
+            for (name, _, _), (_, condition) in self._scans.items()
+            if not is_written or name in maps
+        ]
+        found += [
+            Maps.key_is_at.part(name, key, mod)
+            for (name, key), (_, mod) in self._reads.items()
+            if (name, EVERYTHING, None) not in self._scans and (not is_written or (name, key) in self._writes)
+        ]
+        found += [
+            condition
+            for question, (_, condition) in self._answers.items()
+            if not is_written or question in self._parts
+        ]
+        return found
+
+    def change(self, *, has_branches: bool) -> StateChange:
+        """The guards, conditions and writes of the commit. Reads alone need no conditions: they were at one revision."""
+        with fork.importing:
+            from coordlib.txn.transaction import StateChange  # loaded with the first commit
+
+        if not self.has_writes and not has_branches:
+            return StateChange(guards=tuple(self._guards)) if self._guards else StateChange()
+        # Snapshot isolation: only what it writes must be unchanged.
+        conditions = self._read_conditions(is_written=not self._is_serializable)
+        writes = [
+            Maps.delete_key.part(name, key) if value is None else Maps.put_key.part(name, key, value)
+            for (name, key), value in self._writes.items()
+        ]
+        writes += self._parts.values()
+        return StateChange(guards=tuple(self._guards), conditions=tuple(conditions), writes=tuple(writes))

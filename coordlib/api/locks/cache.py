@@ -1,0 +1,422 @@
+"""`cluster.lock(name)`: nobody waits for the release after a brief use, and a process keeps a lock that it takes often.
+
+The cluster grants the lock with a block of tokens: a `_Stock`. The process lends it to one thread or task after the other,
+each time with the next token, and asks nobody. It closes the stock when the cluster recalls it, when its tokens are used up,
+or after a second without use. A closed stock is released as soon as it has no user. The first stock of a name has one
+token: to the cluster it is a plain lock.
+
+A hand-over between processes costs a round of the cluster. So a process in a tight loop gets a short *turn* after it has
+waited: a stock that ignores recalls, and is closed after `TURN_MS`.
+
+Invariants: a stock has one user at a time. It is released only without a user, or after its user was marked as lost. The
+cluster accepts every token of the block as a guard. So a released grant makes no new guard, and a stock is not lent again
+while a guarded write of its last user may still be applied.
+
+There is no mutex here: the node thread must not block, and a signal handler can raise anywhere. Each race is decided by one
+step of the interpreter, and each clean-up may be repeated. The `_Queue` only gives the order: safety does not rest on it.
+
+Source: lock caching with callbacks, as in Frangipani (Thekkath et al., 1997, §6).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial, wraps
+from typing import Any, Final, ParamSpec, TypeVar, cast
+
+from coordlib.api.core.base import LockNode, Runner
+from coordlib.api.locks.grants import EncodedGuard, Grant, OpenGuard
+from coordlib.api.locks.lock import (
+    AsyncLock,
+    Lock,
+    LockInfo,
+    LockName,
+    _Attempt,
+    _LockBase,
+    _ttl_ms,
+    _wait_ms,
+)
+from coordlib.errors import (
+    FlavourError,
+    LeadershipLost,
+    LockTimeout,
+    NoQuorum,
+    RemoteProtocolError,
+    UpgradeNeeded,
+    UsageError,
+)
+from coordlib.machine.locks import TOKENS_MAX, Demand
+from coordlib.ops.request import (
+    FOREVER_MS,
+    Expiry,
+    Join,
+    OpGen,
+    Request,
+    SessionState,
+    SessionView,
+    wake_all,
+)
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["AsyncKeptLock", "KeptLock", "hold_in"]
+
+P = ParamSpec("P")
+T = TypeVar("T")
+BRIEF_MS: Final = 25
+"""
+A longer use gains little from saving a round, so it waits for its release. A longer wait for the other threads and tasks goes
+on in the cluster's queue, where all see it and nobody overtakes it.
+"""
+
+IDLE_MS: Final = 1000
+TURN_MS: Final = 2  # about the time of a hand-over
+GROWTH: Final = 16
+"""A block that was used up is followed by a larger one. So a use costs at most about so many of the cluster's tokens."""
+
+QUEUES_MAX: Final = 1024  # of a process: a quarter of `Limits.session_acquisitions_max`
+REFUSED_MS: Final = 10_000
+"""If older members cannot grant a block of tokens, it is not asked for again within this time."""
+
+_USER: Final = 0
+_CONNECTED: Final = SessionState.CONNECTED
+
+
+def _set_timer(node: LockNode, due_ms: Callable[[int], int], ring: Callable[[], None]) -> None:
+    """Have the node thread call `ring`. For `due_ms`, see `Expiry`: this one has no command to undo."""
+    timer = Expiry(Request(RequestKind.COMMAND, b""), bytes, due_ms)
+    timer.wake = ring
+    node.submit(timer)
+
+
+class _Queue:
+    """The threads and tasks of this process that have just begun to wait for one lock. The first one asks the cluster."""
+
+    refused_until_ms = 0
+
+    def __init__(self) -> None:
+        self.stock: _Stock | None = None  # the latest one
+        self.waiters: list[_Attempt] = []
+        self._asleep: dict[_Attempt, Request] = {}
+
+    def next(self) -> _Attempt | None:
+        """The first waiter, unless the lock is in use here."""
+        stock, first = self.stock, self.waiters[:1]
+        return first[0] if first and (stock is None or stock._is_lost or stock._user is None) else None
+
+    def sleep(self, waiter: _Attempt, join: Request) -> None:
+        self._asleep[waiter] = join
+        if waiter.is_cancelled or self.next() is waiter:
+            self.wake(waiter)
+
+    def wake(self, waiter: _Attempt | None) -> None:
+        join = None if waiter is None else self._asleep.pop(waiter, None)
+        if join is not None:
+            join.reply = b""
+            wake_all((join,))
+
+    def leave(self, waiter: _Attempt) -> None:
+        with suppress(ValueError):
+            self.waiters.remove(waiter)
+        self._asleep.pop(waiter, None)
+        self.wake(self.next())
+
+
+class _Stock(Grant):
+    """A grant of the cluster with a block of tokens. The application never sees it."""
+
+    def __init__(
+        self, lock: _Kept, queue: _Queue, granted: tuple[SessionView, int, int], tokens: int
+    ) -> None:
+        super().__init__(lock, *granted)
+        self.queue = queue
+        self.next_token = self._token
+        self.end_token = self._token + tokens
+        self.lent_ms = self.used_ms = lock._node.clock()  # when its last use began, and when it ended
+        self.turn_until_ms = FOREVER_MS
+        self.is_closed = False
+        self.is_wanted = False  # by others
+        # `setdefault` decides who gets it. In the end the stock takes it itself.
+        self.seat: dict[int, Grant] = {}
+
+    @property
+    def _user(self) -> Grant | None:
+        user = self.seat.get(_USER)
+        return None if user is self else user
+
+    def lend(self, lock: _Kept, attempt: _Attempt, now: int) -> _Loan | None:
+        """The next grant. None if the stock is in use or closed."""
+        loan = attempt.grant = _Loan(lock, self, attempt, now)
+        if self.seat.setdefault(_USER, loan) is not loan:
+            return None
+        # After the seat is taken: from now on, the node thread marks the loan if the stock is lost.
+        if self.is_closed or self.next_token == self.end_token:
+            loan._released()
+            return None
+        loan._token = self.next_token
+        self.next_token += 1
+        self.lent_ms = now
+        return loan
+
+    def close(self) -> None:
+        """Lend it no more. Release it, now or when its user leaves."""
+        self.is_closed = True
+        if self.seat.setdefault(_USER, self) is self and not self._is_released:
+            self._send_release()
+            self._released()
+
+    def idle_at(self, now: int) -> int:
+        if self.is_closed:
+            return FOREVER_MS
+        return min((now if self.seat else self.used_ms) + IDLE_MS, self.turn_until_ms)
+
+    def next_size(self, now: int) -> int:
+        """How many tokens to ask for after these."""
+        if self.used_ms >= self.lent_ms + BRIEF_MS or now < self.queue.refused_until_ms:
+            return 1
+        if self.is_wanted:
+            return GROWTH if now < self.used_ms + TURN_MS else 1
+        if self.next_token < self.end_token or now >= self.used_ms + IDLE_MS:
+            return 1
+        return min((self.end_token - self._token) * GROWTH, TOKENS_MAX)
+
+    def _lose(self) -> None:
+        self.is_closed = True
+        if (user := self._user) is not None:
+            user._is_broken, user._is_lost = self._is_broken, True
+        super()._lose()
+        self.queue.wake(self.queue.next())
+
+    def _demanded(self, demand: int) -> None:
+        self.is_wanted = True
+        if self.turn_until_ms == FOREVER_MS:
+            self.close()
+        super()._demanded(demand)
+
+
+class _Loan(Grant):
+    """One use of a stock."""
+
+    def __init__(self, lock: _Kept, stock: _Stock, attempt: _Attempt, now: int) -> None:
+        # As `Grant.__init__`: each call counts in a use of five microseconds.
+        self.name, self._lock, self._token = lock.name, lock, 0
+        self._view, self._sequence = stock._view, stock._sequence
+        self._is_released = self._is_lost = False
+        self._since_ms = now
+        self._owner = attempt.owner
+        self._stock = stock
+        self._open_guards: list[None] = []  # one item for each write that may still be applied
+
+    def _guard(self) -> EncodedGuard:
+        # Before the check: a release in another thread sees it, or the check fails.
+        self._open_guards.append(None)
+        if self._is_released or self._is_broken or self._view.state is SessionState.INHERITED:
+            self.ensure_held()  # the cluster cannot tell these from a holder
+        guard = OpenGuard((self._lock_name, self._token))
+        guard.resolve = self._open_guards.pop
+        return guard
+
+    def _leave_briefly(self) -> bool:
+        now = self._lock._node.clock()
+        if now >= self._since_ms + BRIEF_MS or self._is_lost or not self._view.is_valid(now):
+            return False
+        self._released(now)
+        return True
+
+    def _released(self, now: int = 0) -> None:
+        self._is_released = True
+        self._owner = None
+        stock = self._stock
+        now = stock.used_ms = now or self._lock._node.clock()
+        if self._open_guards or stock.next_token == stock.end_token or now >= stock.turn_until_ms:
+            stock.is_closed = True
+        # No call in these two lines: so no other thread runs between them.
+        if _USER in stock.seat and stock.seat[_USER] is self:
+            del stock.seat[_USER]
+        if stock.is_closed:
+            stock.close()
+        if stock.queue.waiters:
+            stock.queue.wake(stock.queue.next())
+
+    _give_back = _released
+
+
+class _Kept(_LockBase):
+    """What `KeptLock` and `AsyncKeptLock` share."""
+
+    def _queue(self) -> _Queue:
+        queues, key = self._node.kept_locks, (self._lock_name, self._terms.delay_ms)
+        queue: _Queue = queues.get(key) or queues.setdefault(key, _Queue())
+        if len(queues) > QUEUES_MAX and (oldest := queues.popitem(last=False)[1].stock) is not None:
+            oldest.close()
+        return queue
+
+    def _take_at_once(self, attempt: _Attempt) -> Grant | None:
+        queue = self._node.kept_locks.get((self._lock_name, self._terms.delay_ms))
+        if queue is None or self._keep is False or (queue.waiters and queue.next() is not attempt):
+            return None
+        stock: _Stock | None = queue.stock
+        # Not while the session is suspended: `on_suspended` would not tell the new holder.
+        if stock is None or stock.is_closed or stock._view.state is not _CONNECTED:
+            return None
+        if (now := self._node.clock()) >= stock._view.valid_until_ms:
+            return None
+        grant = stock.lend(self, attempt, now)
+        if grant is not None:
+            self._grant = grant
+        return grant
+
+    def _obtain_gen(self, timeout: float | None, attempt: _Attempt) -> OpGen[Grant]:
+        if self._keep is False or (not self._keep and self._node.is_worker):
+            return (yield from super()._obtain_gen(timeout, attempt))
+        queue, start = self._queue(), self._node.clock()
+        attempt.wake = queue.wake
+        try:
+            queue.waiters.append(attempt)
+            if queue.next() is not attempt:
+                yield from self._sleep_gen(queue, attempt, timeout, start)
+            grant = self._take_at_once(attempt) or (
+                yield from self._stock_gen(queue, attempt, timeout, start)
+            )
+            queue.leave(attempt)  # not in a `finally`: an interrupt in it would leave the waiter behind
+        except BaseException:
+            queue.leave(attempt)
+            raise
+        return grant
+
+    def _sleep_gen(self, queue: _Queue, attempt: _Attempt, timeout: float | None, start: int) -> OpGen[None]:
+        """Wait briefly for the other threads and tasks of this process. Leave their queue if that is not enough."""
+        wait_ms = FOREVER_MS if timeout is None else _wait_ms(timeout)
+        end = start + min(wait_ms, BRIEF_MS)
+
+        def sleep(join: Request) -> None:
+            queue.sleep(attempt, join)
+            # A Join alone ends up to half a second after its deadline.
+            _set_timer(
+                self._node, lambda _: end if join.reply is None else FOREVER_MS, partial(queue.wake, attempt)
+            )
+
+        while queue.next() is not attempt:
+            self._check_cancelled(attempt)
+            if self._node.clock() >= end:
+                stock = queue.stock
+                if wait_ms <= BRIEF_MS and stock and (user := stock._user) and not user.lost:
+                    raise LockTimeout(
+                        f"lock {self.name!r} is held by {self._holder(stock._view)}", lock=self.name
+                    )
+                queue.leave(attempt)
+                return
+            with suppress(NoQuorum):
+                yield Join(sleep, end)
+
+    def _stock_gen(self, queue: _Queue, attempt: _Attempt, timeout: float | None, start: int) -> OpGen[Grant]:
+        """Get a new stock from the cluster, and be its first user."""
+        now, tokens = self._node.clock(), 1
+        if queue.stock is not None:
+            queue.stock.close()
+            if queue.next() is attempt:
+                tokens = queue.stock.next_size(now)
+        terms = self._terms if tokens == 1 else self._terms._replace(tokens=tokens)
+        try:
+            granted = yield from self._claim_gen(timeout, attempt, terms, now - start)
+        except (UpgradeNeeded, RemoteProtocolError, LeadershipLost):
+            # A refusal by a new leader, by an older one, or after a change of leader. The last kind was withdrawn.
+            if tokens == 1:
+                raise
+            queue.refused_until_ms = self._node.clock() + REFUSED_MS
+            return (yield from self._stock_gen(queue, attempt, timeout, start))
+        stock = _Stock(self, queue, granted, tokens)
+        grant = stock.lend(self, attempt, stock.used_ms)
+        assert grant is not None  # no other thread knows the stock yet
+        if attempt.wait is not None:
+            stock.is_wanted, stock.turn_until_ms = True, stock.used_ms + TURN_MS
+        elif tokens == 1:
+            grant._since_ms = now  # others count its age from the log entry, which may have taken long
+        if tokens > 1:
+            _set_timer(self._node, stock.idle_at, stock.close)
+        if self._register(stock) == Demand.RECALL:
+            stock._demanded(Demand.RECALL)
+        attempt.ask = None  # before others can borrow the stock: an interrupt must not withdraw it then
+        queue.stock = stock
+        return grant
+
+    def _return_gen(self, grant: Grant) -> OpGen[bool]:
+        if not isinstance(grant, _Loan):
+            return (yield from super()._return_gen(grant))
+        stock = grant._stock
+        stock.close()
+        if stock._user is not grant:  # another thread has released it meanwhile
+            return False
+        try:
+            stock._released()  # so the loan sends no release of its own
+            grant._released()
+            return (yield from super()._return_gen(stock))
+        except BaseException:
+            grant._released()
+            stock._send_release()
+            raise
+
+    def _known_here(self, record: LockInfo) -> LockInfo | None:
+        queue = self._node.kept_locks.get((self._lock_name, self._terms.delay_ms))
+        stock = None if queue is None else queue.stock
+        if stock is None or stock._token != record.token or stock._is_lost:
+            return super()._known_here(record)
+        user = stock._user  # the cluster cannot know it
+        return LockInfo("", 0, record.waiters) if user is None else record._replace(token=user._token)
+
+
+class KeptLock(_Kept, Lock):
+    """The `Lock` of `Cluster.lock`."""
+
+
+class AsyncKeptLock(_Kept, AsyncLock):
+    """The `AsyncLock` of `AsyncCluster.lock`."""
+
+
+def hold_in(
+    node: Runner,
+    function: Callable[P, T],
+    name: LockName,
+    timeout: float | None,
+    ttl: float | None,
+    keep: bool | None,
+) -> Callable[P, T]:
+    """
+    The same function, `def` or `async def`, that runs only while it holds the lock.
+
+    Raises:
+        UsageError: It is no function, because the decorator was used without a name.
+        FlavourError: It is a generator.
+    """
+    import inspect
+
+    if not callable(function):
+        raise UsageError(
+            f'locked decorates a function; got {function!r}. It needs the name of a lock: @cluster.locked("name")'
+        )
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise FlavourError(
+            f"{function.__name__} is a generator: it would run after the lock was released. Use a `with` block inside it"
+        )
+    if timeout is not None:
+        _wait_ms(timeout)  # raises if it is wrong: now, and not at the first call
+    _ttl_ms(ttl)
+
+    def name_for(*args: P.args, **kwargs: P.kwargs) -> str:
+        return name if isinstance(name, str) else name(*args, **kwargs)
+
+    if inspect.iscoroutinefunction(function):
+
+        @wraps(function)
+        async def awrapper(*args: P.args, **kwargs: P.kwargs) -> Any:
+            async with AsyncKeptLock(node, name_for(*args, **kwargs), timeout, None, None, ttl, 0, keep):
+                return await function(*args, **kwargs)
+
+        return cast(Callable[P, T], awrapper)
+
+    @wraps(function)
+    def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
+        with KeptLock(node, name_for(*args, **kwargs), timeout, None, None, ttl, 0, keep):
+            return function(*args, **kwargs)
+
+    return wrapper

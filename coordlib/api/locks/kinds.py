@@ -1,0 +1,265 @@
+"""Reentrant locks, semaphores, and locks for readers and writers.
+
+The cluster has one rule for all of them: see `machine.locks`. Here they differ only in which grant a `release` means.
+"""
+
+from __future__ import annotations
+
+import threading
+from contextlib import AsyncExitStack, ExitStack
+from typing import TYPE_CHECKING, Generic, TypeVar, Unpack
+
+from coordlib.api.core.base import LockNode, Runner
+from coordlib.api.core.routing import root_of
+from coordlib.api.locks.grants import Grant
+from coordlib.api.locks.lock import AsyncLock, Lock, LockOptions, _Attempt, _LockBase
+from coordlib.errors import NotHolder, UsageError
+from coordlib.machine.locks import SHARED
+
+if TYPE_CHECKING:
+    from coordlib.api.locks.grants import Owner
+
+__all__ = ["AsyncRLock", "AsyncRWLock", "AsyncSemaphore", "RLock", "RWLock", "Semaphore"]
+
+L = TypeVar("L", bound=_LockBase)
+
+
+class _Owned(dict[tuple[bytes, "Owner | None"], Grant]):
+    """A part of a node: the grants of reentrant locks, by lock and owner. All handles of a name share them."""
+
+    def __init__(self, node: Runner) -> None:
+        super().__init__()
+
+    def close(self, run: object, timeout_seconds: float) -> None:
+        """The end of the session releases them."""
+
+
+class _Reentrant(_LockBase):
+    """Counts the acquisitions of an owner. As in the base class, the change is the last step of each method."""
+
+    _node: Runner
+
+    def _own(self, owner: Owner | None) -> Grant | None:
+        grant = self._node.part(_Owned).get((self._lock_name, owner))
+        return None if grant is None or grant._is_released else grant
+
+    def _take_at_once(self, attempt: _Attempt) -> Grant | None:
+        grant = self._own(attempt.owner)
+        if grant is not None:
+            grant.ensure_held()
+            self._grant = grant
+        return grant
+
+    def _entered(self, owner: Owner, grant: Grant) -> Grant:
+        self._node.part(_Owned)[self._lock_name, owner] = grant
+        grant._depth += 1
+        return grant
+
+    def _left(self, owner: Owner) -> Grant:
+        owned = self._node.part(_Owned)
+        grant = owned.get((self._lock_name, owner))
+        if grant is None or not grant._depth:
+            raise NotHolder(f"this thread or task does not hold lock {self.name!r}")
+        grant._depth -= 1
+        if not grant._depth:
+            del owned[self._lock_name, owner]
+        return grant
+
+    _acquired = _entered
+    _take_grant = _left
+
+
+class RLock(_Reentrant, Lock):
+    """
+    A `Lock` that its thread may acquire again, like threading.RLock. Only that thread can release it.
+
+    An inner acquisition asks nobody, and returns the same grant, through any `rlock` handle of the name. It raises `LockLost`
+    if the lock was lost. The options of the outermost acquisition apply.
+
+    .. versionadded:: 0.1
+    """
+
+    # threading.Condition uses these.
+
+    def _recursion_count(self) -> int:
+        grant = self._own(threading.current_thread())
+        return 0 if grant is None else grant._depth
+
+    def _is_owned(self) -> bool:
+        return self._recursion_count() > 0
+
+    def _release_save(self) -> int:
+        depth = self._recursion_count()
+        for _ in range(depth or 1):
+            self.release()
+        return depth
+
+    def _acquire_restore(self, state: object) -> None:
+        assert isinstance(state, int)
+        self._acquire(self._timeout, self._acquired)._depth = state
+
+
+class AsyncRLock(_Reentrant, AsyncLock):
+    """
+    `RLock` for tasks. The task owns it: a task that it starts has to wait like any other.
+
+    .. versionadded:: 0.1
+    """
+
+
+class _Shared(_LockBase):
+    """A handle that can hold several grants at once."""
+
+    def __init__(self, node: LockNode, name: str, permits: int, **options: Unpack[LockOptions]) -> None:
+        if type(permits) is not int or not 1 <= permits <= SHARED:
+            raise UsageError(f"permits must be a whole number from 1 to {SHARED}; got {permits!r}")
+        super().__init__(node, name, **options)
+        self._permitting(permits)
+        self._loose: dict[Grant, Owner] = {}  # the grants of no `with` block, oldest first
+
+    def _acquired(self, owner: Owner, grant: Grant) -> Grant:
+        for old in list(self._loose):
+            if old._is_released:  # by a transaction
+                self._loose.pop(old, None)
+        grants = self._blocks.get(owner)
+        if grants and grants[-1]._is_released:
+            grants[-1] = grant
+        else:
+            self._loose[grant] = owner
+        return grant
+
+    def _take_grant(self, owner: Owner) -> Grant:
+        """The caller's latest loose grant, or else that of its `with` block, or else the oldest loose one."""
+        loose = self._loose.copy()
+        own = [grant for grant in reversed(loose) if loose[grant] is owner]
+        blocks = self._blocks.get(owner, [])
+        for grant in (*own, *reversed(blocks), *loose):
+            # Of two threads that release at once, only one removes a grant.
+            if (grant in blocks or self._loose.pop(grant, None) is not None) and not grant._is_released:
+                return grant
+        raise NotHolder(
+            f"this handle holds no permit of {self.name!r}: it can only release what it has acquired"
+        )
+
+    def _check_count(self, n: int) -> None:
+        if type(n) is not int or n < 1:
+            raise UsageError(f"n must be one or more; got {n!r}")
+        if n > len(self._loose) + sum(map(len, list(self._blocks.values()))):
+            raise NotHolder(f"this handle holds fewer than {n} permit(s) of {self.name!r}; none was released")
+
+
+class Semaphore(_Shared, Lock):
+    """
+    A `Lock` with several holders at once, like threading.BoundedSemaphore. Each permit is a grant with its own token.
+
+    The permits of a process that dies are free again. If processes disagree on the number, the smallest number among the
+    holders and the newcomer counts.
+
+    .. versionadded:: 0.1
+    """
+
+    def release(self, n: int = 1, *, wait: bool | None = None) -> None:
+        """Give back `n` permits of this handle, first those of the calling thread. See `Lock.release`."""
+        self._check_count(n)
+        with ExitStack() as stack:  # a lost permit must not keep the others from their release
+            for _ in range(n):
+                stack.callback(super().release, wait=wait)
+
+
+class AsyncSemaphore(_Shared, AsyncLock):
+    """
+    `Semaphore` for tasks.
+
+    .. versionadded:: 0.1
+    """
+
+    async def release(self, n: int = 1, *, wait: bool | None = None) -> None:
+        """See `Semaphore.release`."""
+        self._check_count(n)
+        async with AsyncExitStack() as stack:
+            for _ in range(n):
+                stack.push_async_callback(super().release, wait=wait)
+
+
+class _RWLockBase(Generic[L]):
+    """What `RWLock` and `AsyncRWLock` share."""
+
+    def __init__(self, reader: L, writer: L, options: LockOptions) -> None:
+        self.name = writer.name
+        self._reader = reader
+        self._writer = writer
+        self._options = options
+
+    def __repr__(self) -> str:
+        return f"<coordlib.{type(self).__name__} {self.name!r}>"
+
+    if not TYPE_CHECKING:  # a type checker still finds the mistake
+
+        def __enter__(self, *exception: object) -> None:
+            raise UsageError(
+                f"rwlock {self.name!r} has two modes: use its read() or its write() for the block"
+            )
+
+        __exit__ = __aenter__ = __aexit__ = __enter__
+
+    def read(self) -> L:
+        """The lock for readers, always the same handle. It is not reentrant: a second read waits behind a waiting writer."""
+        return self._reader
+
+    def write(self) -> L:
+        """The lock for the writer, always the same handle."""
+        return self._writer
+
+    def upgrade(self, grant: Grant) -> L:
+        """
+        A new handle that makes this reader the writer. No other writer comes in between.
+
+        Acquiring it waits for the other readers. It raises `UpgradeConflict` if one of them already waits to upgrade. The
+        grant of the reader stays held, also after the release of this handle.
+        """
+        return self._beside(grant, 1)
+
+    def downgrade(self, grant: Grant) -> L:
+        """
+        A new handle that makes this writer a reader. No other writer comes in between.
+
+        Acquiring it waits for nobody, and releases the grant of the writer.
+        """
+        return self._beside(grant, SHARED)
+
+    def _beside(self, grant: Grant, permits: int) -> L:
+        writer = self._writer
+        lock = grant._lock if type(grant) is Grant and not grant._depth else None
+        if (
+            not isinstance(lock, _LockBase)
+            or lock._names != writer._names
+            or root_of(lock._node) is not root_of(writer._node)
+        ):
+            raise UsageError(
+                f"this needs a grant of read() or write() of rwlock {self.name!r}; got {grant!r}"
+            )
+        return type(writer)(writer._node, self.name, **self._options)._permitting(permits, grant)
+
+
+class RWLock(_RWLockBase[Lock]):
+    """
+    A lock for many readers or one writer. All wait in one queue, so neither writers nor readers starve.
+
+    .. versionadded:: 0.1
+    """
+
+    def __init__(self, node: Runner, name: str, **options: Unpack[LockOptions]) -> None:
+        super().__init__(Semaphore(node, name, SHARED, **options), Lock(node, name, **options), options)
+
+
+class AsyncRWLock(_RWLockBase[AsyncLock]):
+    """
+    `RWLock` for tasks.
+
+    .. versionadded:: 0.1
+    """
+
+    def __init__(self, node: Runner, name: str, **options: Unpack[LockOptions]) -> None:
+        super().__init__(
+            AsyncSemaphore(node, name, SHARED, **options), AsyncLock(node, name, **options), options
+        )

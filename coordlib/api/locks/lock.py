@@ -1,0 +1,905 @@
+"""Locks: first come, first served; fenced by tokens; bound to the session of this process.
+
+`_LockBase` has the operations of every kind of lock. `Lock` and `AsyncLock` run them for threads and for tasks. `lock_kinds`
+and `kept_locks` build on these three. `grants` has what a holder gets.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import opcode
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypedDict, cast
+
+from coordlib.api.core.base import AsyncBlock, LockNode, Runner, ask_gen
+from coordlib.api.core.codec import encode_name
+from coordlib.api.core.routing import shard_for, together
+from coordlib.api.locks.grants import Grant, GrantCallback, GrantState, _Limit, cancel_task, check_callback
+from coordlib.config import milliseconds
+from coordlib.errors import (
+    CommitTimeout,
+    ConfigError,
+    CoordError,
+    DefiniteError,
+    FlavourError,
+    ForkedError,
+    IndeterminateError,
+    LockCancelled,
+    LockLost,
+    LockTimeout,
+    NoQuorum,
+    NotHolder,
+    RemoteProtocolError,
+    SessionExpired,
+    UpgradeNeeded,
+    UsageError,
+)
+from coordlib.machine import commands
+from coordlib.machine.locks import DELAY_MS_MAX, NAMES_MAX, AcquisitionState, Demand, Locks, Terms
+from coordlib.ops.request import (
+    FOREVER_MS,
+    Expiry,
+    GrantWait,
+    Interruption,
+    OpGen,
+    Pause,
+    Request,
+    SessionState,
+    SessionView,
+    Withdrawal,
+)
+from coordlib.wire.messages import RequestKind
+
+if TYPE_CHECKING:
+    from asyncio import Task
+
+    from coordlib.api.locks.grants import Owner
+
+__all__ = ["AsyncLock", "Contender", "Lock", "LockInfo", "LockName", "LockOptions"]
+
+log = logging.getLogger("coordlib")
+WITHDRAW_MS: Final = 1000
+WAIT_MS_MAX: Final = 10 * 365 * 86_400_000
+RECALL_MS: Final = 500
+"""A caller that does not block still waits so long for a process that keeps the lock: it may be idle."""
+
+RIDE_MS: Final = 100
+"""It waits at most so long for a release that may be on its way."""
+
+SETTLE_LOOK_MS: Final = 2
+BREAK_LOOK_SECONDS: Final = 0.05
+_PLAIN: Final = Terms()
+LockName = str | Callable[..., str]
+_encode_cached = functools.lru_cache(maxsize=1024)(encode_name)  # programs use few names, many times
+
+
+class LockOptions(TypedDict, total=False):
+    """The options of every kind of lock. See `Cluster.lock`."""
+
+    timeout: float | None
+    ttl: float | None
+    delay: float
+    on_lost: GrantCallback | None
+    on_suspended: GrantCallback | None
+
+
+class LockInfo(NamedTuple):
+    """The oldest holder of a lock, by the name of its process, and the number of waiters."""
+
+    owner: str  # empty if it is free
+    token: int
+    waiters: int
+
+
+class Contender(NamedTuple):
+    """
+    A holder of a lock, or a waiter.
+
+    Attributes:
+        owner: The name of its process. Empty if the process has died.
+        state: "holding", "waiting", "keeping" (its process takes the lock often, and may not use it now), "broken" (it has
+            not confirmed that yet), or "delayed" (it has died, see `delay=`).
+        token, held_seconds: 0 for a waiter.
+    """
+
+    owner: str
+    state: str
+    token: int
+    held_seconds: float
+
+
+class _TimeoutTooLarge(ConfigError, OverflowError):
+    """threading.Lock raises an OverflowError."""
+
+
+class _Attempt:
+    """One call of `acquire`, as `cancel` and the clean-up after an interrupt see it."""
+
+    owner: Owner | None = None
+    ask: Request | None = None
+    wait: Request | None = None
+    limit: _Limit | None = None  # only with a ttl
+    grant: Grant | None = None
+    wake: Callable[[_Attempt], None] | None = None  # ends a wait within this process
+    is_cancelled = False
+    is_repeated = False  # it does not wait, and was refused once
+
+
+def _wait_ms(timeout: float) -> int:
+    if isinstance(timeout, int | float) and timeout > WAIT_MS_MAX / 1000:
+        if timeout > threading.TIMEOUT_MAX:
+            raise _TimeoutTooLarge(f"timeout {timeout!r} is too large: leave it out to wait without a limit")
+        return WAIT_MS_MAX
+    return milliseconds(timeout, "timeout", low=0, high=WAIT_MS_MAX)
+
+
+def _ttl_ms(ttl: float | None) -> int | None:
+    return None if ttl is None else milliseconds(ttl, "ttl", low=100, high=WAIT_MS_MAX)
+
+
+class _LockBase:
+    """What all kinds of locks share, for threads and for tasks."""
+
+    _base: Grant | None = None  # the grant that this handle upgrades or downgrades
+
+    def __init__(
+        self,
+        node: LockNode,
+        name: str,
+        timeout: float | None = None,
+        on_lost: GrantCallback | None = None,
+        on_suspended: GrantCallback | None = None,
+        ttl: float | None = None,
+        delay: float = 0,
+        keep: bool | None = None,
+    ) -> None:
+        self.name = name
+        self._node = (
+            node if getattr(node, "shard_count", 1) == 1 else shard_for(node, name)
+        )  # saves two calls
+        # Only a str is surely hashable. Anything else gets the error of `encode_name`.
+        encode = _encode_cached if type(name) is str else encode_name
+        self._lock_name = encode(name, "lock")
+        self._names = [self._lock_name]
+        self._terms = (
+            _PLAIN if delay == 0 else Terms(delay_ms=milliseconds(delay, "delay", low=0, high=DELAY_MS_MAX))
+        )
+        self._timeout = timeout
+        if timeout is not None:
+            _wait_ms(timeout)
+        self._ttl_ms = None
+        self._keep = keep  # for `kept_locks`
+        if ttl is not None:
+            if keep:
+                raise UsageError("a lock with keep=True cannot have a ttl: leave out one of them")
+            self._ttl_ms, self._keep = _ttl_ms(ttl), False
+        if on_lost is not None:
+            check_callback("on_lost", on_lost)
+        if on_suspended is not None:
+            check_callback("on_suspended", on_suspended)
+        if on_lost is cancel_task and isinstance(self, Lock):
+            raise FlavourError(
+                "a thread cannot be cancelled: on_lost=cancel_task needs a lock of an AsyncCluster"
+            )
+        self._on_lost = on_lost
+        self._on_suspended = on_suspended
+        self._grant: Grant | None = None
+        self._blocks: dict[Owner, list[Grant]] = {}  # the grants of the `with` blocks of each
+        self._attempts: dict[_Attempt, None] = {}
+
+    @classmethod
+    def _of_all(cls, node: LockNode, names: Iterable[str], options: LockOptions) -> Self:
+        """One handle for several locks."""
+        if isinstance(names, str | bytes) or not isinstance(names, Iterable):
+            raise UsageError(f"multilock takes a list of names; got {names!r}")
+        by_bytes = {encode_name(name, "lock"): name for name in names}
+        if not 1 <= len(by_bytes) <= NAMES_MAX:
+            raise UsageError(f"multilock takes 1 to {NAMES_MAX} names; got {len(by_bytes)}")
+        lock = cls(node, by_bytes[min(by_bytes)], **options)
+        for name in by_bytes.values():
+            lock._node = together(lock._node, shard_for(node, name))
+        lock._names = sorted(by_bytes)
+        lock.name = ", ".join([by_bytes[name] for name in lock._names])
+        return lock
+
+    def _permitting(self, permits: int, base: Grant | None = None) -> Self:
+        """Finish a new handle for a semaphore, a reader, or a change of mode. See `Terms`."""
+        self._terms = self._terms._replace(permits=permits, beside=0 if base is None else base._sequence)
+        self._base = base
+        return self
+
+    def __repr__(self) -> str:
+        return f"<coordlib.{type(self).__name__} {self.name!r}>"
+
+    @property
+    def grant(self) -> Grant | None:
+        """The grant that this handle holds now, if any."""
+        grant = self._grant
+        return None if grant is None or grant._is_released else grant
+
+    def cancel(self) -> None:
+        """
+        End the waits of all threads and tasks that are acquiring this handle now. Any thread may call it.
+
+        Their `acquire` returns None, and their `with` raises `LockCancelled`. A caller that gets the lock at the same moment
+        keeps it. Later calls of `acquire` are not affected.
+        """
+        for attempt in list(self._attempts):
+            attempt.is_cancelled = True  # first: the waiter sets `wait`, and reads this then
+            if attempt.wait is not None:
+                self._node.submit(Interruption(attempt.wait))
+            elif attempt.wake is not None:
+                attempt.wake(attempt)
+
+    def _release_body(self, sequence: int) -> bytes:
+        return Locks.release.encode(self._lock_name, sequence)
+
+    def _timeout_of(self, blocking: bool, timeout: float | None) -> float | None:
+        """
+        Check the arguments of `acquire`, which are those of threading.Lock. Returns how long it waits.
+
+        Raises:
+            UsageError: threading.Lock refuses them, too.
+        """
+        if timeout == -1 or timeout is None:
+            return self._timeout if blocking else 0
+        if not blocking:
+            raise UsageError("acquire() with blocking=False does not wait: leave out the timeout")
+        _wait_ms(timeout)
+        return timeout
+
+    def _take_at_once(self, attempt: _Attempt) -> Grant | None:
+        """A grant that this process has already. Only other kinds of locks have one."""
+        return None
+
+    def _acquire_gen(self, timeout: float | None, attempt: _Attempt | None = None) -> OpGen[Grant]:
+        """
+        Raises:
+            LockTimeout, LockCancelled: Not granted. The others are those of `Lock.acquire`.
+        """
+        attempt = attempt or _Attempt()
+        try:
+            self._attempts[attempt] = None
+            grant = self._grant = yield from self._obtain_gen(timeout, attempt)
+            return grant
+        except BaseException:
+            if attempt.limit is not None:
+                attempt.limit.is_over = True
+            raise
+        finally:
+            self._attempts.pop(attempt, None)
+
+    def _obtain_gen(self, timeout: float | None, attempt: _Attempt) -> OpGen[Grant]:
+        view, sequence, token = yield from self._claim_gen(timeout, attempt, self._terms)
+        grant = attempt.grant = Grant(self, view, sequence, token)
+        grant._owner = attempt.owner
+        if attempt.limit is not None:
+            attempt.limit.begin(grant)
+        self._register(grant)
+        if self._base is not None and self._terms.permits > 1:
+            self._base._give_back()  # a downgrade
+        return grant
+
+    def _register(self, grant: Grant) -> int:
+        """Have the node thread watch a new grant. Returns the `Demand` that came before."""
+        view = grant._view
+        view.grants[grant._sequence] = grant  # before the checks: a later loss marks the grant
+        _, demand = view.notices.get(grant._sequence, (0, Demand.NONE))
+        if demand == Demand.BREAK or grant.lost:
+            grant._give_back()
+            error = LockLost if demand == Demand.BREAK or grant._is_broken else SessionExpired
+            raise error(f"lock {self.name!r} was granted, but lost before this process could use it")
+        return demand
+
+    def _claim_gen(
+        self, timeout: float | None, attempt: _Attempt, terms: Terms, spent_ms: int = 0
+    ) -> OpGen[tuple[SessionView, int, int]]:
+        """Ask the cluster, and wait. Returns the session, the sequence and the token of the grant."""
+        node = self._node
+        start = node.clock()
+        wait_ms = None if timeout is None else _wait_ms(timeout)
+        deadline = FOREVER_MS if wait_ms is None else start + wait_ms - spent_ms
+        # Even `timeout=0` needs time for one round trip.
+        ask_deadline = max(
+            min(deadline, start + node.request_timeout_ms), start + min(WITHDRAW_MS, node.request_timeout_ms)
+        )
+        if terms == _PLAIN and len(self._names) == 1:
+            body = Locks.acquire.encode(self._lock_name, wait_ms != 0)  # every version knows this one
+        else:
+            body = Locks.claim.encode(self._names, wait_ms != 0, *terms)
+        ask = attempt.ask = Request(RequestKind.COMMAND, body, ask_deadline)
+        if self._base is not None:
+            self._base.ensure_held()
+            ask.view = self._base._view  # its sequence means something else in another session
+        if self._ttl_ms is not None:
+            # Before the request: this caller may hang when the lock is granted.
+            limit = attempt.limit = _Limit(self._ttl_ms)
+            limit.request = ask
+            expiry = Expiry(ask, self._release_body, limit.hold_until)
+            expiry.wake = limit.ended
+            yield expiry
+        try:
+            reply = yield ask
+        except DefiniteError:
+            raise
+        except BaseException:
+            # The request may still be granted: undo it.
+            yield Withdrawal(ask, self._release_body)
+            raise
+        is_granted, token, place = commands.decode_reply(reply)
+        view = ask.view
+        assert view is not None
+        if is_granted:
+            return view, ask.sequence, token
+        if wait_ms != 0:
+            return view, ask.sequence, (yield from self._wait_gen(ask, view, deadline, timeout, attempt))
+        if attempt.limit is not None:
+            attempt.limit.is_over = True
+        if not attempt.is_repeated and self._own_grant(view) is None:
+            attempt.is_repeated = True
+            if place:
+                return (yield from self._claim_gen(RECALL_MS / 1000, attempt, terms))
+            if (yield from self._settle_gen(self._names, terms.permits, ask_deadline, recall=False)):
+                return (yield from self._claim_gen(0, attempt, terms))
+        raise LockTimeout(f"lock {self.name!r} is held by {self._holder(view)}", lock=self.name)
+
+    def _settle_gen(
+        self, names: list[bytes], permits: int, ask_deadline: int, *, recall: bool = True
+    ) -> OpGen[bool]:
+        """
+        These locks seem taken. But a holder may have left its block: wait a moment for its release, and recall a kept lock.
+
+        Returns whether the caller should ask again.
+        """
+        clock, body = self._node.clock, Locks.doubts.encode(names, permits)
+        start, limit_ms, doubted = clock(), RIDE_MS, None
+        while True:
+            try:
+                reply = yield Request(RequestKind.QUERY, body, ask_deadline + limit_ms)
+            except RemoteProtocolError:  # an older leader cannot tell
+                yield Pause(RIDE_MS / 1000)
+                return True
+            is_taken, rows = commands.decode_reply(reply)
+            tokens = {token for _, token, _ in rows}
+            if doubted is None:
+                doubted = tokens
+                for name in [name for name, _, needs_recall in rows if needs_recall and recall]:
+                    limit_ms = RECALL_MS
+                    yield from self._recall_gen(name, ask_deadline)
+            spent_ms = clock() - start
+            if not doubted & tokens or spent_ms >= limit_ms:
+                return bool(doubted) or not is_taken
+            yield Pause(min(SETTLE_LOOK_MS + spent_ms, limit_ms - spent_ms) / 1000)
+
+    def _recall_gen(self, name: bytes, deadline: int) -> OpGen[None]:
+        """Every acquisition recalls a kept lock. This one is withdrawn at once."""
+        ask = Request(RequestKind.COMMAND, Locks.acquire.encode(name, False), deadline)
+        try:
+            with suppress(IndeterminateError, SessionExpired):
+                yield ask
+        finally:
+            self._node.submit(Withdrawal(ask, functools.partial(Locks.release.encode, name)))
+
+    def _check_cancelled(self, attempt: _Attempt) -> None:
+        if attempt.is_cancelled:
+            raise LockCancelled(f"the wait for lock {self.name!r} was cancelled", lock=self.name) from None
+
+    def _wait_gen(
+        self, ask: Request, view: SessionView, deadline: int, timeout: float | None, attempt: _Attempt
+    ) -> OpGen[int]:
+        query = Locks.acquisition.encode(self._lock_name, view.session_id, ask.sequence)
+        wait = attempt.wait = GrantWait(RequestKind.WAIT, query, deadline, sequence=ask.sequence, view=view)
+        if attempt.is_cancelled:
+            wait.deadline_ms = 0
+        if attempt.limit is not None:
+            attempt.limit.request = wait
+        try:
+            reply = yield wait
+        except NoQuorum:
+            yield from self._withdraw_gen(ask, view)
+            self._check_cancelled(attempt)
+            raise LockTimeout(
+                f"lock {self.name!r} was not granted within {timeout:g} s, and the request was withdrawn: it is held by "
+                f"{self._holder(view)}",
+                lock=self.name,
+            ) from None
+        except SessionExpired:
+            raise
+        except BaseException:
+            yield Withdrawal(ask, self._release_body)
+            raise
+        state, token, _ = commands.decode_reply(reply)
+        if state != AcquisitionState.HELD:
+            raise LockLost(f"the place in the queue of lock {self.name!r} was taken away", lock=self.name)
+        return int(token)
+
+    def _withdraw_gen(self, ask: Request, view: SessionView) -> OpGen[None]:
+        body = self._release_body(ask.sequence)
+        try:
+            yield Request(RequestKind.COMMAND, body, self._node.clock() + WITHDRAW_MS, view=view)
+        except SessionExpired:
+            pass
+        except BaseException as error:
+            yield Withdrawal(ask, self._release_body)
+            if isinstance(error, CoordError):
+                raise CommitTimeout(
+                    f"lock {self.name!r} was not granted in time, and the withdrawal could not be confirmed: it is retried "
+                    "in the background",
+                    lock=self.name,
+                ) from error
+            raise
+
+    def _release_gen(self, grant: Grant) -> OpGen[bool]:
+        """Release it, and wait for the cluster. Returns whether the lock was still held."""
+        if grant._view.state is SessionState.INHERITED:
+            raise ForkedError(grant._whose())
+        return (yield from self._return_gen(grant))
+
+    def _return_gen(self, grant: Grant) -> OpGen[bool]:
+        """The part of `_release_gen` that a kind of lock may replace. Metrics have the name of that one."""
+        grant._released()
+        view, body = grant._view, self._release_body(grant._sequence)
+        try:
+            deadline = self._node.clock() + self._node.request_timeout_ms
+            reply = yield Request(RequestKind.COMMAND, body, deadline, view=view)
+        except SessionExpired:
+            return False
+        except (NoQuorum, IndeterminateError):
+            if view.state >= SessionState.LOST:
+                return False
+            # Sent again in the background until it is confirmed or the session ends. Both free the lock.
+            yield Request(RequestKind.COMMAND, body, view=view, is_detached=True)
+            log.warning(
+                "lock %r: the release is not confirmed yet, it is retried in the background",
+                self.name,
+                extra={"event": "lock.release-late", "lock": self.name},
+            )
+            return True
+        except BaseException:
+            yield Request(RequestKind.COMMAND, body, view=view, is_detached=True)
+            raise
+        (was,) = commands.decode_reply(reply)
+        return bool(was == AcquisitionState.HELD) and not grant._is_broken
+
+    def _release_at_once(self, grant: Grant, wait: bool | None) -> bool:
+        """Do a release that needs no answer. Returns False if it needs one. Raises as `Lock.release` does."""
+        if wait is None and grant._leave_briefly():
+            return True
+        if not grant._depth and (wait is None or wait):
+            return False
+        was_lost = grant._has_ended()
+        if was_lost and grant._view.state is SessionState.INHERITED:
+            raise ForkedError(grant._whose())
+        if not grant._depth:
+            grant._give_back()
+        self._check_release(grant, not was_lost)
+        return True
+
+    def _own_grant(self, view: SessionView) -> Grant | None:
+        """A grant of these locks that a thread or task of this process has."""
+        users = (grant._user for grant in list(view.grants.values()) if grant._lock_name in self._names)
+        return next(filter(None, users), None)
+
+    def _holder(self, view: SessionView) -> str:
+        """Who holds the lock that this process does not get, as far as is known here."""
+        grant = self._own_grant(view)
+        if grant is None:
+            return "another process"
+        owner = grant._owner
+        if owner is None:
+            return "this process"
+        if isinstance(owner, threading.Thread):
+            return f"this process (thread {owner.name!r})"
+        return f"this process (task {owner.get_name()!r})"
+
+    # The next three methods end with the one step that changes `_blocks`. Python looks for signals only after calls and in
+    # loops. So an interrupt comes before this step, or when the caller has the result.
+
+    def _entered(self, owner: Owner, grant: Grant) -> Grant:
+        """Remember the grant of a `with` block. The handle may get others before the block ends."""
+        self._blocks[owner] = [*self._blocks[owner], grant] if owner in self._blocks else [grant]
+        return grant
+
+    def _acquired(self, owner: Owner, grant: Grant) -> Grant:
+        """In a `with` block whose grant was released or lost, the new grant takes its place: the block's end releases it."""
+        grants = self._blocks.get(owner)
+        if grants and grants[-1].state in (GrantState.RELEASED, GrantState.LOST):
+            grants[-1] = grant
+        return grant
+
+    def _left(self, owner: Owner) -> Grant:
+        """The grant of the `with` block that ends. The block may have released it."""
+        if owner not in self._blocks:
+            # Entered by another thread, for example in a fixture. With one block it is clear which one ends.
+            if len(self._blocks) != 1:
+                raise NotHolder(
+                    f"lock {self.name!r}: this thread or task is in no `with` block of this handle, but several others "
+                    "are. Give each of them its own handle: cluster.lock(...)"
+                )
+            owner = next(iter(self._blocks))
+        grants = self._blocks[owner]
+        grant, others = grants[-1], grants[:-1]
+        if self._grant is grant:
+            self._grant = None
+        if others:
+            self._blocks[owner] = others
+        else:
+            del self._blocks[owner]
+        return grant
+
+    def _take_grant(self, owner: Owner) -> Grant:
+        """The grant that `release` means: that of the caller's own `with` block, or else the handle's latest."""
+        grants = self._blocks.get(owner)
+        grant = grants[-1] if grants and not grants[-1]._is_released else self.grant
+        if grant is None:
+            raise NotHolder(f"this handle does not hold lock {self.name!r}")
+        if self._grant is grant:
+            self._grant = None
+        return grant
+
+    def _check_release(self, grant: Grant, was_held: bool) -> None:
+        if not was_held:
+            raise LockLost(
+                f"lock {self.name!r} (token {grant._token}) was lost before it was released: another process may have held it "
+                "meanwhile",
+                token=grant._token,
+            )
+
+    def _check_exit(self, error: BaseException | None, failure: CoordError) -> None:
+        """Raise the failure of the release at the end of a block. If the block raised `error`, only log the failure."""
+        if error is None:
+            raise failure
+        log.warning(
+            "lock %r: %s", self.name, failure, extra={"event": "lock.release-failed", "lock": self.name}
+        )
+
+    def _info_gen(self) -> OpGen[LockInfo]:
+        deadline = self._node.clock() + self._node.request_timeout_ms
+        info = yield from self._record_gen()
+        if (known := self._known_here(info)) is not None:
+            return known
+        if info.token and (yield from self._settle_gen([self._lock_name], 1, deadline)):
+            return (yield from self._record_gen())
+        return info
+
+    def _known_here(self, record: LockInfo) -> LockInfo | None:
+        """The true state of the lock, if the holder in the cluster's record is known in this process."""
+        grant = self.grant
+        return record if grant is not None and grant._token == record.token else None
+
+    def _record_gen(self) -> OpGen[LockInfo]:
+        """The lock as the cluster has it. Its holder may have left: see `_settle_gen`."""
+        holder, _, waiters = yield from ask_gen(
+            self._node, RequestKind.QUERY, Locks.info.encode(self._lock_name)
+        )
+        if holder is None:
+            return LockInfo("", 0, waiters)
+        return LockInfo(holder[1], holder[2], waiters)
+
+    def _locked_gen(self) -> OpGen[bool]:
+        if self._terms.permits == 1 and len(self._names) == 1:
+            info = yield from self._info_gen()  # every version knows this query
+            return bool(info.token or info.waiters)
+        body = Locks.is_taken.encode(self._names, self._terms.permits)
+        deadline = self._node.clock() + self._node.request_timeout_ms
+        (is_taken,) = yield from ask_gen(self._node, RequestKind.QUERY, body)
+        if is_taken and (yield from self._settle_gen(self._names, self._terms.permits, deadline)):
+            (is_taken,) = yield from ask_gen(self._node, RequestKind.QUERY, body)
+        return bool(is_taken)
+
+    def _contenders_gen(self) -> OpGen[list[Contender]]:
+        (rows,) = yield from ask_gen(self._node, RequestKind.QUERY, Locks.contenders.encode(self._lock_name))
+        return [Contender(owner, state, token, held_ms / 1000) for owner, state, token, held_ms, *_ in rows]
+
+    def _break_gen(self, timeout: float, force: bool) -> OpGen[bool]:
+        node, command = self._node, Locks.seize if force else Locks.revoke
+        deadline = node.clock() + _wait_ms(timeout)
+        tokens = {}
+        for name in self._names:
+            try:
+                *_, tokens[name] = yield from ask_gen(node, RequestKind.COMMAND, command.encode(name))
+            except (UpgradeNeeded, RemoteProtocolError):
+                if not force:
+                    raise
+                body = Locks.break_.encode(name)  # every version knows this one
+                *_, tokens[name] = yield from ask_gen(node, RequestKind.COMMAND, body)
+        for name, token in tokens.items():
+            while token and not force and not (yield from self._has_passed_gen(name, token)):
+                if node.clock() >= deadline:
+                    raise CommitTimeout(
+                        f"lock {self.name!r} is broken, but a holder has not confirmed it within {timeout:g} s. The lock "
+                        "passes on when that holder confirms, or when its session and its delay have ended. force=True "
+                        "passes it on at once",
+                        lock=self.name,
+                    )
+                yield Pause(BREAK_LOOK_SECONDS)
+        return any(tokens.values())
+
+    def _has_passed_gen(self, name: bytes, token: int) -> OpGen[bool]:
+        """Whether all holders up to this token are known to have left."""
+        try:
+            holder, _, _ = yield from ask_gen(self._node, RequestKind.QUERY, Locks.info.encode(name))
+        except DefiniteError:
+            return False  # this error would tell the caller that the break has not happened
+        return holder is None or bool(holder[2] > token)
+
+
+class _Block:
+    """One run of a `with` block of a `Lock`. Nothing refers to it any more when the interpreter has left the block."""
+
+    lock: Lock
+    grant: Grant | None = None
+    has_left = False
+
+    def __del__(self) -> None:
+        if self.grant is not None and not self.grant._is_released:
+            if self.grant._depth and not self.has_left:
+                self.grant._depth -= 1
+            self.lock._abandon(self.grant)
+
+
+class _Entering(threading.local):
+    """The block that this thread is about to enter, if a `with` statement still refers to it."""
+
+    block: Callable[[], _Block | None] = staticmethod(lambda: None)
+
+
+_entering: Final = _Entering()
+_WITH_OPCODE: Final = opcode.opmap.get("BEFORE_WITH") or opcode.opmap.get("LOAD_SPECIAL")
+"""The instruction with which a `with` statement gets `__exit__`. Python 3.14 has replaced it."""
+
+
+class _Exit:
+    """
+    `Lock.__exit__`.
+
+    Python can raise the exception of a signal handler where `__exit__` begins, before its first line. So no code of ours
+    would release the lock. But a `with` statement gets this attribute before it calls `__enter__`, and drops it after the
+    block. So it refers to a `_Block`, which then releases the lock.
+
+    Other callers get a plain method, because they may drop it and keep the lock: `ExitStack.pop_all()` since Python 3.15.
+    """
+
+    def __get__(self, lock: Lock | None, kind: type[Lock]) -> Callable[..., None]:
+        if lock is None:
+            return lambda lock, *exception: lock._exit(None, *exception)
+        caller = sys._getframe(1)
+        if caller.f_code.co_code[caller.f_lasti] != _WITH_OPCODE:
+            return functools.partial(Lock._exit, lock, None)
+        block = _Block()
+        block.lock = lock
+        _entering.block = weakref.ref(block)
+        return functools.partial(Lock._exit, lock, block)
+
+
+class Lock(_LockBase):
+    """
+    Mutual exclusion over the cluster, as a context manager.
+
+    First come, first served. Not reentrant: a second acquisition by the same handle or process waits like any other. The
+    handle owns it, not the thread: any thread may release it, as with threading.Lock. The lock is bound to the process's
+    session and lost with it, at the latest a session TTL after contact was lost.
+
+    .. versionadded:: 0.1
+    """
+
+    _node: Runner
+
+    def acquire(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
+        """
+        Acquire the lock, as threading.Lock does. Returns the grant, or None if the lock was not granted in time.
+
+        After a timeout, `cancel` or an interrupt it is not granted any more: the request is withdrawn. In a `with` block whose
+        grant has ended, the end of the block releases the new grant.
+
+        Args:
+            blocking: Whether to wait for another holder. If that one may have left already, even False waits a moment for
+                its release: up to 0.1 s, or 0.5 s if its process keeps the lock.
+            timeout: Seconds. -1 or None: that of the handle, or without a limit if it has none.
+
+        Raises:
+            NoQuorum: The cluster could not be asked; nothing happened.
+            CommitTimeout, LeadershipLost: It was asked and did not answer; a grant that still comes is given back.
+            SessionExpired: Contact was lost for longer than the session's TTL.
+            LockLost: It was broken as soon as it was granted.
+        """
+        within = self._timeout_of(blocking, timeout)
+        try:
+            return self._acquire(within, self._acquired)
+        except (LockTimeout, LockCancelled):
+            return None
+
+    # threading.Condition uses the next two methods if a lock has them.
+
+    def _is_owned(self) -> bool:
+        return self.grant is not None
+
+    def _acquire_restore(self, state: object) -> None:
+        # The end of Condition.wait(). With acquire(), which may return None, the block would go on without the lock.
+        self._acquire(self._timeout, self._acquired)
+
+    def _acquire(self, timeout: float | None, keep: Callable[[Owner, Grant], Grant]) -> Grant:
+        """Acquire it, and `keep` the grant. If a signal handler raises an exception meanwhile, nobody has the lock."""
+        attempt = _Attempt()
+        owner = attempt.owner = threading.current_thread()
+        try:
+            grant = self._take_at_once(attempt) or self._node.run(self._acquire_gen(timeout, attempt))
+            return keep(owner, grant)
+        except (DefiniteError, IndeterminateError):
+            raise
+        except BaseException:
+            if attempt.grant is not None:
+                attempt.grant._give_back()
+            if attempt.ask is not None:
+                self._node.submit(Withdrawal(attempt.ask, self._release_body))
+            raise
+
+    def release(self, *, wait: bool | None = None) -> None:
+        """
+        Give the lock back. Without contact to the cluster, the release is retried in the background.
+
+        Args:
+            wait: Whether to return only when other processes see the release. By default it waits, except after a brief
+                use of a `Cluster.lock`: see `keep` there.
+
+        Raises:
+            NotHolder: This handle does not hold it.
+            LockLost: It had been lost before; another process may have held it meanwhile.
+        """
+        grant = None
+        try:
+            grant = self._take_grant(threading.current_thread())
+            self._release(grant, wait)
+        except CoordError:
+            raise
+        except BaseException:
+            if grant is not None and not grant._depth:
+                grant._give_back()  # a signal handler has raised it, perhaps before the release was sent
+            raise
+
+    def _release(self, grant: Grant, wait: bool | None = None) -> None:
+        if not self._release_at_once(grant, wait):
+            self._check_release(grant, self._node.run(self._release_gen(grant)))
+
+    def __enter__(self) -> Grant:
+        block = _entering.block()
+        grant = self._acquire(self._timeout, self._entered)
+        if block is not None and block.lock is self and block.grant is None:
+            block.grant = grant
+        return grant
+
+    __exit__ = _Exit()
+
+    def _exit(self, block: _Block | None, kind: object, error: BaseException | None, trace: object) -> None:
+        grant = None
+        try:
+            grant = self._left(threading.current_thread())
+            if not (grant._is_released or grant._leave_briefly()):
+                self._release(grant)
+        except CoordError as failure:
+            self._check_exit(error, failure)
+        except BaseException:
+            # A signal handler has raised it, perhaps before the release was sent.
+            grant = grant or self._left(threading.current_thread())
+            self._abandon(grant)
+            raise
+        finally:
+            if block is not None and grant is not None:
+                block.has_left = True
+
+    def _abandon(self, grant: Grant) -> None:
+        """Release it in the background, after an interrupt of its block."""
+        if not grant._depth:
+            grant._give_back()
+        for owner, grants in list(self._blocks.items()):
+            if grant in grants:
+                grants.remove(grant)
+                if not grants:
+                    del self._blocks[owner]
+
+    def info(self) -> LockInfo:
+        """Its oldest holder, and the number of waiters. Of a multilock: those of its first name."""
+        return self._node.run(self._info_gen())
+
+    def contenders(self) -> list[Contender]:
+        """Its first 100 holders, and then its first 100 waiters, oldest first. Of a multilock: those of its first name."""
+        return self._node.run(self._contenders_gen())
+
+    def locked(self) -> bool:
+        """Whether a new acquisition would have to wait."""
+        return self._node.run(self._locked_gen())
+
+    def break_(self, *, timeout: float = 30, force: bool = False) -> bool:
+        """
+        Take the lock away from all its holders, in any process, and wait until they have left. Returns whether it had any.
+
+        The process of a holder marks its grant as lost, calls `on_lost`, and confirms. That works while the holding thread
+        hangs. If the process does not answer, the lock passes on when its session ends. A running `delay` ends at once.
+
+        Args:
+            timeout: Seconds to wait for the holders.
+            force: Pass the lock on at once. A holder may then still rely on it: only tokens and guards protect the data.
+
+        Raises:
+            CommitTimeout: A holder has not confirmed in time. The lock stays broken, and will pass on.
+        """
+        return self._node.run(self._break_gen(timeout, force))
+
+
+class AsyncLock(_LockBase, AsyncBlock):
+    """
+    `Lock` for tasks. Cancelling a waiting acquire raises CancelledError; the request is withdrawn in the background.
+
+    .. versionadded:: 0.1
+    """
+
+    _node: Runner
+
+    async def acquire(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
+        """See `Lock.acquire`."""
+        within = self._timeout_of(blocking, timeout)
+        try:
+            return await self._acquire(within, self._acquired)
+        except (LockTimeout, LockCancelled):
+            return None
+
+    async def _acquire(self, timeout: float | None, keep: Callable[[Owner, Grant], Grant]) -> Grant:
+        attempt = _Attempt()
+        owner = attempt.owner = _current_task()
+        return keep(
+            owner, self._take_at_once(attempt) or await self._node.arun(self._acquire_gen(timeout, attempt))
+        )
+
+    async def release(self, *, wait: bool | None = None) -> None:
+        """See `Lock.release`. Cancelled, the release is retried in the background."""
+        await self._release(self._take_grant(_current_task()), wait)
+
+    async def _release(self, grant: Grant, wait: bool | None = None) -> None:
+        if not self._release_at_once(grant, wait):
+            self._check_release(grant, await self._node.arun(self._release_gen(grant)))
+
+    async def __aenter__(self) -> Grant:
+        return await self._acquire(self._timeout, self._entered)
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        task, wait = _current_task(), None
+        try:
+            grant = self._left(task)
+            if grant._has_cancelled:
+                from asyncio import CancelledError
+
+                # As asyncio.timeout does: the cancellation becomes an error, unless somebody else has cancelled, too.
+                grant._has_cancelled = wait = False
+                if not task.uncancel() and isinstance(error, CancelledError):
+                    error = None
+            if not grant._is_released:
+                await self._release(grant, wait)
+        except CoordError as failure:
+            self._check_exit(error, failure)
+
+    async def info(self) -> LockInfo:
+        """See `Lock.info`."""
+        return await self._node.arun(self._info_gen())
+
+    async def contenders(self) -> list[Contender]:
+        """See `Lock.contenders`."""
+        return await self._node.arun(self._contenders_gen())
+
+    async def locked(self) -> bool:
+        """Whether a new acquisition would have to wait."""
+        return await self._node.arun(self._locked_gen())
+
+    async def break_(self, *, timeout: float = 30, force: bool = False) -> bool:
+        """See `Lock.break_`."""
+        return await self._node.arun(self._break_gen(timeout, force))
+
+
+def _current_task() -> Task[Any]:
+    from asyncio import current_task  # a program without tasks does not load it
+
+    return cast("Task[Any]", current_task())

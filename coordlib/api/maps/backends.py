@@ -1,0 +1,389 @@
+"""
+What a map asks, in encoded keys and values: `ReplicatedMap` asks the cluster, `TransactionMap` the transaction that the
+caller is in. Both have the methods of `MapBackend`. `maps` has the handles.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple, Protocol
+
+from coordlib.api.core.base import Node, ReadableNode, ask_gen
+from coordlib.api.core.codec import EVERYTHING, Span, decode_key, decode_value, encode_value
+from coordlib.api.core.write_buffer import Overlay, scan_gen
+from coordlib.api.locks.grants import EncodedGuard, write_gen
+from coordlib.errors import CommitTimeout, CoordError, KeyExists, UsageError
+from coordlib.machine.commands import Part
+from coordlib.machine.maps import Maps
+from coordlib.machine.transactions import Transactions
+from coordlib.ops.request import OpGen
+from coordlib.wire.messages import RequestKind
+
+__all__ = [
+    "Ending",
+    "LocalMap",
+    "MapBackend",
+    "MapReads",
+    "PastMapReads",
+    "ReplicatedMap",
+    "TransactionMap",
+    "reach_gen",
+    "reach_writes_gen",
+]
+
+
+class Ending(NamedTuple):
+    """When a key ends by itself: after some time, with the session of this process, or with whatever comes first."""
+
+    ttl_ms: int | None
+    with_session: bool
+
+
+class MapReads(Protocol):
+    """The reading half of a `MapBackend`."""
+
+    def get_gen(self, key: bytes) -> OpGen[bytes | None]: ...
+
+    def contains_gen(self, key: bytes) -> OpGen[bool]: ...
+
+    def len_gen(self) -> OpGen[int]: ...
+
+    def keys_gen(self, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[Iterable[bytes]]:
+        """The first keys of a range, in order."""
+
+    def items_gen(
+        self, span: Span = EVERYTHING, limit: int | None = None
+    ) -> OpGen[Iterable[tuple[bytes, bytes]]]:
+        """The first items of a range, in the order of the keys."""
+
+
+class MapBackend(MapReads, Protocol):
+    """A map of encoded keys and values. Changes return the revision, or 0 if there is none yet."""
+
+    def put_gen(self, key: bytes, value: bytes, guard: EncodedGuard) -> OpGen[int]: ...
+
+    def insert_gen(self, key: bytes, value: bytes, guard: EncodedGuard) -> OpGen[int]:
+        """
+        Raises:
+            KeyExists: The key is there already.
+        """
+
+    def delete_gen(self, key: bytes, guard: EncodedGuard) -> OpGen[bool]:
+        """Whether the key was there."""
+
+    def pop_gen(self, key: bytes, guard: EncodedGuard) -> OpGen[bytes | None]: ...
+
+    def popitem_gen(self) -> OpGen[tuple[bytes, bytes] | None]: ...
+
+    def setdefault_gen(self, key: bytes, value: bytes) -> OpGen[bytes]:
+        """The value that is there afterwards."""
+
+    def update_gen(self, items: Mapping[bytes, bytes], guard: EncodedGuard) -> OpGen[int]: ...
+
+    def clear_gen(self) -> OpGen[int]:
+        """The number of keys that were there."""
+
+    def compare_and_set_gen(
+        self, key: bytes, expected: bytes | None, new: bytes | None, guard: EncodedGuard
+    ) -> OpGen[bool]:
+        """Whether the value was the expected one. None is no value, on either side."""
+
+    def add_gen(self, key: bytes, amount: int, guard: EncodedGuard) -> OpGen[int]:
+        """The new value."""
+
+
+class ReplicatedMap:
+    """The cluster's own map: each method is one command or query."""
+
+    def __init__(self, node: Node, name: bytes) -> None:
+        self._node = node
+        self.name = name
+
+    def _query(self, body: bytes) -> OpGen[list[Any]]:
+        return ask_gen(self._node, RequestKind.QUERY, body)
+
+    def _command(self, body: bytes, guard: EncodedGuard = None) -> OpGen[list[Any]]:
+        return write_gen(self._node, body, guard)
+
+    def get_gen(self, key: bytes) -> OpGen[bytes | None]:
+        (value,) = yield from self._query(Maps.get.encode(self.name, key))
+        return value  # type: ignore[no-any-return]  # as the machine replies
+
+    def get_versioned_gen(self, key: bytes) -> OpGen[list[Any]]:
+        """Value, create revision, mod revision, version, revision of the map."""
+        return self._query(Maps.get_versioned.encode(self.name, key))
+
+    def contains_gen(self, key: bytes) -> OpGen[bool]:
+        (is_there,) = yield from self._query(Maps.contains.encode(self.name, key))
+        return bool(is_there)
+
+    def len_gen(self) -> OpGen[int]:
+        (count,) = yield from self._query(Maps.size.encode(self.name))
+        return int(count)
+
+    def keys_gen(self, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[Iterable[bytes]]:
+        return (yield from scan_gen(self._query, self.name, span, limit, keys_only=True))[1]
+
+    def items_gen(
+        self, span: Span = EVERYTHING, limit: int | None = None
+    ) -> OpGen[Iterable[tuple[bytes, bytes]]]:
+        _, flat = yield from scan_gen(self._query, self.name, span, limit, keys_only=False)
+        return zip(flat[::2], flat[1::2], strict=True)
+
+    def put_gen(self, key: bytes, value: bytes, guard: EncodedGuard) -> OpGen[int]:
+        (revision,) = yield from self._command(Maps.put.encode_guarded(guard, self.name, key, value), guard)
+        return int(revision)
+
+    def insert_gen(self, key: bytes, value: bytes, guard: EncodedGuard) -> OpGen[int]:
+        (revision,) = yield from self._command(
+            Maps.insert.encode_guarded(guard, self.name, key, value), guard
+        )
+        return int(revision)
+
+    def delete_gen(self, key: bytes, guard: EncodedGuard) -> OpGen[bool]:
+        was_there, _ = yield from self._command(Maps.delete.encode_guarded(guard, self.name, key), guard)
+        return bool(was_there)
+
+    def pop_gen(self, key: bytes, guard: EncodedGuard) -> OpGen[bytes | None]:
+        value, _ = yield from self._command(Maps.pop.encode_guarded(guard, self.name, key), guard)
+        return value  # type: ignore[no-any-return]  # as the machine replies
+
+    def popitem_gen(self) -> OpGen[tuple[bytes, bytes] | None]:
+        key, value, _ = yield from self._command(Maps.popitem.encode(self.name))
+        return None if key is None else (key, value)
+
+    def setdefault_gen(self, key: bytes, value: bytes) -> OpGen[bytes]:
+        present, _, _ = yield from self._command(Maps.setdefault.encode(self.name, key, value))
+        return bytes(present)
+
+    def update_gen(self, items: Mapping[bytes, bytes], guard: EncodedGuard) -> OpGen[int]:
+        (revision,) = yield from self._command(Maps.update.encode_guarded(guard, self.name, items), guard)
+        return int(revision)
+
+    def clear_gen(self) -> OpGen[int]:
+        count, _ = yield from self._command(Maps.clear.encode(self.name))
+        return int(count)
+
+    def compare_and_set_gen(
+        self, key: bytes, expected: bytes | None, new: bytes | None, guard: EncodedGuard
+    ) -> OpGen[bool]:
+        body = Maps.compare_and_set.encode_guarded(guard, self.name, key, expected, new)
+        was_expected, _, _ = yield from self._command(body, guard)
+        return bool(was_expected)
+
+    def add_gen(self, key: bytes, amount: int, guard: EncodedGuard) -> OpGen[int]:
+        value, _ = yield from self._command(Maps.add.encode_guarded(guard, self.name, key, amount), guard)
+        return int(value)
+
+    def add_if_present_gen(self, key: bytes, amount: int) -> OpGen[int | None]:
+        """The new value. None: the key is not there."""
+        value, _ = yield from self._command(Maps.add_if_present.encode(self.name, key, amount))
+        return None if value is None else int(value)
+
+    def touch_gen(self, key: bytes, ttl_ms: int | None) -> OpGen[bool]:
+        """Give a key a new end, or none. Returns whether it is there."""
+        is_there, _ = yield from self._command(Maps.touch.encode(self.name, key, ttl_ms))
+        return bool(is_there)
+
+    def put_ending_gen(
+        self, key: bytes, value: bytes, ending: Ending, guard: EncodedGuard, *, is_new: bool
+    ) -> OpGen[int]:
+        """Set a key that ends by itself. With `is_new` it must not be there, see `insert_gen`."""
+        body = Maps.put_ending.encode_guarded(guard, self.name, key, value, *ending, is_new)
+        (revision,) = yield from self._command(body, guard)
+        return int(revision)
+
+
+class LocalMap(ReplicatedMap):
+    """
+    The map as this process has it. Reads need no cluster, and writes end when their effect can be read here.
+
+    Attributes:
+        maps: For threads that read a single key themselves: see `Maps.peek`. None before the first query.
+    """
+
+    def __init__(self, node: ReadableNode, name: bytes) -> None:
+        super().__init__(node, name)
+        self.node = node
+        self.maps: Maps | None = None
+        self._asked_ms: int | None = None
+
+    @property
+    def fresh_ms(self) -> int | None:
+        """As `ReadableNode.fresh_ms`. After the first query it is known."""
+        fresh_ms = self.node.fresh_ms
+        if (
+            fresh_ms is None and self.maps is not None and self.maps is self.node.maps
+        ):  # not after a fork or a restart
+            return self._asked_ms
+        return fresh_ms
+
+    def _query(self, body: bytes) -> OpGen[list[Any]]:
+        node, revision, asked_ms = self.node, 0, None
+        if self.fresh_ms is None:
+            # This process has just started. The member that it asks may be behind.
+            asked_ms = node.clock()
+            _, revision = yield from ask_gen(node, RequestKind.QUERY, Transactions.read.encode())
+        reply = yield from ask_gen(node, RequestKind.COPY_QUERY, body, revision)
+        self.maps, self._asked_ms = node.maps, asked_ms or self._asked_ms
+        return reply
+
+    def _command(self, body: bytes, guard: EncodedGuard = None) -> OpGen[list[Any]]:
+        reply = yield from super()._command(body, guard)
+        yield from reach_gen(self.node, self.name, int(reply[-1]))
+        return reply
+
+    def insert_gen(self, key: bytes, value: bytes, guard: EncodedGuard) -> OpGen[int]:
+        try:
+            return (yield from super().insert_gen(key, value, guard))
+        except KeyExists as error:
+            yield from reach_gen(self.node, self.name, int(error.details["revision"]))
+            raise
+
+
+def reach_gen(node: ReadableNode, name: bytes, revision: int) -> OpGen[None]:
+    """
+    Wait until this process can read a map at this revision or a later one. That takes no time if it can already.
+
+    Raises:
+        CommitTimeout: It cannot, within the request timeout.
+    """
+    try:
+        context = node.maps.context
+        if context.index >= revision and context.is_readable:
+            return
+        yield from ask_gen(node, RequestKind.COPY_QUERY, Maps.size.encode(name), revision)
+    except CoordError as error:
+        raise CommitTimeout(
+            f"the cluster has answered, at revision {revision}, but this process could not read that revision in time "
+            f"({error}): until it can, its sequential maps show older values",
+            revision=revision,
+        ) from error
+
+
+def reach_writes_gen(node: ReadableNode, writes: Iterable[Part], revision: int) -> OpGen[None]:
+    """
+    Wait until this process can read the writes of a transaction, if they are to its sequential maps.
+
+    Raises:
+        CommitTimeout: As `reach_gen`.
+    """
+    names = node.sequential_maps.intersection([part[1] for part in writes])
+    if names:
+        yield from reach_gen(node, min(names), revision)
+
+
+class PastMapReads:
+    """The cluster's own map as it was at a revision."""
+
+    def __init__(self, node: Node, name: bytes, revision: int) -> None:
+        self._ask = ReplicatedMap(node, name)._query
+        self._name = name
+        self._revision = revision
+
+    def get_gen(self, key: bytes) -> OpGen[bytes | None]:
+        rows, _ = yield from self._ask(Maps.versions.encode(self._name, key, self._revision, 1))
+        return rows[0][2] if rows else None
+
+    def contains_gen(self, key: bytes) -> OpGen[bool]:
+        return (yield from self.get_gen(key)) is not None
+
+    def len_gen(self) -> OpGen[int]:
+        count = None
+        while count is None:
+            (count,) = yield from self._ask(Maps.past_size.encode(self._name, self._revision))
+        return int(count)
+
+    def keys_gen(self, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[Iterable[bytes]]:
+        return (yield from self._scan_gen(span, limit, keys_only=True))[1]
+
+    def items_gen(
+        self, span: Span = EVERYTHING, limit: int | None = None
+    ) -> OpGen[Iterable[tuple[bytes, bytes]]]:
+        _, flat = yield from self._scan_gen(span, limit, keys_only=False)
+        return zip(flat[::2], flat[1::2], strict=True)
+
+    def _scan_gen(self, span: Span, limit: int | None, *, keys_only: bool) -> OpGen[tuple[int, list[bytes]]]:
+        return scan_gen(self._ask, self._name, span, limit, keys_only=keys_only, revision=self._revision)
+
+
+class TransactionMap:
+    """A map inside a transaction: reads at its revision, and keeps writes until it commits."""
+
+    def __init__(self, overlay: Overlay, name: bytes) -> None:
+        self._overlay = overlay
+        self._name = name
+
+    def get_gen(self, key: bytes) -> OpGen[bytes | None]:
+        return self._overlay.get_gen(self._name, key)
+
+    def contains_gen(self, key: bytes) -> OpGen[bool]:
+        return (yield from self.get_gen(key)) is not None
+
+    def len_gen(self) -> OpGen[int]:
+        return len((yield from self._overlay.scan_gen(self._name)))
+
+    def keys_gen(self, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[Iterable[bytes]]:
+        return (yield from self._overlay.scan_gen(self._name, span, limit))
+
+    def items_gen(
+        self, span: Span = EVERYTHING, limit: int | None = None
+    ) -> OpGen[Iterable[tuple[bytes, bytes]]]:
+        return (yield from self._overlay.scan_gen(self._name, span, limit)).items()
+
+    def put_gen(self, key: bytes, value: bytes, guard: EncodedGuard) -> OpGen[int]:
+        return self.update_gen({key: value}, guard)
+
+    def insert_gen(self, key: bytes, value: bytes, guard: EncodedGuard) -> OpGen[int]:
+        if (yield from self.get_gen(key)) is not None:
+            raise KeyExists(f"key {decode_key(key)!r} is there already")
+        return (yield from self.update_gen({key: value}, guard))
+
+    def delete_gen(self, key: bytes, guard: EncodedGuard) -> OpGen[bool]:
+        return (yield from self.pop_gen(key, guard)) is not None
+
+    def pop_gen(self, key: bytes, guard: EncodedGuard) -> OpGen[bytes | None]:
+        value = yield from self.get_gen(key)
+        if value is not None:
+            self._overlay.put(self._name, key, None, guard)
+        return value
+
+    def popitem_gen(self) -> OpGen[tuple[bytes, bytes] | None]:
+        for key, value in (yield from self.items_gen(limit=1)):
+            self._overlay.put(self._name, key, None)
+            return key, value
+        return None
+
+    def setdefault_gen(self, key: bytes, value: bytes) -> OpGen[bytes]:
+        present = yield from self.get_gen(key)
+        if present is None:
+            self._overlay.put(self._name, key, value)
+        return value if present is None else present
+
+    def update_gen(self, items: Mapping[bytes, bytes], guard: EncodedGuard) -> OpGen[int]:
+        for key, value in items.items():
+            self._overlay.put(self._name, key, value, guard)
+        return 0
+        yield  # never reached: it makes this function a generator, like the others
+
+    def clear_gen(self) -> OpGen[int]:
+        keys = yield from self._overlay.scan_gen(self._name)
+        for key in keys:
+            self._overlay.put(self._name, key, None)
+        return len(keys)
+
+    def compare_and_set_gen(
+        self, key: bytes, expected: bytes | None, new: bytes | None, guard: EncodedGuard
+    ) -> OpGen[bool]:
+        if (yield from self.get_gen(key)) != expected:
+            return False
+        self._overlay.put(self._name, key, new, guard)
+        return True
+
+    def add_gen(self, key: bytes, amount: int, guard: EncodedGuard) -> OpGen[int]:
+        data = yield from self.get_gen(key)
+        value = 0 if data is None else decode_value(data)
+        if type(value) is not int:
+            raise UsageError("the value of this key is not an int, so nothing can be added to it")
+        self._overlay.put(self._name, key, encode_value(value + amount), guard)
+        return value + amount

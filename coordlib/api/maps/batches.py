@@ -1,0 +1,224 @@
+"""Compare, then write: many keys of many maps in one log entry, all or nothing.
+
+::
+
+    result = (
+        cluster.compare(Equals(stock, "sku-1", 3), Equals(orders, "o-1", ABSENT))
+        .then(Put(stock, "sku-1", 2), Put(orders, "o-1", {"sku": "sku-1"}))
+        .otherwise(Put(missed, "o-1", True))
+        .commit()
+    )
+
+Code that must read values before it can decide uses a transaction instead (`transactions`), which makes the same log
+entry.
+"""
+
+from __future__ import annotations
+
+from functools import reduce
+from typing import Any, Final, NamedTuple, Self
+
+from coordlib.api.core.base import ReadableNode, Revision, Runner, ask_gen
+from coordlib.api.core.codec import encode_key
+from coordlib.api.core.routing import root_of, together
+from coordlib.api.core.write_buffer import enclosing
+from coordlib.api.locks.grants import Guard, guard_of
+from coordlib.api.maps.backends import reach_writes_gen
+from coordlib.api.maps.map import ABSENT, AsyncMap, Map
+from coordlib.errors import LockLost, QuotaExceeded, UsageError, invariant
+from coordlib.machine import commands
+from coordlib.machine.maps import Maps
+from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.ops.request import OpGen
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["AsyncBatch", "Batch", "BatchResult", "Delete", "Equals", "Put", "Unchanged"]
+
+
+_IN_TRANSACTION: Final = "in a transaction, use the maps themselves: the commit is one log entry, too"
+
+
+class Equals(NamedTuple):
+    """A condition: the key has this value, compared as encoded. `coordlib.ABSENT`: it is not there."""
+
+    map: Map | AsyncMap
+    key: Any
+    value: Any
+
+
+class Unchanged(NamedTuple):
+    """A condition: the key was last changed at this revision (`VersionedValue.mod_revision`). 0: it is not there."""
+
+    map: Map | AsyncMap
+    key: Any
+    revision: int
+
+
+class Put(NamedTuple):
+    """A write: the key has this value afterwards."""
+
+    map: Map | AsyncMap
+    key: Any
+    value: Any
+
+
+class Delete(NamedTuple):
+    """A write: the key is not there afterwards, whether it was or not."""
+
+    map: Map | AsyncMap
+    key: Any
+
+
+class BatchResult(NamedTuple):
+    """
+    The result of a batch. True if all conditions held.
+
+    Attributes:
+        succeeded: Whether all conditions held. If so, `then` was written, else `otherwise`.
+        revision: Of the writes. If there was nothing to write: a revision at which this was the result.
+        failed: The place of the first condition that did not hold, from 0; None if all did.
+    """
+
+    succeeded: bool
+    revision: Revision
+    failed: int | None
+
+    def __bool__(self) -> bool:
+        return self.succeeded
+
+
+class _BatchBase:
+    """What `Batch` and `AsyncBatch` share. Immutable: each method returns a new batch."""
+
+    def __init__(self, node: ReadableNode, conditions: tuple[Any, ...] = ()) -> None:
+        self._node = node
+        self._conditions = tuple([self._condition(condition) for condition in conditions])
+        self._node = self._shard_with(conditions)
+        self._then: tuple[commands.Part, ...] = ()
+        self._otherwise: tuple[commands.Part, ...] = ()
+        self._guards: tuple[tuple[bytes, int], ...] = ()
+
+    def __repr__(self) -> str:
+        return (
+            f"<coordlib.{type(self).__name__} of {len(self._conditions)} conditions, "
+            f"{len(self._then)} writes then and {len(self._otherwise)} otherwise>"
+        )
+
+    def _with(self, **changes: Any) -> Self:
+        made = type(self).__new__(type(self))
+        made.__dict__.update(self.__dict__, **changes)
+        return made
+
+    def _shard_with(self, items: tuple[Any, ...]) -> ReadableNode:
+        return reduce(together, [item.map._node for item in items], self._node)
+
+    def then(self, *writes: Put | Delete) -> Self:
+        """
+        Add writes that are made if all conditions hold. The last write of a key counts.
+
+        Raises:
+            UsageError: A map of another cluster's handle, or a key or value that cannot be stored.
+        """
+        return self._with(_then=self._then + tuple(map(self._write, writes)), _node=self._shard_with(writes))
+
+    def otherwise(self, *writes: Put | Delete) -> Self:
+        """Add writes that are made if a condition does not hold. Raises as `then` does."""
+        otherwise = self._otherwise + tuple(map(self._write, writes))
+        return self._with(_otherwise=otherwise, _node=self._shard_with(writes))
+
+    def guard(self, grant: Guard) -> Self:
+        """Add a guard: the commit raises LockLost unless the grant is still valid."""
+        guard = guard_of(grant, self._node)
+        assert guard is not None
+        return self._with(_guards=(*self._guards, guard), _node=together(self._node, grant._node))
+
+    def _place(self, item: Any) -> tuple[bytes, bytes]:
+        if not isinstance(item.map, (Map, AsyncMap)) or root_of(item.map._node) is not root_of(self._node):
+            raise UsageError(f"a batch takes maps of its own cluster handle; got {item.map!r}")
+        if item.map._within is not None:
+            raise UsageError(_IN_TRANSACTION)
+        return item.map._replicated.name, encode_key(item.key)
+
+    def _condition(self, item: Any) -> commands.Part:
+        if isinstance(item, Equals):
+            place = self._place(item)
+            return Maps.key_equals.part(
+                *place, None if item.value is ABSENT else item.map._encode(item.value)
+            )
+        if isinstance(item, Unchanged):
+            if type(item.revision) is not int or item.revision < 0:
+                raise UsageError(f"a revision is a number from 0; got {item.revision!r}")
+            return Maps.key_is_at.part(*self._place(item), item.revision)
+        raise UsageError(f"a condition is an Equals or an Unchanged; got {item!r}")
+
+    def _write(self, item: Any) -> commands.Part:
+        if isinstance(item, Delete) or (isinstance(item, Put) and item.value is ABSENT):
+            return Maps.delete_key.part(*self._place(item))
+        if isinstance(item, Put):
+            return Maps.put_key.part(*self._place(item), item.map._encode(item.value))
+        raise UsageError(f"a write is a Put or a Delete; got {item!r}")
+
+    def _commit_gen(self) -> OpGen[BatchResult]:
+        if enclosing(root_of(self._node)) is not None:
+            raise UsageError(_IN_TRANSACTION)
+        if not (self._then or self._otherwise or self._guards):
+            query = Transactions.read.encode(self._conditions)
+            failed, revision = yield from ask_gen(self._node, RequestKind.QUERY, query)
+            return _result(failed, revision)
+        body = Transactions.decide.encode(
+            b"",
+            guards=self._guards,
+            conditions=self._conditions,
+            writes=self._then,
+            otherwise=self._otherwise,
+        )
+        status, reason, revision, _, failed = yield from ask_gen(self._node, RequestKind.COMMAND, body)
+        if status == TxStatus.COMMITTED:
+            yield from reach_writes_gen(self._node, self._then + self._otherwise, revision)
+            return _result(failed, revision)
+        if reason == "lock-lost":
+            raise LockLost("a lock that guards the batch is no longer held; nothing was written")
+        invariant(reason == "quota", "a batch was refused for %r", reason)
+        raise QuotaExceeded("it would exceed a replicated limit; nothing was written")
+
+
+def _result(failed: int, revision: int) -> BatchResult:
+    return BatchResult(failed < 0, Revision(revision), None if failed < 0 else failed)
+
+
+class Batch(_BatchBase):
+    """
+    Conditions and writes that are executed as one. Made by `Cluster.compare`; immutable.
+
+    .. versionadded:: 0.1
+    """
+
+    _node: Runner
+
+    def commit(self) -> BatchResult:
+        """
+        Execute it: one log entry, or none if there is nothing to write. A batch can be committed several times.
+
+        Raises:
+            LockLost: A guard did not hold; nothing was written.
+            QuotaExceeded: A replicated limit would be exceeded; nothing was written.
+            NoQuorum, Overloaded: Nothing happened.
+            CommitTimeout, LeadershipLost: All of it may have happened, or still may. Or it has, and a sequential map of this
+                process cannot show it yet.
+            UsageError: Within a transaction of the same handle.
+        """
+        return self._node.run(self._commit_gen())
+
+
+class AsyncBatch(_BatchBase):
+    """
+    `Batch` for tasks. A cancelled commit may still take effect, as after a CommitTimeout.
+
+    .. versionadded:: 0.1
+    """
+
+    _node: Runner
+
+    async def commit(self) -> BatchResult:
+        """See `Batch.commit`."""
+        return await self._node.arun(self._commit_gen())

@@ -1,0 +1,179 @@
+"""Replicated counters. They are built like maps: a handle asks one of two backends, the cluster or a transaction."""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+from coordlib.api.core.base import Node, Runner, ask_gen
+from coordlib.api.core.codec import encode_name
+from coordlib.api.core.routing import shard_for
+from coordlib.api.core.write_buffer import Enclosing, Overlay, enclosing
+from coordlib.api.locks.grants import EncodedGuard, Guard, guard_of, write_gen
+from coordlib.errors import UsageError
+from coordlib.machine.commands import Part
+from coordlib.machine.counters import Counters
+from coordlib.ops.request import OpGen
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["AsyncCounter", "Counter"]
+
+
+class CounterBackend(Protocol):
+    """A counter, as handles use it."""
+
+    def value_gen(self) -> OpGen[int]: ...
+
+    def add_gen(self, amount: int, guard: EncodedGuard) -> OpGen[int | None]:
+        """The new value, if it is known already."""
+
+    def set_gen(self, value: int, guard: EncodedGuard) -> OpGen[None]: ...
+
+
+class ReplicatedCounter:
+    """The cluster's own counter: each method is one command or query."""
+
+    def __init__(self, node: Node, name: bytes) -> None:
+        self._node = node
+        self.name = name
+
+    def value_gen(self) -> OpGen[int]:
+        (value,) = yield from ask_gen(self._node, RequestKind.QUERY, Counters.value.encode(self.name))
+        return int(value)
+
+    def add_gen(self, amount: int, guard: EncodedGuard) -> OpGen[int | None]:
+        body = Counters.add.encode_guarded(guard, self.name, amount)
+        (value,) = yield from write_gen(self._node, body, guard)
+        return int(value)
+
+    def set_gen(self, value: int, guard: EncodedGuard) -> OpGen[None]:
+        body = Counters.set.encode_guarded(guard, self.name, value)
+        yield from write_gen(self._node, body, guard)
+
+
+class TransactionCounter:
+    """A counter inside a transaction: reads at its revision, and keeps one write until it commits."""
+
+    def __init__(self, overlay: Overlay, name: bytes) -> None:
+        self._overlay = overlay
+        self._name = name
+        self._question = Counters.value.part(name)
+
+    @property
+    def _written(self) -> Part:
+        return self._overlay.written(self._question) or Counters.increase.part(self._name, 0)
+
+    def value_gen(self) -> OpGen[int]:
+        write, _, amount = self._written
+        if write == Counters.replace.number:
+            return int(amount)
+        (value,) = yield from self._overlay.ask_gen(
+            self._question, lambda value: Counters.equals.part(self._name, value)
+        )
+        return int(value + amount)
+
+    def add_gen(self, amount: int, guard: EncodedGuard) -> OpGen[int | None]:
+        write, name, before = self._written
+        _check(before + amount)
+        self._overlay.write(self._question, (write, name, before + amount), guard)
+        return None
+        yield  # never reached: it makes this function a generator, like the others
+
+    def set_gen(self, value: int, guard: EncodedGuard) -> OpGen[None]:
+        self._overlay.write(self._question, Counters.replace.part(self._name, value), guard)
+        return
+        yield  # never reached: it makes this function a generator, like the others
+
+
+class _CounterBase:
+    """What `Counter` and `AsyncCounter` share."""
+
+    _within: Enclosing | None = None  # for handles of a transaction, see `Transaction.map`
+
+    def __init__(self, node: Node, name: str) -> None:
+        self.name = name
+        self._node = node = shard_for(node, name)
+        self._replicated = ReplicatedCounter(node, encode_name(name, "counter"))
+
+    def __repr__(self) -> str:
+        return f"<coordlib.{type(self).__name__} {self.name!r}>"
+
+    @property
+    def _backend(self) -> CounterBackend:
+        found = self._within or enclosing(self._node)
+        return self._replicated if found is None else TransactionCounter(found.overlay, self._replicated.name)
+
+    def _value_gen(self) -> OpGen[int]:
+        return self._backend.value_gen()
+
+    def _add_gen(self, amount: int, guard: Guard | None) -> OpGen[int | Any]:
+        _check(amount)
+        return self._backend.add_gen(amount, guard_of(guard, self._node))
+
+    def _set_gen(self, value: int, guard: Guard | None) -> OpGen[None]:
+        _check(value)
+        return self._backend.set_gen(value, guard_of(guard, self._node))
+
+
+def _check(value: Any) -> None:
+    if type(value) is not int or not -(1 << 63) <= value < 1 << 63:
+        raise UsageError(f"a counter has signed 64-bit integers; got {value!r}")
+
+
+class Counter(_CounterBase):
+    """
+    A signed 64-bit integer that all members share. A counter that nobody has changed is 0.
+
+    Every method may raise NoQuorum and Overloaded: nothing happened. A change may raise CommitTimeout and LeadershipLost:
+    it may have happened, or still may.
+
+    In a transaction of the same handle (see `Cluster.transaction`) `add` and `set` wait for the commit. Transactions that
+    only add to a counter do not conflict with each other.
+
+    .. versionadded:: 0.1
+    """
+
+    _node: Runner
+
+    def value(self) -> int:
+        """The present value. In a transaction, the value at its revision, with its own changes."""
+        return self._node.run(self._value_gen())
+
+    def add(self, amount: int = 1, *, guard: Guard | None = None) -> int | Any:
+        """
+        Add to the counter, and return the new value. In a transaction, return None: the value is not known before the commit.
+
+        Args:
+            amount: May be negative.
+            guard: A grant. The change is refused unless the lock is still held by it.
+
+        Raises:
+            LockLost: The guard did not hold; nothing was changed.
+            QuotaExceeded: The value would have more than 64 bits, or there are too many counters; nothing was changed.
+        """
+        return self._node.run(self._add_gen(amount, guard))
+
+    def set(self, value: int, *, guard: Guard | None = None) -> None:
+        """Set the counter. Raises as `add` does."""
+        self._node.run(self._set_gen(value, guard))
+
+
+class AsyncCounter(_CounterBase):
+    """
+    `Counter` for tasks. A cancelled change may still happen, as after a CommitTimeout.
+
+    .. versionadded:: 0.1
+    """
+
+    _node: Runner
+
+    async def value(self) -> int:
+        """See `Counter.value`."""
+        return await self._node.arun(self._value_gen())
+
+    async def add(self, amount: int = 1, *, guard: Guard | None = None) -> int | Any:
+        """See `Counter.add`."""
+        return await self._node.arun(self._add_gen(amount, guard))
+
+    async def set(self, value: int, *, guard: Guard | None = None) -> None:
+        """See `Counter.set`."""
+        await self._node.arun(self._set_gen(value, guard))

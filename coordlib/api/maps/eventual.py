@@ -1,0 +1,424 @@
+"""
+Eventual maps: written and read in this process, without the cluster, and the same everywhere soon after (docs/eventual.md).
+
+Nothing here waits for another node, except `flush`. So threads and tasks use the same methods.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, ItemsView, Iterator, KeysView, MutableMapping, ValuesView
+from contextlib import suppress
+from datetime import UTC, datetime
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from coordlib.api.core.base import ABSENT, Revision, Runner
+from coordlib.api.core.codec import (
+    EVERYTHING,
+    Codec,
+    decode_key,
+    encode_key,
+    encode_name,
+    key_range,
+)
+from coordlib.api.core.values import NOT_GIVEN, HasValues, K, V
+from coordlib.api.core.write_buffer import enclosing
+from coordlib.api.maps.map import KeyRange, encode_range
+from coordlib.api.maps.watches import AsyncWatch, Change, Watch, _WatchBase, only
+from coordlib.config import milliseconds
+from coordlib.errors import CommitTimeout, ForkedError, NoQuorum, UsageError
+from coordlib.eventual.clock import milliseconds_of
+from coordlib.eventual.replica import Contents, Replica, Watcher
+from coordlib.eventual.strategies import STRATEGIES, Causal, Counter, LastWriterWins, Stamp, strategy_number
+from coordlib.ops.request import Join, OpGen, Request, run, wake_all
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["AsyncEventualMap", "EventualMap"]
+
+if TYPE_CHECKING:
+    from typing import Unpack
+
+    from coordlib.api.core.values import DefaultOrNone, DefaultOrNothing
+
+FIRST_READ_MS: Final = 1000
+"""A process that cannot reach a member goes on after this time. It has only what it writes itself, until then."""
+
+
+class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
+    """What `EventualMap` and `AsyncEventualMap` share: everything that does not wait."""
+
+    def __init__(
+        self,
+        node: Runner,
+        name: str,
+        resolve: str | None,
+        codec: Codec | None = None,
+        value_type: type[V] | None = None,
+    ) -> None:
+        super().__init__(name, codec, value_type)
+        encode_name(name, "map")  # raises if it cannot be one
+        self._node = node
+        self._resolve = resolve or LastWriterWins.name
+        self._strategy = STRATEGIES[strategy_number(self._resolve)]
+        self._opened: tuple[Replica, Contents] | None = None
+
+    def __repr__(self) -> str:
+        return f"<coordlib.{type(self).__name__} {self.name!r}, {self._resolve}>"
+
+    def _open(self) -> tuple[Replica, Contents]:
+        """
+        The replica of this process, and the map in it. The first use of a map waits until it was read from a member.
+
+        Raises:
+            UsageError: In a transaction; or the map is known with another strategy.
+            ForkedError, ClusterClosed: The node cannot be used any more.
+        """
+        if enclosing(self._node) is not None:
+            raise UsageError(
+                f"the eventual map {self.name!r} cannot be used in a transaction, which could not undo or repeat that: use it "
+                "before or after, or a map without consistency='eventual'"
+            )
+        replica, opened = self._node.driver.replica, self._opened
+        if opened is None or opened[0] is not replica:  # the first use in this runtime
+            contents = replica.open(self.name, self._resolve)
+            if not contents.was_awaited:
+                with suppress(CommitTimeout):
+                    run(self._node.driver, self._wait_gen(0, FIRST_READ_MS))
+                contents.was_awaited = True
+            opened = self._opened = replica, contents
+        return opened
+
+    # -- reading
+
+    def _value(self, key: K, state: bytes) -> V:
+        strategy = self._strategy
+        if isinstance(strategy, LastWriterWins):
+            return self._decode(key, strategy.value(state))
+        if isinstance(strategy, Counter):
+            return cast(V, strategy.value(state))
+        assert isinstance(strategy, Causal)
+        values = [self._decode(key, value) for value in strategy.values(state)]
+        return cast(V, values if strategy.keeps_all else values[0])
+
+    def __getitem__(self, key: K) -> V:
+        state = self._open()[1].live(encode_key(key))
+        if state is None:
+            raise self._missing(key)
+        return self._value(key, state)
+
+    def get(self, key: K, default: DefaultOrNone = None) -> V | DefaultOrNone:  # type: ignore[assignment]
+        """The value, or `default`."""
+        state = self._open()[1].live(encode_key(key))
+        return default if state is None else self._value(key, state)
+
+    def __contains__(self, key: object) -> bool:
+        return self._open()[1].live(encode_key(key)) is not None
+
+    def __len__(self) -> int:
+        return self._open()[1].count
+
+    def __iter__(self) -> Iterator[K]:
+        """The keys as they are now, in their order."""
+        return iter(self.keys())
+
+    def _states(self, **wanted: Unpack[KeyRange[K]]) -> Iterator[tuple[K, bytes]]:
+        (first, end), limit = encode_range(**wanted)
+        contents = self._open()[1]
+        keys = sorted(key for key in contents.entries.copy() if first <= key and (end is None or key < end))
+        found = ((decode_key(key), state) for key in keys if (state := contents.live(key)) is not None)
+        return islice(found, limit)
+
+    def snapshot(self, **wanted: Unpack[KeyRange[K]]) -> dict[K, V]:
+        """
+        The whole map as a dict in the order of the keys.
+
+        `prefix=`, `start=`, `stop=` and `limit=` select a part of it: see `coordlib.KeyRange`.
+        """
+        return {key: self._value(key, state) for key, state in self._states(**wanted)}
+
+    def items(self, **wanted: Unpack[KeyRange[K]]) -> ItemsView[K, V]:
+        """The items of `snapshot`: they do not follow the map."""
+        return self.snapshot(**wanted).items()
+
+    def values(self, **wanted: Unpack[KeyRange[K]]) -> ValuesView[V]:
+        """The values of `snapshot`: they do not follow the map."""
+        return self.snapshot(**wanted).values()
+
+    def keys(self, **wanted: Unpack[KeyRange[K]]) -> KeysView[K]:
+        """The keys of `snapshot`: they do not follow the map."""
+        return {key: None for key, _ in self._states(**wanted)}.keys()
+
+    # -- writing
+
+    def _write(self, key: K, change: Callable[[bytes, Stamp], bytes]) -> bytes:
+        replica, contents = self._open()
+        return replica.write(contents, encode_key(key), change)
+
+    def __setitem__(self, key: K, value: V) -> None:
+        self.put(key, value)
+
+    def put(self, key: K, value: V, *, ttl: float | None = None) -> None:
+        """
+        Set a key. Returns at once; the others hear of it as soon as they can be reached.
+
+        Args:
+            ttl: The value disappears everywhere after so many seconds, unless it is put again. Only with last-writer-wins.
+
+        Raises:
+            QuotaExceeded: The eventual maps of this process need too much memory. Deletions still work.
+            UsageError: The value cannot be stored, or this is a counter.
+        """
+        strategy = self._strategy
+        ttl_ms = 0 if ttl is None else milliseconds(ttl, "ttl")
+        if isinstance(strategy, LastWriterWins):
+            data = self._encode(value)
+            self._write(key, lambda _, stamp: strategy.put(data, stamp, ttl_ms))
+            return
+        if ttl is not None:
+            raise UsageError(
+                f"ttl= needs resolve='last-writer-wins'; map {self.name!r} has {self._resolve!r}"
+            )
+        if not isinstance(strategy, Causal):
+            raise UsageError(
+                "a counter is not set, because adds of others would be lost: use add(key, amount)"
+            )
+        if strategy.keeps_all:
+            if not isinstance(value, list | tuple | set | frozenset):
+                raise UsageError(
+                    f"a value of map {self.name!r} is a list, because it keeps several; got {value!r:.50}"
+                )
+            values = [self._encode(each) for each in value]
+        elif type(value) in (int, float, str):
+            values = [self._encode(value)]
+        else:
+            raise UsageError(f"{self._resolve} compares int, float and str; got {value!r:.50}")
+        self._write(key, lambda state, stamp: strategy.put(state, values, stamp))
+
+    def add(self, key: K, value: Any = 1) -> None:
+        """Add an amount to a counter, or an element to a set."""
+        strategy = self._strategy
+        if isinstance(strategy, Counter):
+            if type(value) is not int:
+                raise UsageError(f"a counter counts integers; got {value!r:.50}")
+            self._write(key, lambda state, stamp: strategy.add(state, value, stamp))
+        else:
+            data, elements = self._encode(value), self._set("add")
+            self._write(key, lambda state, stamp: elements.add(state, data, stamp))
+
+    def discard(self, key: K, value: Any) -> None:
+        """Remove an element from a set, if it is there."""
+        data, elements = self._encode(value), self._set("discard")
+        self._write(key, lambda state, _: elements.discard(state, data))
+
+    def _set(self, method: str) -> Causal:
+        strategy = self._strategy
+        if not isinstance(strategy, Causal) or strategy.name != "set":
+            raise UsageError(f"{method}() needs resolve='set'; map {self.name!r} has {self._resolve!r}")
+        return strategy
+
+    def delete(self, key: K) -> bool:
+        """Remove a key. Returns whether it was there."""
+        return self._remove(key) is not None
+
+    def _remove(self, key: K) -> bytes | None:
+        """Returns the state that was there."""
+        strategy = self._strategy
+
+        def remove(state: bytes, stamp: Stamp) -> bytes:
+            return strategy.remove(state, stamp) if state and strategy.is_live(state) else state
+
+        state = self._write(key, remove)
+        return state if state and strategy.is_live(state) else None
+
+    def __delitem__(self, key: K) -> None:
+        if not self.delete(key):
+            raise self._missing(key)
+
+    def pop(self, key: K, default: DefaultOrNothing = NOT_GIVEN) -> V | DefaultOrNothing:
+        """Remove a key and return its value."""
+        state = self._remove(key)
+        if state is not None:
+            return self._value(key, state)
+        if default is NOT_GIVEN:
+            raise self._missing(key)
+        return default
+
+    def clear(self) -> None:
+        """Remove all keys that are there now."""
+        for key in self:
+            self.delete(key)
+
+    def _flush_gen(self, timeout: float | None) -> OpGen[None]:
+        node = self._node
+        timeout_ms = node.request_timeout_ms if timeout is None else milliseconds(timeout, "timeout", low=0)
+        return self._wait_gen(self._open()[0].written, timeout_ms)
+
+    def _wait_gen(self, written: int, timeout_ms: int) -> OpGen[None]:
+        """Wait until the write of this number is safe, and a client has read all of its maps."""
+        yield Request(RequestKind.FLUSH, b"", self._node.clock() + timeout_ms, sequence=written)
+
+
+# --- watches ----------------------------------------------------------------------------------------------
+
+LOOK_MS: Final = 1000
+"""A watch looks so often whether its cluster was closed."""
+
+
+class _Following(_WatchBase[K, V]):
+    """What a watch does here: it looks at the replica of this process."""
+
+    def __init__(self, map: _EventualMapBase[K, V], key: K, prefix: str | bytes | None) -> None:
+        if key is not NOT_GIVEN and prefix is not None:
+            raise UsageError("a watch has a key or a prefix, not both")
+        self._node, self._name = map._node, map.name
+        self._map = map
+        span = EVERYTHING
+        if key is not NOT_GIVEN:
+            span = only(encode_key(key))
+        elif prefix is not None:
+            span = key_range(prefix)
+        self._has_begun = True
+        self._is_closed = False
+        self._span = span
+        self._follow(*map._open())
+
+    def _follow(self, replica: Replica, contents: Contents) -> None:
+        self._replica, self._contents, self._watcher = replica, contents, Watcher(*self._span)
+        replica.watch(contents, self._watcher)
+
+    def resume(self) -> None:
+        """A new replica begins empty. So the callback gets every key once more."""
+        replica = self._node.driver.replica
+        if replica is not self._replica:
+            self._follow(replica, replica.open(self._name, self._map._resolve))
+        super().resume()
+
+    @property
+    def revision(self) -> Revision:
+        """0: eventual maps have no revisions."""
+        return Revision(0)
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._node.background.pop(self, None)
+        self._replica.unwatch(self._contents, self._watcher)
+
+    def __del__(self) -> None:
+        if hasattr(self, "_watcher"):
+            self.close()
+
+    @property
+    def _found(self) -> deque[Any]:
+        return self._watcher.taken
+
+    def _wait_gen(self) -> OpGen[None]:
+        node, replica, watcher = self._node, self._replica, self._watcher
+
+        def look(request: Request) -> None:
+            def wake() -> None:
+                request.reply = b""
+                wake_all([request])
+
+            replica.take(watcher, wake)
+            if watcher.taken:
+                wake()
+
+        while not watcher.taken and not self._is_closed:
+            if node.driver.replica is not replica:  # also raises if the cluster was closed
+                raise ForkedError(
+                    "this watch began before a fork or a restart, and hears of nothing: begin a new one"
+                )
+            with suppress(NoQuorum):  # nothing has changed yet
+                yield Join(look, node.clock() + LOOK_MS)
+            replica.take(watcher, lambda: None)
+
+    def _show(self, found: Any) -> Change[K, V]:
+        key_data, old = found
+        key: K = decode_key(key_data)
+        strategy = self._contents.strategy
+        new, _ = self._contents.entries.get(key_data, (b"", 0))
+        value, previous = [
+            self._map._value(key, state) if state and strategy.is_live(state) else ABSENT
+            for state in (new, old)
+        ]
+        time = datetime.fromtimestamp(milliseconds_of(strategy.time(new)) / 1000, UTC)
+        return Change(Revision(0), time, key, value, previous)
+
+
+class _EventualWatch(_Following[K, V], Watch[K, V]):
+    pass
+
+
+class _AsyncEventualWatch(_Following[K, V], AsyncWatch[K, V]):
+    pass
+
+
+# --- for users --------------------------------------------------------------------------------------------
+
+
+class EventualMap(_EventualMapBase[K, V]):
+    """
+    A dict that goes on in every partition: `cluster.map("presence", consistency="eventual")`.
+
+    Reads and writes use this process's copy, and wait for nobody. When processes can reach each other, their copies become
+    equal. If two write the same key at the same time, `resolve=` says what happens: see docs/eventual.md. With "keep-all"
+    and "set" a value is a list, with "counter" an integer.
+
+    A write is safe when two members have it, or the disk of one (or etcd, if the log is there). That takes a moment, and
+    `flush` waits for it. `close()` waits until one member has it, for at most a second if it cannot reach a member.
+
+    The first use of a map gets the present contents from a member. A process that can reach none waits for one
+    second, once. Then it goes on with an empty copy, and the contents come later.
+
+    .. versionadded:: 0.1
+    """
+
+    def flush(self, *, timeout: float | None = None) -> None:
+        """
+        Wait until everything that this process has written to eventual maps is safe.
+
+        Args:
+            timeout: Seconds, by default the request timeout.
+
+        Raises:
+            CommitTimeout: It is not safe yet. Nothing is lost while this process lives.
+        """
+        self._node.run(self._flush_gen(timeout))
+
+    def watch(
+        self,
+        key: K = NOT_GIVEN,
+        *,
+        prefix: str | bytes | None = None,
+        on_change: Callable[[Change[K, V]], object] | None = None,
+    ) -> Watch[K, V]:
+        """
+        The changes of a key from now on, wherever they are made. Without a key: of all keys. See `Map.watch`.
+
+        If a key changes several times before the consumer looks, it gets one change, from the first to the last value. The
+        time is that of the write, by its writer's clock. The revision is 0.
+        """
+        return _EventualWatch(self, key, prefix)._begin(on_change)
+
+
+class AsyncEventualMap(_EventualMapBase[K, V]):
+    """
+    `EventualMap` for tasks. Only `flush` and watches have an `await`; reads and writes have none: `online["ada"] = 1`.
+
+    .. versionadded:: 0.1
+    """
+
+    async def flush(self, *, timeout: float | None = None) -> None:
+        """Wait until everything that this process has written to eventual maps is safe. See `EventualMap.flush`."""
+        await self._node.arun(self._flush_gen(timeout))
+
+    def watch(
+        self,
+        key: K = NOT_GIVEN,
+        *,
+        prefix: str | bytes | None = None,
+        on_change: Callable[[Change[K, V]], object] | None = None,
+    ) -> AsyncWatch[K, V]:
+        """The changes of a key from now on: `async for change in m.watch("ada")`. See `EventualMap.watch`."""
+        return _AsyncEventualWatch(self, key, prefix)._begin(on_change)

@@ -1,0 +1,5 @@
+"""
+Groups, elections, barriers and latches. They are made of locks and of keys in maps.
+
+Begin with `prefixes`: the keys under one prefix, ephemeral keys, and a watch cache.
+"""

@@ -1,0 +1,384 @@
+"""
+Barriers and latches: wait for other processes.
+
+A party of a barrier writes a `Presence`, and follows the folder. The party that fills the barrier runs the action. Then one
+conditional batch removes all parties of the round and writes the mark "passed". A timeout writes the mark "broken", on the
+condition that its party is still there.
+
+Invariant: a round has exactly `parties` parties. If one of them passes, none of them is told that the barrier broke.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from inspect import isawaitable, iscoroutinefunction
+from typing import ClassVar, Final
+
+from coordlib.api.core.base import AsyncBlock, Node, Runner
+from coordlib.api.core.codec import decode_value, encode_name, encode_value
+from coordlib.api.core.routing import shard_for
+from coordlib.api.recipes.prefixes import Folder, Items, Mirror, Presence, deadline_of, unique_name
+from coordlib.errors import (
+    CommitTimeout,
+    CoordError,
+    FlavourError,
+    IndeterminateError,
+    NoQuorum,
+    Overloaded,
+    QuotaExceeded,
+    RevisionCompacted,
+    SessionExpired,
+    UsageError,
+)
+from coordlib.machine.maps import Maps
+from coordlib.ops.request import Do, OpGen, Request
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["AsyncBarrier", "AsyncLatch", "Barrier", "Latch"]
+
+PARTIES_MAX: Final = 1000  # each party hears of all others
+COUNT_MAX: Final = 100_000  # each waiter has a copy of all parts
+WRITES_MAX: Final = 4096  # in one batch: `Limits.tx_writes_max`
+_BROKEN: Final = "broken"
+_PASSED: Final = "passed"
+_MARK: Final = encode_value(None)
+
+
+def _checked(number: int, what: str, low: int, high: int) -> int:
+    if type(number) is not int or not low <= number <= high:
+        raise UsageError(f"{what} is a number from {low} to {high}; got {number!r}")
+    return number
+
+
+def _parties_of(items: Iterable[str]) -> list[str]:
+    """The waiting parties, in the order of their arrival."""
+    return [item for item in items if item not in (_BROKEN, _PASSED)]
+
+
+async def _call_in_task(action: Callable[[], object]) -> None:
+    result = action()
+    if isawaitable(result):
+        await result
+
+
+class _BarrierBase:
+    """What `Barrier` and `AsyncBarrier` share."""
+
+    _error: ClassVar[type[RuntimeError]] = threading.BrokenBarrierError
+
+    def __init__(
+        self,
+        node: Node,
+        name: str,
+        parties: int,
+        action: Callable[[], object] | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        if action is not None and not callable(action):
+            raise UsageError(f"action is a function without arguments; got {action!r:.50}")
+        if iscoroutinefunction(action) and not isinstance(self, AsyncBarrier):
+            raise FlavourError(
+                "action is a coroutine function: use an AsyncCluster, or give a plain function"
+            )
+        deadline_of(node, timeout)  # raises if it is wrong
+        self.name = name
+        self.parties = _checked(parties, "parties", 1, PARTIES_MAX)
+        self._node = node = shard_for(node, name)
+        self._folder = Folder(node, "barrier", name)
+        self._action = action
+        self._timeout = timeout
+        self._value = encode_value(parties)
+
+    def __repr__(self) -> str:
+        return f"<coordlib.{type(self).__name__} {self.name!r} of {self.parties} parties>"
+
+    def _wait_gen(self, party: str, timeout: float | None) -> OpGen[int]:
+        until_ms = deadline_of(self._node, self._timeout if timeout is None else timeout)
+        mirror = Mirror(self._folder)
+        yield from mirror.load_gen(until_ms)
+        self._check(mirror.items, party)
+        presence = Presence(self._folder, party, self._value)
+        try:
+            yield from presence.write_gen()
+            try:
+                return (yield from self._follow_gen(mirror, party, until_ms))
+            except (NoQuorum, Overloaded, QuotaExceeded, RevisionCompacted, SessionExpired) as error:
+                raise IndeterminateError(
+                    f"this party has arrived at barrier {self.name!r}, and the others may have passed it: {error}"
+                ) from error
+        except BaseException:
+            yield presence.withdrawal()
+            raise
+
+    def _check(self, items: Items, party: str) -> None:
+        if _BROKEN in items:
+            raise self._error(f"barrier {self.name!r} is broken by a timeout or an abort; reset() repairs it")
+        for earlier in _parties_of(items):
+            if earlier == party:
+                break
+            if items[earlier] != self._value:
+                raise UsageError(
+                    f"others wait at barrier {self.name!r} for {decode_value(items[earlier])} parties, not for "
+                    f"{self.parties}: give all of them the same number"
+                )
+
+    def _follow_gen(self, mirror: Mirror, party: str, until_ms: int) -> OpGen[int]:
+        """Follow the folder, revision by revision, until it shows what has become of this party."""
+        node, folder = self._node, self._folder
+        give_up_ms = until_ms + node.request_timeout_ms
+        items = mirror.items
+        tried: list[str] = []
+        while True:
+            changes = yield from mirror.step_gen(until_ms if party in items else give_up_ms)
+            if party in changes and party not in items:
+                if _PASSED in changes:
+                    return sorted(_parties_of(changes)).index(party)
+                raise self._error(f"barrier {self.name!r} was reset, or this process has lost its session")
+            if party in items and (party in changes or _BROKEN in changes):
+                self._check(items, party)
+            if mirror.feed.found:
+                continue  # decide only by the latest revision
+            if party in items:
+                waiting = _parties_of(items)
+                if waiting.index(party) == self.parties - 1 and tried != waiting[: self.parties]:
+                    tried = waiting[: self.parties]
+                    if (yield from self._open_gen(tried)):
+                        return sorted(tried).index(party)
+                elif node.clock() >= until_ms:
+                    if (yield from folder.write_gen({_BROKEN: _MARK}, [folder.has(party, self._value)])):
+                        raise self._error(
+                            f"barrier {self.name!r} is broken: {len(waiting)} of {self.parties} parties had arrived at "
+                            "the timeout; reset() repairs it"
+                        )
+                    until_ms = give_up_ms  # the next changes say who has removed this party
+            if node.clock() >= give_up_ms:
+                raise CommitTimeout(
+                    f"barrier {self.name!r}: no answer in time; the others may have passed it"
+                )
+
+    def _open_gen(self, parties: list[str]) -> OpGen[bool]:
+        """Run the action, and let the parties pass. False: one of them has left, or the barrier is broken."""
+        folder = self._folder
+        if self._action is not None:
+            try:
+                yield Do(self._action, partial(_call_in_task, self._action))
+            except Exception:
+                with suppress(CoordError):  # the caller needs the error of the action
+                    yield from self._abort_gen()
+                raise
+        conditions = [folder.has(_BROKEN, None), *[folder.has(party, self._value) for party in parties]]
+        try:
+            return (yield from folder.write_gen({**dict.fromkeys(parties), _PASSED: _MARK}, conditions))
+        finally:
+            # The parties find the mark in the history. So a barrier that nobody uses needs no key.
+            yield Request(RequestKind.COMMAND, Maps.delete.encode(*folder.place(_PASSED)), is_detached=True)
+
+    def _abort_gen(self) -> OpGen[None]:
+        yield from self._folder.write_gen({_BROKEN: _MARK})
+
+    def _reset_gen(self) -> OpGen[None]:
+        # All parties go with the mark: they have been told that the barrier broke, and must not count any more.
+        folder = self._folder
+        while True:
+            revision, items = yield from folder.read_gen()
+            is_unchanged = Maps.range_is_at.part(folder.map, revision, *folder.span)
+            if (yield from folder.write_gen(dict.fromkeys([_BROKEN, *_parties_of(items)]), [is_unchanged])):
+                return
+
+    def _waiting_gen(self) -> OpGen[int]:
+        _, items = yield from self._folder.read_gen()
+        return 0 if _BROKEN in items else len(_parties_of(items))
+
+    def _is_broken_gen(self) -> OpGen[bool]:
+        _, items = yield from self._folder.read_gen()
+        return _BROKEN in items
+
+
+class Barrier(_BarrierBase):
+    """
+    `threading.Barrier` for the threads of all processes: `cluster.barrier("loaded", 3)`. Thread-safe.
+
+    A party that is interrupted stops counting, and so does one whose process dies, after `session_ttl`. The others wait on.
+
+    The last party runs its `action` before all pass. If the action raises, the barrier breaks. Timeouts go on while it runs.
+    If a party leaves meanwhile, the action runs again when the barrier is full again.
+
+    .. versionadded:: 0.1
+    """
+
+    _node: Runner
+
+    def wait(self, timeout: float | None = None) -> int:
+        """
+        Wait until `parties` parties wait. Returns a number from 0 to `parties - 1`, another one for each party.
+
+        Args:
+            timeout: Seconds, by default those of the handle. Then the barrier breaks.
+
+        Raises:
+            threading.BrokenBarrierError: The barrier is broken, or was reset, or the session of this process has ended. Nobody
+                has passed together with this party.
+            UsageError: Others wait with another number of parties.
+            NoQuorum: The cluster could not be asked; nothing happened.
+            IndeterminateError: The cluster did not answer later on. The others may have passed.
+        """
+        return self._node.run(self._wait_gen(unique_name(), timeout))
+
+    def abort(self) -> None:
+        """Break the barrier, for present and later waits. It stays broken until `reset()`, also over restarts."""
+        self._node.run(self._abort_gen())
+
+    def reset(self) -> None:
+        """Make the barrier empty and whole. Parties that wait now get a BrokenBarrierError."""
+        self._node.run(self._reset_gen())
+
+    @property
+    def n_waiting(self) -> int:
+        """The number of waiting parties. It asks the cluster."""
+        return self._node.run(self._waiting_gen())
+
+    @property
+    def broken(self) -> bool:
+        """Whether the barrier is broken. It asks the cluster."""
+        return self._node.run(self._is_broken_gen())
+
+
+class AsyncBarrier(_BarrierBase, AsyncBlock):
+    """
+    `Barrier` for tasks, like `asyncio.Barrier`: it raises `asyncio.BrokenBarrierError`, and `async with` waits.
+
+    A cancelled party leaves in the background, and the barrier stays whole. The action may be a coroutine function.
+
+    .. versionadded:: 0.1
+    """
+
+    _node: Runner
+    _error = asyncio.BrokenBarrierError
+
+    async def wait(self, timeout: float | None = None) -> int:
+        """See `Barrier.wait`."""
+        return await self._node.arun(self._wait_gen(unique_name(), timeout))
+
+    async def __aenter__(self) -> int:
+        return await self.wait()
+
+    async def __aexit__(self, *_: object) -> None:
+        pass
+
+    async def abort(self) -> None:
+        """See `Barrier.abort`."""
+        await self._node.arun(self._abort_gen())
+
+    async def reset(self) -> None:
+        """See `Barrier.reset`."""
+        await self._node.arun(self._reset_gen())
+
+    @property
+    def n_waiting(self) -> Awaitable[int]:
+        """The number of waiting parties: `await barrier.n_waiting`."""
+        return self._node.arun(self._waiting_gen())
+
+    @property
+    def broken(self) -> Awaitable[bool]:
+        """Whether the barrier is broken: `await barrier.broken`."""
+        return self._node.arun(self._is_broken_gen())
+
+
+class _LatchBase:
+    """What `Latch` and `AsyncLatch` share. The folder has one lasting item for each finished part."""
+
+    def __init__(self, node: Node, name: str, count: int) -> None:
+        self.name = name
+        self.count = _checked(count, "count", 0, COUNT_MAX)
+        self._node = node = shard_for(node, name)
+        self._folder = Folder(node, "latch", name)
+
+    def __repr__(self) -> str:
+        return f"<coordlib.{type(self).__name__} {self.name!r} of {self.count} parts>"
+
+    def _count_down_gen(self, part: str) -> OpGen[None]:
+        encode_name(part, "part")  # raises if it is no name
+        yield from self._folder.write_gen({part: _MARK})
+
+    def _remaining_gen(self) -> OpGen[int]:
+        _, items = yield from self._folder.read_gen()
+        return max(0, self.count - len(items))
+
+    def _wait_gen(self, timeout: float | None) -> OpGen[bool]:
+        until_ms = deadline_of(self._node, timeout)
+        mirror = Mirror(self._folder)
+        while True:
+            yield from mirror.follow_gen(until_ms)
+            if len(mirror.items) >= self.count:
+                return True
+            if self._node.clock() >= until_ms and not mirror.feed.found:
+                return False
+
+    def _reset_gen(self) -> OpGen[None]:
+        _, items = yield from self._folder.read_gen()
+        parts = list(items)
+        for start in range(0, len(parts), WRITES_MAX):
+            yield from self._folder.write_gen(dict.fromkeys(parts[start : start + WRITES_MAX]))
+
+
+class Latch(_LatchBase):
+    """
+    Opens when `count` parts of a job are finished: `cluster.latch("import-17", 8)`. Thread-safe.
+
+    A finished part stays finished when its process ends. The cluster keeps the parts until `reset()`.
+
+    .. versionadded:: 0.1
+    """
+
+    _node: Runner
+
+    def count_down(self, part: str | None = None) -> None:
+        """
+        Finish one part.
+
+        Args:
+            part: Its name. A name counts once, so the call can be repeated after a CommitTimeout or a restart.
+        """
+        self._node.run(self._count_down_gen(unique_name() if part is None else part))
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait until the latch is open, like `threading.Event.wait`. False: it was not seen open within `timeout` seconds."""
+        return self._node.run(self._wait_gen(timeout))
+
+    def remaining(self) -> int:
+        """The number of parts that are not finished."""
+        return self._node.run(self._remaining_gen())
+
+    def reset(self) -> None:
+        """Forget the finished parts. The latch is closed again, and needs no memory."""
+        self._node.run(self._reset_gen())
+
+
+class AsyncLatch(_LatchBase):
+    """
+    `Latch` for tasks. A cancelled `count_down` may still count.
+
+    .. versionadded:: 0.1
+    """
+
+    _node: Runner
+
+    async def count_down(self, part: str | None = None) -> None:
+        """See `Latch.count_down`."""
+        await self._node.arun(self._count_down_gen(unique_name() if part is None else part))
+
+    async def wait(self, timeout: float | None = None) -> bool:
+        """See `Latch.wait`."""
+        return await self._node.arun(self._wait_gen(timeout))
+
+    async def remaining(self) -> int:
+        """The number of parts that are not finished."""
+        return await self._node.arun(self._remaining_gen())
+
+    async def reset(self) -> None:
+        """See `Latch.reset`."""
+        await self._node.arun(self._reset_gen())

@@ -1,0 +1,344 @@
+"""
+Only one process does it: elections, `leader_only` and `once_per`.
+
+An election is a lock, and its holder leads. The leader announces itself with a `Presence`, which its grant guards.
+
+Invariant: the tokens of the announcements of an election never fall.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Coroutine
+from contextlib import AsyncExitStack, ExitStack, suppress
+from typing import Any, ClassVar, Final, NamedTuple, ParamSpec, TypeVar, overload
+
+from coordlib.api.core.base import AsyncBlock, Node, Runner, Token, ask_gen
+from coordlib.api.core.codec import decode_value, encode_key, encode_name, encode_value
+from coordlib.api.core.routing import shard_for
+from coordlib.api.locks.grants import Grant, GrantCallback, GrantState, cancel_task, check_callback, guard_of
+from coordlib.api.locks.lock import AsyncLock, Lock
+from coordlib.api.maps.backends import Ending, ReplicatedMap
+from coordlib.api.recipes.prefixes import AsyncObserver, Folder, Items, Observer, Presence
+from coordlib.config import milliseconds
+from coordlib.errors import CoordError, FlavourError, KeyExists, NotHolder, UsageError
+from coordlib.machine.locks import Locks
+from coordlib.ops.request import OpGen
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["AsyncElection", "Election", "Leader", "LeaderOnly", "once_per_gen"]
+
+P = ParamSpec("P")
+T = TypeVar("T")
+_LEADER: Final = "leader"
+
+
+class Leader(NamedTuple):
+    """The leader of an election: the name of its process, the token of its grant, and its payload."""
+
+    owner: str
+    token: Token
+    payload: Any
+
+
+def _leader_of(items: Items) -> Leader | None:
+    return Leader(*decode_value(items[_LEADER])) if _LEADER in items else None
+
+
+class _ElectionBase:
+    """What `Election` and `AsyncElection` share."""
+
+    _lock_type: ClassVar[type[Lock | AsyncLock]]
+
+    def __init__(
+        self,
+        node: Runner,
+        name: str,
+        payload: Any = None,
+        on_lost: GrantCallback | None = None,
+        on_suspended: GrantCallback | None = None,
+    ) -> None:
+        encode_value(payload)  # raises if it cannot be stored
+        if on_lost is not None:
+            check_callback("on_lost", on_lost)
+        if on_lost is cancel_task and self._lock_type is Lock:
+            raise FlavourError("a thread cannot be cancelled: on_lost=cancel_task needs an AsyncCluster")
+        self.name = name
+        self._node = node = shard_for(node, name)
+        self._folder = Folder(node, "election", name)
+        self._payload = payload
+        self._on_lost = on_lost
+        self._lock = self._lock_type(node, f"coordlib.election.{name}", None, self._lost, on_suspended)
+        self._announcements: dict[Grant, Presence] = {}
+
+    def __repr__(self) -> str:
+        return f"<coordlib.{type(self).__name__} {self.name!r}>"
+
+    @property
+    def grant(self) -> Grant | None:
+        """The grant of this candidate while it leads. It reads the clock, and does not ask the cluster."""
+        grant = self._lock.grant
+        return None if grant is None or grant.lost else grant
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this candidate leads now. See `grant`."""
+        return self.grant is not None
+
+    def _lost(self, grant: Grant) -> None:
+        self._retract()  # the session lives on if the lock was broken
+        if self._on_lost is not None:
+            self._on_lost(grant)
+
+    def _retract(self) -> None:
+        """Withdraw the announcements of grants that have ended."""
+        for grant, presence in self._announcements.copy().items():
+            if grant.state in (GrantState.RELEASED, GrantState.LOST):
+                self._announcements.pop(grant, None)
+                with suppress(CoordError):  # the cluster was closed, which has removed it
+                    self._node.driver.submit(presence.withdrawal())
+
+    def _announce_gen(self, grant: Grant, payload: Any) -> OpGen[None]:
+        """If this raises, the caller must release the grant."""
+        info = yield from self._lock._record_gen()
+        value = encode_value([info.owner, grant.token, payload])
+        presence = Presence(self._folder, _LEADER, value, guard_of(grant, self._node))
+        try:
+            yield from presence.write_gen()
+            self._announcements[grant] = presence
+            grant.ensure_held()  # from here on, a loss or a resignation finds the announcement
+        except BaseException:
+            yield presence.withdrawal()
+            raise
+        self._payload = payload
+
+    def _check_proclaim(self, payload: Any) -> Grant:
+        encode_value(payload)  # raises if it cannot be stored
+        grant = self.grant
+        if grant is None:
+            raise NotHolder(f"this handle does not lead election {self.name!r}: call campaign() first")
+        return grant
+
+    def _leader_gen(self) -> OpGen[Leader | None]:
+        _, items = yield from self._folder.read_gen()
+        leader = _leader_of(items)
+        if leader is None or leader.token != (yield from self._lock._record_gen()).token:
+            return None  # an announcement may outlast its grant for a moment
+        return leader
+
+    def _leads_here_gen(self) -> OpGen[bool | None]:
+        """Whether any candidate of this process leads. None: nobody leads."""
+        node = self._node
+        holder, *_ = yield from ask_gen(node, RequestKind.QUERY, Locks.info.encode(self._lock.name.encode()))
+        view = node.driver.view
+        return None if holder is None else holder[0] == view.session_id and view.is_valid(node.clock())
+
+
+class Election(_ElectionBase):
+    """
+    One candidate of an election: `with cluster.election("scheduler") as grant` runs its block as the leader.
+
+    Candidates lead in the order in which they came. Leadership is the grant of a lock: it has a token, guards writes, and is
+    lost in the same way. It is independent of the leader of the cluster's members. Looking needs no campaign.
+
+    .. versionadded:: 0.1
+    """
+
+    _lock_type = Lock
+    _lock: Lock
+
+    def campaign(self, blocking: bool = True, timeout: float = -1) -> Grant | None:
+        """
+        Become the leader, until `resign()` or a loss. Returns the grant, or None if this candidate was not elected in time.
+
+        A candidate that leads already gets its grant at once. Arguments and errors are those of `Lock.acquire`. After an error
+        it does not lead.
+        """
+        grant = self.grant
+        if grant is None:
+            grant = self._lock.acquire(blocking, timeout)
+            if grant is not None:
+                self._announce(grant, self._payload)
+        return grant
+
+    def _announce(self, grant: Grant, payload: Any) -> None:
+        try:
+            self._node.run(self._announce_gen(grant, payload))
+        except BaseException:
+            with suppress(CoordError):
+                self.resign()
+            raise
+
+    def proclaim(self, payload: Any) -> None:
+        """
+        Change the payload of this leader. If the cluster does not confirm that, the leader resigns and raises the error.
+
+        Raises:
+            NotHolder: This candidate does not lead.
+        """
+        self._announce(self._check_proclaim(payload), payload)
+
+    def resign(self) -> None:
+        """
+        Let the next candidate lead, if this one leads. A waiting campaign ends as after `Lock.cancel`. Any thread may call it.
+
+        Raises:
+            LockLost: The leadership had been lost before; another process may have led meanwhile.
+        """
+        self._lock.cancel()
+        try:
+            with suppress(NotHolder):
+                self._lock.release()
+        finally:
+            self._retract()
+
+    def __enter__(self) -> Grant:
+        with ExitStack() as stack:
+            grant = stack.enter_context(self._lock)
+            self._node.run(self._announce_gen(grant, self._payload))
+            stack.pop_all()
+        return grant
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        try:
+            self._lock.__exit__(kind, error, trace)
+        finally:
+            self._retract()
+
+    def leader(self) -> Leader | None:
+        """The present leader. None: there is none, or the leadership is just changing hands."""
+        return self._node.run(self._leader_gen())
+
+    def watch(self) -> Observer[Leader | None]:
+        """The present leader, and then each new leader or payload: `for leader in election.watch()`."""
+        return Observer(self._node, self._folder, _leader_of)
+
+
+class AsyncElection(_ElectionBase, AsyncBlock):
+    """
+    `Election` for tasks, and for `async with`. A cancelled campaign is withdrawn.
+
+    .. versionadded:: 0.1
+    """
+
+    _lock_type = AsyncLock
+    _lock: AsyncLock
+
+    async def campaign(self, blocking: bool = True, timeout: float = -1) -> Grant | None:
+        """See `Election.campaign`."""
+        grant = self.grant
+        if grant is None:
+            grant = await self._lock.acquire(blocking, timeout)
+            if grant is not None:
+                await self._announce(grant, self._payload)
+        return grant
+
+    async def _announce(self, grant: Grant, payload: Any) -> None:
+        try:
+            await self._node.arun(self._announce_gen(grant, payload))
+        except BaseException:
+            with suppress(CoordError):
+                await self.resign()
+            raise
+
+    async def proclaim(self, payload: Any) -> None:
+        """See `Election.proclaim`."""
+        await self._announce(self._check_proclaim(payload), payload)
+
+    async def resign(self) -> None:
+        """See `Election.resign`."""
+        self._lock.cancel()
+        try:
+            with suppress(NotHolder):
+                await self._lock.release()
+        finally:
+            self._retract()
+
+    async def __aenter__(self) -> Grant:
+        async with AsyncExitStack() as stack:
+            grant = await stack.enter_async_context(self._lock)
+            await self._node.arun(self._announce_gen(grant, self._payload))
+            stack.pop_all()
+        return grant
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        try:
+            await self._lock.__aexit__(kind, error, trace)
+        finally:
+            self._retract()
+
+    async def leader(self) -> Leader | None:
+        """See `Election.leader`."""
+        return await self._node.arun(self._leader_gen())
+
+    def watch(self) -> AsyncObserver[Leader | None]:
+        """See `Election.watch`: `async for leader in election.watch()`."""
+        return AsyncObserver(self._node, self._folder, _leader_of)
+
+
+class LeaderOnly:
+    """The decorator that `Cluster.leader_only` returns."""
+
+    def __init__(self, node: Runner, name: str, *, is_async: bool) -> None:
+        if callable(name):
+            raise UsageError('leader_only needs the name of an election: @cluster.leader_only("name")')
+        self._node = node = shard_for(node, name)
+        self._name = name
+        self._is_async = is_async
+        self._leads_here_gen = Election(node, name)._leads_here_gen
+
+    def _leads(self) -> bool | None:
+        leads = self._node.run(self._leads_here_gen())
+        if leads is None:
+            Election(self._node, self._name).campaign(blocking=False)
+            leads = self._node.run(self._leads_here_gen())  # another thread of this process may have won
+        return leads
+
+    async def _aleads(self) -> bool | None:
+        leads = await self._node.arun(self._leads_here_gen())
+        if leads is None:
+            await AsyncElection(self._node, self._name).campaign(blocking=False)
+            leads = await self._node.arun(self._leads_here_gen())
+        return leads
+
+    @overload
+    def __call__(
+        self, function: Callable[P, Coroutine[Any, Any, T]]
+    ) -> Callable[P, Coroutine[Any, Any, T | None]]: ...
+
+    @overload
+    def __call__(self, function: Callable[P, T]) -> Callable[P, T | None]: ...
+
+    def __call__(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise FlavourError(f"{function!r} is a generator, and would run later: use an election inside it")
+        if inspect.iscoroutinefunction(function):
+
+            @functools.wraps(function)
+            async def awrapper(*args: Any, **kwargs: Any) -> Any:
+                return await function(*args, **kwargs) if await self._aleads() else None
+
+            return awrapper
+        if self._is_async:
+            raise FlavourError(f"{function!r} is no `async def`: use a Cluster to decorate plain functions")
+
+        @functools.wraps(function)
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            return function(*args, **kwargs) if self._leads() else None
+
+        return wrapper
+
+
+def once_per_gen(node: Node, name: str, seconds: float) -> OpGen[bool]:
+    """See `Cluster.once_per`. The winner inserts a key, which the cluster removes when the period is over."""
+    encode_name(name, "period")  # raises if it is no name
+    ending = Ending(milliseconds(seconds, "seconds", high=10**12), with_session=False)
+    periods, key = ReplicatedMap(node, b"coordlib.once_per"), encode_key(name)
+    if (yield from periods.contains_gen(key)):
+        return False  # without a log entry
+    try:
+        yield from periods.put_ending_gen(key, encode_value(None), ending, None, is_new=True)
+    except KeyExists:
+        return False
+    return True

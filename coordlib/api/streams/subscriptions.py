@@ -1,0 +1,88 @@
+"""Subscriptions: the events of all streams, from the past into the present, each once and in order. See `following`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import lru_cache, partial
+from typing import Any, Final, cast
+
+from coordlib.api.core.base import Runner
+from coordlib.api.core.feed import AsyncFollower, Follower, FollowerBase, ShardsFeed
+from coordlib.api.core.positions import with_part
+from coordlib.api.core.routing import Root, may_have_shards, root_of
+from coordlib.api.streams.backends import ReplicatedStreams, unpack
+from coordlib.api.streams.stream import Event, Readers, encode_category
+from coordlib.errors import UsageError
+from coordlib.machine.streams import StoredEvent, Streams
+from coordlib.ops.request import FOREVER_MS, OpGen
+
+__all__ = ["AsyncSubscription", "Subscription"]
+
+FETCH_BYTES: Final = 256 * 1024
+
+
+@lru_cache(maxsize=4)
+def _question(category: bytes | None, types: tuple[str, ...], after: int) -> bytes:
+    return Streams.feed.encode(after, category, types, FETCH_BYTES)
+
+
+class _SubscriptionBase(FollowerBase[Event]):
+    """What `Subscription` and `AsyncSubscription` share."""
+
+    def __init__(self, node: Runner, after: int | None, types: Sequence[Any], category: str | None) -> None:
+        if after is not None and (type(after) is not int or after < 0):
+            raise UsageError(f"after is a position, as events and subscriptions have it; got {after!r}")
+        self._readers = Readers(types)
+        name = encode_category(category)
+        node, question = root_of(node), partial(_question, name, tuple(self._readers.names))
+        super().__init__(node, question, after)
+        if may_have_shards(node):
+            self._feed = ShardsFeed(cast(Root, node), question, after or 0)
+
+    @property
+    def position(self) -> int:
+        """
+        All events up to this position have been returned. To go on later, or in another process, subscribe `after` it.
+
+        It also rises with events that are not wanted.
+        """
+        feed = self._feed
+        if not feed.found:
+            return feed.since
+        return with_part(feed.since, feed.index, StoredEvent.unpack(feed.found[0]).position - 1)
+
+    def _now_gen(self) -> OpGen[int]:
+        return ReplicatedStreams(self._node).newest_gen()
+
+    def _show(self, found: Any) -> Event:
+        # With the parts of the other shards, so that the application can go on after it.
+        return self._readers.read(unpack(found, self._feed.index, self._feed.others))
+
+    def _batch_gen(self, until_ms: int = FOREVER_MS) -> OpGen[list[Event]]:
+        """The next events, as they come together. Waits until there are some, but not for ever: then there are none."""
+        found = yield from self._feed.fetch_gen(until_ms)
+        return [self._readers.read(unpack(stored, self._feed.index)) for stored in found]
+
+
+class Subscription(_SubscriptionBase, Follower[Event]):
+    """
+    The events of all streams, from `Cluster.subscribe`. For one thread at a time.
+
+    `for event in subscription` waits for the next event, until `close()` is called. It raises ClusterClosed when the cluster is
+    closed, and ForkedError in a forked child. After Ctrl-C or another error, the next iteration goes on after the last event
+    that was returned.
+
+    It raises RevisionCompacted if the next events were dropped, because it was slower than `Cluster.keep_events` allows.
+
+    .. versionadded:: 0.1
+    """
+
+
+class AsyncSubscription(_SubscriptionBase, AsyncFollower[Event]):
+    """
+    `Subscription` for tasks, from `AsyncCluster.subscribe`. A cancelled task loses no event: the next iteration returns it.
+
+    Without `after` it begins when it is first awaited, by `async for` or `async with`.
+
+    .. versionadded:: 0.1
+    """

@@ -1,0 +1,459 @@
+"""
+Background work for the transactions of one cluster handle: gtids, and an agent that finishes interrupted transactions.
+
+The agent is a thread. It starts when it is first needed, and ends with the handle. Every second it looks for due work and
+gives it to helper threads. So a database that hangs, or a dead process, does not delay the rest. The work itself is in
+`coordlib.txn.recovery`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import queue
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from coordlib.api.core.base import Runner, ask_gen
+from coordlib.api.transactions.decisions import all_shards, to_all_shards
+from coordlib.errors import (
+    ClusterClosed,
+    CoordError,
+    FatalError,
+    ForkedError,
+    NoQuorum,
+    StorageFailed,
+    UsageError,
+)
+from coordlib.machine import commands
+from coordlib.machine.services import Services
+from coordlib.machine.transactions import Transactions
+from coordlib.ops.pool import Crew, join
+from coordlib.ops.request import FOREVER_MS, OpGen, Pause, Request
+from coordlib.txn.branches import Branch, DecidingResource, Resource
+from coordlib.txn.commit import CommitContext, Counters, Unfinished
+from coordlib.txn.gtid import GtidMinter, mint_ms_of, text_of
+from coordlib.txn.journal import JournalResource
+from coordlib.txn.recovery import InDoubt, complete_gen, recover_gen, sweep_gen
+from coordlib.txn.service import ServiceCall, Status, Verb, decode_service_reply
+from coordlib.txn.service_branches import ServiceBranch, ServiceBranches
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["Coordinator"]
+
+log = logging.getLogger("coordlib")
+
+SEARCH_EVERY_MS: Final = 10_000
+SEARCH_AGAIN_MS: Final = 2_000
+"""The next search of a resource that has branches in doubt, or that could not be reached."""
+
+LOOK_EVERY_SECONDS: Final = 1.0
+FORGET_BATCH_MAX: Final = 512
+FORGET_EVERY_MS: Final = 500
+"""A `forget` costs each member as much as a decision. So many go together. If this process dies, others sweep."""
+
+UNFINISHED_MAX: Final = 10_000
+"""How many transactions may wait to be finished. The rest is found later, by the searches of the resources."""
+
+LATER_MAX: Final = 32
+SESSION_PAUSE_SECONDS: Final = 0.02
+NOTIFIERS: Final = 8
+HELPERS: Final = 8
+FINISHERS: Final = 8
+
+
+def decider_service(tag: bytes) -> str:
+    """The service name under which others find the process that has a last resource."""
+    return f"coordlib.decider.{tag.hex()}"
+
+
+class Coordinator:
+    """One for each cluster handle. Thread-safe."""
+
+    def __init__(self, node: Runner) -> None:
+        self._node = all_shards(node)
+        self.clock = node.clock
+        self.request_timeout_ms = node.request_timeout_ms
+        self.counters: Counters = {}
+        self.context = CommitContext(node.clock, self.finish_later, self.forget, self.counters)
+        self._lock = threading.RLock()
+        self._minter = GtidMinter()
+        self._log_time_ms = 0  # log time at `_log_time_at` of this clock
+        self._log_time_at = 0  # 0: log time is not known
+        self._horizon_ms = 0  # older transactions cannot be decided
+        self._live: dict[bytes, int] = {}  # gtid -> references: the code that began it, the agent
+        self.resources: dict[str, Resource] = {}
+        self.service_branches: ServiceBranches | None = None  # of the services that this handle hosts
+        # Three crews: a dead participant must not delay the delivery of other decisions.
+        self._notifiers = Crew("coordlib-transactions-tell", NOTIFIERS)
+        self._helpers = Crew("coordlib-transactions-help", HELPERS)
+        # Work for a dead participant takes up to a minute and a half.
+        self._finishers = Crew("coordlib-transactions-finish", FINISHERS)
+        self._forgotten: list[tuple[bytes, bytes]] = []
+        self._forget_at = 0
+        self._is_forgetting = False
+        self._tasks: dict[asyncio.Future[None], None] = {}
+        self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._thread: threading.Thread | None = None
+        self._is_closed = False
+        self._search_at: dict[str, int] = {}  # by resource
+        self._searches: dict[str, threading.RLock] = {}  # by resource
+        self._sweep_at = 0
+        self._pending: frozenset[tuple[bytes, bytes]] = frozenset()  # branches at the last sweep
+        self._in_doubt: dict[str, tuple[InDoubt, ...]] = {}  # by resource, at its last search
+
+    # -- names
+
+    def name_gen(self) -> OpGen[tuple[bytes, int]]:
+        """
+        A new gtid, and an estimate of log time. Asks the cluster only the first time.
+
+        Raises:
+            NoQuorum: It does not answer in time, or the session has ended and no other could be opened.
+        """
+        session = yield from self._session_gen()
+        while not (estimate := self._estimate_ms()):
+            yield from self._learn_time_gen()
+        with self._lock:
+            gtid = self._minter.mint(max(estimate, self._horizon_ms), session)
+            self._live[gtid] = 1
+        return gtid, estimate
+
+    def _session_gen(self) -> OpGen[int]:
+        """
+        The current session id. It is part of each gtid, and makes it unique.
+
+        Raises:
+            NoQuorum: The last session has ended, and no new one opened in time.
+        """
+        by = self.clock() + self.request_timeout_ms
+        while not (session := self._session):
+            if self.clock() >= by:
+                raise NoQuorum("this process has no session of the cluster now; nothing was begun")
+            yield Pause(SESSION_PAUSE_SECONDS)
+        return session
+
+    @property
+    def _session(self) -> int:
+        return self._node.driver.view.session_id
+
+    def _learn_time_gen(self) -> OpGen[None]:
+        ask = ask_gen(self._node, RequestKind.QUERY, Transactions.clock.encode())
+        log_time_ms, _, self._horizon_ms = yield from to_all_shards(self._node, ask)
+        # The answer took time to arrive. So the estimate is a little late, and never early.
+        self._log_time_ms, self._log_time_at = log_time_ms, self.clock()
+
+    def doubt_time(self) -> None:
+        """A transaction was wrongly refused as too late. Ask for log time again before the next one."""
+        self._log_time_at = 0
+
+    def _estimate_ms(self) -> int:
+        """Estimated log time, or 0 if it is not known."""
+        learnt_at = self._log_time_at
+        return self._log_time_ms + self.clock() - learnt_at if learnt_at else 0
+
+    def ended(self, gtid: bytes) -> None:
+        """Drop one reference to a live transaction."""
+        with self._lock:
+            left = self._live.pop(gtid, 0) - 1
+            if left > 0:
+                self._live[gtid] = left
+
+    # -- for recovery, see `coordlib.txn.recovery.Recovery`
+
+    @property
+    def process_name(self) -> str:
+        return f"session {self._session}"
+
+    def is_live(self, gtid: bytes) -> bool:
+        with self._lock:
+            if gtid in self._live:
+                return True
+        return self.service_branches is not None and self.service_branches.is_live(gtid)
+
+    def decider(self, tag: bytes) -> DecidingResource | None:
+        for resource in self.resources.values():
+            if resource.tag == tag and isinstance(resource, DecidingResource):
+                return resource
+        return None
+
+    def ask_decider_gen(self, tag: bytes, gtid: bytes) -> OpGen[bool | None]:
+        by = self.clock() + self.request_timeout_ms
+        name = decider_service(tag)
+        try:
+            reply = yield Request(RequestKind.QUERY, Services.listing.encode(name), by)
+            for _, session, _, _, _ in commands.decode_reply(reply)[0]:
+                body = ServiceCall(Verb.OUTCOME, name, gtid, decider_tag=tag).encode()
+                answer = decode_service_reply((yield Request(RequestKind.CALL, body, by, target=session)))
+                if answer.status == Status.ENDED and type(answer.payload) is bool:
+                    return answer.payload
+        except CoordError:
+            self.count("retries")
+        return None  # not known
+
+    def count(self, name: str, number: int = 1) -> None:
+        self.context.count(name, number)
+
+    def stats(self) -> dict[str, Any]:
+        """Counters of this process's transactions, and how many it knows to be in doubt."""
+        waiting = {doubt.branch.gtid for found in list(self._in_doubt.values()) for doubt in found}
+        with self._lock:
+            live, service_branches = len(self._live), self.service_branches
+        if service_branches is not None:
+            waiting.update(service_branches.prepared())
+        oldest_ms = min(map(mint_ms_of, waiting), default=0)
+        return {
+            "live": live,
+            "backlog": self._notifiers.backlog + self._helpers.backlog + self._finishers.backlog,
+            "in_doubt": len(waiting),
+            "in_doubt_oldest_ms": max(0, self._estimate_ms() - oldest_ms) if waiting else 0,
+            "counters": dict(sorted(self.counters.copy().items())),
+        }
+
+    def forget(self, branches: Sequence[tuple[bytes, bytes]]) -> None:
+        """These branches have committed or rolled back. Tell the cluster soon, in the background, many at once."""
+        with self._lock:
+            self._forgotten += branches
+            is_due = len(self._forgotten) >= FORGET_BATCH_MAX or self.clock() >= self._forget_at
+        if is_due:
+            self.flush()
+        elif self._thread is None:
+            self.start_agent()
+
+    def flush(self) -> None:
+        """Send the branches that `forget` has collected."""
+        with self._lock:
+            if self._is_forgetting or self._is_closed or not self._forgotten:
+                return
+            self._is_forgetting = True
+            self._forget_at = self.clock() + FORGET_EVERY_MS
+        self._node.begin(self._forget_gen(FOREVER_MS))
+
+    def _forget_gen(self, deadline_ms: int) -> OpGen[None]:
+        is_more = True
+        while is_more:
+            with self._lock:
+                batch = self._forgotten[:FORGET_BATCH_MAX]
+                del self._forgotten[:FORGET_BATCH_MAX]
+            try:
+                if batch:
+                    yield Request(RequestKind.COMMAND, Transactions.forget.encode(batch), deadline_ms)
+                    self.count("log_entries_lazy")
+                is_more = len(self._forgotten) >= FORGET_BATCH_MAX
+            except CoordError:
+                # The session or the node has ended. The branches stay pending until a sweep of their resource.
+                is_more = False
+        with self._lock:
+            self._is_forgetting = False
+
+    def finish_later(self, unfinished: Unfinished) -> None:
+        """Finish a transaction in the background. Searches of the resources skip it until then."""
+        with self._lock:
+            if self._is_closed or self._finishers.backlog >= UNFINISHED_MAX:
+                return
+            self._live[unfinished.gtid] = self._live.get(unfinished.gtid, 0) + 1
+        self._finishers.submit(lambda: self._finish(unfinished))
+
+    # -- the agent
+
+    def register(self, resource: Resource) -> None:
+        """
+        Raises:
+            UsageError: Another resource has that name.
+        """
+        with self._lock:
+            known = self.resources.setdefault(resource.name, resource)
+            if known is not resource:
+                raise UsageError(f"another resource named {resource.name!r} is already registered here")
+            self._search_at[resource.name] = 0
+        self.start_agent()
+
+    def check_registered(self, resource: Any) -> None:
+        """
+        Raises:
+            UsageError: It is not. Nobody would finish its branches.
+        """
+        name = getattr(resource, "name", "")
+        if self.resources.get(name) is not resource:
+            self._node.register_now(resource)
+        if self.resources.get(name) is not resource:
+            raise UsageError(
+                f"{resource!r} is not registered: give it to cluster.resource(...) first, so that recovery finds its "
+                "branches"
+            )
+
+    def later(self, operation: OpGen[None]) -> bool:
+        """Run an operation in the background. False: too many wait already, the caller must run it itself."""
+        if self._is_closed or self._notifiers.backlog >= LATER_MAX:
+            return False
+        self._notifiers.submit(lambda: self._node.run(operation))
+        return True
+
+    def help(self, operation: OpGen[None]) -> None:
+        """Run an operation in the background, however many wait. Neither blocks nor raises."""
+        self._helpers.submit(lambda: self._node.run(operation))
+
+    def roll_back(self, branch: Branch) -> None:
+        """Roll a branch back in the background. Neither blocks nor raises."""
+        self._helpers.submit(branch.rollback)
+
+    def keep_task(self, task: asyncio.Future[None]) -> None:
+        """Keep a reference to a task until it has ended. Event loops keep only weak ones."""
+        self._tasks[task] = None
+        task.add_done_callback(self._task_ended)
+
+    def _task_ended(self, task: asyncio.Future[None]) -> None:
+        del self._tasks[task]
+        if not task.cancelled() and task.exception() is not None:
+            log.warning("a transaction's end: %s", task.exception(), extra={"event": "transaction.left"})
+
+    def start_agent(self) -> None:
+        with self._lock:
+            if self._thread is None and not self._is_closed:
+                self._thread = threading.Thread(target=self._work, name="coordlib-transactions", daemon=True)
+                self._thread.start()
+        self._wake.put(None)
+
+    def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
+        """End the agent. Other processes with the same resources finish the rest. Never raises."""
+        deadline = self.clock() + round(timeout_seconds * 1000)
+        with self._lock:
+            self._is_closed = True
+            thread, self._thread = self._thread, None
+        self._wake.put(None)
+        for crew in (self._notifiers, self._helpers, self._finishers):
+            crew.close(max(0, deadline - self.clock()) / 1000)
+        if thread is not None:
+            join(thread, max(0, deadline - self.clock()) / 1000)
+        if self._forgotten and self.clock() < deadline:
+            try:
+                run(to_all_shards(self._node, self._forget_gen(deadline)))
+            except CoordError as error:
+                log.info("%s", error, extra={"event": "transaction.agent"})
+
+    def _work(self) -> None:
+        while not self._is_closed:
+            self.flush()
+            service_branches = self.service_branches
+            if service_branches is not None:
+                for branch in service_branches.due():
+                    self._helpers.submit(partial(self._inquire, service_branches, branch))
+            with self._lock:
+                now = self.clock()
+                due = [
+                    resource
+                    for name, resource in self.resources.items()
+                    if self._search_at.get(name, 0) <= now
+                ]
+                for resource in due:
+                    self._search_at[resource.name] = FOREVER_MS  # until this search has ended
+            for resource in due:
+                self._helpers.submit(partial(self._search, resource))
+            if self.resources and self.clock() >= self._sweep_at:
+                self._sweep_at = FOREVER_MS
+                self._helpers.submit(self._sweep)
+            with suppress(queue.Empty):
+                self._wake.get(timeout=LOOK_EVERY_SECONDS)
+
+    def _inquire(self, service_branches: ServiceBranches, branch: ServiceBranch) -> None:
+        self._node.run(service_branches.inquire_gen(branch))
+
+    def _finish(self, unfinished: Unfinished) -> None:
+        try:
+            is_done = self._node.run(complete_gen(unfinished, self))
+            if not is_done:
+                log.warning(
+                    "transaction %s could not be finished everywhere; searches of the resources will find the rest",
+                    text_of(unfinished.gtid),
+                    extra={"event": "transaction.left"},
+                )
+        finally:
+            self.ended(unfinished.gtid)
+
+    def _search(self, resource: Resource) -> None:
+        is_calm = False
+        try:
+            is_calm = self.search(resource)
+        finally:
+            wait_ms = SEARCH_EVERY_MS if is_calm else SEARCH_AGAIN_MS
+            with self._lock:
+                self._search_at[resource.name] = self.clock() + wait_ms
+
+    def _sweep(self) -> None:
+        try:
+            self.sweep()
+        finally:
+            self._sweep_at = self.clock() + SEARCH_EVERY_MS
+
+    def sweep(self) -> None:
+        """
+        Forget branches that have ended, if they were already pending at the last sweep.
+
+        Raises:
+            CoordError: The cluster cannot be asked now.
+        """
+        self._pending = self._node.run(
+            sweep_gen(dict(self.resources), self.process_name, self._pending, self)
+        )
+
+    def recover(self) -> None:
+        """
+        Search all resources now, and finish their branches if possible.
+
+        Raises:
+            ClusterClosed, FatalError: The node has stopped.
+        """
+        for resource in list(self.resources.values()):
+            if self._is_closed:
+                return
+            self.search(resource)
+
+    def _log_failed_search(self, resource: Resource, error: Exception) -> None:
+        log.warning(
+            "resource %r could not be searched: %s",
+            resource.name,
+            error,
+            extra={"event": "transaction.search"},
+        )
+
+    def search(self, resource: Resource) -> bool:
+        """
+        Search one resource, and finish its branches. Returns whether none is in doubt.
+
+        Raises:
+            ClusterClosed, FatalError: The node has stopped.
+        """
+        # One at a time: an older search must not replace the result of a newer one.
+        with self._searches.setdefault(resource.name, threading.RLock()):
+            return self._search_now(resource)
+
+    def _search_now(self, resource: Resource) -> bool:
+        try:
+            if isinstance(resource, JournalResource):
+                resource.deliver_outcomes()
+            recovered = self._node.run(recover_gen(resource, self))
+        except (ClusterClosed, ForkedError, FatalError) as error:
+            if not (isinstance(resource, JournalResource) and isinstance(error, StorageFailed)):
+                raise
+            # The journal cannot be written. The node itself may be well, so say it in the log.
+            self._log_failed_search(resource, error)
+            return False
+        except Exception as error:
+            # It is searched again later. The other resources go on.
+            self._log_failed_search(resource, error)
+            return False
+        if recovered.in_doubt and not self._log_time_at:
+            self._node.run(self._learn_time_gen())  # for their age
+        self._in_doubt[resource.name] = recovered.in_doubt
+        for in_doubt in recovered.in_doubt:
+            log.warning(
+                "transaction %s is in doubt in %r: %s",
+                text_of(in_doubt.branch.gtid),
+                resource.name,
+                in_doubt.why,
+                extra={"event": "transaction.in-doubt"},
+            )
+        return not recovered.in_doubt

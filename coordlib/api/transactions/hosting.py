@@ -1,0 +1,428 @@
+"""Host services: objects whose methods other applications of the cluster call.
+
+::
+
+    @cluster.participant("inventory")
+    class Inventory:
+        def reserve(self, sku, count): ...
+
+A service with databases uses `cluster.transaction()` in its methods: that joins the caller's transaction. A service with
+other state has the four methods of `coordlib.txn.journal.Handler`.
+
+Each call has a thread of coordlib until it is answered. If the method is an `async def`, the thread waits for the event loop.
+
+Elsewhere: the protocol (`coordlib.txn.service`, `service_branches`), and the transport of calls (`node.common.calls`).
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import os
+import queue
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, cast
+
+from coordlib import fork
+from coordlib.api.core.base import Runner, ask_gen
+from coordlib.api.core.codec import decode_value, encode_value
+from coordlib.api.core.write_buffer import Enclosing, Overlay, current_transaction
+from coordlib.api.transactions.coordinator import Coordinator, decider_service
+from coordlib.api.transactions.decisions import all_shards
+from coordlib.api.transactions.transaction import Options, Transaction
+from coordlib.errors import (
+    ConfigError,
+    CoordError,
+    FatalError,
+    FlavourError,
+    ForkedError,
+    Overloaded,
+    RemoteProtocolError,
+    UsageError,
+)
+from coordlib.machine import commands
+from coordlib.machine.services import Services
+from coordlib.node.common.effects import InboundCall
+from coordlib.ops.pool import join
+from coordlib.ops.request import Do, OpGen, Pause, SessionState, SessionView
+from coordlib.ops.tasks import wait_in_loop
+from coordlib.txn.branches import DecidingResource
+from coordlib.txn.gtid import node_tag
+from coordlib.txn.journal import (
+    Handler,
+    Journal,
+    JournalBranch,
+    JournalResource,
+    MemoryJournal,
+    SqliteJournal,
+)
+from coordlib.txn.service import (
+    ServiceCall,
+    ServiceReply,
+    Status,
+    Verb,
+    decode_service_call,
+    text_of_error,
+)
+from coordlib.txn.service_branches import ServiceBranch, ServiceBranches
+from coordlib.txn.transaction import Transaction as Record
+from coordlib.wire.messages import CallStatus, RequestKind
+
+__all__ = ["Host", "operations_of"]
+
+log = logging.getLogger("coordlib")
+
+THREADS: Final = 16
+WAITING_MAX: Final = 1024
+"""Calls that may wait for a thread. More are refused with Overloaded."""
+
+REGISTER_AGAIN_SECONDS: Final = 0.5
+_NO_CHANGES: Final = (
+    "a service cannot change maps in its caller's transaction: let the caller do it, or keep the state in a database or "
+    "in the journal"
+)
+_HANDLER_METHODS: Final = frozenset(("prepare", "restore", "commit", "abort"))
+
+
+class JoinedTransaction(Transaction):
+    """The transaction of another application, as the called service uses it."""
+
+    is_remote = True
+
+    def __init__(self, node: Runner, branch: ServiceBranch) -> None:
+        super().__init__(node, Options.of(read_only=True))
+        self._service_branch = branch
+        self._has_returned = False
+
+    @property
+    def notes(self) -> dict[Any, Any]:
+        """Shared by all calls of this service in the transaction."""
+        return self._service_branch.notes
+
+    @property
+    def gtid(self) -> bytes:
+        return self._service_branch.gtid
+
+    @property
+    def state(self) -> str:
+        return self._service_branch.state.value
+
+    @property
+    def _active(self) -> Record:
+        if self._process is not fork.process():
+            raise ForkedError("this transaction belongs to the parent process")
+        if self._has_returned:
+            raise UsageError("the call has returned: it can no longer use its caller's transaction")
+        return cast(Record, self._service_branch)  # it has the same names, branches and deadlines
+
+    @property
+    def has_ended(self) -> bool:
+        return self._has_returned
+
+    def _keep_hook(self, when: str, hook: Callable[[], Any]) -> None:
+        raise UsageError(
+            f"{when}() is for the application that began the transaction. A service can have the methods of "
+            "coordlib.txn.journal.Handler instead"
+        )
+
+    @property
+    def _open_overlay(self) -> Overlay:
+        raise UsageError(
+            "a service changes no replicated state in its caller's transaction: guards, releases of locks and savepoints are "
+            "for the application that began it"
+        )
+
+    def _name_gen(self) -> OpGen[Record]:
+        return self._active
+        yield  # never reached: it makes this function a generator, like the others
+
+    def _new_branch(self, record: Record, resource: Any) -> bytes:
+        self._coordinator.check_registered(resource)
+        if hasattr(resource, "outcome"):
+            raise UsageError(
+                "a resource that cannot prepare (SQLite) cannot take part in another application's transaction"
+            )
+        return record.name_branch(resource.tag)
+
+
+class _Hosted:
+    """One service of this process."""
+
+    def __init__(
+        self,
+        name: str,
+        handler: Any,
+        operations: dict[str, Callable[..., Any]],
+        resource: JournalResource | None,
+    ) -> None:
+        self.name = name
+        self.handler = handler
+        self.operations = operations
+        self.resource = resource
+        self.is_registered = False
+
+
+def operations_of(name: str, handler: Any, *, is_async: bool) -> dict[str, Callable[..., Any]]:
+    """
+    Raises:
+        UsageError: The handler of this service has some of the methods for a journal, but not all.
+        FlavourError: One of its methods is an `async def`, and must not be.
+    """
+    has_journal = hasattr(handler, "prepare")
+    found = {
+        key: value
+        for key, value in inspect.getmembers(handler, callable)
+        if not key.startswith("_") and not (has_journal and key in _HANDLER_METHODS)
+    }
+    if not is_async:
+        for key, value in found.items():
+            if inspect.iscoroutinefunction(value):
+                raise FlavourError(
+                    f"{key} is an `async def`: host the service with an AsyncCluster, or make it a plain function"
+                )
+    if has_journal:
+        for key in sorted(_HANDLER_METHODS):
+            if inspect.iscoroutinefunction(getattr(handler, key, None)):
+                raise FlavourError(f"{key} runs on threads, also at the start: make it a plain function")
+        missing = [method for method in sorted(_HANDLER_METHODS) if not hasattr(handler, method)]
+        if missing:
+            raise UsageError(f"service {name!r} has prepare() and so needs {', '.join(missing)}(), too")
+    return found
+
+
+async def _outlive(operation: Coroutine[Any, Any, Any]) -> Any:
+    """Await an operation of a service. Its sys.exit() must not end the event loop of the application."""
+    try:
+        return await operation
+    except (SystemExit, KeyboardInterrupt) as error:
+        raise _exit_of(error) from error
+
+
+def _exit_of(error: BaseException) -> RuntimeError:
+    return RuntimeError(f"it ended by {type(error).__name__}: {text_of_error(error)}")
+
+
+class Host:
+    """All services of one cluster handle. It runs their operations on its own threads."""
+
+    def __init__(self, node: Runner) -> None:
+        self._node = node
+        self._driver = node.driver
+        coordinator = self._coordinator = node.part(Coordinator)
+        self._name = coordinator.process_name
+        self.service_branches = ServiceBranches(
+            self._name, node_tag(self._name), coordinator, threading.RLock()
+        )
+        self._hosted: dict[str, _Hosted] = {}
+        self._deciders: dict[str, None] = {}
+        self._waiting: queue.SimpleQueue[InboundCall | None] = queue.SimpleQueue()
+        self._threads: list[threading.Thread] = []
+        self._journal: Journal | None = None
+        self._lock = threading.RLock()
+        self._session = 0
+        self._is_closed = False
+        coordinator.service_branches = self.service_branches
+        self._driver.add_listener(self._session_changed)
+        self._driver.set_call_handler(self._take)
+
+    def add(self, name: str, handler: Any, directory: str | None, *, is_async: bool) -> None:
+        """
+        Host a service.
+
+        Args:
+            directory: For the journal; None: in memory; "": there is none.
+            is_async: Whether operations may be `async def`. The event loop of the handle runs them.
+
+        Raises:
+            UsageError: A service of that name is hosted here already.
+            ConfigError: It needs a journal, and there is no directory.
+            NoQuorum, CommitTimeout: It is hosted, but not registered, so no caller finds it. Call this again.
+            Exception: Raised by the handler's `restore`.
+        """
+        with self._lock:
+            hosted = self._hosted.get(name)
+            if hosted is None:
+                hosted = self._hosted[name] = self._host(name, handler, directory, is_async)
+                self._start_threads()
+            elif hosted.handler is not handler or hosted.is_registered:
+                raise UsageError(f"service {name!r} is hosted here already")
+        if hosted.resource is not None:
+            self._coordinator.register(hosted.resource)
+        self._coordinator.start_agent()
+        self._node.run(self._register_gen(name))
+        hosted.is_registered = True
+
+    def _host(self, name: str, handler: Any, directory: str | None, is_async: bool) -> _Hosted:
+        operations = operations_of(name, handler, is_async=is_async)
+        if not hasattr(handler, "prepare"):
+            return _Hosted(name, handler, operations, None)
+        if self._journal is None:
+            self._journal = _open_journal(directory)
+        resource = JournalResource(name, self._journal, cast(Handler, handler))
+        resource.start()
+        return _Hosted(name, handler, operations, resource)
+
+    def _start_threads(self) -> None:
+        while len(self._threads) < THREADS:
+            thread = threading.Thread(target=self._work, name="coordlib-services", daemon=True)
+            self._threads.append(thread)
+            thread.start()
+
+    def _register_gen(self, name: str) -> OpGen[None]:
+        body = Services.register.encode(name, self._name)
+        yield from ask_gen(self._node, RequestKind.COMMAND, body)
+
+    def _register_again_gen(self, name: str, session: int) -> OpGen[None]:
+        # Until it succeeds: no caller finds the service before.
+        while self._session == session and not self._is_closed:
+            try:
+                yield from self._register_gen(name)
+                return
+            except (UsageError, FatalError):
+                raise  # the node has stopped
+            except CoordError:
+                yield Pause(REGISTER_AGAIN_SECONDS)
+
+    def _session_changed(self, view: SessionView, state: SessionState) -> None:
+        # In the node thread. The registrations have ended with the last session.
+        if state is SessionState.CONNECTED and view.session_id != self._session:
+            self._session = view.session_id
+            for name in (*self._hosted, *self._deciders):
+                self._coordinator.help(self._register_again_gen(name, view.session_id))
+
+    def _take(self, inbound: InboundCall) -> None:
+        """In the node thread: must not block."""
+        if self._waiting.qsize() >= WAITING_MAX:
+            error = Overloaded(
+                f"{WAITING_MAX} calls wait for the services of this process; back off and retry"
+            )
+            self._driver.answer(inbound, CallStatus.ERROR, commands.encode_error(error))
+            return
+        self._waiting.put(inbound)
+
+    def _work(self) -> None:
+        while True:
+            inbound = self._waiting.get()
+            if inbound is None:
+                return
+            try:
+                body = self._answer(inbound)
+            except CoordError as error:
+                self._reply(inbound, CallStatus.ERROR, commands.encode_error(error))
+            except BaseException:
+                # Also sys.exit() in prepare() of a handler: other calls need this thread.
+                log.exception("a call could not be answered", extra={"event": "service.bug"})
+                self._reply(inbound, CallStatus.UNKNOWN, b"")
+            else:
+                self._reply(inbound, CallStatus.OK, body)
+
+    def _reply(self, inbound: InboundCall, status: int, body: bytes) -> None:
+        try:
+            self._driver.answer(inbound, status, body)
+        except CoordError as error:
+            log.warning("an answer could not be sent: %s", error, extra={"event": "service.answer"})
+            self._driver.answer(inbound, CallStatus.UNKNOWN, b"")
+
+    def _answer(self, inbound: InboundCall) -> bytes:
+        left_ms = inbound.deadline_ms - self._node.clock()
+        if left_ms <= 0:
+            return ServiceReply(Status.REFUSED, "too late").encode()
+        call = decode_service_call(inbound.body)
+        if call.verb == Verb.OUTCOME:
+            return self._answer_as_decider(call).encode()
+        hosted = self._hosted.get(call.service)
+        if hosted is None:
+            return ServiceReply(Status.REFUSED, f"service {call.service!r} is not hosted here").encode()
+        if call.gtid:
+            operation = self.service_branches.handle_gen(call, left_ms, self._execute)
+            answer: ServiceReply = all_shards(self._node).run(operation)
+            return answer.encode()
+        try:
+            result = self._run(hosted, call.operation, call.payload)
+        except Exception as error:
+            return ServiceReply(Status.RAISED, [type(error).__name__, text_of_error(error)]).encode()
+        return ServiceReply(Status.RETURNED, result).encode()
+
+    def _answer_as_decider(self, call: ServiceCall) -> ServiceReply:
+        decider = self._coordinator.decider(call.decider_tag)
+        if decider is None or self._coordinator.is_live(call.gtid):
+            return ServiceReply(Status.BUSY)  # not decided yet; `outcome` would abort it
+        try:
+            return ServiceReply(Status.ENDED, bool(decider.outcome(call.gtid)))
+        except Exception as error:
+            return ServiceReply(Status.REFUSED, text_of_error(error))
+
+    def answer_for(self, resource: DecidingResource) -> None:
+        """Answer participants in doubt that ask for decisions of this last resource."""
+        name = decider_service(resource.tag)
+        with self._lock:
+            self._deciders[name] = None
+            self._start_threads()
+        self._node.run(self._register_gen(name))
+
+    def _execute(self, branch: ServiceBranch, operation: str, payload: bytes) -> Do:
+        return Do(lambda: self._run_joined(branch, operation, payload))
+
+    def _run_joined(self, branch: ServiceBranch, operation: str, payload: bytes) -> bytes:
+        hosted = self._hosted[branch.service]
+        joined = JoinedTransaction(self._node, branch)
+        if hosted.resource is not None and not branch.participants:
+            bqual = branch.name_branch(hosted.resource.tag)
+            branch.enlist(JournalBranch(hosted.resource, branch.gtid, bqual, branch.deadline_ms, joined))
+        # Changes of maps would have to be sent back to the caller. So they are refused.
+        overlay = Overlay(self._node, is_read_only=True, is_serializable=True, why_read_only=_NO_CHANGES)
+        joined._enclosing = Enclosing(self._node, overlay, joined, None)
+        token = current_transaction.set(joined._enclosing)
+        try:
+            return self._run(hosted, operation, payload)
+        finally:
+            joined._has_returned = overlay.has_ended = True
+            current_transaction.reset(token)
+
+    def _run(self, hosted: _Hosted, operation: str, payload: bytes) -> bytes:
+        function = hosted.operations.get(operation)
+        if function is None:
+            known = ", ".join(map(repr, sorted(hosted.operations))) or "none"
+            raise UsageError(f"service {hosted.name!r} has no operation {operation!r}; it has {known}")
+        decoded = decode_value(payload)
+        if type(decoded) is not list or len(decoded) != 2:
+            raise RemoteProtocolError("malformed arguments")
+        args, kwargs = decoded
+        try:
+            if inspect.iscoroutinefunction(function):
+                # The task gets the context of this thread, and with it the transaction.
+                result = wait_in_loop(_outlive(function(*args, **kwargs)), self._node.loop)
+            else:
+                result = function(*args, **kwargs)
+        except Exception:
+            raise
+        except BaseException as error:
+            raise _exit_of(error) from error  # sys.exit() must not end this thread: other calls need it
+        return encode_value(result, "result")
+
+    def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
+        """Take no more calls. Never raises."""
+        with self._lock:
+            self._is_closed = True
+            threads, self._threads = self._threads, []
+        for _ in threads:
+            self._waiting.put(None)
+        deadline = time.monotonic() + timeout_seconds
+        for thread in threads:  # an operation that hangs is left behind: its thread ends with the process
+            join(thread, max(0.0, deadline - time.monotonic()))
+        if self._journal is not None:
+            self._journal.close()
+
+
+def _open_journal(directory: str | None) -> Journal:
+    if directory is None:
+        return MemoryJournal()
+    if not directory:
+        raise ConfigError(
+            "a service that keeps its promises in coordlib's journal needs a directory for it: give directory=... (a client "
+            "has none of its own)"
+        )
+    os.makedirs(directory, exist_ok=True)
+    return SqliteJournal(os.path.join(directory, "participants.db"))

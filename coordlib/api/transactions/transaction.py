@@ -1,0 +1,985 @@
+"""Transactions over replicated maps, locks, databases and services, with one atomic outcome.
+
+::
+
+    with cluster.transaction(timeout=5) as tx:
+        connection = tx.enlist(orders)             # a database, registered with cluster.resource(...)
+        connection.execute("insert ...")
+        stock["sku-1"] -= 1                        # a replicated map: written by the log entry of the decision
+
+Elsewhere: the commit itself (`coordlib.txn`), and work in the background (`coordinator`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import itertools
+import logging
+import random
+import sys
+import threading
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final, NamedTuple, ParamSpec, Self, TypedDict, TypeVar, cast
+
+from coordlib import fork
+from coordlib.api.core.base import AsyncBlock, Node, Revision, Runner, ask_gen
+from coordlib.api.core.codec import Codec
+from coordlib.api.core.routing import routed
+from coordlib.api.core.values import K, V
+from coordlib.api.core.write_buffer import Enclosing, Overlay, current_transaction, enclosing
+from coordlib.api.locks.grants import Grant, Guard, guard_of
+from coordlib.api.maps.backends import reach_writes_gen
+from coordlib.api.maps.counters import AsyncCounter, Counter, _CounterBase
+from coordlib.api.maps.map import AsyncMap, Map, _MapBase
+from coordlib.api.streams.stream import AsyncStream, Stream, _StreamBase
+from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.api.transactions.decisions import commit_driver
+from coordlib.api.transactions.services import AsyncService, Service, _ServiceBase
+from coordlib.config import milliseconds
+from coordlib.errors import (
+    CommitTimeout,
+    CoordError,
+    FlavourError,
+    ForkedError,
+    IndeterminateError,
+    TransactionAborted,
+    TransactionConflict,
+    TransactionOutcomeUnknown,
+    UsageError,
+)
+from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
+from coordlib.ops.request import Do, OpGen, RequestDriver, run
+from coordlib.ops.tasks import arun
+from coordlib.txn.branches import Branch
+from coordlib.txn.commit import abort_gen, commit_gen, finish_gen, leave_to_recovery
+from coordlib.txn.gtid import node_tag
+from coordlib.txn.participants import LocalParticipant
+from coordlib.txn.service import RemoteParticipant
+from coordlib.txn.transaction import CommitResult, State
+from coordlib.txn.transaction import Transaction as Record
+from coordlib.wire.messages import RequestKind
+
+__all__ = [
+    "AsyncTransaction",
+    "Options",
+    "Outcome",
+    "Retries",
+    "Transaction",
+    "TransactionOptions",
+    "atransactional",
+    "outcome_gen",
+    "transactional",
+]
+
+P = ParamSpec("P")
+T = TypeVar("T")
+H = TypeVar("H", bound=_MapBase[Any, Any] | _CounterBase | _ServiceBase | _StreamBase)
+Hook = Callable[[], Any]
+log = logging.getLogger("coordlib")
+ISOLATIONS: Final = ("serializable", "snapshot")
+ACKS: Final = ("applied", "decided")
+PROPAGATIONS: Final = ("join", "requires_new", "mandatory", "never")
+BACK_OFF_SECONDS: Final = 0.005
+BACK_OFF_SECONDS_MAX: Final = 0.5
+TIMEOUT_MS_MAX: Final = 600_000
+
+
+class TransactionOptions(TypedDict, total=False):
+    """
+    The options of `Cluster.transaction` and `Cluster.transactional`.
+
+    Attributes:
+        timeout: Seconds, 5 by default. A transaction that is not decided by then is aborted.
+        isolation: "serializable", the default, commits only if no key that it read has changed. "snapshot" commits if
+            no key that it writes has changed.
+        ack: "applied", the default: the block ends when every database has committed. "decided": it ends at the
+            decision, and the databases commit in the background.
+        read_only: Writes to maps are refused.
+        propagation: Inside of another transaction, "join" it, the default, or begin a new one ("requires_new").
+            "mandatory" is an error outside of a transaction, "never" is an error inside of one.
+        implicit: True, the default: all maps, counters and services of the handle belong to the transaction, in the
+            context in which it began. False: only those of `tx.map`, `tx.counter` and `tx.service` do, in every thread.
+    """
+
+    timeout: float
+    isolation: str
+    ack: str
+    read_only: bool
+    propagation: str
+    implicit: bool
+
+
+class Options(NamedTuple):
+    """`TransactionOptions`, checked."""
+
+    timeout_ms: int
+    is_serializable: bool
+    until_applied: bool
+    is_read_only: bool
+    propagation: str
+    is_implicit: bool
+
+    @classmethod
+    def of(
+        cls,
+        timeout: float = 5.0,
+        isolation: str = "serializable",
+        ack: str = "applied",
+        read_only: bool = False,
+        propagation: str = "join",
+        implicit: bool = True,
+    ) -> Options:
+        """
+        Raises:
+            UsageError: One of them is wrong.
+        """
+        for name, value, known in (
+            ("isolation", isolation, ISOLATIONS),
+            ("ack", ack, ACKS),
+            ("propagation", propagation, PROPAGATIONS),
+        ):
+            if value not in known:
+                raise UsageError(f"{name} is one of {', '.join(map(repr, known))}; got {value!r}")
+        timeout_ms = milliseconds(timeout, "timeout", low=1, high=TIMEOUT_MS_MAX)
+        is_serializable, until_applied = isolation == "serializable", ack == "applied"
+        return cls(timeout_ms, is_serializable, until_applied, bool(read_only), propagation, bool(implicit))
+
+
+class Outcome:
+    """The outcome of a transaction, as `Cluster.outcome` returns it."""
+
+    NONE = "none"  # not decided yet
+    COMMITTED = "committed"
+    ABORTED = "aborted"
+    UNKNOWN = "unknown"  # too long ago
+
+
+_OUTCOMES: Final = {
+    TxStatus.NONE: Outcome.NONE,
+    TxStatus.COMMITTED: Outcome.COMMITTED,
+    TxStatus.ABORTED: Outcome.ABORTED,
+    TxStatus.UNKNOWN: Outcome.UNKNOWN,
+}
+
+
+def outcome_gen(node: Node, gtid: bytes) -> OpGen[str]:
+    """The recorded outcome of a transaction. Decides nothing."""
+    if type(gtid) is not bytes or len(gtid) != 16:
+        raise UsageError(
+            f"a gtid is 16 bytes, got {gtid!r}. Log messages show it as 32 digits: use bytes.fromhex(...). Transactions of "
+            "replicated state alone have none"
+        )
+    status, *_ = yield from ask_gen(node, RequestKind.QUERY, Transactions.state.encode(gtid))
+    return _OUTCOMES[TxStatus(status)]
+
+
+class _TransactionBase:
+    """What `Transaction` and `AsyncTransaction` share. For one thread or task at a time."""
+
+    is_remote = False  # begun by another application, whose call this process serves
+
+    def __init__(self, node: Runner, options: Options) -> None:
+        self._node = node
+        self._options = options
+        self._driver: RequestDriver | None = None  # kept, because the cluster may be closed before the end
+        self._record: Record | None = None
+        self._overlay: Overlay | None = None
+        self._joined: _TransactionBase | None = None  # the outer transaction that this one has joined
+        self._enclosing: Enclosing | None = None  # the entry of `current_transaction`
+        self._is_block = False
+        self._naming = threading.RLock()
+        self._is_calling = False  # a service
+        self._process = fork.process()
+        self._hooks: dict[str, list[Hook]] = {"before_commit": [], "on_commit": [], "on_abort": []}
+        self._result: CommitResult | None = None
+        self._grants: list[Grant] = []  # released by the commit
+        self._services: dict[str, RemoteParticipant] = {}
+        self._notes: dict[Any, Any] = {}
+
+    def __repr__(self) -> str:
+        return f"<coordlib.{type(self).__name__} {self.state}>"
+
+    @property
+    def _coordinator(self) -> Coordinator:
+        return self._node.part(Coordinator)
+
+    @property
+    def _outermost(self) -> _TransactionBase:
+        return self if self._joined is None else self._joined._outermost
+
+    @property
+    def gtid(self) -> bytes:
+        """Its global id. Empty until a database or a service takes part."""
+        if self._joined is not None:
+            return self._joined.gtid
+        return b"" if self._record is None else self._record.gtid
+
+    @property
+    def state(self) -> str:
+        """A value of `coordlib.txn.transaction.State`, or "new" before it begins."""
+        if self._joined is not None:
+            return self._joined.state
+        return "new" if self._record is None else self._record.state.value
+
+    @property
+    def revision(self) -> Revision:
+        """The revision of its changes of replicated state, after the commit. 0 if there are none."""
+        result = self._outermost._result
+        return Revision(0 if result is None else result.revision)
+
+    @property
+    def notes(self) -> dict[Any, Any]:
+        """A dict for the application. It lives as long as the transaction. A called service has its own."""
+        outermost = self._outermost
+        return self._notes if outermost is self else outermost.notes
+
+    def remaining(self) -> float:
+        """Seconds until the timeout. A transaction that is not decided by then is aborted."""
+        return max(0, self._active.expires_ms - self._node.clock()) / 1000
+
+    @property
+    def _active(self) -> Record:
+        """
+        Raises:
+            UsageError: It has not begun, or has ended.
+        """
+        if self._joined is not None:
+            return self._joined._active
+        record = self._record
+        if self._process is not fork.process():
+            raise ForkedError("this transaction belongs to the parent process")
+        if record is None:
+            raise UsageError("the transaction has not begun: use it in a `with` block")
+        if record.state is not State.ACTIVE:
+            state = record.state.value
+            if record.state is State.ENDED:
+                state = "rolled back" if self._outermost._result is None else "committed"
+            raise UsageError(f"the transaction has ended ({state}): begin another one")
+        return record
+
+    def doom(self, reason: str = "doom() was called") -> None:
+        """Make sure that it does not commit: the end of the block raises TransactionAborted."""
+        self._active.doomed = str(reason) or "doom() was called"
+
+    def _doom_by_inner(self, error: BaseException) -> None:
+        """An exception left an inner block. Its work may be half done, so the outer transaction must not commit."""
+        try:
+            record = self._active
+        except UsageError:
+            return  # it has ended
+        record.doomed = record.doomed or f"an inner block raised {type(error).__name__}"
+
+    def guard(self, grant: Guard) -> None:
+        """Commit only if this grant is still valid then. (`guard=` of a write does this, too.)"""
+        guard = guard_of(grant, self._node)
+        assert guard is not None
+        self._open_overlay.use(grant._node)
+        self._open_overlay.guard(guard)
+
+    def release(self, grant: Grant) -> None:
+        """
+        Release the lock by the commit itself, and commit only if the lock is still held then.
+
+        After an abort the lock is held as before. If the outcome is unknown, the lock is released.
+        """
+        self.guard(grant)
+        self._open_overlay.release(grant._lock_name, grant._sequence)
+        self._outermost._grants.append(grant)
+
+    @property
+    def _open_overlay(self) -> Overlay:
+        if self._joined is not None:
+            return self._joined._open_overlay
+        overlay = self._overlay
+        if overlay is None:
+            raise UsageError("the transaction has not begun: use it in a `with` block")
+        overlay.check_open()
+        return overlay
+
+    @contextmanager
+    def savepoint(self) -> Iterator[None]:
+        """
+        A block that can fail alone. An exception that leaves it undoes its changes of replicated state, and is raised.
+
+        It has no effect on databases: use their own savepoints.
+        """
+        overlay = self._open_overlay
+        saved = overlay.save()
+        grants = self._outermost._grants
+        grant_count = len(grants)
+        try:
+            yield
+        except BaseException:
+            overlay.restore(saved)
+            del grants[grant_count:]
+            raise
+
+    def before_commit(self, hook: Hook) -> None:
+        """Called at the end of the outermost block. It may still read and write. If it raises, the transaction aborts."""
+        self._add_hook("before_commit", hook)
+
+    def on_commit(self, hook: Hook) -> None:
+        """
+        Called after the commit, like code behind the block, also if a HeuristicOutcome is raised. What it writes is in no
+        transaction, or in an outer one. Its exceptions are only logged.
+
+        After a TransactionOutcomeUnknown neither these hooks nor those of `on_abort` are called.
+        """
+        self._add_hook("on_commit", hook)
+
+    def on_abort(self, hook: Hook) -> None:
+        """Called after a certain abort, for any reason, as `on_commit` is. What it writes is kept."""
+        self._add_hook("on_abort", hook)
+
+    def _add_hook(self, when: str, hook: Hook) -> None:
+        self._active  # noqa: B018  # raises if it has ended
+        self._outermost._keep_hook(when, hook)
+
+    def _keep_hook(self, when: str, hook: Hook) -> None:
+        self._hooks[when].append(hook)
+
+    def _bind(self, handle: H) -> H:
+        """Let a new handle belong to this transaction, in every thread and task."""
+        self._active  # noqa: B018  # raises if it has ended
+        handle._within = self._outermost._enclosing
+        cast(Enclosing, handle._within).overlay.use(handle._node)
+        return handle
+
+    # -- begin
+
+    def _begin(self) -> None:
+        """
+        Raises:
+            UsageError: It has begun before, `propagation` forbids it here, or no code would be in it.
+        """
+        if self._record is not None or self._joined is not None:
+            raise UsageError("a transaction can begin only once: make a new one")
+        is_implicit = self._options.is_implicit
+        found = enclosing(self._node) if is_implicit else None
+        outer: _TransactionBase | None = None if found is None else found.transaction
+        if outer is not None and outer._process is not fork.process():
+            outer = None  # this is a forked child, and the transaction is the parent's
+        propagation = self._options.propagation
+        if outer is None and propagation == "mandatory":
+            raise UsageError(
+                "propagation='mandatory': this must be called within a transaction of the same handle, and there is none"
+            )
+        if outer is not None and propagation == "never":
+            raise UsageError(
+                "propagation='never': this must not be called within a transaction, and there is one"
+            )
+        if outer is not None and propagation != "requires_new":
+            if outer.has_ended:
+                raise UsageError(
+                    "the transaction that this would join has ended, and this task was begun in it: begin tasks that "
+                    "outlive it before it, or with context=contextvars.Context(); or ask for requires_new"
+                )
+            self._joined = outer
+            return
+        if is_implicit and _is_context_dropped():
+            raise UsageError(
+                f"this block begins in a thread of its own, as a plain `def` dependency does. {_OUTSIDE}"
+            )
+        options = self._options
+        overlay = Overlay(
+            self._node, is_read_only=options.is_read_only, is_serializable=options.is_serializable
+        )
+        self._driver = commit_driver(self._node, lambda: overlay.shard)
+        expires_ms = self._node.clock() + options.timeout_ms
+        self._record, self._overlay = Record(b"", "", b"\0\0", NO_DEADLINE, expires_ms), overlay
+        self._enclosing = Enclosing(self._node, self._overlay, self, current_transaction.get())
+        if is_implicit:
+            current_transaction.set(self._enclosing)
+
+    def _name_gen(self) -> OpGen[Record]:
+        """Give it a gtid, by which participants ask for its outcome."""
+        record = self._active
+        if not record.gtid:
+            gtid, log_time_ms = yield from self._coordinator.name_gen()
+            with self._naming:
+                # Another task may have done the same meanwhile. Then use its gtid: participants may know it.
+                if record.gtid:
+                    self._coordinator.ended(gtid)
+                else:
+                    record.node = self._coordinator.process_name
+                    record.node_tag = node_tag(record.node)
+                    record.deadline_ms = log_time_ms + max(0, record.expires_ms - self._node.clock())
+                    record.gtid = gtid
+        return record
+
+    # -- end
+
+    @property
+    def has_ended(self) -> bool:
+        return self._record is not None and self._record.state is not State.ACTIVE
+
+    def _has_nothing_to_end(self, error: BaseException | None) -> bool:
+        """
+        Whether the end of the block has nothing to end.
+
+        Raises:
+            ForkedError: This is the copy of a forked child, and the block would end without an error.
+        """
+        if self._joined is not None:
+            if error is not None:
+                self._outermost._doom_by_inner(error)
+            return True
+        if self._process is fork.process():
+            return self.has_ended
+        self._leave()
+        if error is None:
+            raise ForkedError("this transaction belongs to the parent process, where it goes on")
+        return True
+
+    def _check_mine_to_end(self, method: str) -> None:
+        """
+        Raises:
+            UsageError: A `with` block ends it, or another thread or task.
+        """
+        if self._is_block:
+            raise UsageError(
+                f"{method}() is for transactions that begin() began: the `with` block commits at its end; raise, or call "
+                "doom(), if it must not"
+            )
+        if not self._is_current():
+            raise UsageError(f"{method}() is for the thread or task that began the transaction")
+
+    def _is_current(self) -> bool:
+        """Whether the caller is in the context in which it began. Without `implicit`, every context will do."""
+        found = current_transaction.get()
+        while found is not None and found.transaction is not self._outermost:
+            found = found.outer
+        return found is not None or not self._outermost._options.is_implicit
+
+    def _leave(self) -> None:
+        """The code after this is no longer inside of the transaction."""
+        if self._overlay is not None:
+            self._overlay.has_ended = True
+        # Not by a token: transactions may end in another order than they began, or (a generator's) in another context.
+        found = current_transaction.get()
+        if found is not None and found is self._enclosing:
+            while found is not None and found.overlay.has_ended:
+                found = found.outer
+            current_transaction.set(found)
+
+    def _end_gen(self, error: BaseException | None) -> OpGen[None]:
+        """Commit. If the block raised `error`, roll back."""
+        try:
+            if error is not None:
+                yield from self._roll_back_gen()
+                return
+            try:
+                self._check_was_entered()
+                self._node.driver  # noqa: B018  # raises if the cluster was closed meanwhile
+                for hook in self._hooks["before_commit"]:
+                    yield from self._call_hook_gen(hook)
+                yield from self._commit_gen()
+            except GeneratorExit:
+                raise
+            except BaseException:
+                if not self.has_ended:  # it was interrupted before the commit has begun
+                    yield from self._roll_back_gen()
+                raise
+        finally:
+            self._leave()
+
+    def _check_was_entered(self) -> None:
+        """
+        Raises:
+            UsageError: The block did nothing here, and ended in another context: its code was outside.
+        """
+        assert self._record is not None and self._overlay is not None
+        if not (self._record.participants or self._overlay.is_used or self._is_current()):
+            raise UsageError(f"this block ended in another thread or task than it began in. {_OUTSIDE}")
+
+    def _commit_gen(self) -> OpGen[None]:
+        record, overlay, coordinator = self._record, self._overlay, self._coordinator
+        assert record is not None and overlay is not None
+        is_finishing = False
+        try:
+            yield from self._decide_gen(record)
+            if record.state is State.COMMITTED and not self._options.until_applied:
+                finish = self._finish_gen(record)
+                if not self._finish_later(finish):
+                    # Too many wait already: do it here.
+                    is_finishing = True
+                    yield from finish
+                is_finishing = True
+        except BaseException as error:
+            if record.state is State.COMMITTED and not is_finishing:
+                leave_to_recovery(
+                    record, coordinator.context
+                )  # interrupted before all participants were told
+            if not isinstance(error, GeneratorExit):
+                yield from self._call_hooks_gen(record)
+            raise
+        finally:
+            if record.gtid and not is_finishing:
+                coordinator.ended(record.gtid)
+        late: CommitTimeout | None = None
+        try:
+            yield from reach_writes_gen(cast(Runner, overlay.shard), record.change.writes, self.revision)
+        except CommitTimeout as error:
+            late = error
+        yield from self._call_hooks_gen(record)
+        if late is not None:
+            raise late
+
+    def _decide_gen(self, record: Record) -> OpGen[None]:
+        overlay, coordinator = self._overlay, self._coordinator
+        assert overlay is not None
+        try:
+            self._leave()  # what a signal handler writes from here on would be lost in it
+            record.change = overlay.change(has_branches=bool(record.participants))
+            commit = commit_gen(record, coordinator.context, until_applied=self._options.until_applied)
+            self._result = yield from routed(overlay.shard, commit)
+        except TransactionOutcomeUnknown:
+            coordinator.doubt_time()
+            raise
+        except TransactionAborted as error:
+            if error.reason == "deadline" and self._node.clock() < record.expires_ms:
+                coordinator.doubt_time()
+            raise
+        finally:
+            for grant in self._grants:
+                if record.outcome is State.COMMITTED:
+                    grant._released()
+                elif record.state in (State.DECIDING, State.UNKNOWN):
+                    grant._give_back()  # the lock may have passed on, so nobody may rely on the grant
+
+    def _finish_gen(self, record: Record) -> OpGen[None]:
+        try:
+            yield from finish_gen(record, self._coordinator.context)
+        finally:
+            self._coordinator.ended(record.gtid)
+
+    def _roll_back_gen(self) -> OpGen[None]:
+        record, coordinator = self._record, self._coordinator
+        assert record is not None
+        try:
+            coordinator.count("rolled_back")
+            yield from abort_gen(record, coordinator.context)
+        except CoordError as failure:
+            # It must not hide the exception that left the block.
+            log.warning(
+                "a transaction's rollback: %s", failure, extra={"event": "transaction.rollback-failed"}
+            )
+        finally:
+            if record.gtid:
+                coordinator.ended(record.gtid)
+        yield from self._call_hooks_gen(record)
+
+    def _finish_later(self, finish: OpGen[None]) -> bool:
+        """Run it in the background. False: too many wait already."""
+        return self._coordinator.later(finish)
+
+    def _call_hooks_gen(self, record: Record) -> OpGen[None]:
+        """Call the hooks for the outcome; none if it is not known. They are no longer in the transaction."""
+        self._leave()
+        if record.outcome is None:
+            return
+        when = "on_commit" if record.outcome is State.COMMITTED else "on_abort"
+        for hook in self._hooks.get(when, ()):
+            try:
+                yield from self._call_hook_gen(hook)
+            except Exception:
+                log.exception(
+                    "a %s hook of a transaction failed", when, extra={"event": "transaction.hook-failed"}
+                )
+
+    def _call_hook_gen(self, hook: Hook) -> OpGen[None]:
+        """Call a hook, and wait for it if it is an `async def`."""
+        result = hook()
+        if inspect.isawaitable(result):
+            yield Do(lambda: None, lambda: result)
+
+    # -- for `async with`
+
+    async def __aenter__(self) -> Self:
+        self._begin()
+        self._is_block = True
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if not self._has_nothing_to_end(error):
+            assert self._driver is not None
+            await arun(self._driver, self._node.measured(self._end_gen(error)))
+
+    # -- databases
+
+    def _find_enlisted(self, record: Record, resource: Any, using: Any, read_only: bool) -> Any:
+        """
+        What `enlist` returns if it needs no new branch: `resource` is a branch, or takes part already. Else None.
+        """
+        is_branch = not hasattr(resource, "begin")
+        if is_branch and not hasattr(resource, "is_last_resource"):
+            raise UsageError(
+                f"enlist() takes what was given to cluster.resource(...), or a branch; got {type(resource).__name__}. A "
+                "connection of yours goes into `using`"
+            )
+        for participant in record.participants:
+            if not isinstance(participant, LocalParticipant):
+                continue
+            if participant.branch is resource or participant.branch.resource is resource:
+                if using is not None and using is not _connection_of(participant.branch):
+                    raise UsageError(f"{resource!r} takes part already, on another connection")
+                if not read_only:
+                    participant.expects_read_only = False
+                return resource if is_branch else _connection_of(participant.branch)
+        if is_branch:
+            record.enlist(cast(Branch, resource), expects_read_only=read_only)
+            return resource
+        return None
+
+    def _new_branch(self, record: Record, resource: Any) -> bytes:
+        """Name a new branch in this resource."""
+        self._coordinator.check_registered(resource)
+        if hasattr(resource, "outcome"):  # a DecidingResource; isinstance() of a protocol is slow
+            record.set_decider(resource.tag)
+        return record.name_branch(resource.tag)
+
+    def _branch_maker(self, record: Record, resource: Any, using: Any, flavour: str) -> Callable[[], Any]:
+        """The function that begins a new branch: `begin` of the resource, or its `enlist` for the connection `using`."""
+        arguments = [record.gtid, self._outermost._new_branch(record, resource), self._seconds_left(record)]
+        if using is None:
+            return functools.partial(getattr(resource, f"{flavour}begin"), *arguments)
+        enlist = getattr(resource, f"{flavour}enlist", None)
+        if enlist is None:
+            raise UsageError(f"{resource!r} makes its connections itself: enlist it without using=...")
+        return functools.partial(enlist, using, *arguments)
+
+    def _seconds_left(self, record: Record) -> Callable[[], float]:
+        clock = self._node.clock
+        return lambda: max(0, record.expires_ms - clock()) / 1000
+
+    def _add_branch(self, record: Record, branch: Branch, read_only: bool) -> None:
+        """
+        Raises:
+            UsageError: The transaction has ended meanwhile, or has too many branches.
+        """
+        self._active  # noqa: B018  # raises if it has ended
+        record.enlist(branch, expects_read_only=read_only)
+
+
+def _connection_of(branch: Any) -> Any:
+    """The connection or session that the application works with."""
+    session = getattr(branch, "session", None)
+    return branch.connection if session is None else session
+
+
+_OUTSIDE: Final = (
+    "So its code is not in the transaction, and what it writes to maps would stay after an error. For FastAPI, decorate the "
+    "endpoint with @cluster.transactional, or write the dependency as `async def`, with `async with cluster.transaction() as "
+    "tx: yield tx`. With implicit=False, tx.map(...), tx.counter(...) and tx.service(...) take part from everywhere"
+)
+
+
+def _is_context_dropped() -> bool:
+    """
+    Whether a thread pool has called the code that begins the transaction only for this, as FastAPI enters a plain `def`
+    dependency. What it sets in its context is lost as soon as it returns.
+    """
+    frame = sys._getframe(2)  # the caller of `_begin`
+    if frame.f_code.co_name != "__enter__" or frame.f_back is None:
+        return False
+    entered = frame.f_back.f_back  # of a generator with a `with` block: `contextlib` has begun it
+    if entered is None or entered.f_globals.get("__name__") != "contextlib" or entered.f_back is None:
+        return False
+    return str(entered.f_back.f_globals.get("__name__")).startswith(("anyio.", "concurrent.futures."))
+
+
+class Transaction(_TransactionBase):
+    """
+    A transaction for threads, as a context manager: commits at the end of the block, or rolls back if it raises.
+
+    `async with` does the same without blocking the event loop. It is for an `async def` whose work runs on threads, such as a
+    dependency of FastAPI.
+
+    .. versionadded:: 0.1
+    """
+
+    def __enter__(self) -> Self:
+        self._begin()
+        self._is_block = True
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if not self._has_nothing_to_end(error):
+            assert self._driver is not None
+            run(self._driver, self._node.measured(self._end_gen(error)))
+
+    def map(self, name: str, *, value_type: type[V] | None = None, codec: Codec | None = None) -> Map[K, V]:
+        """The replicated map `name`, as this transaction sees it, in every thread and task. Only one may use it at a time."""
+        return self._bind(Map(self._node, name, codec, value_type))
+
+    def counter(self, name: str) -> Counter:
+        """The replicated counter `name`. See `map`."""
+        return self._bind(Counter(self._node, name))
+
+    def stream(self, name: str) -> Stream:
+        """The event stream `name`. See `map`."""
+        return self._bind(Stream(self._node, name))
+
+    def service(self, name: str) -> Service:
+        """The service `name`, called in this transaction. See `map`."""
+        return self._bind(Service(self._node, name))
+
+    def _call_hook_gen(self, hook: Hook) -> OpGen[None]:
+        yield Do(hook)  # with `async with`, on a thread: it may block
+
+    def _keep_hook(self, when: str, hook: Hook) -> None:
+        if inspect.iscoroutinefunction(hook):
+            raise FlavourError(
+                f"a {when} hook of a plain transaction is a plain function; got an `async def`"
+            )
+        super()._keep_hook(when, hook)
+
+    def begin(self) -> Self:
+        """Begin it without a `with` block; end it by `commit` or `rollback`, in the same thread."""
+        self._begin()
+        return self
+
+    def commit(self) -> None:
+        """
+        As at the end of a block, with the same exceptions. If it had joined another one, that one commits.
+
+        Raises:
+            UsageError: It was not begun by `begin`, has ended, or was begun in another thread.
+        """
+        self._outermost._active  # noqa: B018  # raises if it is not begun, or has ended
+        self._check_mine_to_end("commit")
+        self.__exit__(None, None, None)
+
+    def rollback(self) -> None:
+        """As at the end of a block that raises; nothing if it has ended. Raises as `commit` does."""
+        if self.state == State.ACTIVE.value:
+            self._check_mine_to_end("rollback")
+            self.__exit__(UsageError, UsageError("rollback() was called"), None)
+
+    def enlist(self, resource: Any, *, using: Any = None, read_only: bool = False) -> Any:
+        """
+        Let a registered resource take part. Returns the connection to use until the transaction ends. For `SQLAlchemy`
+        it is the session, for `Zope` the transaction that data managers join. A second call returns the same one.
+
+        Args:
+            resource: A resource given to `Cluster.resource`, or your own `coordlib.txn.branches.Branch`.
+            using: Your own connection or session, which is in no transaction. By default the resource makes one.
+            read_only: A hint that nothing will be written, which saves a round trip. A wrong hint costs one, and does no
+                harm.
+
+        Raises:
+            UsageError: It is not registered, or must be enlisted before the others.
+            NoQuorum: The cluster did not answer; nothing was begun.
+            Exception: Raised by the database driver: it cannot connect.
+        """
+        record = self._node.run(self._outermost._name_gen())
+        known = self._find_enlisted(record, resource, using, read_only)
+        if known is not None:
+            return known
+        branch = self._branch_maker(record, resource, using, "")()
+        try:
+            self._add_branch(record, branch, read_only)
+        except BaseException:
+            branch.rollback()
+            raise
+        return _connection_of(branch)
+
+
+class AsyncTransaction(_TransactionBase, AsyncBlock):
+    """
+    `Transaction` for tasks. If its task is cancelled before the decision, it is rolled back. Later it keeps its outcome.
+
+    .. versionadded:: 0.1
+    """
+
+    def map(
+        self, name: str, *, value_type: type[V] | None = None, codec: Codec | None = None
+    ) -> AsyncMap[K, V]:
+        """See `Transaction.map`."""
+        return self._bind(AsyncMap(self._node, name, codec, value_type))
+
+    def counter(self, name: str) -> AsyncCounter:
+        """See `Transaction.counter`."""
+        return self._bind(AsyncCounter(self._node, name))
+
+    def stream(self, name: str) -> AsyncStream:
+        """See `Transaction.stream`."""
+        return self._bind(AsyncStream(self._node, name))
+
+    def service(self, name: str) -> AsyncService:
+        """See `Transaction.service`."""
+        return self._bind(AsyncService(self._node, name))
+
+    async def begin(self) -> Self:
+        """See `Transaction.begin`."""
+        self._begin()
+        return self
+
+    async def commit(self) -> None:
+        """See `Transaction.commit`."""
+        self._outermost._active  # noqa: B018  # raises if it is not begun, or has ended
+        self._check_mine_to_end("commit")
+        await self.__aexit__(None, None, None)
+
+    async def rollback(self) -> None:
+        """See `Transaction.rollback`."""
+        if self.state == State.ACTIVE.value:
+            self._check_mine_to_end("rollback")
+            await self.__aexit__(UsageError, UsageError("rollback() was called"), None)
+
+    def _finish_later(self, finish: OpGen[None]) -> bool:
+        # In a task: asynchronous connections belong to this event loop.
+        assert self._driver is not None
+        self._coordinator.keep_task(asyncio.ensure_future(arun(self._driver, finish)))
+        return True
+
+    async def enlist(self, resource: Any, *, using: Any = None, read_only: bool = False) -> Any:
+        """See `Transaction.enlist`. For a resource with an asynchronous driver, it returns the asynchronous connection."""
+        record = await self._node.arun(self._outermost._name_gen())
+        known = self._find_enlisted(record, resource, using, read_only)
+        if known is not None:
+            return known
+        if hasattr(resource, "abegin"):
+            branch = await self._branch_maker(record, resource, using, "a")()
+        else:
+            branch = await self._begin_in_thread(self._branch_maker(record, resource, using, ""))
+        try:
+            self._add_branch(record, branch, read_only)
+        except BaseException:
+            await (branch.arollback() if hasattr(branch, "arollback") else asyncio.to_thread(branch.rollback))
+            raise
+        return _connection_of(branch)
+
+    async def _begin_in_thread(self, begin: Callable[[], Any]) -> Any:
+        """If cancelled, roll the branch back in the background as soon as it has begun."""
+        future = asyncio.get_running_loop().run_in_executor(None, begin)
+        try:
+            return await asyncio.shield(future)
+        except asyncio.CancelledError:
+            future.add_done_callback(self._roll_back_late)
+            raise
+
+    def _roll_back_late(self, future: asyncio.Future[Any]) -> None:
+        if not future.cancelled() and future.exception() is None:
+            self._coordinator.roll_back(future.result())
+
+
+# --- running functions in transactions --------------------------------------------------------------------
+
+
+class Retries(NamedTuple):
+    """How often, and when, a decorated function runs again after conflicts."""
+
+    node: Runner
+    limit: int
+
+    @classmethod
+    def of(cls, node: Runner, limit: int) -> Retries:
+        if type(limit) is not int or not 0 <= limit <= 100:
+            raise UsageError(f"retries is a number from 0 to 100; got {limit!r}")
+        return cls(node, limit)
+
+    def pause_seconds(self, attempt: int, transaction: _TransactionBase, error: Exception) -> float:
+        """
+        How long to wait before the next attempt.
+
+        Raises:
+            Exception: The error itself, if another attempt cannot help.
+        """
+        # An inner function is part of the outer transaction, which must run again as a whole.
+        is_inner = transaction._joined is not None
+        if is_inner or attempt == self.limit or not self._is_conflict(error):
+            raise error
+        # Random, so that two conflicting transactions do not conflict again.
+        seconds = min(BACK_OFF_SECONDS_MAX, BACK_OFF_SECONDS * float(1 << attempt))
+        return random.uniform(0.5, 1.0) * seconds
+
+    def _is_conflict(self, error: BaseException) -> bool:
+        """Whether another transaction had changed or locked the same data."""
+        if isinstance(error, IndeterminateError):
+            return False  # it may have committed: a second run could do it twice
+        resources = self.node.part(Coordinator).resources.values()
+        cause: BaseException | None = error
+        for _ in range(8):
+            if cause is None:
+                return False
+            if isinstance(cause, TransactionConflict):
+                return True
+            if any(getattr(resource, "is_conflict", lambda error: False)(cause) for resource in resources):
+                return True
+            cause = cause.__cause__
+        return False
+
+
+def transactional(function: Callable[P, T], retries: Retries, options: Options) -> Callable[P, T]:
+    """Wrap a function to run in a transaction, and again after a conflict."""
+    if inspect.iscoroutinefunction(function):
+        raise FlavourError(
+            f"{function.__name__} is an `async def`: use an AsyncCluster to decorate coroutines"
+        )
+    _check_decorable(function)
+
+    @functools.wraps(function)
+    def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
+        for attempt in itertools.count():
+            transaction = Transaction(retries.node, options)
+            try:
+                with transaction:
+                    return _check_result(function(*args, **kwargs))
+            except Exception as error:
+                seconds = retries.pause_seconds(attempt, transaction, error)
+            time.sleep(seconds)
+        raise AssertionError("unreachable")
+
+    return wrapper
+
+
+def atransactional(function: Callable[P, T], retries: Retries, options: Options) -> Callable[P, T]:
+    """`transactional`, for tasks."""
+    _check_decorable(function)
+    if not inspect.iscoroutinefunction(function):
+        raise FlavourError(
+            f"{function.__name__} is no `async def`: use a Cluster to decorate plain functions"
+        )
+
+    @functools.wraps(function)
+    async def wrapper(*args: P.args, **kwargs: P.kwargs) -> Any:
+        for attempt in itertools.count():
+            transaction = AsyncTransaction(retries.node, options)
+            try:
+                async with transaction:
+                    return await cast(Awaitable[Any], function(*args, **kwargs))
+            except Exception as error:
+                seconds = retries.pause_seconds(attempt, transaction, error)
+            await asyncio.sleep(seconds)
+        raise AssertionError("unreachable")
+
+    return cast(Callable[P, T], wrapper)
+
+
+def _check_result(result: T) -> T:
+    """
+    Raises:
+        FlavourError: It is a coroutine or a generator, whose code has not run yet.
+    """
+    if inspect.iscoroutine(result) or inspect.isgenerator(result):
+        result.close()
+        raise FlavourError(
+            "a transactional function returned a coroutine or a generator: it would run after the transaction has ended"
+        )
+    return result
+
+
+def _check_decorable(function: Callable[..., Any]) -> None:
+    if not callable(function):
+        raise UsageError(
+            f"transactional decorates a function; got {function!r}. Options have names: transactional(timeout=5)"
+        )
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise FlavourError(
+            f"{function.__name__} is a generator: it would run after the transaction has ended. Use a `with` block in it"
+        )

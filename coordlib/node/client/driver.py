@@ -1,0 +1,401 @@
+"""The node thread of a client. Every handle of an application has one. See `driver`."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections import deque
+from typing import Any, Final
+
+from coordlib import cbor, system
+from coordlib.config import ClientSettings
+from coordlib.errors import ClusterClosed, ConfigError, CoordError, StartError
+from coordlib.machine import Machine
+from coordlib.machine.maps import Maps
+from coordlib.node.client.kernel import ClientKernel
+from coordlib.node.client.supervisor import Supervisor
+from coordlib.node.common.calls import CallHandler, check_answer
+from coordlib.node.common.driver import SIGNAL_LATENCY_SECONDS, Driver, Flag, log, monotonic_ms
+from coordlib.node.common.effects import Effects, InboundCall
+from coordlib.node.common.links import Links
+from coordlib.ops.request import Request, SessionListener, SessionState, SessionView, wake_all
+from coordlib.wire.messages import CallStatus
+
+__all__ = ["ClientDriver"]
+
+NO_SESSION: Final = SessionView(0)  # of a client that is still opening its sockets
+START_GRACE_SECONDS: Final = 2.0  # beyond the start timeout, for a node thread that does not answer
+MEMBER_STATUS_SECONDS: Final = 1.0  # `stats` waits so long for the member of this host
+
+
+class ClientDriver(Driver[ClientKernel]):
+    """
+    Runs a client: no vote, no disk.
+
+    Args:
+        supervisor: Keeps the member of this host running, from the start of this client until its end.
+        members: Name -> endpoint, as earlier clients of the same handle have learnt them. This one keeps it current.
+        wants_session: Without a session it only observes. Then it has started as soon as one member answers, even without a
+            leader.
+    """
+
+    _reconnect_ms_max = 2000  # there may be thousands of clients
+    _busy = "CPU-bound threads of this process hold the interpreter"
+    _call_handler: CallHandler | None = None
+
+    def __init__(
+        self,
+        settings: ClientSettings,
+        *,
+        supervisor: Supervisor | None = None,
+        members: dict[str, str] | None = None,
+        wants_session: bool = True,
+    ) -> None:
+        super().__init__(settings.name or f"client-{os.getpid()}-{os.urandom(3).hex()}", settings)
+        self.supervisor = supervisor
+        self._settings = settings
+        self._members = {} if members is None else members
+        self._wants_session = wants_session
+        self._process = system.identify_process(os.getpid())
+        self._submitted: deque[Request] = deque()
+        self._listeners: list[SessionListener] = []
+        self.replica.wake = self._wake
+
+    # -- life ----------------------------------------------------------------------------------------------
+
+    def start(self, others: tuple[ClientDriver, ...] = ()) -> None:
+        """
+        Begin, unless it has begun, and wait until a session is open and the supervisor has started the member.
+
+        Args:
+            others: The drivers of the other shards. If one of them cannot start, this one stops with its error.
+
+        Raises:
+            StartError, ConfigError, FatalError: The client has stopped.
+        """
+        if self._thread is None:
+            self.begin()
+        timeout_ms = self._settings.timing.start_timeout_ms
+        deadline_ms = monotonic_ms() + timeout_ms
+        for flag in (self._started, *([self.supervisor.settled] if self.supervisor else [])):
+            while self.start_error is None and (left_ms := deadline_ms - monotonic_ms()) > 0:
+                if flag.wait(min(left_ms / 1000, SIGNAL_LATENCY_SECONDS)):
+                    break
+                self.start_error = next((other.start_error for other in others if other.start_error), None)
+        if self.start_error is None and self.supervisor is not None:
+            self.start_error = self.supervisor.start_error
+        if self.start_error is None and not self._started.is_set():
+            error = StartError(f"the node did not start within {timeout_ms / 1000:g} s: {self._explain()}")
+            self.start_error = self.start_error if self._started.is_set() else error
+        if self.start_error is not None:
+            self.stop(0)
+            raise self.start_error
+
+    def _explain(self) -> str:
+        """Why there is no session. The member of this host knows that best."""
+        try:
+            reasons = self._member_status().get("problems") or self.ask(
+                self._why_no_quorum, START_GRACE_SECONDS
+            )
+        except CoordError as silence:
+            return str(silence)
+        return "\n  - ".join(reasons)
+
+    def stop(self, timeout_seconds: float) -> None:
+        """Close the session. If no other handle needs the member of this host, also wait until that has stopped."""
+        super().stop(timeout_seconds)
+        if self.supervisor is not None:
+            self.supervisor.wait_for_end()
+
+    def after_fork_in_child(self) -> None:
+        """The session is the parent's, too."""
+        super().after_fork_in_child()
+        if self._kernel is not None:
+            self._kernel.session.view.state = SessionState.INHERITED
+            self._kernel.maps.context.is_readable = False
+
+    # -- for the supervisor --------------------------------------------------------------------------------
+
+    def connect_to_member(self) -> None:
+        """The member of this host listens now."""
+        self._ask_later(lambda kernel, now: self._connect_to_member())
+
+    def _connect_to_member(self) -> None:
+        assert self._links is not None and self.supervisor is not None
+        with contextlib.suppress(ConfigError):  # its directory is gone again
+            self._links.connect_now(self.supervisor.endpoint)
+
+    def member_failed(self, error: CoordError) -> None:
+        """The member of this host could not start. Unless other members answer already, this client fails, too."""
+
+        def fail(kernel: ClientKernel, now: int) -> None:
+            if not self._started.is_set():
+                raise error
+
+        self._ask_later(fail)
+
+    @property
+    def leader_of_member(self) -> str | None:
+        """The leader that the member of this host knows; "": none. None: that member is not connected."""
+        return None if self._kernel is None else self._kernel.leaders_named.get(self._kernel.nearest)
+
+    @property
+    def mismatch_of_member(self) -> str:
+        """Why this client does not use the member of this host although it answers; "": it does."""
+        return "" if self._kernel is None else self._kernel.mismatches.get(self._kernel.nearest, "")
+
+    # -- for the application -------------------------------------------------------------------------------
+
+    @property
+    def view(self) -> SessionView:
+        return NO_SESSION if self._kernel is None else self._kernel.session.view
+
+    @property
+    def cluster_uuid(self) -> bytes:
+        """Identifies the cluster; b"" until it is known."""
+        return b"" if self._kernel is None else self._kernel.cluster_uuid
+
+    @property
+    def maps(self) -> Maps:
+        """The maps as this process has them, for every thread: see `Maps.peek`."""
+        return Machine().kind(Maps) if self._kernel is None else self._kernel.maps
+
+    @property
+    def fresh_ms(self) -> int | None:
+        """Everything that was committed before this time is in `maps`. None: that is not known yet."""
+        return None if self._kernel is None else self._kernel.session.fresh_ms
+
+    def add_listener(self, listener: SessionListener) -> None:
+        """Call `listener` in the node thread when the state of the session changes. It must not block or raise."""
+        self._listeners.append(listener)
+
+    @property
+    def shard_count(self) -> int:
+        """0 until it is known."""
+        return 0 if self._kernel is None else self._kernel.shard_count
+
+    def submit(self, request: Request) -> None:
+        """Hand a request to the node. It ends in every case. A stopped node ends it at once."""
+        self._submitted.append(request)
+        if self._stopped.is_set():
+            self._end_submitted()
+        else:
+            self._wake_or_begin()
+
+    def _end_submitted(self) -> None:
+        error = self.fatal or self.start_error or ClusterClosed("the node has stopped; nothing was sent")
+        ended = []
+        with contextlib.suppress(IndexError):  # several threads may do this at once
+            while True:
+                request = self._submitted.popleft()
+                request.error = error
+                ended.append(request)
+        wake_all(ended)
+
+    def set_call_handler(self, handler: CallHandler | None) -> None:
+        """
+        Take the calls that other applications send to this one's session. None: take no more, and tell the callers.
+
+        May be called before the start. The handler runs in the node thread, and must not block or raise. It gets each
+        call once, and only while the called session lives. Any thread may then answer the call, by `answer`. Without an
+        answer the caller waits until its deadline.
+        """
+        self._call_handler = handler
+        self._ask_later(lambda kernel, now: kernel.calls.serve(handler is not None, now))
+
+    def answer(self, inbound: InboundCall, status: int, body: bytes) -> None:
+        """
+        Answer a call, once.
+
+        The answer is dropped if the deadline of the call has passed, the way back is lost, or this node has stopped.
+
+        Args:
+            status: A CallStatus. OK: `body` is the result. ERROR: `body` is a CoordError, encoded by
+                `commands.encode_error`; it is raised at the caller. If it is a definite error, the call must have had
+                no effect. UNREACHABLE: the application has not acted on the call, and will not. UNKNOWN: it may have.
+            body: At most 4 MiB.
+
+        Raises:
+            UsageError: This cannot be an answer. The call still waits for one.
+        """
+        check_answer(status, body)
+        self._ask_later(lambda kernel, now: kernel.calls.answer(inbound.number, status, body, now))
+
+    # -- status --------------------------------------------------------------------------------------------
+
+    def stats(self, timeout_seconds: float = 5.0) -> dict[str, Any]:
+        """With a supervisor: the status of the member, if it answers, and under "client" that of this process."""
+        own = super().stats(timeout_seconds)
+        if self.supervisor is None:
+            return own
+        assert self._kernel is not None
+        indexes = self._kernel.session.leader_indexes.copy()
+        status = self._member_status() or {"problems": [self._why_no_member()]}
+        is_current = bool(indexes) and status.get("applied_index", 0) >= indexes[0]
+        return {**status, "is_current": is_current, "client": own}
+
+    def _member_status(self) -> dict[str, Any]:
+        name = self._kernel and self._kernel.nearest
+        return self.ask_status(MEMBER_STATUS_SECONDS, only=name).get(name, {}) if name else {}
+
+    def _why_no_member(self) -> str:
+        assert self.supervisor is not None
+        return f"the member of this host does not answer: {self.supervisor.problem}"
+
+    def ask_status(self, timeout_seconds: float, *, only: str = "") -> dict[str, dict[str, Any]]:
+        """The status of each connected member that answers in time, by name. `only`: ask just this one."""
+        answers: dict[str, dict[str, Any]] = {}
+        done = Flag()
+
+        def question() -> None:
+            kernel = self._kernel
+            assert kernel is not None
+            names = [name for name in kernel.connected if only in ("", name)]
+
+            def answer(name: str, status: dict[str, Any]) -> None:
+                answers[name] = status
+                if len(answers) >= len(names):
+                    done.set()
+
+            for name in names:
+                kernel.ask_status(name, answer)
+            if not names:
+                done.set()
+
+        self.ask(question, timeout_seconds)
+        done.wait(timeout_seconds)
+        return dict(answers)
+
+    @property
+    def names(self) -> dict[str, str]:
+        """Endpoint -> name, of the members that this client has reached."""
+        return {} if self._links is None else self._links.names.copy()
+
+    def _why_no_quorum(self) -> list[str]:
+        links, kernel = self._links, self._kernel
+        assert links is not None and kernel is not None
+        reasons = list(links.problems.values())
+        if kernel.connected:
+            reasons.append(
+                f"connected to {', '.join(kernel.connected)}, but they have no leader: see `coordlib status`"
+            )
+        if not links.problems and not kernel.mismatches:
+            names = {endpoint: name for name, endpoint in self._members.items()}
+            for endpoint in dict.fromkeys((*self._settings.endpoints, *names)):
+                name = links.names.get(endpoint) or names.get(endpoint)
+                if name not in kernel.connected:
+                    reasons.append(f"nobody answers at {endpoint}" + (f" (member {name!r})" if name else ""))
+        if self.supervisor is not None and self.leader_of_member is None:
+            reasons.append(self._why_no_member())
+        return ["no contact to a leader", *kernel.mismatches.values(), *reasons]
+
+    # -- the node thread -----------------------------------------------------------------------------------
+
+    def _open(self) -> None:
+        settings, supervisor, now = self._settings, self.supervisor, monotonic_ms()
+        kernel = ClientKernel(
+            name=self.name,
+            timing=settings.timing,
+            tuning=settings.tuning,
+            replica=self.replica,
+            random_bytes=os.urandom,
+            now=now,
+            group=settings.group,
+            wants_session=self._wants_session,
+            process=self._process,
+        )
+        self._open_transport()
+        self._links = links = self._make_links(kernel, settings.cluster)
+        for endpoint in settings.endpoints:
+            if supervisor is None or endpoint != supervisor.endpoint:  # see `connect_to_member`
+                links.connect(endpoint)
+        if supervisor is not None:
+            kernel.set_nearest(supervisor.name, now)
+            supervisor.begin(self)
+        kernel.wanted_endpoints = {name: at for name, at in self._members.items() if name != kernel.nearest}
+        kernel.session.why_no_quorum = self._why_no_quorum
+        kernel.open_session(now)
+        self._kernel = kernel
+
+    def _take_input(self, kernel: ClientKernel, now: int) -> None:
+        submitted = self._submitted
+        for _ in range(len(submitted)):
+            kernel.submit(submitted.popleft(), now)
+
+    def _carry_out(self, kernel: ClientKernel, now: int) -> None:
+        links = self._links
+        assert links is not None
+        if kernel.wanted_endpoints:
+            self._follow_members(kernel, links)
+        if self.supervisor is not None:
+            nearest = links.names.get(self.supervisor.endpoint, kernel.nearest)
+            if nearest != kernel.nearest:  # with the log in etcd, a member chooses its name at each start
+                kernel.set_nearest(nearest, now)
+        while (out := kernel.collect(now)) is not None:
+            if out.sends:
+                self._send(out, links)
+            if out.completed or out.changes or out.events or out.calls:
+                self._deliver(out)
+        while kernel.log_lines:
+            level, text, fields = kernel.log_lines.pop(0)
+            log.log(level, "%s", text, extra=cbor.decode(fields))
+
+    def _follow_members(self, kernel: ClientKernel, links: Links) -> None:
+        endpoints, kernel.wanted_endpoints = kernel.wanted_endpoints, {}
+        self._members.update(endpoints)
+        if kernel.are_endpoints_current:
+            kernel.are_endpoints_current = False
+            links.disconnect_former(endpoints)
+            for name in self._members.keys() - endpoints.keys():
+                del self._members[name]
+        try:
+            links.connect_missing(endpoints)
+        except ConfigError as error:
+            # Members may know each other by addresses that are no use here.
+            log.warning("%s: %s", self.name, error, extra={"event": "client.unknown-endpoint"})
+
+    def _deliver(self, out: Effects) -> None:
+        """Tell the application what has happened."""
+        for view, state in out.changes:
+            for listener in self._listeners:
+                listener(view, state)
+        if out.completed:
+            wake_all(out.completed)
+        if out.calls:
+            self._deliver_calls(out.calls)
+        if out.events:
+            self._log(out.events)
+        out.completed, out.changes, out.events, out.calls = [], [], [], []
+
+    def _deliver_calls(self, calls: list[InboundCall]) -> None:
+        handler = self._call_handler
+        for inbound in calls:
+            if handler is None:
+                self.answer(inbound, CallStatus.UNREACHABLE, b"")  # it was removed a moment ago
+            else:
+                handler(inbound)
+
+    def _failed(self, error: CoordError) -> None:
+        super()._failed(error)
+        if self.fatal is not None:
+            extra = {"event": "node.fatal", "code": error.code}
+            log.critical("the node%s has stopped: %s", self._shard_text, error, extra=extra)
+        elif self.supervisor is None or error is not self.supervisor.start_error:  # it has logged that
+            log.error(
+                "%s: the node could not start: %s", self.label, error, extra={"event": "node.not-started"}
+            )
+        if self._kernel is not None:
+            self._deliver(self._kernel.fail(error))
+
+    def _close(self) -> None:
+        try:
+            if self._kernel is not None:
+                self._deliver(self._kernel.fail(self.start_error or ClusterClosed("the node has closed")))
+        finally:
+            if self.supervisor is not None:
+                self.supervisor.begin_stop()
+            super()._close()
+
+    def _end(self) -> None:
+        super()._end()
+        self._end_submitted()

@@ -1,0 +1,456 @@
+"""
+A client, sans-I/O: a session with the cluster, without a vote or a disk.
+
+Every handle of an application is one. It connects to all members, and sends its requests to the leader. If it cannot reach the
+leader, or the leader is silent, it sends them to another member, which passes them on. The member of its own host is only the
+nearest one: it gets the local queries and the eventual maps for as long as it answers.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from coordlib import cbor
+from coordlib.config import Timing, Tuning
+from coordlib.errors import ClusterClosed, CoordError, FatalError
+from coordlib.eventual.replica import Replica
+from coordlib.machine.maps import Maps
+from coordlib.node.client.copies import Copies
+from coordlib.node.client.local_queries import LocalClient
+from coordlib.node.client.session import RESEND_MS, SessionClient
+from coordlib.node.common.calls import Calls
+from coordlib.node.common.effects import Effects, Source
+from coordlib.node.common.gossip import Gossip
+from coordlib.node.common.lineage import replaces
+from coordlib.ops.request import Request, SessionState
+from coordlib.sharding import mismatch, place_of
+from coordlib.wire.messages import (
+    ClientInfo,
+    GossipQuery,
+    GossipReply,
+    LeaderInfo,
+    LocalReply,
+    LogLine,
+    Refusal,
+    Replies,
+    RequestKind,
+    Requests,
+    ServiceCall,
+    ServiceReply,
+    StatusQuery,
+    StatusReply,
+)
+
+__all__ = ["ClientKernel"]
+
+LEADERLESS_CLOSE_MS: Final = 1000
+"""A client that closes waits so long for a leader. Without one its session ends by its TTL."""
+
+DETOUR_MS: Final = 10_000
+"""After a silent member, requests take another way for so long. Then they go to the leader again."""
+
+STATUS_CALLS_MAX: Final = 1000
+"""A question for a status is forgotten after so many newer ones."""
+
+_NEVER: Final = 1 << 62
+
+
+class ClientKernel:
+    """
+    See the module's docstring. The driver gives it input, calls `tick`, and then `collect` until there are no effects.
+
+    Args:
+        process: Identifies the process for the members of its host: see `SessionOwners`. "": it cannot be identified.
+
+    Attributes:
+        nearest: The member of this host; "": there is none.
+        leaders_named: Connected member -> the leader that it has last named.
+        log_lines: Of the nearest member's process. The driver removes them.
+        wanted_endpoints: Member -> endpoint, as the members say. The driver connects to all of them.
+        are_endpoints_current: The leader has said so. The driver gives up all other members.
+        cluster_uuid: Identifies the cluster, as the members say; b"" until then.
+        shard_count: Without a `group`, the first member that belongs to a cluster tells it; 0 until then. It never changes.
+        mismatches: Member -> why it is not used: it answers for another group or cluster.
+    """
+
+    def __init__(
+        self,
+        *,
+        name: str,
+        timing: Timing,
+        tuning: Tuning,
+        replica: Replica,
+        random_bytes: Callable[[int], bytes],
+        now: int,
+        group: int | None = 0,
+        wants_session: bool = True,
+        process: str = "",
+    ) -> None:
+        self.node_id = name
+        self.out = Effects(group or 0)
+        self.shard_count = 0 if group is None else place_of(group)[1]
+        self.mismatches: dict[str, str] = {}
+        self.session = SessionClient(timing, tuning, name, random_bytes)
+        self.calls = Calls(self, self.out, random_bytes, tuning.calls_pending_max)
+        self.local = LocalClient(self.out, tuning, choice=int.from_bytes(random_bytes(4), "big"))
+        # What one member has is as certain as a client can know.
+        self.gossip = Gossip(self, self.out, replica, tuning, is_member=False, quorum=lambda: 2)
+        self.copies = Copies(self.out, self.local, tuning.requests_pending_max)
+        self.nearest = ""
+        self.leaders_named: dict[str, str] = {}
+        self.log_lines: list[LogLine] = []
+        self._wants_session = wants_session
+        self._process = process
+        self._silent_at = _NEVER  # when the member that has the requests counts as silent
+        self._detour_until = _NEVER
+        self._up: dict[str, None] = {}  # connected members, oldest connection first
+        self._leader = ""
+        self._term = 0
+        self.wanted_endpoints: dict[str, str] = {}
+        self.are_endpoints_current = False
+        self._status_calls: dict[int, Callable[[str, dict[str, Any]], None]] = {}
+        self._status_id = 0
+        self._is_leaderless = False  # according to the last reply or LeaderInfo
+        self._is_closing = False
+        self._closing_since = now
+        self._close_request: Request | None = None
+        self._close_deadline = _NEVER
+        self._now = now
+        self.counters: dict[str, int] = {"leader_changes": 0}
+        self.cluster_uuid = b""
+        self._cluster_of: dict[str, bytes] = {}  # by member
+
+    @property
+    def maps(self) -> Maps:
+        """What this process's application reads without asking."""
+        return self.copies.maps
+
+    @property
+    def has_usable_leader(self) -> bool:
+        """Whether a leader answers this client. An observer has no session, and needs only a member to ask."""
+        return self.session.view.state is SessionState.CONNECTED if self._wants_session else bool(self._up)
+
+    def open_session(self, now: int) -> None:
+        if self._wants_session:
+            self.session.open(now)
+
+    def set_nearest(self, name: str, now: int) -> None:
+        self.nearest = self.gossip.preferred = name
+        self._choose(now)
+        if name in self._cluster_of:
+            self._introduce(name)
+
+    def _choose(self, now: int) -> None:
+        self.local.choose(self._up, self._leader, self.nearest, now)
+
+    def _introduce(self, name: str) -> None:
+        is_nearest = self._wants_session and name == self.nearest
+        self.out.send(name, ClientInfo(self.cluster_uuid, self.session.id, self._process, is_nearest))
+
+    def _route(self, name: str, now: int) -> None:
+        """Send all unanswered requests to this member, and the next ones."""
+        self._silent_at = _NEVER
+        self.session.leader_changed(name, now)
+
+    def _next_member(self) -> str:
+        """Each member in turn: another one may be on the leader's side of a partition."""
+        self._up[self.session.leader] = self._up.pop(self.session.leader)
+        return next(iter(self._up))
+
+    def peer_up(self, name: str, incarnation: int, now: int) -> None:
+        self._up[name] = None
+        self.mismatches.pop(name, None)
+        if name == self._leader or not self.session.leader:
+            self._route(name, now)
+        self.calls.link_up(name)
+        self._choose(now)
+        self.gossip.link_up(name, now)
+
+    def peer_down(self, name: str) -> None:
+        self._up.pop(name, None)
+        self._cluster_of.pop(name, None)
+        self.leaders_named.pop(name, None)
+        self.calls.source_gone(name)
+        self._choose(self._now)
+        self.gossip.source_gone(name, self._now)
+        if name == self.session.leader:
+            self._route(next(iter(self._up), ""), self._now)
+
+    def _refused(self, name: str, leader: str, now: int) -> None:
+        """A member has not taken requests. It names the leader, or knows none; or it cannot reach the leader itself."""
+        if name != self.session.leader:
+            return  # an earlier choice
+        if leader != name and leader in self._up:
+            self._route(leader, now)
+        else:
+            self.session.leader = self._next_member()  # after the usual pause
+
+    def peer_messages(self, name: str, messages: Sequence[tuple[int, Any]], now: int) -> None:
+        self._now = now
+        for group, message in messages:
+            is_usual = group == self.out.group and self.shard_count
+            if not is_usual and not self._check_group(name, group, message, now):
+                continue
+            if isinstance(message, Replies):
+                if name == self.session.leader:
+                    self._silent_at = _NEVER
+                hint = self.session.receive(message.replies, now)
+                self._is_leaderless = hint == ""
+                if hint is not None and name in self._up:
+                    self._refused(name, hint, now)
+            elif isinstance(message, LeaderInfo):
+                if not self._note_cluster(name, message.cluster_uuid):
+                    return
+                self._introduce(name)
+                self.leaders_named[name] = message.leader
+                self._is_leaderless = not any(self.leaders_named.values())
+                if message.leader == name and message.term >= self._term:
+                    self.wanted_endpoints, self.are_endpoints_current = dict(message.endpoints), True
+                elif message.term > self._term or self._leader not in self._up:
+                    # Otherwise the leader tells its list. That of a follower may still have former members.
+                    self.wanted_endpoints |= dict(message.endpoints)
+                is_news = (message.term, message.leader) != (self._term, self._leader)
+                if message.term >= self._term and message.leader and is_news:
+                    self.counters["leader_changes"] += 1
+                    text = f"{message.leader!r} leads term {message.term}"
+                    self.out.say(logging.INFO, "leader.changed", text, term=message.term)
+                    # What was sent to the last leader may be lost. The sender can pass it on: it knows the new one.
+                    self._term, self._leader = message.term, message.leader
+                    self._route(message.leader if message.leader in self._up else name, now)
+                    self._choose(now)
+            elif isinstance(message, LocalReply):
+                self.local.receive(name, message, now)
+            elif isinstance(message, StatusReply):
+                answer = self._status_calls.pop(message.request_id, None)
+                if answer is not None:
+                    try:
+                        answer(name, cbor.decode(message.body))
+                    except cbor.CBORError as error:
+                        text = f"the status of {name!r} cannot be read: {error}"
+                        self.out.say(logging.WARNING, "status.unreadable", text)
+            elif isinstance(message, ServiceCall | ServiceReply):
+                self.calls.receive(name, message, now)
+            elif isinstance(message, GossipQuery | GossipReply):
+                self.gossip.receive(name, message, now)
+            elif isinstance(message, LogLine):
+                self.log_lines.append(message)
+            elif isinstance(message, Refusal) and message.code != "wrong-shard":  # see `_check_group`
+                text = f"member {name!r} refused this client: {message.message}"
+                self.out.say(logging.ERROR, "refused", text, peer=name)
+
+    def _check_group(self, name: str, group: int, message: Any, now: int) -> bool:
+        """Learn the number of shards, or stop using a member of another group. Returns whether its message counts."""
+        index, count = place_of(group)
+        if self.shard_count or index:
+            ours = self.out.group if self.shard_count else group - index
+            self.mismatches[name] = mismatch(name, group, ours)
+            self.peer_down(name)
+            return False
+        if isinstance(message, LeaderInfo) and message.cluster_uuid:
+            self.out.group, self.shard_count = group, count
+            if group:  # the members have refused all messages so far: begin anew
+                members = list(self._up)
+                for member in members:
+                    self.peer_down(member)
+                for member in members:
+                    self.peer_up(member, 0, now)
+        return True
+
+    def _note_cluster(self, name: str, cluster_uuid: bytes) -> bool:
+        """
+        Note the cluster of a member, and stop using members from before a restore. Returns False for such a member.
+
+        The same goes for a node of an unrelated cluster, while a member of the present one is connected. A wiped member whose
+        settings name only itself forms such a cluster.
+
+        Raises:
+            FatalError: This client has used the cluster before the restore.
+        """
+        if self._term and self._wants_session and replaces(cluster_uuid, self.cluster_uuid):
+            raise FatalError(
+                "the cluster was restored or repaired. This process may remember data that is lost, so its node stops. "
+                "Restart the process"
+            )
+        own = self.cluster_uuid
+        is_other = bool(own) and cluster_uuid not in (b"", own) and not replaces(cluster_uuid, own)
+        if is_other and any(self._cluster_of.get(other) == own for other in self._up if other != name):
+            text = f"member {name!r} belongs to another cluster than the others, and is not used: check its data_dir"
+            self.out.say(logging.ERROR, "cluster.differs", text, peer=name)
+            self.mismatches[name] = text
+            self.peer_down(name)
+            return False
+        if is_other and not replaces(own, cluster_uuid):
+            text = (
+                f"member {name!r} belongs to another cluster of the same name, and no member of the former one answers. "
+                "This client uses it now, with a new session. Data and fencing tokens may have gone back: check the data_dir "
+                "of the members, and restart this process"
+            )
+            self.out.say(logging.ERROR, "cluster.differs", text, peer=name)
+            self._term, self._leader = 0, ""
+            self.session.abandon(self._now)
+        self._cluster_of[name] = cluster_uuid
+        if cluster_uuid and not replaces(self.cluster_uuid, cluster_uuid):
+            self.cluster_uuid = cluster_uuid
+        outdated = [
+            other for other, theirs in self._cluster_of.items() if replaces(self.cluster_uuid, theirs)
+        ]
+        for other in outdated:
+            self.mismatches[other] = (
+                f"member {other!r} has the data from before a restore or a repair: give it an empty directory, and add it"
+            )
+            self.peer_down(other)
+        return name not in outdated
+
+    def ask_status(self, name: str, answer: Callable[[str, dict[str, Any]], None]) -> None:
+        """Ask a connected member for its status. `answer` is called in the node thread."""
+        self._status_id += 1
+        self._status_calls[self._status_id] = answer
+        self._status_calls.pop(self._status_id - STATUS_CALLS_MAX, None)
+        self.out.send(name, StatusQuery(self._status_id))
+
+    @property
+    def connected(self) -> list[str]:
+        return sorted(self._up)
+
+    def submit(self, request: Request, now: int) -> None:
+        if self._is_closing and not request.is_detached:
+            request.error = ClusterClosed("the client is closing; nothing was sent")
+            self.out.completed.append(request)
+            return
+        if request.kind == RequestKind.CALL:
+            self.calls.submit(request, now)
+        elif request.kind == RequestKind.LOCAL_QUERY:
+            self.local.submit(request, now)
+        elif request.kind == RequestKind.FLUSH:
+            self.gossip.flush(request, now)
+        elif request.kind == RequestKind.COPY_QUERY:
+            self.copies.read(request, now)
+        else:
+            self.session.submit(request, now)
+
+    # -- for calls between applications --------------------------------------------------------------------
+
+    def can_reach(self, source: Source) -> bool:
+        return source in self._up
+
+    def reachable_members(self) -> list[str]:
+        leader = self._leader
+        return sorted(self._up, key=lambda name: (name != leader, name))
+
+    # -- leaving -------------------------------------------------------------------------------------------
+
+    def begin_close(self, now: int, deadline_ms: int) -> None:
+        if not self._is_closing:
+            self._is_closing = True
+            self._closing_since = now
+            self._close_deadline = deadline_ms
+            self._close_request = self.session.close(now, deadline_ms)
+
+    def has_left(self, now: int) -> bool:
+        if not self._is_closing:
+            return False
+        request = self._close_request
+        is_answered = request is None or request.reply is not None or request.error is not None
+        is_leaderless = (
+            self._is_leaderless or not self._up
+        ) and now >= self._closing_since + LEADERLESS_CLOSE_MS
+        if (is_answered and self.gossip.is_safe) or is_leaderless or now >= self._close_deadline:
+            self.session.closed()
+            return True
+        return False
+
+    def fail(self, error: CoordError) -> Effects:
+        self.session.fail_all(error)
+        self.calls.fail_all(error)
+        self.copies.fail_all(error)
+        self.local.fail_all(error)
+        self.gossip.fail_all(error)
+        self._up.clear()
+        self.out.calls.clear()
+        self.collect(self._now)
+        return self.out
+
+    @property
+    def deadline(self) -> int:
+        return min(
+            self.session.deadline,
+            self._close_deadline,
+            self._silent_at,
+            self._detour_until,
+            self.calls.next_ms,
+            self.local.next_ms,
+            self.gossip.deadline,
+            self.copies.next_ms,
+        )
+
+    def tick(self, now: int, wall_ms: int, late_ms: int = 0) -> None:
+        self._now = now
+        self.session.tick(now)
+        if now >= self._silent_at:
+            self._silent_at = _NEVER
+            if len(self._up) > 1 and self.session.leader in self._up:
+                self._detour_until = now + DETOUR_MS
+                self._route(self._next_member(), now)
+        if now >= self._detour_until:
+            self._detour_until = _NEVER
+            if self._leader in self._up and self._leader != self.session.leader:
+                self._route(self._leader, now)
+        if now >= self.calls.next_ms:
+            self.calls.tick(now)
+        if now >= self.local.next_ms:
+            self.local.tick(now)
+        if now >= self.gossip.deadline:
+            self.gossip.tick(now)
+        if now >= self.copies.next_ms:
+            self.copies.tick(now)
+
+    def collect(self, now: int) -> Effects | None:
+        self._now = now
+        session = self.session
+        if session.has_outgoing and session.leader in self._up:
+            is_leaderless = self._is_leaderless and not any(self.leaders_named.values())
+            requests = session.flush(now, is_leaderless=is_leaderless)
+            if requests:
+                self.out.send(session.leader, Requests(tuple(requests)))
+                if self._silent_at == _NEVER and any(one.kind != RequestKind.WAIT for one in requests):
+                    self._silent_at = now + RESEND_MS
+        out = self.out
+        self.copies.settle(now)
+        if session.marks:
+            session.caught_up(self.copies.maps.context.index)
+        if self.local.outgoing and self.local.member is not None:
+            for query in self.local.outgoing:
+                out.send(self.local.member, query)
+            self.local.outgoing = []
+        if session.completed:
+            out.completed.extend(session.completed)
+            session.completed.clear()
+        if session.changes:
+            if session.id and session.id != self.calls.session:
+                for name in self._cluster_of:
+                    self._introduce(name)
+            self.calls.session_changed(session.id, now)
+            out.changes.extend(session.changes)
+            session.changes.clear()
+        return out if out.sends or out.completed or out.events or out.changes or out.calls else None
+
+    def status(self, now: int) -> dict[str, Any]:
+        return {
+            "node": self.node_id,
+            "is_client": True,
+            "problems": [] if self.has_usable_leader else self.session.why_no_quorum(),
+            "cluster_uuid": self.cluster_uuid.hex(),
+            "leader": self._leader,
+            "term": self._term,
+            "connected": self.connected,
+            "session": self.session.view.session_id,
+            "calls_pending": self.session.pending_count,
+            "local_queries_pending": self.local.pending_count,
+            "copies": self.copies.status(),
+            "application_calls": {**self.calls.sizes, **self.calls.counters},
+            "eventual": self.gossip.status(),
+            "counters": dict(self.counters),
+            "session_counters": dict(self.session.counters),
+        }

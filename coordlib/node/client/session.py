@@ -1,0 +1,668 @@
+"""The application's side of a session: sends requests, matches replies, keeps the session alive. Sans-I/O.
+
+One `SessionClient` serves one client. It numbers the commands and keeps each request until it is
+answered. After a change of leader it sends a command again under the same (session, sequence). It counts the session's
+life down from *before* each keep-alive was sent.
+
+It does not know how requests travel: the kernel takes them from `flush()` and brings the replies to `receive()`. So its
+`leader` may also be a member that passes them on.
+
+::
+
+    OPENING ──opened──▶ CONNECTED ◀──keep-alive answered── SUSPENDED
+                            └──unanswered for half the TTL──────┘ │
+       any ──expired, or counted down to nothing──▶ LOST ◀────────┘        any ──close()──▶ CLOSED
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from coordlib import cbor
+from coordlib.config import Timing, Tuning
+from coordlib.errors import (
+    ClusterClosed,
+    CommitTimeout,
+    CoordError,
+    LeadershipLost,
+    NoQuorum,
+    Overloaded,
+    QuotaExceeded,
+    RemoteProtocolError,
+    SessionExpired,
+)
+from coordlib.machine import commands
+from coordlib.machine.locks import AcquisitionState
+from coordlib.machine.sessions import Sessions
+from coordlib.ops.request import (
+    Expiry,
+    GrantWait,
+    Interruption,
+    Request,
+    Rider,
+    SessionState,
+    SessionView,
+    Withdrawal,
+)
+from coordlib.wire.messages import NOTICE_ID, Reply, ReplyStatus, RequestKind, WireRequest
+
+__all__ = ["BODY_SIZE_BYTES_MAX", "SessionClient"]
+
+BODY_SIZE_BYTES_MAX: Final = 4 * 1024 * 1024
+FLUSH_MAX: Final = 512
+FLUSH_SIZE_BYTES_MAX: Final = 4 * 1024 * 1024
+RESEND_MS: Final = 1000
+RESEND_MS_MAX: Final = 5000
+BACK_OFF_MS: Final = 20
+MARKS_MAX: Final = 16
+"""More are not kept while this process is behind."""
+
+RIDER_MS: Final = 1
+NOTICES_MAX: Final = 256
+"""Older notices are forgotten. That only costs time: a WAIT asks for a grant, and the leader repeats demands."""
+
+EXPIRY_LOOK_MS: Final = 20
+"""An expiry may be so much late. Many of them then share one look at all."""
+_NEVER: Final = 1 << 62
+
+
+def _error_of(body: bytes) -> CoordError:
+    return commands.error_reply(body) or RemoteProtocolError("an error reply without an error")
+
+
+class SessionClient:
+    """See the module's docstring. Not thread-safe: owned by the node thread."""
+
+    def __init__(
+        self, timing: Timing, tuning: Tuning, owner: str, random_bytes: Callable[[int], bytes]
+    ) -> None:
+        self._timing = timing
+        self._pending_max = tuning.requests_pending_max
+        self._unanswered_max = tuning.requests_unanswered_max
+        self._owner = owner
+        self._random_bytes = random_bytes
+        self.why_no_quorum: Callable[[], list[str]] = list  # for messages
+        self.view = SessionView(timing.session_ttl_ms)
+        self.leader = ""
+        self._pending: dict[int, Request] = {}
+        self._queue: deque[Request] = deque()
+        # A random start: a reply for an earlier run of this client must not match a request of this run.
+        self._request_id = int.from_bytes(random_bytes(4), "big")
+        self.has_outgoing = False  # whether `flush` may have something to send
+        self._keep_alives: dict[int, int] = {}  # request id -> when it was sent
+        self._keep_alive_due = False
+        self._expiries: list[Expiry] = []
+        self._grant_waits: dict[int, Request] = {}  # by sequence
+        self._gets_notices = False  # this leader has sent one, so its version has them
+        self._flush_at = _NEVER  # a rider leaves alone
+        self._opening: Request | None = None
+        self._open_error: CoordError | None = None
+        self._reopen_at = _NEVER  # try to open a session again
+        self._wants_session = False
+        self._hold_until = 0  # send nothing before; 0: send now
+        self._next_scan = _NEVER  # look for requests that are late
+        self._next_keep_alive = _NEVER
+        self._last_answer_ms = 0
+        # Log indexes, and times before which everything had been committed at lower ones.
+        self.marks: deque[tuple[int, int]] = deque()
+        self.fresh_ms: int | None = None
+        self.leader_indexes: deque[int] = deque(maxlen=2)  # that the leader had applied at its last answers
+        self._reset_sequences()
+        self.completed: list[Request] = []
+        self.changes: list[tuple[SessionView, SessionState]] = []
+        self._is_closing = False
+        self.counters = {"requests": 0, "resent": 0, "timeouts": 0, "sessions_lost": 0}
+
+    def _reset_sequences(self) -> None:
+        self._next_sequence = 1
+        self._lowest = 1  # every sequence below it is answered or given up
+        self._answered: set[int] = set()  # above _lowest
+
+    # -- requests ------------------------------------------------------------------------------------------
+
+    def open(self, now: int) -> None:
+        """Open a session as soon as there is a leader, and keep one open from now on."""
+        self._wants_session = True
+        if self.view.state in (SessionState.LOST, SessionState.CLOSED):
+            self.view = SessionView(self._timing.session_ttl_ms)
+            self._reset_sequences()
+        if self._opening is None and self.view.state is SessionState.OPENING:
+            body = Sessions.open.encode(self._random_bytes(16), self._timing.session_ttl_ms, self._owner)
+            self._opening = Request(RequestKind.COMMAND, body)
+            self.submit(self._opening, now, is_essential=True)
+            self._queue.rotate(1)  # before all others
+
+    def submit(self, request: Request, now: int, *, is_essential: bool = False) -> None:
+        """Take a request. It ends in `completed`, at its deadline at the latest."""
+        self.counters["requests"] += 1
+        if isinstance(request, Withdrawal):
+            if isinstance(request, Expiry):
+                self._expiries.append(request)
+                self._next_scan = min(self._next_scan, request.hold_until(now))
+                return
+            command = request.command
+            self.cancel(command)
+            if not command.attempts:
+                return
+            request.view = command.view
+            request.body = request.undo(command.sequence)
+        elif isinstance(request, Interruption):
+            request.query.deadline_ms = self._next_scan = now
+            return
+        if len(request.body) > BODY_SIZE_BYTES_MAX:
+            limit = "entry_size_bytes_max"
+            text = f"the request has {len(request.body)} bytes, {limit} is {BODY_SIZE_BYTES_MAX}; nothing was sent"
+            self._finish(request, None, QuotaExceeded(text, limit=limit))
+            return
+        if len(self._pending) >= self._pending_max and not (request.is_detached or is_essential):
+            text = f"{self._pending_max} requests of this process are waiting already; back off and retry"
+            self._finish(request, None, Overloaded(text))
+            return
+        if request.view is not None and request.view is not self.view:
+            # The session has ended, and everything that it held is released.
+            self._finish(request, None, SessionExpired("the session of this request has ended"))
+            return
+        if self._is_closing:
+            self._finish(request, None, ClusterClosed("the session is being closed; nothing was sent"))
+            return
+        if request.kind == RequestKind.COMMAND and self.view.state >= SessionState.LOST:
+            self.open(now)
+        self._request_id = request.request_id = self._request_id + 1
+        self._pending[request.request_id] = request
+        if request.deadline_ms < self._next_scan:
+            self._next_scan = request.deadline_ms
+        if type(request) is GrantWait and self._await_notice(request, now):
+            return
+        request.is_queued = True
+        self._queue.append(request)
+        if type(request) is Rider:
+            self._flush_at = min(self._flush_at, now + RIDER_MS)
+        else:
+            self.has_outgoing = True
+
+    def _await_notice(self, wait: Request, now: int) -> bool:
+        """Have the notice of its grant end a wait. Returns False if the wait must be sent now as well."""
+        self._grant_waits[wait.sequence] = wait
+        if wait.sequence in self.view.notices:
+            self._end_wait(wait)
+            return True
+        if self._gets_notices:
+            wait.attempts, wait.resend_ms = 1, now + RESEND_MS
+            self._next_scan = min(self._next_scan, wait.resend_ms)
+        return self._gets_notices
+
+    def _end_wait(self, wait: Request) -> None:
+        token, _ = self.view.notices[wait.sequence]
+        self._finish(wait, cbor.encode((0, AcquisitionState.HELD, token, 0)), None)
+
+    def cancel(self, request: Request) -> None:
+        """Forget a request. A command that was sent may still take effect."""
+        if self._pending.get(request.request_id) is request:
+            self._forget(request)
+
+    def _queue_again(self, request: Request) -> None:
+        if not request.is_queued:
+            request.is_queued = self.has_outgoing = True
+            self._queue.append(request)
+
+    @property
+    def id(self) -> int:
+        """Current session id, or 0."""
+        view = self.view
+        return view.session_id if view.state in (SessionState.CONNECTED, SessionState.SUSPENDED) else 0
+
+    @property
+    def pending_count(self) -> int:
+        return len(self._pending)
+
+    # -- sending -------------------------------------------------------------------------------------------
+
+    def flush(self, now: int, *, is_leaderless: bool = False) -> list[WireRequest]:
+        """
+        Requests for the leader, oldest first. Empty while there is no member to send them to.
+
+        Args:
+            is_leaderless: No member knows a leader. New commands wait here: only an unsent one has a definite timeout.
+        """
+        if not self.leader or now < self._hold_until:
+            return []
+        out: list[WireRequest] = []
+        self._flush_at = _NEVER
+        if self._keep_alive_due:
+            self._keep_alive_due = False
+            self._request_id += 1
+            self._keep_alives[self._request_id] = now
+            out.append(WireRequest(self._request_id, RequestKind.KEEP_ALIVE, self.view.session_id, 0, 0, b""))
+        if not self._queue:
+            self.has_outgoing = False
+            return out
+        held: list[Request] = []  # commands that need a session, a leader, or a place in the window
+        size = 0
+        queue, view, opening = self._queue, self.view, self._opening
+        while queue and len(out) < FLUSH_MAX and size < FLUSH_SIZE_BYTES_MAX:
+            request = queue.popleft()
+            request.is_queued = False
+            if request.request_id not in self._pending:
+                continue
+            if request.view is not None and request.view is not view:
+                # Its sequence means something else in the current session.
+                self._finish(request, None, SessionExpired("the session of this request has ended"))
+                continue
+            if out and size + len(request.body) > FLUSH_SIZE_BYTES_MAX:
+                request.is_queued = True
+                queue.appendleft(request)
+                break
+            if now >= request.deadline_ms:
+                # Its caller may have given up already: do not send it behind the caller's back.
+                self._finish(request, None, self._timeout_error(request))
+                continue
+            session = sequence = 0
+            if request.kind == RequestKind.COMMAND and request is not opening:
+                is_window_full = self._next_sequence - self._lowest >= self._unanswered_max
+                if view.session_id == 0 or (request.sequence == 0 and (is_window_full or is_leaderless)):
+                    request.is_queued = True
+                    held.append(request)
+                    if len(held) > FLUSH_MAX:
+                        break
+                    continue
+                if request.sequence == 0:
+                    request.sequence = self._next_sequence
+                    request.view = view
+                    self._next_sequence += 1
+                session, sequence = view.session_id, request.sequence
+            elif request.kind == RequestKind.WAIT:
+                session, sequence = view.session_id, request.sequence
+            if request.attempts == 0:
+                request.sent_ms = now
+            else:
+                self.counters["resent"] += 1
+            request.attempts += 1
+            request.resend_ms = now + min(RESEND_MS * request.attempts, RESEND_MS_MAX)
+            size += len(request.body)
+            out.append(
+                WireRequest(request.request_id, request.kind, session, sequence, self._lowest, request.body)
+            )
+        if held:
+            queue.extendleft(reversed(held))
+        self.has_outgoing = bool(queue)
+        if out and self._next_scan > now + RESEND_MS:
+            self._next_scan = now + RESEND_MS
+        return out
+
+    def leader_changed(self, leader: str, now: int) -> None:
+        """Send all unanswered requests to this leader. It may be the same one, over a new connection."""
+        self.leader = leader
+        self._gets_notices = False
+        self._hold_until = 0
+        # In the order of their request ids, which is the order in which they were submitted.
+        self._queue = deque(self._pending.values())
+        for request in self._queue:
+            request.is_queued = True
+        if self._opening is not None and self._queue and self._queue[0] is not self._opening:
+            self._queue.remove(self._opening)
+            self._queue.appendleft(self._opening)
+        if self._keep_alives:
+            self._keep_alives.clear()
+            self._keep_alive_due = self.view.state in (SessionState.CONNECTED, SessionState.SUSPENDED)
+        self.has_outgoing = bool(self._queue) or self._keep_alive_due
+
+    # -- replies -------------------------------------------------------------------------------------------
+
+    def receive(self, replies: tuple[Reply, ...] | list[Reply], now: int) -> str | None:
+        """Take replies. Returns the leader that a refusing member names, "" if it knows none; None: nothing was refused."""
+        hint: str | None = None
+        for request_id, status, body in replies:
+            if status == ReplyStatus.NOT_LEADER:
+                hint = body.decode("utf-8", "replace")
+            request = self._pending.get(request_id)
+            if request is None:
+                sent_ms = self._keep_alives.pop(request_id, None)
+                if sent_ms is not None:
+                    self._keep_alive_answered(status, body, sent_ms, now)
+                elif request_id == NOTICE_ID:
+                    self._take_notice(body)
+                continue
+            if status == ReplyStatus.OK and commands.is_success(body):
+                if request is self._opening:
+                    self._opened(request, body)
+                else:
+                    self._finish(request, body, None)
+            elif status == ReplyStatus.OK:
+                error = _error_of(body)
+                if isinstance(error, Overloaded) and request.is_detached:
+                    # No caller can try again. This sequence stays refused: use a new one.
+                    self._forget(request)
+                    request.sequence = request.attempts = 0
+                    self._hold_until = now + BACK_OFF_MS
+                    self.submit(request, now)
+                else:
+                    self._refused(request, error, now)
+            elif status == ReplyStatus.ERROR:
+                self._refused_before_append(request, _error_of(body), now)
+            else:
+                self._hold_until = now + BACK_OFF_MS  # or until `leader_changed`, if that is earlier
+                self._queue_again(request)
+        return hint
+
+    def _take_notice(self, body: bytes) -> None:
+        """A notice states a committed fact. So it may be late, repeated, or from a deposed leader."""
+        view = self.view
+        try:
+            session, sequence, token, demand = map(int, commands.decode_reply(body)[:4])
+        except (CoordError, ArithmeticError, TypeError, ValueError):
+            return
+        if session != view.session_id:
+            return
+        self._gets_notices = True
+        view.notices[sequence] = max((token, demand), view.notices.get(sequence, (0, 0)))
+        if sequence in self._grant_waits:
+            self._end_wait(self._grant_waits[sequence])
+        # After the notice is stored: a caller enters its new grant first, and reads the notices then.
+        grant = view.grants.get(sequence)
+        if demand and grant is not None:
+            news = Request(RequestKind.WAIT, b"")
+            news.wake = partial(grant._demanded, demand)
+            self.completed.append(news)
+        if len(view.notices) > NOTICES_MAX:
+            del view.notices[next(iter(view.notices))]
+
+    def _refused_before_append(self, request: Request, error: CoordError, now: int) -> None:
+        """This leader did not append the request. An earlier leader may have, if there was an earlier attempt."""
+        if request is not self._opening:
+            if isinstance(error, Overloaded) and (request.is_detached or request.attempts > 1):
+                # No caller can try again, or the error would not be definite: try again here.
+                self._hold_until = now + BACK_OFF_MS
+                self._queue_again(request)
+                return
+            is_retry = request.kind == RequestKind.COMMAND and request.attempts > 1
+            if is_retry and not isinstance(error, SessionExpired):
+                error = LeadershipLost(
+                    f"the request was sent again after a change of leader and refused then ({error}): its first "
+                    "attempt may have taken effect",
+                    request_id=request.request_id,
+                )
+        self._refused(request, error, now)
+
+    def _refused(self, request: Request, error: CoordError, now: int) -> None:
+        if request is self._opening:
+            # Refused by a limit: try again later. Requests that wait for the session end at their deadlines.
+            self._opening = None
+            self._forget(request)
+            self._open_error = error
+            self._reopen_at = now + self._timing.keep_alive_ms
+            self._next_scan = min(self._next_scan, self._reopen_at)
+            return
+        if not isinstance(error, SessionExpired):
+            self._finish(request, None, error)
+            return
+        if request.kind == RequestKind.COMMAND and request.attempts > 1:
+            # An earlier attempt may have been applied before the session ended.
+            error = LeadershipLost(
+                "the session ended while the request was being retried: it may have taken effect",
+                request_id=request.request_id,
+            )
+        self._finish(request, None, error)
+        if request.view is None or request.view is self.view:
+            self._lose(now)
+
+    def _opened(self, request: Request, body: bytes) -> None:
+        self._opening = None
+        self._pending.pop(request.request_id, None)
+        self._open_error = None
+        view = self.view
+        view.session_id = commands.decode_reply(body)[0]
+        self._mark(view.session_id, request.sent_ms)  # it is the log index of its opening
+        view.valid_until_ms = self._promise(request.sent_ms)
+        self._last_answer_ms = request.sent_ms
+        self._next_keep_alive = request.sent_ms + self._timing.keep_alive_ms
+        self._set_state(SessionState.CONNECTED)
+
+    def _promise(self, sent_ms: int) -> int:
+        """Until when the session lives at least: counted from the sending, less the drift between the two clocks."""
+        ttl = self._timing.session_ttl_ms
+        return sent_ms + ttl - (ttl * self._timing.drift_percent + 99) // 100
+
+    def _keep_alive_answered(self, status: int, body: bytes, sent_ms: int, now: int) -> None:
+        if status == ReplyStatus.OK:
+            view = self.view
+            if view.state in (SessionState.CONNECTED, SessionState.SUSPENDED):
+                view.valid_until_ms = max(view.valid_until_ms, self._promise(sent_ms))
+                self._mark(commands.decode_reply(body)[0], sent_ms)
+                self._last_answer_ms = now
+                if view.state is SessionState.SUSPENDED:
+                    self._set_state(SessionState.CONNECTED)
+        elif status == ReplyStatus.ERROR and isinstance(_error_of(body), SessionExpired):
+            self._lose(now)
+        elif self.view.state in (SessionState.CONNECTED, SessionState.SUSPENDED):
+            # Not for a closed session: it sends no keep-alive, and this time would stay due for ever.
+            self._next_keep_alive = min(self._next_keep_alive, now + BACK_OFF_MS)
+
+    # -- how old the state is that this process reads ------------------------------------------------------
+
+    def _mark(self, index: int, sent_ms: int) -> None:
+        self.leader_indexes.append(index)
+        if len(self.marks) < MARKS_MAX:
+            self.marks.append((index, sent_ms))
+
+    def caught_up(self, index: int) -> None:
+        """
+        Note that this process reads a state with everything up to this log index.
+
+        `fresh_ms` follows: everything that was committed before this time is in what it reads. None: that is not known yet.
+        """
+        marks = self.marks
+        while marks and marks[0][0] <= index:
+            self.fresh_ms = max(self.fresh_ms or 0, marks.popleft()[1])
+
+    def _finish(self, request: Request, reply: bytes | None, error: CoordError | None) -> None:
+        self._forget(request)
+        request.reply = reply
+        request.error = error
+        self.completed.append(request)
+
+    def _forget(self, request: Request) -> None:
+        self._pending.pop(request.request_id, None)
+        if request.kind == RequestKind.COMMAND and request.sequence and request.view is self.view:
+            # A command that was given up counts as answered: a late copy of it is below the mark then, and is refused.
+            sequence = request.sequence
+            if sequence == self._lowest:
+                lowest = sequence + 1
+                answered = self._answered
+                while lowest in answered:
+                    answered.remove(lowest)
+                    lowest += 1
+                self._lowest = lowest
+            elif sequence > self._lowest:
+                self._answered.add(sequence)
+        elif self._grant_waits.get(request.sequence) is request:
+            del self._grant_waits[request.sequence]
+
+    # -- time ----------------------------------------------------------------------------------------------
+
+    @property
+    def deadline(self) -> int:
+        """When `tick` has something to do at the latest."""
+        view = self.view
+        state = view.state
+        if state is SessionState.CONNECTED:
+            deadline = min(
+                self._next_scan,
+                self._next_keep_alive,
+                view.valid_until_ms,
+                self._last_answer_ms + self._timing.session_ttl_ms // 2,
+            )
+        elif state is SessionState.SUSPENDED:
+            deadline = min(self._next_scan, self._next_keep_alive, view.valid_until_ms)
+        else:
+            deadline = min(self._next_scan, self._next_keep_alive)
+        return min(deadline, self._hold_until or _NEVER, self._flush_at)
+
+    def tick(self, now: int) -> None:
+        view = self.view
+        if now >= self._hold_until:
+            self._hold_until = 0
+        if now >= self._flush_at:
+            self._flush_at, self.has_outgoing = _NEVER, True
+        if view.state in (SessionState.CONNECTED, SessionState.SUSPENDED):
+            if now >= view.valid_until_ms:
+                self._lose(now)
+            elif (
+                view.state is SessionState.CONNECTED
+                and now >= self._last_answer_ms + self._timing.session_ttl_ms // 2
+            ):
+                self._set_state(SessionState.SUSPENDED)
+        if now >= self._next_keep_alive and view.state in (SessionState.CONNECTED, SessionState.SUSPENDED):
+            # An unanswered one is not sent again: each counts from its own sending.
+            self._keep_alive_due = self.has_outgoing = True
+            self._next_keep_alive = now + self._timing.keep_alive_ms
+            while len(self._keep_alives) > 16:
+                del self._keep_alives[next(iter(self._keep_alives))]
+        if now >= self._next_scan:
+            self._scan(now)
+
+    def _scan(self, now: int) -> None:
+        """End requests at their deadlines, and send others again whose replies are late."""
+        next_scan = _NEVER
+        if now >= self._reopen_at:
+            self._reopen_at = _NEVER
+            if self._wants_session:
+                self.open(now)
+        else:
+            next_scan = self._reopen_at
+        if self._expiries:
+            next_scan = min(next_scan, self._expire(now))
+        for request in list(self._pending.values()):
+            if now >= request.deadline_ms:
+                self.counters["timeouts"] += 1
+                self._finish(request, None, self._timeout_error(request))
+                continue
+            next_scan = min(next_scan, request.deadline_ms)
+            if request.attempts:
+                next_scan = min(next_scan, now + RESEND_MS)
+                if now >= request.resend_ms and self.leader:
+                    self._queue_again(request)
+        self._next_scan = next_scan
+
+    def _expire(self, now: int) -> int:
+        """Undo the commands whose time has come. Returns when to look again."""
+        next_look = _NEVER
+        expiries, self._expiries = self._expiries, []
+        for expiry in expiries:
+            until = expiry.hold_until(now)
+            if until <= now:
+                self.completed.append(expiry)
+                self.submit(Withdrawal(expiry.command, expiry.undo), now)
+            elif until < _NEVER:
+                self._expiries.append(expiry)
+                next_look = min(next_look, until)
+        return max(next_look, now + EXPIRY_LOOK_MS) if self._expiries else _NEVER
+
+    def _timeout_error(self, request: Request) -> CoordError:
+        if request.kind != RequestKind.COMMAND and request.attempts:
+            return NoQuorum(
+                "no leader with a quorum answered in time; nothing was changed by asking. Look at `coordlib status`",
+                leader_hint=self.leader,
+            )
+        if request.attempts:
+            return CommitTimeout(
+                "the request was sent, but no answer came in time: it may have taken effect, or may yet. "
+                "Read back before repeating it",
+                request_id=request.request_id,
+                leader_hint=self.leader,
+            )
+        if self._open_error is not None:
+            return self._open_error
+        why = "\n  - ".join(self.why_no_quorum()) or "look at `coordlib status`"
+        return NoQuorum(
+            f"no leader with a quorum was found in time, and the request was never sent: {why}",
+            leader_hint=self.leader,
+        )
+
+    # -- endings -------------------------------------------------------------------------------------------
+
+    def _set_state(self, state: SessionState) -> None:
+        self.view.state = state
+        self.changes.append((self.view, state))
+
+    def abandon(self, now: int) -> None:
+        """Another cluster answers now. There, the id of this session may belong to another process."""
+        if self.view.session_id:
+            self._lose(now)
+
+    def _lose(self, now: int) -> None:
+        """The session has ended: the cluster said so, or its time ran out here."""
+        if self.view.state >= SessionState.LOST:
+            return
+        lost = self.view
+        self.counters["sessions_lost"] += 1
+        self._set_state(SessionState.LOST)
+        self._end_requests_of(lost)
+        self._keep_alives.clear()
+        self._keep_alive_due = False
+        self._next_keep_alive = _NEVER
+        if self._wants_session:
+            self.open(now)
+
+    def _end_requests_of(self, view: SessionView) -> None:
+        error: CoordError
+        for request in list(self._pending.values()):
+            if request is self._opening:
+                continue
+            if request.kind == RequestKind.WAIT:
+                error = SessionExpired("the session ended while waiting; it holds nothing any more")
+            elif request.kind != RequestKind.COMMAND or request.view is not view:
+                continue
+            elif not request.attempts:
+                error = SessionExpired("the session of this request has ended")
+            else:
+                error = LeadershipLost(
+                    "the session ended before the answer came: the request may have taken effect",
+                    request_id=request.request_id,
+                )
+            self._finish(request, None, error)
+
+    def close(self, now: int, deadline_ms: int) -> Request | None:
+        """Begin to close the session. Its locks are free when the returned request has ended. None: there is no session."""
+        self._wants_session = False
+        self._expiries.clear()
+        if self.view.session_id == 0 or self.view.state >= SessionState.LOST:
+            self._is_closing = True
+            if self._opening is not None:
+                self._forget(self._opening)  # if it was sent and still opens a session, the TTL ends that
+                self._opening = None
+            return None
+        request = Request(RequestKind.COMMAND, Sessions.close.encode(), deadline_ms, view=self.view)
+        self.submit(request, now, is_essential=True)
+        self._is_closing = True
+        # From here on others may be granted its locks: no holder may rely on them any more.
+        self._set_state(SessionState.CLOSED)
+        self._next_keep_alive = _NEVER
+        self._keep_alive_due = False
+        return request
+
+    def closed(self) -> None:
+        """The session is closed, or given up without a word: send nothing any more."""
+        if self.view.state < SessionState.LOST:
+            self._set_state(SessionState.CLOSED)
+        self._wants_session = False
+        self._next_keep_alive = self._reopen_at = _NEVER
+        self._keep_alive_due = False
+
+    def fail_all(self, error: CoordError) -> None:
+        """The node stops: end every request. Commands that were sent may have taken effect."""
+        for request in list(self._pending.values()):
+            reason = error
+            if request.kind == RequestKind.COMMAND and request.attempts:
+                reason = LeadershipLost(
+                    f"the node stopped before the answer came ({error}): the request may have taken effect",
+                    request_id=request.request_id,
+                )
+            self._finish(request, None, reason)
+        self._queue.clear()
+        self._expiries.clear()
+        if self.view.state < SessionState.LOST:
+            self._set_state(SessionState.LOST)
+        self._next_keep_alive = self._reopen_at = self._next_scan = _NEVER

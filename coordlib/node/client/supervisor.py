@@ -1,0 +1,159 @@
+"""
+Keeps the member of this host running while a handle needs it.
+
+Each started handle of a member has a `Supervisor`: a thread beside its client, so that a disk that hangs delays no timer of
+the session. `host_supervisor` is the one for members that the processes of a host share, `memory_supervisor` the one for
+members without files.
+"""
+
+from __future__ import annotations
+
+import threading
+from typing import Final, Protocol
+
+from coordlib.config import MemberSettings
+from coordlib.errors import CoordError, InvariantViolation, StartError
+from coordlib.node.common.driver import Flag, log, monotonic_ms
+from coordlib.ops.request import SessionView
+
+__all__ = ["Supervisor"]
+
+LOOK_SECONDS_MIN: Final = 0.002
+LOOK_SECONDS_MAX: Final = 0.25
+"""While the member is away, the pause between two looks is a twentieth of that time, within these bounds."""
+
+SETTLE_MS: Final = 2000
+"""A start waits so long for a leader of the member, once other members serve the client. It may be refused in this time."""
+
+END_SECONDS: Final = 15.0
+"""How long a close waits until the member has stopped."""
+
+
+class Client(Protocol):
+    """The `ClientDriver` of the same handle."""
+
+    @property
+    def label(self) -> str: ...
+
+    @property
+    def cluster_uuid(self) -> bytes: ...
+
+    @property
+    def view(self) -> SessionView: ...
+
+    @property
+    def leader_of_member(self) -> str | None: ...
+
+    @property
+    def mismatch_of_member(self) -> str: ...
+
+    def connect_to_member(self) -> None: ...
+
+    def member_failed(self, error: CoordError) -> None: ...
+
+
+class Supervisor:
+    """
+    See the module's docstring. It is used for one start of one handle.
+
+    Args:
+        has_run: An earlier supervisor of this handle, or of its parent process, has seen the member in a cluster.
+
+    Attributes:
+        name, endpoint: Of the member, for the client. With the log in etcd the name may be another one.
+        settled: Set when a start need not wait for the member any longer.
+        start_error: Why the member could not start, if this handle was the first that needed it.
+        problem: Why the member does not answer, for people.
+        final_problem: Why it is not started again; "": it is.
+    """
+
+    def __init__(self, settings: MemberSettings, *, has_run: bool) -> None:
+        self.name, self.endpoint = settings.node, settings.local_endpoint
+        self.has_run = has_run
+        self.settled = Flag()
+        self.start_error: CoordError | None = None
+        self.problem = "it is starting: do its disk and the name server answer?"
+        self.final_problem = ""
+        self._settings = settings
+        self._client: Client
+        self._thread: threading.Thread | None = None
+        self._stopping = Flag()
+        self._stopped = Flag()
+        self._settle_ms: int | None = None
+
+    def begin(self, client: Client) -> None:
+        self._client = client
+        thread = threading.Thread(target=self._main, name="coordlib-supervisor", daemon=True)
+        thread.start()
+        self._thread = thread
+
+    def begin_stop(self) -> None:
+        self._stopping.set()
+
+    def wait_for_end(self) -> None:
+        if self._thread not in (None, threading.current_thread()):
+            self._stopped.wait(END_SECONDS)
+
+    def _main(self) -> None:
+        seen_ms = monotonic_ms()
+        try:
+            while not self._stopping.is_set():
+                now = monotonic_ms()
+                is_right = self._look(now)
+                is_up = is_right and self._client.leader_of_member is not None
+                if is_up:
+                    self._note_member(now)
+                elif is_right and self._client.mismatch_of_member:
+                    self.problem = self._client.mismatch_of_member
+                    self._fail_start(StartError(self.problem))
+                if is_up and self.settled.is_set():
+                    seen_ms, pause_seconds = now, LOOK_SECONDS_MAX
+                else:
+                    pause_seconds = min(max(LOOK_SECONDS_MIN, (now - seen_ms) / 20_000), LOOK_SECONDS_MAX)
+                self._stopping.wait(pause_seconds)
+        except Exception as error:
+            log.exception("coordlib: the supervisor of the member failed", extra={"event": "node.bug"})
+            self.problem = self.final_problem = f"a bug in coordlib stopped its supervisor: {error!r}"
+            self._fail_start(InvariantViolation(self.problem))
+            self._stopping.wait(threading.TIMEOUT_MAX)
+        finally:
+            self.settled.set()
+            try:
+                self._leave()
+            finally:
+                self._stopped.set()
+
+    def _note_member(self, now: int) -> None:
+        """The right member runs, and the client is connected to it."""
+        self.has_run |= bool(self._client.cluster_uuid)
+        self.problem, self.final_problem = "does its disk answer?", ""
+        if self._settle_ms is None and self._client.view.session_id:
+            self._settle_ms = now + SETTLE_MS
+        if self._client.leader_of_member or (self._settle_ms is not None and now >= self._settle_ms):
+            self.settled.set()
+
+    def _fail_start(self, error: CoordError) -> None:
+        if not self.settled.is_set():
+            self.start_error = error
+            self._client.member_failed(error)
+            self.settled.set()
+
+    def _report(self, problem: str, *, is_final: bool) -> None:
+        """Log why the member has ended."""
+        outlook = "It is not started again" if is_final else "It is started again"
+        if self.settled.is_set():
+            text = (
+                f"has stopped: {problem.rstrip('.')}. {outlook}. Applications go on through the other members"
+            )
+        else:
+            text = f"could not start: {problem}"
+        event = "member.final" if is_final else "member.failed"
+        log.critical("%s: the member of this host %s", self._client.label, text, extra={"event": event})
+
+    def _look(self, now: int) -> bool:
+        """Start the member if that is due. Returns False if the one that runs is certainly not the right one."""
+        raise NotImplementedError
+
+    def _leave(self) -> None:
+        """The handle has closed. If no other one needs the member, stop it and wait for that."""
+        raise NotImplementedError

@@ -1,0 +1,483 @@
+"""
+Calls from one application to another, over the connections between the nodes. Sans-I/O.
+
+Each client has a `Calls`: it sends the calls of its application, and delivers calls to it. Each member has a `CallRouter`,
+which passes calls on. An application is addressed by its session. If it takes calls, its client says so to every connected
+member (Serving). From then on these members know a *way* to the session::
+
+    caller ───▶ member ───▶ called                the member is connected to both
+    caller ───▶ member ───▶ member ───▶ called    no member reaches both
+
+A client asks the leader first, then the other members. A member that knows no way asks the other members. These pass a call
+on to their own clients only, so it cannot go round in circles. A call is tried on another way only if it was certainly not
+delivered. A call that may have been delivered is never sent again: only the caller knows whether that would do harm.
+
+Invariant: an application gets a call at most once, and only for its current session. Invariant: a call ends as
+"unreachable" only if no application got it or will get it. A lost connection is no proof of that: the call may still
+arrive.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Collection, Iterable
+from typing import Final, NamedTuple, Protocol, TypeAlias
+
+from coordlib.errors import (
+    CallLost,
+    CallTimeout,
+    CoordError,
+    Overloaded,
+    QuotaExceeded,
+    RemoteProtocolError,
+    ServiceUnreachable,
+    UsageError,
+)
+from coordlib.machine import commands
+from coordlib.node.client.session import BODY_SIZE_BYTES_MAX
+from coordlib.node.common.effects import Effects, InboundCall, Source
+from coordlib.ops.request import Request
+from coordlib.wire.messages import CallStatus, ServiceCall, ServiceReply, Serving
+
+__all__ = ["CallHandler", "CallNode", "CallRouter", "Calls", "check_answer"]
+
+BUDGET_MS_MAX: Final = 3_600_000
+"""No call waits for longer, whatever its deadline. So its entry here is removed at some time."""
+
+SERVING_EVERY_MS: Final = 5000
+"""How often Serving is sent again. One may be lost."""
+
+_STALE_MAX: Final = 64
+_NEVER: Final = 1 << 62
+
+
+CallHandler: TypeAlias = Callable[[InboundCall], None]
+
+
+class CallNode(Protocol):
+    """The kernel, as calls and gossip need it."""
+
+    def can_reach(self, source: Source) -> bool:
+        """Whether it is connected and belongs to this cluster."""
+
+    def reachable_members(self) -> Iterable[str]:
+        """In the order in which to try them."""
+
+
+class _Pending:
+    """A call of this process's own application."""
+
+    __slots__ = ("call", "deadline_ms", "via", "ways_tried")
+
+    def __init__(self, call: Request, deadline_ms: int) -> None:
+        self.call = call
+        self.deadline_ms = deadline_ms
+        self.via: Source = ""
+        self.ways_tried: list[Source] = []
+
+
+class _Forward(NamedTuple):
+    """A call that was passed on."""
+
+    asker: Source
+    asked_id: int  # the asker's id for it
+    via: Source
+    call: ServiceCall
+    deadline_ms: int
+    ways_left: list[Source]  # to try if this one does not deliver it
+
+
+def check_answer(status: int, body: bytes) -> None:
+    """
+    Raises:
+        UsageError: This cannot be an answer. Nothing was sent: the call still waits for one.
+    """
+    if status not in tuple(CallStatus):
+        raise UsageError(f"an answer has one of the statuses {[s.name for s in CallStatus]}; got {status}")
+    if len(body) > BODY_SIZE_BYTES_MAX:
+        raise UsageError(f"the answer has {len(body)} bytes; at most {BODY_SIZE_BYTES_MAX} can be sent")
+
+
+class _Numbered:
+    """
+    What both ends share: calls have numbers and deadlines. Only for the node thread.
+
+    It costs nothing while there are no calls: a round of the node only compares `next_ms` with the time.
+    """
+
+    def __init__(
+        self, node: CallNode, out: Effects, random_bytes: Callable[[int], bytes], pending_max: int
+    ) -> None:
+        self._node = node
+        self._out = out
+        self._random_bytes = random_bytes
+        self._pending_max = pending_max  # for each table
+        self.next_ms = _NEVER  # call `tick` then
+        self._last_id = 0  # 0: none given yet
+        self._tables: dict[str, Collection[int]] = {}  # of open calls, with their keys from `_number`
+        self._deadlines: list[tuple[int, int]] = []  # a heap of (ms, number), also of ended calls
+        self._newest_from: dict[Source, int] = {}  # the highest call_id: smaller ones are repeated
+        self.counters = dict.fromkeys(("calls_overloaded", "calls_repeated", "replies_unknown"), 0)
+
+    @property
+    def sizes(self) -> dict[str, int]:
+        return {name: len(table) for name, table in self._tables.items()}
+
+    def _is_new(self, source: Source, call_id: int) -> bool:
+        if call_id <= self._newest_from.get(source, 0):
+            self.counters["calls_repeated"] += 1
+            return False
+        self._newest_from[source] = call_id
+        return True
+
+    def _refusal(self, call_id: int, why: str) -> ServiceReply:
+        self.counters["calls_overloaded"] += 1
+        error = Overloaded(f"{why}; back off and retry")
+        return ServiceReply(call_id, CallStatus.ERROR, commands.encode_error(error))
+
+    def _number(self, deadline_ms: int) -> int:
+        """A new number. At the deadline, `_take_overdue` returns it."""
+        if not self._last_id:
+            # Random: a late answer to an earlier run of this process must match no call of this run.
+            self._last_id = int.from_bytes(self._random_bytes(4), "big")
+        self._last_id += 1
+        deadlines, tables = self._deadlines, self._tables.values()
+        if len(deadlines) > 2 * sum(map(len, tables)) + _STALE_MAX:
+            deadlines[:] = [entry for entry in deadlines if any(entry[1] in table for table in tables)]
+            heapq.heapify(deadlines)
+        heapq.heappush(deadlines, (deadline_ms, self._last_id))
+        self.next_ms = min(self.next_ms, deadline_ms)
+        return self._last_id
+
+    def _take_overdue(self, now: int) -> list[int]:
+        deadlines, overdue = self._deadlines, []
+        while deadlines and deadlines[0][0] <= now:
+            overdue.append(heapq.heappop(deadlines)[1])
+        self.next_ms = deadlines[0][0] if deadlines else _NEVER
+        return overdue
+
+
+class CallRouter(_Numbered):
+    """A member's side of calls: it passes them on, and their answers."""
+
+    def __init__(
+        self, node: CallNode, out: Effects, random_bytes: Callable[[int], bytes], pending_max: int
+    ) -> None:
+        super().__init__(node, out, random_bytes, pending_max)
+        self._forwards: dict[int, _Forward] = {}
+        self._tables["forwards"] = self._forwards
+        self._way_to: dict[int, Source] = {}  # session -> the route of its client
+        self._session_at: dict[Source, int] = {}  # the reverse
+        self.counters["calls_forwarded"] = 0
+
+    @property
+    def sizes(self) -> dict[str, int]:
+        return {**super().sizes, "ways": len(self._way_to)}
+
+    def receive(self, source: Source, message: Serving | ServiceCall | ServiceReply, now: int) -> None:
+        """Take a message of a member or a client that belongs to this cluster."""
+        if type(message) is ServiceCall:
+            self._called(source, message, now)
+        elif type(message) is ServiceReply:
+            self._replied(source, message, now)
+        else:
+            assert type(message) is Serving
+            self._learn_way(source, message.session)
+
+    def _learn_way(self, source: Source, session: int) -> None:
+        before = self._session_at.get(source, 0)
+        if before == session:
+            return
+        if before:
+            del self._way_to[before], self._session_at[source]
+        if not session:
+            return
+        other = self._way_to.get(session)
+        if other is not None:
+            # The application has a new connection. Calls sent on the old one may be lost.
+            self.link_down(other)
+            del self._session_at[other]
+        self._way_to[session] = source
+        self._session_at[source] = session
+
+    def _called(self, source: Source, call: ServiceCall, now: int) -> None:
+        if not self._is_new(source, call.call_id):
+            return
+        known = self._way_to.get(call.target)
+        ways: list[Source] = [] if known is None else [known]
+        if isinstance(source, bytes) and source != known:  # another member's call goes to clients only
+            ways += self._node.reachable_members()
+        ways = [way for way in ways if way != source and self._node.can_reach(way)]
+        if ways and len(self._forwards) >= self._pending_max:
+            why = f"this member already passes on {self._pending_max} calls"
+            self._out.send_to(source, self._refusal(call.call_id, why))
+        else:
+            self._pass_on(source, call, now + min(call.budget_ms, BUDGET_MS_MAX), ways, now)
+
+    def _pass_on(
+        self, asker: Source, call: ServiceCall, deadline_ms: int, ways: list[Source], now: int
+    ) -> None:
+        """Send a call on the first of these ways. The others follow while it is certainly not delivered."""
+        if not ways:
+            self._out.send_to(asker, ServiceReply(call.call_id, CallStatus.UNREACHABLE, b""))
+            return
+        id = self._number(deadline_ms)
+        self._forwards[id] = _Forward(asker, call.call_id, ways[0], call, deadline_ms, ways[1:])
+        self.counters["calls_forwarded"] += 1
+        self._out.send_to(ways[0], call._replace(call_id=id, budget_ms=max(1, deadline_ms - now)))
+
+    def _replied(self, source: Source, reply: ServiceReply, now: int) -> None:
+        forward = self._forwards.get(reply.call_id)
+        if forward is None or forward.via != source:
+            # The call has ended, or belongs to an earlier run of this process.
+            self.counters["replies_unknown"] += 1
+            return
+        del self._forwards[reply.call_id]
+        if reply.status == CallStatus.UNREACHABLE:
+            self._pass_on(forward.asker, forward.call, forward.deadline_ms, forward.ways_left, now)
+        else:
+            self._out.send_to(forward.asker, reply._replace(call_id=forward.asked_id))
+
+    def not_sent(self, source: Source, call_id: int, now: int) -> None:
+        """A ServiceCall to this source was dropped before it was sent."""
+        self._replied(source, ServiceReply(call_id, CallStatus.UNREACHABLE, b""), now)
+
+    def link_down(self, source: Source) -> None:
+        """Calls sent there may be lost."""
+        for id in [id for id, forward in self._forwards.items() if forward.via == source]:
+            forward = self._forwards.pop(id)
+            if self._node.can_reach(forward.asker):
+                self._out.send_to(forward.asker, ServiceReply(forward.asked_id, CallStatus.UNKNOWN, b""))
+
+    def source_gone(self, source: Source) -> None:
+        """Its connection has closed for ever, or its process was replaced. Forget all that it sent."""
+        self.link_down(source)
+        self._learn_way(source, 0)
+        self._newest_from.pop(source, None)
+        for id in [id for id, forward in self._forwards.items() if forward.asker == source]:
+            del self._forwards[id]
+
+    def tick(self, now: int) -> None:
+        for id in self._take_overdue(now):
+            self._forwards.pop(id, None)  # the asker has the same deadline
+
+
+class Calls(_Numbered):
+    """A client's side of calls: those of its application, and those for it."""
+
+    def __init__(
+        self, node: CallNode, out: Effects, random_bytes: Callable[[int], bytes], pending_max: int
+    ) -> None:
+        super().__init__(node, out, random_bytes, pending_max)
+        self.session = 0  # of this application, or 0
+        self.is_serving = False
+        self._next_serving = _NEVER
+        self._pending: dict[int, _Pending] = {}
+        self._inbound: dict[int, InboundCall] = {}
+        self._tables.update(pending=self._pending, inbound=self._inbound)
+        outcomes = ("calls_delivered", "calls_unreachable", "calls_lost", "calls_timed_out")
+        self.counters.update(dict.fromkeys(("calls", *outcomes, "answers_late"), 0))
+
+    # -- of this process's application ---------------------------------------------------------------------
+
+    def submit(self, call: Request, now: int) -> None:
+        """Take a call with a target. It ends in the effects, at its deadline at the latest."""
+        self.counters["calls"] += 1
+        if len(call.body) > BODY_SIZE_BYTES_MAX:
+            limit = "call_size_bytes_max"
+            message = (
+                f"the call has {len(call.body)} bytes, {limit} is {BODY_SIZE_BYTES_MAX}; nothing was sent"
+            )
+            self._end(call, None, QuotaExceeded(message, limit=limit))
+        elif len(self._pending) >= self._pending_max:
+            message = (
+                f"{self._pending_max} calls of this process already wait for answers; back off and retry"
+            )
+            self._end(call, None, Overloaded(message))
+        elif now >= call.deadline_ms:
+            self._unreachable(call, "its deadline passed before it could be sent")
+        else:
+            deadline_ms = min(call.deadline_ms, now + BUDGET_MS_MAX)
+            self._try_ways(_Pending(call, deadline_ms), now)
+
+    def _try_ways(self, pending: _Pending, now: int) -> None:
+        """Send it on the first way that was not tried yet."""
+        call = pending.call
+        target = call.target
+        tried = pending.ways_tried
+        if target and target == self.session and self.is_serving and not tried:
+            id = self._begin(pending, "")
+            self._deliver("", id, self.session, pending.deadline_ms - now, call.body, now)
+            return
+        for way in self._node.reachable_members():
+            if way not in tried:
+                id = self._begin(pending, way)
+                budget_ms = max(1, pending.deadline_ms - now)
+                self._out.send(way, ServiceCall(id, target, self.session, budget_ms, call.body))
+                return
+        self._unreachable(
+            call,
+            "no member knows a way to it. Its process has ended, or has a new session"
+            if tried
+            else "this node knows no way to it, and is connected to no member",
+        )
+
+    def _begin(self, pending: _Pending, way: Source) -> int:
+        # A new number for each way: a receiver drops numbers below its highest one.
+        id = self._number(pending.deadline_ms)
+        pending.via = way
+        pending.ways_tried.append(way)
+        pending.call.attempts += 1
+        if pending.call.request_id == 0:
+            pending.call.request_id = id
+        self._pending[id] = pending
+        return id
+
+    def serve(self, is_serving: bool, now: int) -> None:
+        """Begin or stop to take calls. Calls that were delivered before still need their answers."""
+        if is_serving != self.is_serving:
+            self.is_serving = is_serving
+            self._send_serving(self.session if is_serving else 0)
+            self._plan_serving(now)
+
+    def session_changed(self, session: int, now: int) -> None:
+        """The application has a new session; 0: none."""
+        if session != self.session:
+            self.session = session
+            if self.is_serving:
+                self._send_serving(session)
+                self._plan_serving(now)
+
+    def answer(self, number: int, status: int, body: bytes, now: int) -> None:
+        """Answer an inbound call. The answer is dropped if the call has ended."""
+        inbound = self._inbound.pop(number, None)
+        if inbound is None:
+            self.counters["answers_late"] += 1
+            return
+        self._reply(inbound.source, ServiceReply(inbound.call_id, status, body), now)
+
+    def _reply(self, source: Source, reply: ServiceReply, now: int) -> None:
+        if source:
+            self._out.send_to(source, reply)
+        else:
+            self._replied("", reply, now)
+
+    # -- from members --------------------------------------------------------------------------------------
+
+    def receive(self, member: str, message: ServiceCall | ServiceReply, now: int) -> None:
+        if isinstance(message, ServiceReply):
+            self._replied(member, message, now)
+            return
+        call_id, target, caller, budget_ms, body = message
+        if not self._is_new(member, call_id):
+            return
+        if target and target == self.session and self.is_serving:
+            self._deliver(member, call_id, caller, min(budget_ms, BUDGET_MS_MAX), body, now)
+        else:
+            self._out.send(member, ServiceReply(call_id, CallStatus.UNREACHABLE, b""))
+
+    def _deliver(
+        self, source: Source, call_id: int, caller: int, budget_ms: int, body: bytes, now: int
+    ) -> None:
+        if len(self._inbound) >= self._pending_max:
+            why = f"{self._pending_max} calls already wait for the called application"
+            self._reply(source, self._refusal(call_id, why), now)
+            return
+        deadline_ms = now + budget_ms
+        number = self._number(deadline_ms)
+        inbound = InboundCall(number, source, call_id, caller, budget_ms, deadline_ms, body)
+        self._inbound[number] = inbound
+        self.counters["calls_delivered"] += 1
+        self._out.calls.append(inbound)
+
+    def _replied(self, source: Source, message: ServiceReply, now: int) -> None:
+        id, status, body = message
+        pending = self._pending.get(id)
+        if pending is None or pending.via != source:
+            # The call has ended, or belongs to an earlier run of this process.
+            self.counters["replies_unknown"] += 1
+            return
+        del self._pending[id]
+        call = pending.call
+        if status == CallStatus.OK:
+            self._end(call, body, None)
+        elif status == CallStatus.ERROR:
+            error = commands.error_reply(body)
+            self._end(call, None, error or RemoteProtocolError("an error reply without an error"))
+        elif status == CallStatus.UNREACHABLE:
+            self._try_ways(pending, now)
+        else:
+            self._lost(call)
+
+    # -- connections ---------------------------------------------------------------------------------------
+
+    def link_up(self, name: str) -> None:
+        """A member is connected (again)."""
+        if self.is_serving and self.session:
+            self._out.send(name, Serving(self.session))
+
+    def source_gone(self, member: str) -> None:
+        """The connection to a member is lost, and with it the calls that went through it."""
+        for id in [id for id, pending in self._pending.items() if pending.via == member]:
+            self._lost(self._pending.pop(id).call)
+        self._newest_from.pop(member, None)
+        for number in [number for number, inbound in self._inbound.items() if inbound.source == member]:
+            del self._inbound[number]
+
+    # -- time ----------------------------------------------------------------------------------------------
+
+    def tick(self, now: int) -> None:
+        for id in self._take_overdue(now):
+            self._inbound.pop(id, None)
+            if id in self._pending:
+                self._timed_out(self._pending.pop(id).call)
+        if now >= self._next_serving:
+            self._send_serving(self.session)
+            self._plan_serving(now)
+        self.next_ms = min(self.next_ms, self._next_serving)
+
+    def _plan_serving(self, now: int) -> None:
+        self._next_serving = now + SERVING_EVERY_MS if self.is_serving and self.session else _NEVER
+        self.next_ms = min(self.next_ms, self._next_serving)
+
+    def _send_serving(self, session: int) -> None:
+        for name in self._node.reachable_members():
+            self._out.send(name, Serving(session))
+
+    # -- endings -------------------------------------------------------------------------------------------
+
+    def fail_all(self, error: CoordError) -> None:
+        """The node stops: end every call. Each of them was sent."""
+        pending = list(self._pending.values())
+        self._pending.clear()
+        self._inbound.clear()
+        for one in pending:
+            self._lost(one.call, f"the node stopped before the answer came ({error})")
+        self._deadlines.clear()
+        self.is_serving = False
+        self._next_serving = self.next_ms = _NEVER
+
+    def _unreachable(self, call: Request, why: str) -> None:
+        self.counters["calls_unreachable"] += 1
+        message = (
+            f"the application with session {call.target} cannot be reached: {why}. The call was not delivered"
+        )
+        self._end(call, None, ServiceUnreachable(message, target=call.target))
+
+    def _lost(
+        self,
+        call: Request,
+        why: str = "the connection to the called application broke before its answer came",
+    ) -> None:
+        self.counters["calls_lost"] += 1
+        message = f"{why}. It may have acted on the call"
+        self._end(call, None, CallLost(message, request_id=call.request_id, target=call.target))
+
+    def _timed_out(self, call: Request) -> None:
+        self.counters["calls_timed_out"] += 1
+        message = "the called application did not answer in time. It may have acted on the call, or still may"
+        self._end(call, None, CallTimeout(message, request_id=call.request_id, target=call.target))
+
+    def _end(self, call: Request, reply: bytes | None, error: CoordError | None) -> None:
+        call.reply, call.error = reply, error
+        self._out.completed.append(call)

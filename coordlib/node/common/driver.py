@@ -1,0 +1,492 @@
+"""
+The node thread: the only place that touches sockets, files and clocks. Members and clients run the same loop.
+
+One loop, one poll. It gives all input that is there to the kernel, and then carries out the effects. Meanwhile the next batch
+gathers in the queues. `member_driver` and `client_driver` have the rest.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any, Final, Generic, Protocol, TypeVar
+
+from coordlib import fork
+from coordlib.config import ClientSettings, MemberSettings
+from coordlib.errors import ClusterClosed, CoordError, FatalError, InvariantViolation, StartError
+from coordlib.eventual.clock import HybridClock
+from coordlib.eventual.replica import Replica
+from coordlib.node.common.effects import Effects, LogEvent
+from coordlib.node.common.links import Links, PeerListener
+from coordlib.sharding import place_of
+from coordlib.system import monotonic_ms
+from coordlib.transport.base import Transport, TransportEvent, TransportKeys, TransportSettings
+from coordlib.transport.registry import find_transport
+from coordlib.wire.channel import ChannelIdentity
+from coordlib.wire.keys import ClusterKeys, load_cryptography
+
+__all__ = ["Driver", "Flag", "Kernel", "monotonic_ms", "wall_ms"]
+
+log = logging.getLogger("coordlib")
+
+POLLED_MAX: Final = 500
+"""After a poll with so many events, more input may be waiting. The kernel hears it before time passes."""
+
+STALL_MS: Final = 100  # the node thread woke up so much too late: see `_loop`
+DRAIN_MS_MAX: Final = 20  # then it waits so long for messages of that time
+WARN_EVERY_MS: Final = 60_000
+NO_QUORUM_MS: Final = 3000  # the log says why there is no leader after this time; elections are shorter
+STOP_GRACE_SECONDS: Final = 5.0  # beyond the timeout of a stop, for closing files and sockets
+SIGNAL_LATENCY_SECONDS: Final = 0.25
+LOG_WAIT_SECONDS: Final = 0.1  # for the handlers of a record, unless they are still busy with earlier ones
+LOG_BACKLOG_MAX: Final = 1000  # records that wait for slow handlers; older ones are dropped
+RECENT_LOG_MAX: Final = 20  # lines of the log that the status has
+
+
+def _handle(record: logging.LogRecord) -> None:
+    """`Logger.handle` of our logger. The application's log handlers must neither stop a thread of ours nor hold up a node."""
+    thread = threading.current_thread()
+    if isinstance(thread, _NodeThread):
+        thread.log(record)
+        return
+    try:
+        logging.Logger.handle(log, record)
+    except BaseException:
+        if not thread.name.startswith("coordlib-"):
+            raise
+        logging.Handler().handleError(record)  # on standard error
+
+
+log.handle = _handle  # type: ignore[method-assign]
+
+
+class _NodeThread(threading.Thread):
+    """Its log records are handled on another thread. A log file on a disk that hangs must not delay the timers of a session."""
+
+    def __init__(self, target: Callable[[], None], name: str) -> None:
+        super().__init__(target=target, name=name, daemon=True)
+        self._records: deque[logging.LogRecord] = deque(maxlen=LOG_BACKLOG_MAX)
+        self._writing = threading.Lock()
+
+    def log(self, record: logging.LogRecord) -> None:
+        self._records.append(record)
+        if self._writing.acquire(blocking=False):
+            writer = threading.Thread(target=self._write, name="coordlib-log", daemon=True)
+            try:
+                writer.start()
+            except RuntimeError:  # there is no free thread, or the interpreter is ending
+                self._writing.release()
+                logging.Logger.handle(log, self._records.pop())
+                return
+            writer.join(LOG_WAIT_SECONDS)  # as a rule, a record comes before what the node does next
+
+    def _write(self) -> None:
+        while True:
+            while self._records:
+                _handle(self._records.popleft())
+            self._writing.release()
+            if not self._records or not self._writing.acquire(blocking=False):
+                return
+
+
+def wall_ms() -> int:
+    """Milliseconds since 1970 by this machine's wall clock: for dates, never for deadlines."""
+    return time.time_ns() // 1_000_000
+
+
+class Flag:
+    """
+    A `threading.Event` that is never cleared. A signal handler may use it at every moment.
+
+    An Event has a lock. If a signal handler interrupts a thread that holds it, `set` blocks every other thread until the
+    handler returns, and the handler may wait for just that thread.
+    """
+
+    def __init__(self) -> None:
+        self._is_set = False
+        self._waiting = threading.Lock()
+        self._waiting.acquire()
+
+    def is_set(self) -> bool:
+        return self._is_set
+
+    def set(self) -> None:
+        self._is_set = True
+        with contextlib.suppress(RuntimeError):  # it was set before
+            self._waiting.release()
+
+    def wait(self, timeout_seconds: float) -> bool:
+        """Whether it is set, at the latest after this time."""
+        deadline = time.monotonic() + timeout_seconds
+        while not self._is_set and (left := deadline - time.monotonic()) > 0:
+            # In short waits: Python handles a signal that arrives just before a wait only after it.
+            if self._waiting.acquire(timeout=min(left, SIGNAL_LATENCY_SECONDS)):
+                self.set()  # for the next thread that waits
+        return self._is_set
+
+
+class Kernel(PeerListener, Protocol):
+    """A member or a client without I/O, as the loop sees it."""
+
+    @property
+    def has_usable_leader(self) -> bool: ...
+
+    @property
+    def deadline(self) -> int: ...
+
+    def tick(self, now: int, wall_ms: int, late_ms: int = 0) -> None: ...
+
+    def begin_close(self, now: int, deadline_ms: int) -> None: ...
+
+    def has_left(self, now: int) -> bool: ...
+
+    def status(self, now: int) -> dict[str, Any]: ...
+
+
+K = TypeVar("K", bound=Kernel)
+
+
+class Driver(Generic[K]):
+    """
+    What the drivers of members and clients share. Any thread may call the public methods.
+
+    So may a signal handler, whatever it interrupts.
+
+    Attributes:
+        start_error: Stopped the node before it had a leader.
+        fatal: Stopped it later.
+    """
+
+    clock: Callable[[], int] = staticmethod(monotonic_ms)
+    wall_clock: Callable[[], int] = staticmethod(wall_ms)
+    _reconnect_ms_max: int
+    _poll_ms_max = 1000
+    _busy: str  # why the node thread may be late
+
+    def __init__(self, name: str, settings: MemberSettings | ClientSettings) -> None:
+        self.start_error: CoordError | None = None
+        self.fatal: CoordError | None = None
+        self.late_ms_max = 0
+        self.name = name
+        self._shard_text = f" (shard {place_of(settings.group)[0]})" if settings.group else ""
+        # Before anything is opened: an error here leaves no port and no file open.
+        self._keys = ClusterKeys.from_secrets(settings.secrets, settings.cluster)
+        self._make_transport = find_transport(settings.transport)
+        self._needs_keys = getattr(self._make_transport, "needs_keys", True)
+        load_cryptography()  # here, because no thread of ours imports a module
+        self.replica = Replica(
+            _random_id(),
+            HybridClock(monotonic_ms, wall_ms()),
+            threading.RLock(),
+            size_bytes_max=settings.tuning.eventual_size_bytes_max,
+        )
+        self._questions: deque[Callable[[], None]] = deque()
+        self._thread: threading.Thread | None = None
+        self._beginning = threading.Lock()  # taken once: by the node thread, or by a stop before it has begun
+        self._started = Flag()
+        self._stop_deadline_ms: int | None = None  # set: the node is to stop
+        self._stopped = Flag()
+        self._recent_log: deque[tuple[int, str]] = deque(maxlen=RECENT_LOG_MAX)
+        self._late_warned_ms = 0
+        self._quorum_warning_ms = 0  # when to warn, if there is no leader until then
+        # Opened by the node thread.
+        self._transport: Transport | None = None
+        self._links: Links | None = None
+        self._kernel: K | None = None
+
+    # -- life ----------------------------------------------------------------------------------------------
+
+    def begin(self) -> None:
+        """Start the node thread, and return at once. The node tries to reach the cluster until it is stopped."""
+        self._thread = _NodeThread(self._main, f"coordlib-{self.name}")
+        fork.register(self)
+        self._thread.start()
+
+    def begin_stop(self, timeout_seconds: float) -> None:
+        """Let the node thread begin what `stop` waits for."""
+        if self._stop_deadline_ms is None:
+            self._stop_deadline_ms = monotonic_ms() + max(0, round(timeout_seconds * 1000))
+        self._wake()
+
+    def stop(self, timeout_seconds: float) -> None:
+        """Close the session, or hand over the leadership, within the timeout. Then close everything. Idempotent."""
+        self.begin_stop(timeout_seconds)
+        if self._beginning.acquire(blocking=False):
+            self._end()  # the node thread will find that it must not begin
+        elif self._thread is not threading.current_thread():
+            self._stopped.wait(timeout_seconds + STOP_GRACE_SECONDS)
+
+    def wait_for_start(self, timeout_seconds: float) -> bool:
+        """Whether the node has had a leader, or has stopped, at the latest after this time."""
+        return self._started.wait(timeout_seconds)
+
+    def wait_for_end(self, timeout_seconds: float) -> bool:
+        """Whether the node has stopped, at the latest after this time."""
+        return self._stopped.wait(timeout_seconds)
+
+    @property
+    def is_running(self) -> bool:
+        return self._thread is not None and not self._stopped.is_set()
+
+    @property
+    def error(self) -> CoordError | None:
+        """What has stopped the node, if it was not asked to stop."""
+        return self.fatal or (None if isinstance(self.start_error, ClusterClosed) else self.start_error)
+
+    @property
+    def has_opened(self) -> bool:
+        """Whether it has opened its files and sockets."""
+        return self._kernel is not None
+
+    def after_fork_in_child(self) -> None:
+        """Forget the keys. This driver is of no more use."""
+        if self._links is not None:
+            self._links.wipe()
+        self._keys.wipe()
+
+    # -- questions -----------------------------------------------------------------------------------------
+
+    def ask(self, question: Callable[[], Any], timeout_seconds: float) -> Any:
+        """Run a short function in the node thread, where it may look at the kernel. Returns its result."""
+        done = Flag()
+        answer: list[Any] = []
+
+        def run() -> None:
+            try:
+                answer.append(question())
+            finally:
+                done.set()
+
+        self._questions.append(run)
+        self._wake_or_begin()
+        deadline = monotonic_ms() + round(timeout_seconds * 1000)
+        while not done.wait(SIGNAL_LATENCY_SECONDS):
+            if self._stopped.is_set():
+                raise self.fatal or self.start_error or ClusterClosed("the node has stopped")
+            if monotonic_ms() >= deadline:
+                break
+        if not answer:
+            raise StartError(f"the node thread does not answer: {self._busy}")
+        return answer[0]
+
+    def _ask_later(self, question: Callable[[K, int], None]) -> None:
+        def run() -> None:
+            assert self._kernel is not None
+            question(self._kernel, self.clock())
+
+        self._questions.append(run)
+        self._wake()
+
+    def stats(self, timeout_seconds: float = 5.0) -> dict[str, Any]:
+        """The status of the kernel, with counters of the transport."""
+
+        def question() -> dict[str, Any]:
+            assert self._kernel is not None
+            return {**self._kernel.status(monotonic_ms()), **self._wire_status()}
+
+        answer: dict[str, Any] = self.ask(question, timeout_seconds)
+        return answer
+
+    def _wire_status(self) -> dict[str, Any]:
+        links, transport = self._links, self._transport
+        assert links is not None and transport is not None
+        return {
+            "wire": {**links.counters, **transport.counters()},
+            "wire_problems": dict(links.problems),
+            "late_ms_max": self.late_ms_max,
+            "keys": links.keys_status(),
+            "wall_ms": self.wall_clock(),
+            "recent_log": [[self.clock() - time_ms, text] for time_ms, text in self._recent_log.copy()],
+        }
+
+    def _wake(self) -> None:
+        if self._transport is not None:
+            self._transport.wake()
+
+    def _wake_or_begin(self) -> None:
+        if self._transport is not None:
+            self._transport.wake()
+        elif self._thread is None or not self._thread.is_alive():
+            # A signal handler interrupts `begin`, and would wait for a thread that cannot start. One of both threads goes on.
+            self.begin()
+
+    # -- the node thread -----------------------------------------------------------------------------------
+
+    def _main(self) -> None:
+        if not self._beginning.acquire(blocking=False):
+            return
+        self._thread = threading.current_thread()
+        try:
+            self._open()
+            self._loop()
+        except CoordError as error:
+            self._failed(error)
+        except BaseException as error:
+            log.exception("coordlib: the node thread failed", extra={"event": "node.bug"})
+            self._failed(InvariantViolation(f"a bug in coordlib stopped this node: {error!r}"))
+        finally:
+            self._end()
+
+    def _end(self) -> None:
+        try:
+            self._close()
+        except Exception:
+            # Go on: otherwise callers would wait for this node for ever.
+            log.exception("coordlib: the node could not close cleanly", extra={"event": "node.bug"})
+        if not self._started.is_set() and self.start_error is None:
+            self.start_error = ClusterClosed("closed while starting")
+        self._stopped.set()
+        self._started.set()
+        self._questions.clear()
+
+    def _failed(self, error: CoordError) -> None:
+        if self._started.is_set():
+            self.fatal = error if isinstance(error, FatalError) else FatalError(str(error))
+        else:
+            self.start_error = error
+
+    def _open(self) -> None:
+        """Open the transport and everything else that the node needs."""
+        raise NotImplementedError
+
+    def _open_transport(self) -> Transport:
+        keys = self._keys.curve if self._needs_keys else ()
+        settings = TransportSettings(
+            keys=tuple(TransportKeys(*pair) for pair in keys),
+            reconnect_interval_ms_max=self._reconnect_ms_max,
+        )
+        self._transport = transport = self._make_transport(settings)
+        return transport
+
+    def _make_links(self, kernel: K, cluster: str, disk_id: bytes = b"") -> Links:
+        """Only a member has a `disk_id`."""
+        assert self._transport is not None
+        identity = ChannelIdentity(cluster, self.name, _random_id(), bool(disk_id), disk_id)
+        return Links(self._transport, self._keys, identity, kernel, random_bytes=os.urandom)
+
+    def _close(self) -> None:
+        """Close everything. An error does not keep the others open."""
+        with contextlib.ExitStack() as stack:
+            stack.callback(self._keys.wipe)
+            for resource in self._resources():
+                if resource is not None:
+                    stack.callback(resource.close)
+            stack.callback(fork.unregister, self)
+
+    def _resources(self) -> list[Any]:
+        """To be closed; the last one first."""
+        return [self._transport]
+
+    def _carry_out(self, kernel: K, now: int) -> None:
+        """Carry out the kernel's effects until there are none."""
+        raise NotImplementedError
+
+    def _take_input(self, kernel: K, now: int) -> None:
+        """Give the kernel the input that does not come from the transport."""
+        raise NotImplementedError
+
+    def _why_no_quorum(self) -> list[str]:
+        """What this node waits for, in words, and the reasons."""
+        raise NotImplementedError
+
+    def _loop(self) -> None:
+        transport, links, kernel = self._transport, self._links, self._kernel
+        assert transport is not None and links is not None and kernel is not None
+        transport.wake()  # other threads may have left input while there was no transport to wake
+        now = monotonic_ms()
+        self._quorum_warning_ms = now + NO_QUORUM_MS
+        is_leaving = False
+        while True:
+            deadline = min(kernel.deadline, links.deadline)
+            timeout_ms = max(0, min(deadline - now, self._poll_ms_max))
+            events = transport.poll(timeout_ms / 1000)
+            before, now = now, monotonic_ms()
+            late_ms = now - before - timeout_ms
+            if late_ms > STALL_MS:
+                # This process did not run for a while, nor did the threads that fill the queues. Take the messages of
+                # that time before any timer fires: otherwise a leader seems silent whose heartbeats are waiting.
+                events += transport.poll(DRAIN_MS_MAX / 1000)
+                self._was_late(late_ms, now)
+            now = self._turn(kernel, links, events, now, late_ms)
+            if not self._started.is_set() and kernel.has_usable_leader:
+                self._started.set()
+            self._look_for_leader(kernel, now)
+            if self._stop_deadline_ms is not None:
+                if not is_leaving:
+                    is_leaving = True
+                    kernel.begin_close(now, self._stop_deadline_ms)
+                    self._carry_out(kernel, now)
+                if kernel.has_left(now):
+                    self._carry_out(kernel, now)
+                    return
+
+    def _turn(self, kernel: K, links: Links, events: Sequence[TransportEvent], now: int, late_ms: int) -> int:
+        """
+        One turn of the loop, from input to effects. Simulated processes run it too.
+
+        Returns the time as it was last read.
+        """
+        if events:
+            links.receive(events, now)
+        self._take_input(kernel, now)
+        if len(events) < POLLED_MAX:
+            now = self.clock()  # again: a lease may answer only reads that came before the clock was read
+            kernel.tick(now, self.wall_clock(), late_ms)
+            if now >= links.deadline:
+                links.tick(now)
+        while self._questions:  # before the effects, since a question may cause some
+            self._questions.popleft()()
+        self._carry_out(kernel, now)
+        if links.events:
+            self._log(links.events)
+            links.events.clear()
+        return now
+
+    def _look_for_leader(self, kernel: K, now: int) -> None:
+        """Warn if no call can be answered: a moment after that began, and then every minute."""
+        if kernel.has_usable_leader or self._stop_deadline_ms is not None:
+            self._quorum_warning_ms = now + NO_QUORUM_MS
+        elif now >= self._quorum_warning_ms:
+            self._quorum_warning_ms = now + WARN_EVERY_MS
+            why = "\n  - ".join(self._why_no_quorum())
+            self._log([LogEvent(logging.WARNING, "node.no-quorum", f"calls wait or fail: {why}", {})])
+
+    def _was_late(self, late_ms: int, now: int) -> None:
+        self.late_ms_max = max(self.late_ms_max, late_ms)
+        self._quorum_warning_ms = now + NO_QUORUM_MS  # who did not run has not looked for a leader
+        if now - self._late_warned_ms > WARN_EVERY_MS and self._started.is_set():
+            self._late_warned_ms = now
+            log.warning(
+                "%s: the node thread did not run for %d ms: this process or its machine was paused, or %s",
+                self.label,
+                late_ms,
+                self._busy,
+                extra={"event": "node.late", "late_ms": late_ms},
+            )
+
+    def _send(self, out: Effects, links: Links) -> None:
+        sends, out.sends = out.sends, {}
+        for name, messages in sends.items():
+            links.send(name, messages)
+
+    @property
+    def label(self) -> str:
+        """Begins each line in the log. Each shard has its own terms and leaders, so a line must name its shard."""
+        return self.name + self._shard_text
+
+    def _log(self, events: list[LogEvent]) -> None:
+        for event in events:
+            text = event.message.encode(errors="replace").decode()  # a path may have bytes that CBOR refuses
+            self._recent_log.append((self.clock(), text))
+            fields = {f"coordlib_{name}": value for name, value in event.fields.items()}
+            extra = {"event": event.name, "node": self.name, **fields}
+            log.log(event.level, "%s: %s", self.label, event.message, extra=extra)
+
+
+def _random_id() -> int:
+    return int.from_bytes(os.urandom(8), "big") >> 1

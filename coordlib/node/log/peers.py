@@ -1,0 +1,344 @@
+"""
+The other members: are they connected, what did they announce, and is their disk the right one? Sans-I/O.
+
+Members announce their cluster and their disk on every new connection. The cluster knows one disk for each name. A disk
+that was wiped, copied or swapped may have lost votes and entries that others count on, so it must not take part.
+
+Once the members have changed, a `Roster` goes before every announcement. Then only the newest roster says which disk is
+right: the word of a member that has missed a replacement stops nobody.
+
+Invariant: a peer is trusted only if it has announced, in this run of its process, this cluster's id and the disk that
+the cluster knows for its name. Consensus hears trusted peers only.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from typing import Final
+
+from coordlib import cbor
+from coordlib.errors import MemberRemoved, StartError
+from coordlib.machine.members import Seat
+from coordlib.node.common.effects import Effects, Redirect
+from coordlib.node.common.membership import Membership
+from coordlib.node.log.own_disk import OwnDisk
+from coordlib.wire.messages import Announce, Form, MemberStatus, Refusal, Roster, StatusReply
+
+__all__ = ["Peer", "Peers"]
+
+SEARCH_SECONDS: Final = 3
+"""A member with two possible endpoints is looked for at each of them for so long."""
+
+
+class Peer:
+    """What this node knows of one other member. Positions are (term, index) of a last log entry."""
+
+    __slots__ = (
+        *("acknowledged", "acknowledged_by", "announce", "incarnation", "is_behind", "is_trusted", "is_up"),
+        *("endpoint", "missed_seconds", "offered_disk", "problem", "since", "status", "status_ms", "told"),
+    )
+
+    def __init__(self, since: int, endpoint: str) -> None:
+        self.since = since  # of its seat
+        self.endpoint = endpoint  # where this node looks for it
+        self.missed_seconds = 0  # for how long it has not been there
+        self.offered_disk = b""  # of a node that asks for this seat, which has no disk yet
+        self.is_up = False  # this node's connection to it is established
+        self.incarnation = 0  # the run of its process
+        self.announce: Announce | None = None  # the last one of this run
+        self.is_trusted = False
+        self.problem = ""  # why it is not trusted, for people
+        self.told = (0, 0)  # position of this node's log, as last announced to it
+        self.acknowledged = (0, 0)  # highest position that its disk has acknowledged to this node
+        self.acknowledged_by = 0  # the incarnation that did so
+        self.is_behind = False  # its disk came back with less. Its vote does not count until it has caught up
+        self.status: MemberStatus | None = None
+        self.status_ms = 0
+
+    @property
+    def is_formed(self) -> bool:
+        """Whether it has announced that it belongs to a cluster."""
+        return self.announce is not None and self.announce.cluster_uuid != b""
+
+
+class Peers:
+    """
+    All other members by name.
+
+    Attributes:
+        is_formed: This node belongs to a cluster.
+        wants_bootstrap: The application asks for a cluster without waiting for all members (`Formation`).
+    """
+
+    def __init__(self, membership: Membership, disk: OwnDisk, out: Effects) -> None:
+        self.membership = membership
+        self.disk = disk
+        self.known: dict[str, Peer] = {}
+        self.is_formed = False
+        self.wants_bootstrap = False
+        self.profile: StatusReply | None = None  # goes with each announcement, see `node.member.profiles`
+        self._out = out
+        self.follow()
+
+    def enter_cluster(self) -> None:
+        """This node's disk says that it belongs to a cluster, and which disks the members have."""
+        identity = self.disk.identity
+        self.is_formed = True
+        self.wants_bootstrap = False
+        self.membership.learn_cluster(identity.cluster_uuid, identity.disks)
+        self.membership.learn_disks((*identity.disks, *identity.recorded))
+        if identity.roster:
+            version, seats, endpoints = cbor.decode(identity.roster)
+            self.membership.learn(version, map(Seat._make, seats))
+            self.membership.learn_endpoints(endpoints)
+        self.follow()
+
+    # -- members that come and go
+
+    def follow(self) -> list[str]:
+        """Keep a peer and connections for each other seat. Returns the names whose seats are gone."""
+        membership, links = self.membership, self._out.links
+        seats = membership.seats
+        gone = [
+            name for name, peer in self.known.items() if name not in seats or seats[name].since != peer.since
+        ]
+        for name in gone:
+            del self.known[name]
+            links[name] = Redirect("", is_new_seat=True)
+        for name, endpoint in membership.endpoints.items():
+            peer = self.known.get(name)
+            if peer is None and name != membership.node_id:
+                self.known[name] = Peer(seats[name].since, endpoint)
+                links[name] = Redirect(endpoint, is_new_seat=True)
+            elif peer is not None and peer.endpoint != endpoint:
+                peer.endpoint = endpoint
+                links[name] = Redirect(endpoint, is_new_seat=name in links and links[name].is_new_seat)
+        return gone
+
+    def search(self) -> None:
+        """Once a second: look elsewhere for members that do not answer."""
+        for name, peer in self.known.items():
+            peer.missed_seconds = 0 if peer.is_up else peer.missed_seconds + 1
+            if peer.missed_seconds > SEARCH_SECONDS:
+                peer.missed_seconds = 1
+                self.membership.look_elsewhere(name)
+
+    def take_roster(self, roster: Roster) -> bool:
+        """Learn from another node's list of members. Returns whether that node could learn from this one's."""
+        membership = self.membership
+        if not roster.cluster_uuid or self.disk.identity.cluster_uuid not in (b"", roster.cluster_uuid):
+            return False
+        membership.learn_cluster(roster.cluster_uuid, roster.founders)
+        if roster.cluster_uuid != membership.cluster_uuid:
+            return False
+        membership.learn(roster.version, roster.seats)
+        membership.learn_endpoints(roster.endpoints)
+        lacking = dict(membership.roster.endpoints).keys() - dict(roster.endpoints).keys()
+        return self.is_formed and (roster.version < membership.version or bool(lacking))
+
+    def take_offer(self, name: str, announce: Announce) -> bool:
+        """Note that a node asks for a seat without a disk. Returns whether that is new."""
+        peer = self.known.get(name)
+        if peer is None or name in self.membership.disks or peer.offered_disk == announce.disk_id:
+            return False
+        # Only a founding member joins before its disk is recorded. Any other used disk was removed or replaced.
+        if announce.cluster_uuid and (peer.since or announce.cluster_uuid != self.membership.cluster_uuid):
+            return False
+        peer.offered_disk = announce.disk_id
+        return True
+
+    def check_seat(self) -> None:
+        """
+        Raises:
+            MemberRemoved: This node belonged to the cluster, and has no seat any more.
+        """
+        name, seat = self.membership.node_id, self.membership.seats.get(self.membership.node_id)
+        if not self.membership.version:
+            return
+        if seat is None:
+            raise MemberRemoved(
+                f"member {name!r} was removed from the cluster. To use this machine again, empty its data_dir and run "
+                "`coordlib members add`, or attach without a vote by coordlib.connect(...)",
+                node=name,
+            )
+        if seat.disk_id != self.disk.identity.disk_id and (seat.disk_id or seat.since):
+            raise MemberRemoved(
+                f"member {name!r} was replaced, and the cluster has given up this data_dir. Unless another machine has "
+                "taken its place, start it on an empty directory",
+                node=name,
+            )
+
+    # -- what this node announces
+
+    def announcement(self, name: str) -> Announce:
+        peer, membership, identity = self.known[name], self.membership, self.disk.identity
+        peer.told = last_term, last_index = self.disk.reached
+        remembered_term, remembered_index = peer.acknowledged
+        return Announce(
+            cluster_uuid=identity.cluster_uuid,
+            disk_id=identity.disk_id,
+            members_digest=membership.digest,
+            wants_bootstrap=self.wants_bootstrap,
+            last_index=last_index,
+            last_term=last_term,
+            known_disks=tuple((node, membership.disks.get(node, b"")) for node in membership.endpoints),
+            remembered_term=remembered_term,
+            remembered_index=remembered_index,
+            wants_answer=self.is_formed and not peer.is_formed,
+            backs=identity.backs,
+        )
+
+    def announce(self, name: str) -> None:
+        """Announce this node to a peer. While the cluster forms, each decision is durable before anybody hears of it."""
+        if self.is_formed and (self.membership.version or not all(self.membership.endpoints.values())):
+            self._out.send(name, self.membership.roster)
+        if self.is_formed or self._out.identity is None:
+            if self.profile is not None:
+                self._out.send(name, self.profile)
+            self._out.send(name, self.announcement(name))
+
+    def announce_to_all(self, *, only_unheard: bool = False) -> None:
+        """Announce this node to all connected peers, or only to those that have not announced a cluster yet."""
+        for name, peer in self.known.items():
+            if peer.is_up and not (only_unheard and peer.is_formed):
+                self.announce(name)
+
+    # -- what peers announce
+
+    def heard(self, name: str, announce: Announce) -> bool:
+        """Note an announcement. Returns False if both nodes would form a cluster, but with different members."""
+        peer = self.known[name]
+        peer.announce = announce
+        peer.is_trusted = False
+        peer.problem = ""
+        is_forming = not announce.cluster_uuid and not self.membership.cluster_uuid
+        if not is_forming or announce.members_digest == self.membership.digest:
+            return True
+        if any(disk for _, disk in announce.known_disks):  # then its digest is not from its settings
+            peer.problem = f"member {name!r} has found a cluster, and waits to join it"
+            return False
+        peer.problem = (
+            f"member {name!r} was given another list of members than this node "
+            f"({', '.join(self.membership.endpoints)}): give every member the same list, then restart"
+        )
+        self._out.say(logging.ERROR, "members.differ", peer.problem, peer=name)
+        return False
+
+    def compare_position(self, name: str, announce: Announce) -> None:
+        """Find out whether a peer's disk has come back with less than it acknowledged."""
+        peer = self.known[name]
+        term, index = peer.acknowledged
+        # What this very run has acknowledged is not lost: then the announcement is late.
+        is_late = peer.acknowledged_by == peer.incarnation
+        peer.is_behind = (announce.last_term, announce.last_index) < peer.acknowledged and not is_late
+        if peer.is_behind:
+            self._out.say(
+                logging.ERROR,
+                "disk.behind",
+                f"member {name!r} came back with less than its disk had acknowledged (entry {announce.last_index} "
+                f"of term {announce.last_term} instead of {index} of {term}): it does not vote until it has caught up",
+                peer=name,
+            )
+
+    def judge(self, name: str) -> Refusal | Form | Roster | None:
+        """
+        Decide whether a peer is trusted, and return the answer to its announcement.
+
+        Raises:
+            StartError: This node must stop. Its own disk is not the one that the cluster knows.
+        """
+        peer, identity = self.known[name], self.disk.identity
+        announce = peer.announce
+        assert announce is not None
+        if not self.check_cluster(name, announce.cluster_uuid):
+            # Another cluster's knowledge of disks says nothing about this one's: it must not stop a healthy member.
+            return None
+        if announce.cluster_uuid and not self.membership.version:
+            self.check_own_disk(announce.known_disks)
+        known = self.membership.disks.get(name)
+        if known is None:
+            self.take_offer(name, announce)
+            peer.problem = f"the disk of member {name!r} is new and not recorded yet"
+        elif known != announce.disk_id:
+            peer.problem = _wrong_disk(name, known, announce.disk_id)
+            self._out.say(logging.ERROR, "disk.differs", peer.problem, peer=name)
+            return Refusal("disk-differs", peer.problem)
+        else:
+            peer.problem = ""
+            peer.is_trusted = announce.cluster_uuid != b""
+        if announce.cluster_uuid:
+            return None
+        return (
+            self.membership.roster if self.membership.version else Form(identity.cluster_uuid, identity.disks)
+        )
+
+    def check_cluster(self, name: str, cluster_uuid: bytes) -> bool:
+        """Returns False, and tells people, if a peer and this node belong to different clusters."""
+        peer, own = self.known[name], self.disk.identity.cluster_uuid
+        if not own or cluster_uuid in (b"", own):
+            return True
+        problem = (
+            f"member {name!r} belongs to another cluster ({cluster_uuid.hex()[:12]}) than this node "
+            f"({own.hex()[:12]}): one of them runs with the wrong data_dir"
+        )
+        if peer.problem != problem:
+            peer.problem = problem
+            self._out.say(logging.ERROR, "cluster.differs", problem, peer=name)
+        return False
+
+    def check_own_disk(self, disks: Iterable[tuple[str, bytes]]) -> None:
+        """
+        Raises:
+            StartError: A cluster knows this node by another disk.
+        """
+        node_id, disk_id = self.membership.node_id, self.disk.identity.disk_id
+        known = dict(disks).get(node_id, b"")
+        if known and known != disk_id:
+            raise StartError(_wrong_disk(node_id, known, disk_id))
+
+    def knows_this_disk(self, name: str) -> bool:
+        """Whether a peer belongs to this node's cluster and has announced this node's present disk."""
+        announce, identity = self.known[name].announce, self.disk.identity
+        return (
+            announce is not None
+            and identity.cluster_uuid != b""
+            and announce.cluster_uuid == identity.cluster_uuid
+            and (self.membership.node_id, identity.disk_id) in announce.known_disks
+        )
+
+    def record_members(self) -> None:
+        """
+        Write down what this node has learnt of the members since the cluster formed.
+
+        Otherwise a restart before the next snapshot would forget it, and with it votes that a majority may need.
+        """
+        identity, membership = self.disk.identity, self.membership
+        if membership.version or membership.seats.keys() - membership.configured.keys():
+            roster = membership.roster
+            # The endpoints of seats may take turns, see `search`. That is not worth a write.
+            endpoints = [item for item in roster.endpoints if not membership.seats[item[0]].endpoint]
+            data = cbor.encode((roster.version, roster.seats, endpoints))
+            if data != identity.roster:
+                self.disk.change(roster=data)
+            return
+        recorded = dict(self.membership.disks.items() - dict(identity.disks).items())
+        if recorded != dict(identity.recorded):
+            self.disk.change(recorded=tuple(sorted(recorded.items())))
+
+    def unrecorded_disks(self) -> list[tuple[str, bytes]]:
+        """Disks that this node has seen and the log does not know. The leader records them."""
+        return [
+            (name, peer.offered_disk)
+            for name, peer in self.known.items()
+            if peer.offered_disk and name not in self.membership.disks
+        ]
+
+
+def _wrong_disk(name: str, known: bytes, found: bytes) -> str:
+    return (
+        f"member {name!r} came with disk {found.hex()[:12]}, but this cluster knows it by disk {known.hex()[:12]}: its "
+        "data_dir was wiped, copied or swapped. It may lack votes and entries that the other members rely on. "
+        f"Give the member its own directory back. If that is lost, run `coordlib members replace {name}`, and start "
+        "the member again"
+    )

@@ -1,0 +1,463 @@
+"""
+An `OrderedLog` that the members keep themselves: Raft on each member's own disk. Sans-I/O.
+
+It owns the consensus core (`RawNode`) and everything that the core needs from a node: the order of writes and messages,
+trust in the other members' disks, and snapshots to and from them.
+
+Invariant: what depends on a write leaves only after `persisted`. The core holds such messages back.
+
+Invariant: the votes and acknowledgements of a disk count only in configurations that mean this disk.
+Why this needs care: configurations have names, and a replaced member's name passes to an empty disk. A log that lacks the
+entry of the new seat may still mean the old disk. So its node ignores the answers of the new one (`_is_namesake`). And a
+configuration that means the new disk brings its list of members along, so its node stops trusting the old one.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Any, Final
+
+from coordlib.config import Timing, Tuning
+from coordlib.errors import StorageCorrupt
+from coordlib.machine.snapshots import SnapshotSink, SnapshotSource
+from coordlib.node.common.effects import OWN, CompactLog, Effects
+from coordlib.node.log.peers import Peers
+from coordlib.node.log.transfer import CHUNKS_IN_FLIGHT_MAX, SnapshotReceiver, SnapshotSaver, SnapshotSenders
+from coordlib.node.member.reconfiguration import ConfigurationEntry
+from coordlib.raft import RaftConfig, RawNode, Ready
+from coordlib.raft.messages import (
+    AppendReply,
+    Configuration,
+    Entry,
+    HardState,
+    HeartbeatReply,
+    SnapshotMeta,
+    VoteReply,
+)
+from coordlib.storage.base import CORRUPT_REMEDY, EventStorage, Persist, RecoveredGroup
+from coordlib.wire.messages import Announce, EventsChunk, Form, SnapshotAck, SnapshotChunk
+
+__all__ = ["RaftLog"]
+
+RETAINED_SIZE_BYTES: Final = 64 * 1024 * 1024
+"""Of the entries that stay behind a small snapshot. They are in memory, too."""
+
+
+class RaftLog:
+    """
+    See `OrderedLog` for what a group uses. The other methods are for the kernel and for the driver.
+
+    Args:
+        recovered: What the disk holds; None for a member that has just entered its cluster.
+        snapshot: The payload of the recovered snapshot, in pieces.
+        begin_restore: Begins to build a new state for the group's machine.
+        events: Gets those that a received snapshot needs.
+        core_type: Makes the consensus core. Tests hand in one that they watch.
+    """
+
+    def __init__(
+        self,
+        *,
+        timing: Timing,
+        tuning: Tuning,
+        peers: Peers,
+        out: Effects,
+        recovered: RecoveredGroup | None,
+        snapshot: Iterable[bytes],
+        begin_restore: Callable[[], SnapshotSink],
+        events: EventStorage,
+        random_ticks: Callable[[int, int], int],
+        now: int,
+        reads_by_lease: bool,
+        core_type: Callable[..., RawNode] = RawNode,
+    ) -> None:
+        self.tuning = tuning
+        self._peers = peers
+        self._disk = peers.disk
+        self._out = out
+        membership = peers.membership
+        peers.enter_cluster()
+        if recovered is None:
+            recovered = RecoveredGroup(HardState(0, ""), None, [])
+        founders = tuple(name for name, _ in membership.founders)
+        meta = recovered.snapshot or SnapshotMeta(0, 0, Configuration(founders))
+        if meta.term > recovered.hard_state.term:
+            # A snapshot is written after the term in which it ends. So the log has lost more than a torn last write.
+            raise StorageCorrupt(
+                f"the log ends in term {recovered.hard_state.term}, before the snapshot at {meta.index} of term "
+                f"{meta.term}: the disk has lost acknowledged writes; {CORRUPT_REMEDY}"
+            )
+        self.raft = raft = core_type(
+            RaftConfig(
+                node_id=membership.node_id,
+                heartbeat_ticks=timing.heartbeat_ms,
+                # Two intervals can also pass after an AppendEntries, so no follower waits longer than that.
+                idle_heartbeat_ticks=min(2 * timing.heartbeat_ms, timing.election_ms_min // 3),
+                election_ticks_min=timing.election_ms_min,
+                election_ticks_max=timing.election_ms_max,
+                reads_by_lease=reads_by_lease,
+                drift_percent=timing.drift_percent,
+                append_entries_max=tuning.append_entries_max,
+                spare_batch_ticks=tuning.spare_batch_ms,
+                probe_size_bytes_max=tuning.probe_size_bytes_max,
+                inflight_messages_max=tuning.inflight_messages_max,
+                uncommitted_size_bytes_max=tuning.uncommitted_size_bytes_max,
+                committed_entries_max=tuning.committed_entries_max,
+            ),
+            hard_state=recovered.hard_state,
+            snapshot=meta,
+            entries=recovered.entries,
+            random_ticks=random_ticks,
+            now=now,
+            decode_configuration=lambda data: ConfigurationEntry.decode(data).configuration,
+        )
+        self._ready: Ready | None = None  # being written
+        end = (raft.log.last_term, raft.last_index)
+        self._disk.log_found(max(end, recovered.cut_from))
+        if end < self._disk.reached:
+            self._disk.log_truncated(end)
+
+        self.committed: deque[Entry] = deque()
+        self.has_news = False
+        self.confirmed: list[tuple[object, int]] = []
+        self.failed: list[object] = []
+        self.restored: SnapshotSink | None = None
+        self.snapshot_index = meta.index
+        self.snapshot_size_bytes = 0
+        self.is_saving_snapshot = False
+        # The core's own methods: there is nothing to add.
+        self.propose = raft.propose
+        self.confirm_read = raft.request_read
+
+        self._saver = SnapshotSaver(out, tuning.chunk_size_bytes)
+        # One piece of the snapshot is saved in each turn, so that input is not kept waiting.
+        self._is_piece_due = False
+        # One chunk of a received snapshot is loaded in each turn, too. The leader sends a dropped one again.
+        self._chunks: deque[tuple[str, SnapshotChunk]] = deque(maxlen=4 * CHUNKS_IN_FLIGHT_MAX)
+        self._senders = SnapshotSenders(raft, out, tuning.chunk_size_bytes)
+        self._receiver = SnapshotReceiver(raft, out, begin_restore, events)
+        if meta.index:
+            self.restored = begin_restore()
+            for piece in snapshot:
+                self.restored.feed(piece)
+
+        self._was_barred = False
+        self._known_revision = membership.revision
+        self._listed_index = (
+            0  # this log has the committed entries up to here, as a configuration in it shows
+        )
+        self._take_configuration()
+        for name, peer in peers.known.items():
+            if peer.announce is not None:
+                self._take_announcement(name, peer.announce, is_repeated=True)
+
+    # -- for the group
+
+    @property
+    def term(self) -> int:
+        return self.raft.term
+
+    @property
+    def leader(self) -> str:
+        return self.raft.leader
+
+    @property
+    def is_leader(self) -> bool:
+        return self.raft.is_leader
+
+    @property
+    def is_handing_over(self) -> bool:
+        return self.raft.is_transferring
+
+    @property
+    def last_index(self) -> int:
+        return self.raft.last_index
+
+    @property
+    def wants_commits(self) -> bool:
+        return self.raft.wants_commits
+
+    @wants_commits.setter
+    def wants_commits(self, is_wanted: bool) -> None:
+        self.raft.wants_commits = is_wanted
+
+    def hand_over(self) -> bool:
+        return self.raft.is_transferring or self.raft.transfer_leadership(None)
+
+    def save_snapshot(self, index: int, state: SnapshotSource) -> None:
+        log = self.raft.log
+        self.is_saving_snapshot = True
+        self._saver.begin(SnapshotMeta(index, log.term_at(index), log.configuration_at(index)), state)
+
+    # -- time, and what follows from it
+
+    @property
+    def deadline(self) -> int:
+        """When `tick` must be called at the latest."""
+        deadline = self.raft.deadline
+        if self._senders.transfers:
+            deadline = min(deadline, self._senders.deadline)
+        return 0 if self._saver.source is not None or self._chunks else deadline
+
+    def tick(self, now: int) -> None:
+        self._is_piece_due = self._saver.source is not None
+        if self._chunks:
+            name, chunk = self._chunks.popleft()
+            ack = self._receiver.receive(name, chunk)
+            if ack is not None:
+                self._out.send(name, ack)
+        if now >= self.raft.deadline:
+            self.raft.tick(now)
+
+    def advance(self, now: int) -> bool:
+        """
+        Carry on with what the core has decided: effects for the driver, news for the group. Returns whether there was
+        anything.
+
+        If this leaves `Effects.persist`, do not call it again before `persisted`.
+        """
+        raft, out = self.raft, self._out
+        if raft.configuration is not self._configuration:
+            self._take_configuration()
+        if self._known_revision != self._peers.membership.revision:
+            self._take_members()
+        if self._was_barred and not raft.is_barred:
+            self._was_barred = False
+            self._peers.announce_to_all()  # its votes count again
+        if not raft.has_ready():
+            if self._is_piece_due:
+                self._is_piece_due = False
+                self._saver.step()
+            if self._senders.transfers:
+                self._senders.step(now)
+            return False
+        self._ready = ready = raft.ready()
+        if ready.reads or ready.failed_reads or ready.is_leadership_changed:
+            self.has_news = True
+            self.confirmed += ready.reads
+            self.failed += ready.failed_reads
+            if ready.is_leadership_changed:
+                self._senders.stop_all()
+        for receiver, message in ready.messages:
+            out.send(receiver, message)
+        for follower in ready.snapshots_wanted:
+            self._senders.start(follower, now)
+        last = ready.entries[-1] if ready.entries else ready.snapshot
+        if last is not None:
+            end = (last.term, last.index)
+            if end >= self._disk.reached:
+                self._disk.reached = end
+            else:
+                self._disk.log_truncated(end)
+        if last is not None or ready.hard_state is not None:
+            out.persist = [Persist(out.group, ready.hard_state, ready.entries, ready.snapshot)]
+        else:
+            self.persisted()
+        return True
+
+    # -- reports of the disk
+
+    def persisted(self) -> None:
+        """What `advance` gave to the disk is durable."""
+        ready = self._ready
+        assert ready is not None
+        for receiver, message in self.raft.persisted(ready):
+            self._out.send(receiver, message)
+        if ready.snapshot is not None:
+            # A snapshot from the leader replaces the log, and with it everything that waits to be applied.
+            index = self.snapshot_index = ready.snapshot.index
+            self.committed.clear()
+            self._saver.abort()
+            self._is_piece_due = self.is_saving_snapshot = False
+            self.restored = self._receiver.take_state(ready.snapshot)
+            self.has_news = True
+            self._out.disk.append(CompactLog(index))
+        self.committed += ready.committed
+
+    def snapshot_stored(self, origin: str, meta: SnapshotMeta) -> None:
+        """A snapshot file is durable."""
+        if origin != OWN:
+            self._receiver.stored(meta)
+            return
+        log = self.raft.log
+        size_bytes_max = max(RETAINED_SIZE_BYTES, self._saver.size_bytes)
+        retained = log.count_before(meta.index, self.tuning.entries_retained, size_bytes_max)
+        self.raft.compact(meta.index, retained)
+        self.is_saving_snapshot = False
+        self.snapshot_index = log.snapshot.index
+        self.snapshot_size_bytes = self._saver.size_bytes
+        self._out.disk.append(CompactLog(log.start_index))
+        self._out.say(logging.DEBUG, "snapshot.taken", f"snapshot at index {meta.index}", index=meta.index)
+
+    def chunk_sent(self, follower: str, chunk: SnapshotChunk) -> None:
+        self._senders.chunk_sent(follower, chunk)
+
+    def chunk_failed(self, follower: str, now: int) -> None:
+        self._senders.chunk_failed(follower, now)
+
+    def transfer_outdated(self, follower: str) -> None:
+        """The cluster has dropped events that the snapshot needs. A newer one does not need them."""
+        self._senders.stop(follower)
+
+    # -- other members
+
+    def peer_up(self, name: str, *, is_same_run: bool) -> None:
+        """This node's connection to a member is established. `is_same_run`: the run of it that has announced itself."""
+        peer = self._peers.known[name]
+        self._peers.announce(name)
+        if is_same_run and peer.announce is not None:
+            # The answers to its announcement could not be sent while there was no connection.
+            self._take_announcement(name, peer.announce, is_repeated=True)
+        self.raft.report_reachable(name)
+
+    def peer_down(self, name: str) -> None:
+        self.raft.report_unreachable(name)
+        self._senders.stop(name)
+
+    def remind(self) -> None:
+        """Once a second: announce this node again where the announcement may have been lost."""
+        membership = self._peers.membership
+        # The answers tell a member that it was removed, or where the others are.
+        is_lost = (membership.version and not self.leader) or not all(membership.endpoints.values())
+        self._peers.announce_to_all(only_unheard=not is_lost)
+
+    def receive(self, name: str, message: Any, now: int) -> bool:
+        """Take a message of another member's log. Returns False if the member is not trusted, or not with this message."""
+        kind = type(message)
+        peer = self._peers.known[name]
+        if kind is Announce:
+            self._take_announcement(name, message)
+        elif kind is Form:
+            pass  # a late answer: this member belongs to a cluster already
+        elif not peer.is_trusted:
+            return False
+        elif kind is SnapshotChunk:
+            self._chunks.append((name, message))
+        elif kind is EventsChunk:
+            ack = self._receiver.receive_events(name, message)
+            if ack is not None:
+                self._out.send(name, ack)
+        elif kind is SnapshotAck:
+            self._senders.acknowledged(name, message, now)
+        elif (
+            peer.since and kind in (AppendReply, HeartbeatReply, VoteReply) and self._is_namesake(peer.since)
+        ):
+            return False
+        else:
+            if kind is AppendReply:
+                position = (message.match_term, message.match_index)
+                if message.is_success and position >= peer.acknowledged:
+                    peer.acknowledged = position
+                    peer.acknowledged_by = peer.incarnation
+                    peer.is_behind = False
+            elif kind is VoteReply and message.is_granted and peer.is_behind:
+                return False
+            self.raft.step(name, message)
+        return True
+
+    def _take_announcement(self, name: str, announce: Announce, *, is_repeated: bool = False) -> None:
+        """
+        Answer a member, and tell the core what its disk still has.
+
+        Args:
+            is_repeated: This node has heard it before, and judges it by what it knows now.
+        """
+        peers, raft, peer = self._peers, self.raft, self._peers.known[name]
+        peers.heard(name, announce)
+        if not is_repeated:
+            peers.compare_position(name, announce)
+        answer = peers.judge(name)
+        if answer is not None:
+            self._out.send(name, answer)
+        if not is_repeated and (announce.wants_answer or peer.is_behind):
+            # The announcement may be older than the member's last acknowledgement. The member then corrects it, when it
+            # hears which position this node remembers.
+            peers.announce(name)
+        if not peer.is_trusted:
+            return
+        remembered = (announce.remembered_term, announce.remembered_index)
+        if peers.membership.version and not peers.knows_this_disk(name):
+            remembered = (0, 0)  # of an earlier disk with this name
+        if remembered > self._disk.reached:
+            self._bar_until(remembered)
+        elif peer.told < remembered and not raft.is_barred:
+            peers.announce(name)
+        raft.report_reachable(name)
+        if peer.is_behind and not is_repeated:
+            raft.report_lost(name, announce.last_index)
+        # What a trusted member knows of disks is committed. The log may not be able to tell it here: perhaps the very
+        # member whose disk was recorded while this node was away leads now.
+        membership = peers.membership
+        if membership.learn_disks(item for item in announce.known_disks if item[0] not in membership.disks):
+            self._take_members()
+
+    def _bar_until(self, remembered: tuple[int, int]) -> None:
+        """This disk has lost something: do not vote before the log has reached the position that a peer remembers."""
+        raft = self.raft
+        raft.bar_until(*remembered)
+        if raft.is_barred and not self._was_barred:
+            self._was_barred = True
+            term, index = remembered
+            self._out.say(
+                logging.ERROR,
+                "disk.behind",
+                f"this disk holds less than it had acknowledged (entry {raft.last_index} of term {raft.log.last_term} "
+                f"instead of {index} of {term}): no vote until it has caught up. Was an old copy of data_dir put back?",
+                remembered_index=index,
+            )
+
+    def _take_configuration(self) -> None:
+        """The log has another configuration: find out which disks it means."""
+        log, membership = self.raft.log, self._peers.membership
+        self._configuration, index = log.configuration, log.configuration_index
+        if index > log.snapshot.index:  # a snapshot has its list in its state
+            _, version, seats = ConfigurationEntry.decode(log.slice(index - 1, index)[0].data)
+            self._listed_index = max(self._listed_index, version)
+            membership.learn(version, seats)
+        seat = membership.seats.get(membership.node_id)
+        self.raft.is_namesake = seat is None or self._is_namesake(seat.since)
+
+    def _is_namesake(self, since: int) -> bool:
+        """Whether the configuration may be older than a seat, and mean an earlier member of the same name."""
+        return since > max(self.raft.commit_index, self._listed_index)
+
+    def _take_members(self) -> None:
+        """The members have changed: write them down, and trust those whose disks have become known."""
+        peers = self._peers
+        self._known_revision = peers.membership.revision
+        peers.record_members()
+        for name, peer in peers.known.items():
+            announce, disk_id = peer.announce, peers.membership.disks.get(name)
+            if (
+                peer.is_formed
+                and not peer.is_trusted
+                and announce is not None
+                and announce.disk_id == disk_id
+            ):
+                self._take_announcement(name, announce, is_repeated=True)
+
+    # -- for people
+
+    def problems(self) -> list[str]:
+        return [peer.problem for peer in self._peers.known.values() if peer.problem]
+
+    @property
+    def counters(self) -> dict[str, int]:
+        return {f"raft_{name}": count for name, count in self.raft.counters.items()}
+
+    def status(self) -> dict[str, Any]:
+        raft = self.raft
+        return {
+            "is_formed": True,
+            "problems": self.problems(),
+            "term": raft.term,
+            "role": raft.role.name.lower(),
+            "leader": raft.leader,
+            "commit_index": raft.commit_index,
+            "first_index": raft.log.start_index + 1,
+            "last_index": raft.last_index,
+            "last_term": raft.log.last_term,
+            "snapshot_index": self.snapshot_index,
+        }

@@ -1,0 +1,337 @@
+"""Snapshots of a log: saving this node's own, sending one to a follower, receiving one from the leader. Sans-I/O.
+
+All three work in pieces, at most a few in each turn, so that no heartbeat has to wait.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from coordlib.errors import CoordError
+from coordlib.machine.snapshots import SnapshotSink, SnapshotSource
+from coordlib.node.common.effects import (
+    OWN,
+    RECEIVED,
+    AbortSnapshot,
+    BeginSnapshot,
+    Effects,
+    EndTransfer,
+    FinishSnapshot,
+    SendChunk,
+    SendEvents,
+    WriteSnapshot,
+)
+from coordlib.raft import RawNode
+from coordlib.raft.messages import Configuration, InstallSnapshot, SnapshotMeta, SnapshotStatus
+from coordlib.storage.base import EventStorage
+from coordlib.wire.messages import EventsChunk, SnapshotAck, SnapshotChunk
+
+__all__ = ["SnapshotReceiver", "SnapshotSaver", "SnapshotSenders"]
+
+CHUNKS_IN_FLIGHT_MAX: Final = 4
+SILENCE_MS_MAX: Final = 10_000
+"""A transfer ends when its follower has answered nothing for so long."""
+
+RETRY_MS: Final = 20
+"""Wait so long after a chunk did not fit into the queue. It would not fit at once."""
+
+HOLE_MS: Final = 200
+"""Send a lost chunk again at most so often. All chunks behind it report the same loss."""
+
+RESEND_MS_MIN: Final = 500  # if the last answer came quickly
+RESEND_MS: Final = 3000
+"""Send all unacknowledged chunks again after so long without progress."""
+
+_NEVER: Final = 1 << 62
+
+
+class SnapshotSaver:
+    """Saves this member's state on its own disk."""
+
+    def __init__(self, out: Effects, chunk_size_bytes: int) -> None:
+        self._out = out
+        self._chunk_size_bytes = chunk_size_bytes
+        self._meta = SnapshotMeta(0, 0, Configuration(()))
+        self.source: SnapshotSource | None = None  # what is being written
+        self.size_bytes = 0  # written so far
+
+    def begin(self, meta: SnapshotMeta, source: SnapshotSource) -> None:
+        self._meta, self.source, self.size_bytes = meta, source, 0
+        self._out.disk.append(BeginSnapshot(OWN, meta))
+
+    def step(self) -> None:
+        """Write the next piece, or finish."""
+        assert self.source is not None
+        data = self.source.next(self._chunk_size_bytes)
+        if data is not None:
+            self.size_bytes += len(data)
+            self._out.disk.append(WriteSnapshot(OWN, data))
+            return
+        self.source.close()
+        self.source = None
+        self._out.disk.append(FinishSnapshot(OWN, self._meta))
+
+    def abort(self) -> None:
+        if self.source is not None:
+            self.source.close()
+            self.source = None
+            self._out.disk.append(AbortSnapshot(OWN))
+
+
+class _Transfer:
+    __slots__ = (
+        *("acked", "events_sent", "lacks", "last_heard_ms"),
+        *("meta", "offset", "patience_ms", "progress_ms", "retry_ms", "size"),
+    )
+
+    def __init__(self, now: int) -> None:
+        self.meta: SnapshotMeta | None = None  # known once the first chunk was read
+        self.size = 1  # of the snapshot, known then as well
+        self.offset = 0
+        self.acked = 0
+        self.lacks = 0  # the follower has all of the snapshot, and needs the events from this position on
+        self.events_sent = 0  # those from this position on were sent last
+        self.retry_ms = 0  # send nothing before; 0: send now
+        self.last_heard_ms = now
+        self.progress_ms = now  # last time that it got on, or went back
+        self.patience_ms = RESEND_MS  # without progress for so long, it goes back
+
+    def note_progress(self, now: int) -> None:
+        """On a fast connection, a lost message is noticed sooner."""
+        self.patience_ms = min(RESEND_MS, RESEND_MS_MIN + 4 * (now - self.progress_ms))
+        self.progress_ms = now
+
+
+class SnapshotSenders:
+    """The leader's transfers, one for each follower that needs one."""
+
+    def __init__(self, raft: RawNode, out: Effects, chunk_size_bytes: int) -> None:
+        self._raft = raft
+        self._out = out
+        self._chunk_size_bytes = chunk_size_bytes
+        self.transfers: dict[str, _Transfer] = {}
+
+    def start(self, follower: str, now: int) -> None:
+        self.transfers[follower] = _Transfer(now)
+        text = f"sending a snapshot to {follower!r}: its log is too far behind"
+        self._out.say(logging.INFO, "snapshot.send", text, peer=follower)
+
+    def stop(self, follower: str) -> None:
+        """Give up a transfer, if there is one."""
+        if self._end(follower):
+            self._raft.report_snapshot(follower, SnapshotStatus(0, False))
+
+    def stop_all(self) -> None:
+        for follower in list(self.transfers):
+            self._end(follower)
+
+    def _end(self, follower: str) -> bool:
+        if self.transfers.pop(follower, None) is None:
+            return False
+        self._out.disk.append(EndTransfer(follower))
+        return True
+
+    def chunk_sent(self, follower: str, chunk: SnapshotChunk) -> None:
+        """Note what the first chunk tells about the snapshot."""
+        transfer = self.transfers.get(follower)
+        if transfer is not None:
+            transfer.meta = chunk.meta
+            transfer.size = chunk.size
+
+    def acknowledged(self, follower: str, ack: SnapshotAck, now: int) -> None:
+        transfer = self.transfers.get(follower)
+        if transfer is None or transfer.meta is None or ack.index != transfer.meta.index:
+            return
+        transfer.last_heard_ms = now
+        if ack.is_refused:
+            self.stop(follower)
+        elif ack.lacks:
+            if ack.lacks > transfer.lacks:
+                transfer.lacks = ack.lacks
+                transfer.note_progress(now)
+        elif ack.offset >= transfer.size:
+            self._end(follower)
+            self._raft.report_snapshot(follower, SnapshotStatus(transfer.meta.index, True))
+        elif ack.offset > transfer.acked:
+            transfer.acked = ack.offset
+            transfer.note_progress(now)
+        elif ack.offset == transfer.acked and ack.offset:
+            # The chunk at this offset was lost, and a later one arrived.
+            if now - transfer.progress_ms >= HOLE_MS:
+                self._go_back(transfer, now)
+        elif ack.offset < transfer.acked or ack.offset == 0:
+            # The receiver has started over.
+            transfer.acked = ack.offset
+            transfer.lacks = 0
+            self._go_back(transfer, now)
+
+    @staticmethod
+    def _go_back(transfer: _Transfer, now: int) -> None:
+        transfer.offset = transfer.acked
+        transfer.events_sent = 0
+        transfer.progress_ms = now
+
+    def step(self, now: int) -> None:
+        """Have the next chunks read and sent."""
+        size = self._chunk_size_bytes
+        for follower, transfer in list(self.transfers.items()):
+            if now - transfer.last_heard_ms > SILENCE_MS_MAX:
+                self.stop(follower)
+                continue
+            if now < transfer.retry_ms:
+                continue
+            if now - transfer.progress_ms >= transfer.patience_ms:
+                transfer.patience_ms = RESEND_MS
+                self._go_back(transfer, now)
+            transfer.retry_ms = 0
+            if transfer.lacks:
+                # One message at a time: only the answer tells how far it went.
+                if transfer.events_sent != transfer.lacks:
+                    transfer.events_sent = transfer.lacks
+                    assert transfer.meta is not None
+                    where = transfer.meta.index, transfer.lacks
+                    self._out.disk.append(SendEvents(follower, self._raft.term, *where, size))
+                continue
+            # The first chunk goes alone: it tells the size.
+            window = size * (1 if transfer.meta is None else CHUNKS_IN_FLIGHT_MAX)
+            while transfer.offset < transfer.size and transfer.offset - transfer.acked < window:
+                self._out.disk.append(SendChunk(follower, self._raft.term, transfer.offset, size))
+                transfer.offset += size
+
+    def chunk_failed(self, follower: str, now: int) -> None:
+        """A chunk did not fit into the queue, or there is no connection: soon go back to the last acknowledgement."""
+        transfer = self.transfers.get(follower)
+        if transfer is not None:
+            transfer.offset = transfer.acked
+            transfer.events_sent = 0
+            transfer.retry_ms = now + RETRY_MS
+
+    @property
+    def deadline(self) -> int:
+        return min(
+            (
+                t.retry_ms or min(t.last_heard_ms + SILENCE_MS_MAX + 1, t.progress_ms + t.patience_ms)
+                for t in self.transfers.values()
+            ),
+            default=_NEVER,
+        )
+
+
+class SnapshotReceiver:
+    """
+    A follower's side of a transfer: each chunk goes to the disk and into a new state at the same time.
+
+    The new state replaces the old one only when the file is durable *and* the core accepts the snapshot. Before that come the
+    events that the new state has and this member lacks: a member that counts has all of them.
+    """
+
+    def __init__(
+        self,
+        raft: RawNode,
+        out: Effects,
+        begin_restore: Callable[[], SnapshotSink],
+        events: EventStorage,
+    ) -> None:
+        self._raft = raft
+        self._events = events
+        self._out = out
+        self._begin_restore = begin_restore
+        self._forget()
+
+    def _forget(self) -> None:
+        self._sender = ""
+        self._meta: SnapshotMeta | None = None
+        self._term = 0
+        self._size = self._offset = 0
+        self._is_finishing = False
+        self._sink: SnapshotSink | None = None
+
+    def receive(self, sender: str, chunk: SnapshotChunk) -> SnapshotAck | None:
+        """Take a chunk. The answer names the offset that is wanted next."""
+        disk = self._out.disk
+        if chunk.term < self._raft.term:
+            return _ack(chunk, 0, is_refused=True)
+        if chunk.meta.index <= self._raft.commit_index:
+            # This node has everything in it. A refusal would let the leader begin anew for ever.
+            self._abort()
+            return _ack(chunk, chunk.size)
+        if self._is_finishing:
+            return None
+        if self._meta != chunk.meta or self._sender != sender or (chunk.offset == 0 and self._offset):
+            if chunk.offset != 0:
+                return _ack(chunk, 0)
+            self._abort()
+            self._sender, self._meta, self._size = sender, chunk.meta, chunk.size
+            self._sink = self._begin_restore()
+            disk.append(BeginSnapshot(RECEIVED, chunk.meta))
+        self._term = chunk.term
+        if chunk.offset != self._offset:
+            return self._progress()  # a chunk was lost, or came twice
+        assert self._sink is not None
+        try:
+            self._sink.feed(chunk.data)
+        except CoordError as error:
+            text = f"the snapshot from {sender!r} cannot be read: {error}"
+            self._out.say(logging.ERROR, "snapshot.unreadable", text, peer=sender)
+            self._abort()
+            return _ack(chunk, 0, is_refused=True)
+        disk.append(WriteSnapshot(RECEIVED, chunk.data))
+        self._offset += len(chunk.data)
+        return self._progress()
+
+    def receive_events(self, sender: str, chunk: EventsChunk) -> SnapshotAck | None:
+        """Take events that the snapshot needs."""
+        if self._meta is None or (sender, chunk.index) != (self._sender, self._meta.index):
+            return SnapshotAck(chunk.term, chunk.index, 0, False)  # begin anew
+        if self._is_finishing:
+            return None
+        if chunk.position == self._first_lacking:
+            self._events.append(chunk.position, chunk.events)
+        return self._progress()
+
+    @property
+    def _first_lacking(self) -> int:
+        """The first event that the new state has and this member lacks. 0: none."""
+        assert self._sink is not None
+        first, next = self._sink.events()
+        position = max(first, self._events.next)
+        return position if position < next else 0
+
+    def _progress(self) -> SnapshotAck | None:
+        """Say what is wanted next. If that is nothing, finish the file: the answer follows when it is durable."""
+        assert self._meta is not None
+        if self._offset < self._size:
+            return SnapshotAck(self._term, self._meta.index, self._offset, False)
+        if self._first_lacking:
+            return SnapshotAck(self._term, self._meta.index, self._offset, False, self._first_lacking)
+        self._is_finishing = True
+        self._out.disk.append(FinishSnapshot(RECEIVED, self._meta))
+        return None
+
+    def stored(self, meta: SnapshotMeta) -> None:
+        """The file is durable: offer the snapshot to the core, and acknowledge all of it."""
+        if not self._is_finishing:
+            return  # what it holds has come by other ways meanwhile
+        self._is_finishing = False
+        self._raft.step(self._sender, InstallSnapshot(self._term, meta))
+        self._out.send(self._sender, SnapshotAck(self._term, meta.index, self._size, False))
+
+    def take_state(self, meta: SnapshotMeta) -> SnapshotSink:
+        """The core has accepted the snapshot: return the new state."""
+        sink = self._sink
+        assert sink is not None and self._meta is not None and self._meta.index == meta.index
+        self._forget()
+        text = f"installed a snapshot at index {meta.index}"
+        self._out.say(logging.INFO, "snapshot.installed", text, index=meta.index, term=meta.term)
+        return sink
+
+    def _abort(self) -> None:
+        if self._meta is not None and not self._is_finishing:
+            self._out.disk.append(AbortSnapshot(RECEIVED))
+        self._forget()
+
+
+def _ack(chunk: SnapshotChunk, offset: int, *, is_refused: bool = False) -> SnapshotAck:
+    return SnapshotAck(chunk.term, chunk.meta.index, offset, is_refused)

@@ -1,0 +1,128 @@
+"""Carries out the disk effects of a log: writes, reads and sends snapshots, and drops old entries."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from coordlib.node.common.effects import (
+    AbortSnapshot,
+    BeginSnapshot,
+    CompactLog,
+    DiskEffect,
+    EndTransfer,
+    FinishSnapshot,
+    SendChunk,
+    SendEvents,
+    WriteSnapshot,
+)
+from coordlib.node.common.links import Links
+from coordlib.node.log.raft_log import RaftLog
+from coordlib.storage.base import LogStorage, SnapshotReader, SnapshotWriter
+from coordlib.wire.messages import EventsChunk, SnapshotChunk
+
+__all__ = ["DiskAgent"]
+
+READ_SIZE_BYTES: Final = 256 * 1024
+EVENTS_MAX: Final = 4096
+"""In one message to a peer."""
+
+
+class DiskAgent:
+    def __init__(self, storage: LogStorage, group: int) -> None:
+        self._storage = storage
+        self._group = group
+        self._writers: dict[str, SnapshotWriter] = {}
+        self._readers: dict[str, SnapshotReader] = {}
+        self.write_counts = [
+            0
+        ] * 13  # writes of the log that took less than 1, 2, 4, ... 2048 ms, and longer ones
+        self.writes_ms = 0  # all of them together
+
+    def count_write(self, duration_ms: int) -> None:
+        self.write_counts[min(duration_ms.bit_length(), len(self.write_counts) - 1)] += 1
+        self.writes_ms += duration_ms
+
+    def read_snapshot(self) -> Iterator[bytes]:
+        """Yield the payload of the newest snapshot in pieces; nothing if there is no snapshot."""
+        reader = self._storage.open_snapshot(self._group)
+        if reader is None:
+            return
+        try:
+            offset = 0
+            while offset < reader.size:
+                data = reader.read(offset, READ_SIZE_BYTES)
+                yield data
+                offset += len(data)
+        finally:
+            reader.close()
+
+    def carry_out(self, effects: Sequence[DiskEffect], log: RaftLog, links: Links, now: int) -> None:
+        """
+        Carry them out in order, and report to the log.
+
+        Raises:
+            StorageFailed: The node must stop.
+        """
+        for effect in effects:
+            if isinstance(effect, WriteSnapshot):
+                self._writers[effect.origin].write(effect.data)
+            elif isinstance(effect, SendChunk):
+                self._send_chunk(effect, log, links, now)
+            elif isinstance(effect, SendEvents):
+                self._send_events(effect, log, links, now)
+            elif isinstance(effect, BeginSnapshot):
+                self._abort(effect.origin)
+                self._writers[effect.origin] = self._storage.create_snapshot(self._group, effect.meta)
+            elif isinstance(effect, FinishSnapshot):
+                self._writers.pop(effect.origin).finish()
+                log.snapshot_stored(effect.origin, effect.meta)
+            elif isinstance(effect, AbortSnapshot):
+                self._abort(effect.origin)
+            elif isinstance(effect, EndTransfer):
+                self._close_reader(effect.peer)
+            else:
+                assert isinstance(effect, CompactLog)
+                self._storage.compact(self._group, effect.up_to)
+
+    def _abort(self, origin: str) -> None:
+        writer = self._writers.pop(origin, None)
+        if writer is not None:
+            writer.abort()
+
+    def _send_chunk(self, effect: SendChunk, log: RaftLog, links: Links, now: int) -> None:
+        if effect.offset == 0:
+            # The first chunk chooses the snapshot. The transfer keeps it, even if there is a newer one.
+            self._close_reader(effect.peer)
+            newest = self._storage.open_snapshot(self._group)
+            if newest is not None:
+                self._readers[effect.peer] = newest
+        reader = self._readers.get(effect.peer)
+        if reader is not None:
+            data = reader.read(effect.offset, effect.size)
+            chunk = SnapshotChunk(effect.term, reader.meta, reader.size, effect.offset, data)
+            if links.send(effect.peer, [(self._group, chunk)], is_bulk=True):
+                log.chunk_sent(effect.peer, chunk)
+                return
+        log.chunk_failed(effect.peer, now)
+
+    def _send_events(self, effect: SendEvents, log: RaftLog, links: Links, now: int) -> None:
+        events = self._storage.events(self._group)
+        if effect.position < events.first:
+            log.transfer_outdated(effect.peer)
+            return
+        found = events.read(effect.position, EVENTS_MAX, effect.size)
+        chunk = EventsChunk(effect.term, effect.index, effect.position, tuple(found))
+        if not links.send(effect.peer, [(self._group, chunk)], is_bulk=True):
+            log.chunk_failed(effect.peer, now)
+
+    def _close_reader(self, peer: str) -> None:
+        reader = self._readers.pop(peer, None)
+        if reader is not None:
+            reader.close()
+
+    def close(self) -> None:
+        for origin in list(self._writers):
+            self._abort(origin)
+        for peer in list(self._readers):
+            self._close_reader(peer)

@@ -1,0 +1,247 @@
+"""
+The node thread of a member: a server with no application in it. See `driver`.
+
+In each round it sends what needs no write, makes everything else durable with one write and one fdatasync, and sends the rest.
+`server` says where it runs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+from collections import deque
+from typing import Any, Final
+
+from coordlib import system
+from coordlib.config import MemberSettings
+from coordlib.errors import ConfigError, StartError
+from coordlib.machine.limits import Limits
+from coordlib.node.common.driver import Driver, monotonic_ms
+from coordlib.node.common.effects import LogEvent, SaveStates
+from coordlib.node.common.gossip import SavedMaps
+from coordlib.node.common.links import Links
+from coordlib.node.log.formation import Formation
+from coordlib.node.member.disk import DiskAgent
+from coordlib.node.member.kernel import MemberKernel
+from coordlib.node.member.saving import MapsStore, SavingThread
+from coordlib.sharding import describe
+from coordlib.storage.base import LogStorage
+from coordlib.wire.messages import LogLine
+
+__all__ = ["STOP_SECONDS", "MemberDriver", "ServerDriver"]
+
+LINGER_MS: Final = 50  # a closing member gives its last messages to other members so long to leave
+LOG_LINES_MAX: Final = 200  # that wait for an application; older ones are dropped
+SAVE_SECONDS_MAX: Final = (
+    2.0  # a closing member gives its disk so long for the latest writes of eventual maps
+)
+STOP_SECONDS: Final = 5.0  # for handing over the leadership
+WATCH_MS: Final = 50  # so often a member looks for processes of its host that have ended
+
+
+class ServerDriver(Driver[MemberKernel]):
+    """
+    What members with a disk and members with their log in etcd share.
+
+    Args:
+        also_bind: The local socket for the applications of this host.
+    """
+
+    _reconnect_ms_max = 400  # a restarted member is of no use until the others have connected to it
+    _busy = 'the disk of data_dir is slow, or isolation="thread" lets CPU-bound threads delay the member'
+
+    def __init__(self, name: str, settings: MemberSettings, also_bind: str | None) -> None:
+        super().__init__(name, settings)
+        self._settings = settings
+        self._also_bind = also_bind
+        self._processes = system.ProcessWatcher()
+        self._next_watch_ms = 0
+        self._log_lines: deque[LogLine] = deque(maxlen=LOG_LINES_MAX)
+
+    def tell_log(self, line: LogLine) -> None:
+        """Pass a log record on to one application of this host, as soon as there is one."""
+        self._log_lines.append(line)
+        self._wake()
+
+    def untold_log(self) -> list[LogLine]:
+        return list(self._log_lines)
+
+    def _serve(self, kernel: MemberKernel, disk_id: bytes) -> None:
+        """The last step of `_open`: take connections of this host, and connect to the other members."""
+        assert self._transport is not None
+        links = self._make_links(kernel, self._settings.cluster, disk_id)
+        self._redirect(kernel, links)
+        if self._also_bind is not None:
+            self._transport.bind(self._also_bind)
+        kernel.wire_status, kernel.why_no_quorum = self._wire_status, self._why_no_quorum
+        self._links = links
+        self._kernel = kernel
+
+    def _resources(self) -> list[Any]:
+        return [self._processes, *super()._resources()]
+
+    def _loop(self) -> None:
+        super()._loop()
+        assert self._transport is not None and self._kernel is not None
+        if self._kernel.peers.known:
+            self._transport.poll(LINGER_MS / 1000)
+
+    def _take_input(self, kernel: MemberKernel, now: int) -> None:
+        if now >= self._next_watch_ms:
+            self._next_watch_ms = now + WATCH_MS // 2
+            for process in self._processes.ended():
+                kernel.owners.process_ended(process, now)
+            self._poll_ms_max = WATCH_MS if self._processes else Driver._poll_ms_max
+        while self._log_lines and kernel.has_log_reader:
+            kernel.tell_log(self._log_lines.popleft())
+
+    def _redirect(self, kernel: MemberKernel, links: Links) -> None:
+        """Let the connections follow the members."""
+        redirects, kernel.out.links = kernel.out.links, {}
+        for name, redirect in redirects.items():
+            try:
+                links.redirect(name, redirect)
+            except ConfigError as error:
+                if self._links is None and redirect.endpoint == kernel.membership.configured.get(name):
+                    raise  # a wrong setting, at the start
+                links.problems[name] = f"cannot connect to member {name!r}: {error}"
+
+    def _reply(self, kernel: MemberKernel, links: Links) -> None:
+        replies, kernel.out.client_sends = kernel.out.client_sends, {}
+        for route, messages in replies.items():
+            links.reply(route, messages)
+
+
+class MemberDriver(ServerDriver):
+    """Runs a member that keeps the log itself. It opens the storage and the store of eventual maps, and closes them."""
+
+    def __init__(
+        self, settings: MemberSettings, storage: LogStorage, maps: MapsStore, also_bind: str | None = None
+    ) -> None:
+        super().__init__(settings.node, settings, also_bind)
+        self._storage = storage
+        self._saver = SavingThread(maps, self.name)
+        self._disk: DiskAgent | None = None
+
+    def _open(self) -> None:
+        settings = self._settings
+        transport = self._open_transport()
+        # Before the log is opened: if somebody has removed the lock of a running member, only its port protects its log.
+        transport.bind(settings.bind or settings.endpoint)
+        storage = self._storage
+        recovered = storage.open()
+        for group in recovered.groups.keys() - {settings.group}:
+            raise StartError(
+                f"{settings.data_dir} has the log of {describe(group)}, not of {describe(settings.group)}: correct data_dir"
+            )
+        self._log([LogEvent(logging.WARNING, "storage.recovered", note, {}) for note in recovered.notes])
+        self._disk = disk = DiskAgent(storage, settings.group)
+        kernel = MemberKernel(
+            node_id=settings.node,
+            members=settings.members,
+            timing=settings.timing,
+            tuning=settings.tuning,
+            limits=Limits(),
+            identity=recovered.identity,
+            recovered=recovered.groups.get(settings.group),
+            snapshot=disk.read_snapshot(),
+            events=storage.events(settings.group),
+            replica=self.replica,
+            saved_maps=SavedMaps(*self._saver.load()),
+            random_bytes=os.urandom,
+            random_ticks=_random_ticks,
+            watch_process=self._processes.watch,
+            now=monotonic_ms(),
+            group=settings.group,
+            reads_by_lease=settings.reads == "lease",
+            wants_bootstrap=settings.bootstrap,
+        )
+        self._serve(kernel, recovered.identity.disk_id)
+        self._log([LogEvent(logging.INFO, "node.started", "node started", {})])
+
+    def _carry_out(self, kernel: MemberKernel, now: int) -> None:
+        links, storage, disk = self._links, self._storage, self._disk
+        assert links is not None and disk is not None
+        while (out := kernel.collect(now)) is not None:
+            if out.links:
+                self._redirect(kernel, links)
+            # Messages first. They depend on no write, and a write that fails must not swallow them.
+            if out.sends:
+                self._send(out, links)
+            if out.client_sends:
+                self._reply(kernel, links)
+            if out.events:
+                events, out.events = out.events, []
+                self._log(events)
+            if out.identity is not None:
+                identity, out.identity = out.identity, None
+                storage.set_identity(identity)
+                kernel.identity_stored(identity, now)
+            if out.persist is not None:
+                batch, out.persist = out.persist, None
+                begin_ms = self.clock()
+                storage.write(batch)
+                disk.count_write(self.clock() - begin_ms)
+                kernel.raft_log.persisted()
+            if out.disk:
+                effects, out.disk = out.disk, []
+                disk.carry_out(effects, kernel.raft_log, links, now)
+            if out.save is not None:
+                save, out.save = out.save, None
+                self._save(save)
+
+    def _wire_status(self) -> dict[str, Any]:
+        assert self._disk is not None
+        disk = {"writes": self._disk.write_counts.copy(), "writes_ms": self._disk.writes_ms}
+        if self._settings.data_dir is not None:
+            with contextlib.suppress(OSError):  # somebody has removed the directory
+                found = os.statvfs(self._settings.data_dir)
+                disk.update(
+                    free_bytes=found.f_bavail * found.f_frsize, size_bytes=found.f_blocks * found.f_frsize
+                )
+        return {**super()._wire_status(), "disk": disk}
+
+    def _save(self, batch: SaveStates) -> None:
+        def ended(is_durable: bool) -> None:
+            self._ask_later(lambda kernel, now: kernel.gossip.saved(batch, is_durable, now))
+
+        self._saver.begin(batch, ended)
+
+    def _why_no_quorum(self) -> list[str]:
+        kernel, links, settings = self._kernel, self._links, self._settings
+        assert kernel is not None and links is not None
+        count = len(kernel.membership.voters)
+        if kernel.is_formed:
+            text = f"no leader: it needs {kernel.membership.quorum} of the {count} members"
+        elif kernel.membership.cluster_uuid:
+            text = "this node has found its cluster, and waits to join it"
+        else:
+            text = (
+                f"no cluster yet: a new one forms when all {count} members run at once for the first time "
+                "(or a quorum of them, one with bootstrap=True)"
+            )
+        reasons = []
+        for name, endpoint in kernel.membership.endpoints.items():
+            if name in links.problems:
+                reasons.append(links.problems[name])
+            elif name != settings.node and not links.is_connected(name):
+                reasons.append(
+                    f"member {name!r} at {endpoint or 'an unknown endpoint'} does not answer: is it running, and can "
+                    "it be reached?"
+                )
+        reasons += [peer.problem for peer in kernel.peers.known.values() if peer.problem]
+        if isinstance(kernel.log, Formation):
+            reasons += kernel.log.awaited()
+        return [text, *reasons]
+
+    def _resources(self) -> list[Any]:
+        return [self._storage, self._disk, *super()._resources()]
+
+    def _close(self) -> None:
+        self._saver.finish(None if self._kernel is None else self._kernel.gossip.unsaved(), SAVE_SECONDS_MAX)
+        super()._close()
+
+
+def _random_ticks(low: int, high: int) -> int:
+    return low + int.from_bytes(os.urandom(8), "big") % (high - low + 1)

@@ -1,0 +1,786 @@
+"""
+One Raft group as its member sees it: the log, the state that follows from the log, and the requests to it. Sans-I/O.
+
+`Group` applies the log to the machine. `RequestService` is the leader's side of requests: check, append, answer, and end
+sessions that have fallen silent. `LocalService` answers what any member can answer. `LogClock` dates the entries. The log
+itself is behind `OrderedLog`, whatever keeps it.
+
+What is not here: connections, disks, elections.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final, NamedTuple
+
+from coordlib import cbor
+from coordlib.config import Timing, Tuning
+from coordlib.errors import CoordError, NotLeader, Overloaded, SessionExpired, UsageError, invariant
+from coordlib.machine import Machine, commands
+from coordlib.machine.effects import (
+    Applied,
+    EventsAppended,
+    LockDemanded,
+    LockGranted,
+    LockWithdrawn,
+    MembersChanged,
+    SessionEnded,
+    SessionOpened,
+)
+from coordlib.machine.locks import Demand, Locks
+from coordlib.machine.maps import Maps
+from coordlib.machine.members import Members
+from coordlib.machine.sessions import Sessions
+from coordlib.machine.streams import Streams
+from coordlib.node.common.effects import Asker
+from coordlib.node.common.membership import Membership
+from coordlib.node.common.ordered_log import OrderedLog
+from coordlib.node.member.local_queries import LocalService
+from coordlib.raft.messages import Entry, EntryKind
+from coordlib.storage.base import EventStorage
+from coordlib.wire.messages import NOTICE_ID, Reply, ReplyStatus, RequestKind, WireRequest
+
+__all__ = ["AppliedListener", "Group", "LogClock", "RequestService"]
+
+AppliedListener = Callable[[Entry, Applied], None]
+
+HOUSEKEEPING_EVERY_MS: Final = 100
+TIDY_EVERY_MS: Final = 100
+APPLY_DELAY_MS: Final = 25
+"""If nobody waits for news at a follower, it applies entries in batches, at the latest after this time."""
+
+ENTRY_OVERHEAD_BYTES: Final = 32
+
+STALL_MS: Final = 1000
+"""A node that did nothing for this time and half a TTL may have missed keep-alives: all sessions get their full TTL again."""
+
+EXPIRE_AGAIN_MS: Final = 50
+"""When to try again, if the end of sessions could not be logged."""
+
+SLEW_DIVISOR: Final = 10
+GAP_MS_MAX: Final = 60_000
+"""Clocks that differ by more than this do not agree."""
+
+UNSET_MS_MAX: Final = 946_684_800_000
+"""2000-01-01. An earlier log time was logged before a quorum's clocks were known."""
+_OPERATIONS: Final = (RequestKind.TRANSFER, RequestKind.BACKUP)
+_READS: Final = (RequestKind.QUERY, RequestKind.WAIT, RequestKind.KEEP_ALIVE, *_OPERATIONS)
+_COMMAND: Final = EntryKind.COMMAND
+_NEVER: Final = 1 << 62
+
+
+class Group:
+    """
+    Applies the log to the machine, and serves requests while its member leads.
+
+    Args:
+        on_applied: Sees every command that is applied: for tests.
+    """
+
+    def __init__(
+        self,
+        log: OrderedLog,
+        machine: Machine,
+        events: EventStorage,
+        membership: Membership,
+        timing: Timing,
+        tuning: Tuning,
+        now: int,
+        on_applied: AppliedListener | None = None,
+    ) -> None:
+        self.log = log
+        self.machine = machine
+        self.tuning = tuning
+        self.service = RequestService(timing, tuning, log, machine)
+        self.local = LocalService(tuning, log, machine)
+        self.counters = {"applied_rounds": 0}
+        self._events = events
+        self._saved_events = (0, 1)  # index of the newest snapshot, and the oldest event that it needs
+        self._kept_events: list[int] = []  # the oldest event that each open backup needs
+        self._membership = membership
+        self._on_applied = on_applied
+        self._apply_at = _NEVER  # on a follower: when the committed entries are due
+        self._log_size_bytes = 0  # applied since the last snapshot
+        self._ticked_ms = self._next_housekeeping = now
+        self._has_garbage = False
+        if log.restored is None:
+            events.resume(1, 1)
+        self._restore()
+
+    # -- what the log brings -------------------------------------------------------------------------------
+
+    def take_news(self, now: int) -> None:
+        """Note who leads, which reads are confirmed, and whether a snapshot replaces the state."""
+        log, service = self.log, self.service
+        log.has_news = False
+        self._restore()
+        if log.confirmed:
+            # Before a change of leadership, which hands back all reads.
+            confirmed, log.confirmed = log.confirmed, []
+            service.reads_confirmed(confirmed)
+        service.leadership_changed(now, self._membership.quorum)
+        if log.failed:
+            failed, log.failed = log.failed, []
+            service.reads_failed(failed)
+        service.settle(now)
+
+    def _restore(self) -> None:
+        log, machine = self.log, self.machine
+        if log.restored is None:
+            return
+        log.restored.finish()
+        log.restored = None
+        invariant(
+            machine.applied_index == log.snapshot_index,
+            "the snapshot for index %d holds the state of index %d",
+            log.snapshot_index,
+            machine.applied_index,
+        )
+        streams = machine.kind(Streams)
+        self._events.resume(streams.first, streams.next)
+        self._saved_events = (log.snapshot_index, streams.first)
+        self._log_size_bytes = 0
+        self._apply_at = _NEVER
+        self._learn_members()
+        self.local.settle(is_restored=True)
+
+    def apply(self, now: int) -> bool:
+        """Apply committed entries, if they are due. Returns whether any were."""
+        log, machine, service, tuning = self.log, self.machine, self.service, self.tuning
+        committed = log.committed
+        if not service.term and not log.wants_commits:
+            if self._apply_at == _NEVER:
+                self._apply_at = now + APPLY_DELAY_MS
+            if now < self._apply_at and len(committed) < tuning.apply_batch:
+                return False
+        for _ in range(min(len(committed), tuning.apply_max)):
+            entry = committed.popleft()
+            if entry.kind != _COMMAND:
+                machine.skip(entry.index)
+                continue
+            applied = machine.apply(entry.index, entry.data)
+            self._log_size_bytes += len(entry.data) + ENTRY_OVERHEAD_BYTES
+            if self._on_applied is not None:
+                self._on_applied(entry, applied)
+            for effect in applied.effects:
+                if isinstance(effect, EventsAppended):
+                    self._events.append(effect.position, effect.events)
+                elif isinstance(effect, MembersChanged):
+                    self._learn_members()
+            if service.term:
+                service.applied(entry, applied, now)
+        self.counters["applied_rounds"] += 1
+        if not committed:
+            self._apply_at = _NEVER
+        if service.term:
+            service.settle(now)
+        self.local.settle()
+        return True
+
+    def _learn_members(self) -> None:
+        members = self.machine.kind(Members)
+        self._membership.learn(members.version, members.seats().values())
+
+    # -- time ----------------------------------------------------------------------------------------------
+
+    @property
+    def deadline(self) -> int:
+        """When `tick` must be called at the latest."""
+        if self._has_garbage or (self.log.committed and self.service.term):
+            return 0
+        return min(self._apply_at, self.service.next_expiry, self.service.next_tidy, self.local.next_ms)
+
+    def tick(self, now: int) -> None:
+        """End silent sessions, save a snapshot when the log has grown long, and free old state. All in small steps."""
+        log, machine, tuning = self.log, self.machine, self.tuning
+        stalled_ms, self._ticked_ms = now - self._ticked_ms, now
+        if now >= self.service.next_expiry:
+            self.service.expire_sessions(now, stalled_ms)
+        if now >= self.service.next_tidy:
+            self.service.tidy(now)
+        if now >= self.local.next_ms:
+            self.local.tick(now)
+        # A large state is not saved for a small log: the log may grow to the size of the last snapshot.
+        if (
+            machine.applied_index - log.snapshot_index >= tuning.snapshot_entries
+            or self._log_size_bytes >= max(tuning.snapshot_log_size_bytes, log.snapshot_size_bytes)
+        ) and not log.is_saving_snapshot:
+            self._log_size_bytes = 0
+            log.save_snapshot(machine.applied_index, machine.begin_snapshot())
+            self._saved_events = (machine.applied_index, machine.kind(Streams).first)
+        if self._has_garbage or now >= self._next_housekeeping:
+            self._next_housekeeping = now + HOUSEKEEPING_EVERY_MS
+            self._has_garbage = machine.free_slice()
+            index, first = self._saved_events
+            if log.snapshot_index == index:  # it is durable: a restart needs no older events
+                self._events.drop(min([first, *self._kept_events]))
+
+    @contextmanager
+    def keeping_events(self) -> Iterator[None]:
+        """Keep the files of all events that the state has now, until the block ends."""
+        first = self.machine.kind(Streams).first
+        self._kept_events.append(first)
+        try:
+            yield
+        finally:
+            self._kept_events.remove(first)
+
+
+class _Proposed(NamedTuple):
+    """A command in the log that is not applied yet."""
+
+    term: int
+    key: tuple[int, int] | None  # (session, sequence); None: it opens a session
+    size_bytes: int
+    askers: list[tuple[Asker, int]]  # who gets the reply, and their request ids
+
+
+class _Read(NamedTuple):
+    """A request that is answered when leadership is confirmed."""
+
+    source: Asker
+    request: WireRequest
+
+
+class RequestService:
+    """
+    The leader's side of requests. Every member has one; on a follower it only points to the leader.
+
+    Invariant: a definite refusal says that this leader has appended no copy of the request. If the refusal depends on the
+    state, everything that earlier leaders committed has been applied here. Until then, and until the time of day is known,
+    a new leader is not `is_ready`, and holds all requests.
+
+    Attributes:
+        replies: By source. Whoever sends them removes them.
+        term: In which this member leads; 0: it follows.
+        next_expiry: When `expire_sessions` must be called at the latest.
+        next_tidy: The same for `tidy`.
+        check_known: Refuses a command that other members cannot apply.
+        operate: Answers a request of an operator, when the leadership is confirmed.
+    """
+
+    operate: Callable[[WireRequest, int], bytes]
+
+    def __init__(self, timing: Timing, tuning: Tuning, log: OrderedLog, machine: Machine) -> None:
+        self._timing = timing
+        self._tuning = tuning
+        self._log = log
+        self._machine = machine
+        self.counters = dict.fromkeys(
+            ("commands", "queries", "keep_alives", "waits", "refused", "expired"), 0
+        )
+        self.replies: dict[Asker, list[Reply]] = {}
+        self.log_clock = LogClock(0, 0, 1)
+        self.check_known: Callable[[bytes], None] = lambda command: None
+        self._forget()
+
+    def _forget(self) -> None:
+        """Begin as a follower."""
+        self.term = 0
+        self.is_ready = False
+        self._ready_index = 0  # must be applied first
+        self._held: list[_Read] = []  # until the new leader is ready
+        # Commands in the log.
+        self._proposed: dict[int, _Proposed] = {}  # by index
+        self._by_key: dict[tuple[int, int], _Proposed] = {}
+        self._pending_of: dict[int, int] = {}  # session -> number of its commands
+        self._pending_bytes = 0
+        # Reads.
+        self._reads_asked = 0  # leadership is being confirmed for so many
+        self._reads: list[tuple[int, _Read]] = []  # confirmed; wait until this index is applied
+        # Session -> sequence -> requests that wait, by id. A client that asks again, on another way, replaces its request.
+        self._waits: dict[int, dict[int, dict[int, _Read]]] = {}
+        self._waits_count = 0
+        self._waiting_at: dict[Asker, set[int]] = {}  # route -> the sessions that have waited through it
+        # Sessions.
+        self._sources: dict[int, Asker] = {}  # where each was heard last: notices go there
+        self._deadlines: dict[int, int] = {}
+        self.next_expiry = _NEVER
+        self._expiring: dict[int, list[_Read]] = {}  # session -> keep-alives that wait for its fate
+        self._checkpointed: set[int] = set()  # their remaining time is in the log
+        self.next_tidy = _NEVER
+        self._tidy_index = 0  # of the `tidy` that is in the log and not applied yet; 0: none
+        # Session -> log index of the checkpoint that clears its remaining time, and the keep-alives that wait for it.
+        self._clearing: dict[int, tuple[int, list[_Read]]] = {}
+
+    # -- leadership ----------------------------------------------------------------------------------------
+
+    def leadership_changed(self, now: int, quorum: int) -> None:
+        """This member leads now, or follows another one. `quorum`: how many members' clocks tell the time."""
+        log = self._log
+        if log.is_leader and self.term == log.term:
+            return
+        self._hand_back(log.leader.encode())
+        if log.is_leader:
+            self.term = log.term
+            self._ready_index = log.last_index
+            self.log_clock = LogClock(self._machine.log_time_ms, now, quorum)
+
+    def _hand_back(self, hint: bytes) -> None:
+        """Tell everybody who waits to ask the next leader. What was proposed may still be committed there."""
+        for proposed in self._proposed.values():
+            for source, request_id in proposed.askers:
+                self._reply(source, request_id, ReplyStatus.UNKNOWN, hint)
+        waiting = [*self._held, *(read for _, read in self._reads)]
+        for keep_alives in (*self._expiring.values(), *(waits for _, waits in self._clearing.values())):
+            waiting += keep_alives
+        for waits in self._waits.values():
+            waiting += [wait for by_id in waits.values() for wait in by_id.values()]
+        for source, request in waiting:
+            self._reply(source, request.request_id, ReplyStatus.NOT_LEADER, hint)
+        self._machine.close_cursors()
+        self._forget()
+
+    def observe_clock(self, voter: str, wall_ms: int, now: int) -> None:
+        """Note what a voter's wall clock shows about now."""
+        if self.term:
+            self.log_clock.observe(voter, wall_ms, now)
+            if not self.is_ready:
+                self._try_to_get_ready(now)
+
+    def _try_to_get_ready(self, now: int) -> None:
+        """Become ready, if the log of earlier leaders is applied and the time is known."""
+        machine, clock = self._machine, self.log_clock
+        if machine.applied_index < self._ready_index:
+            return
+        clock.follow(machine.log_time_ms)
+        if not clock.is_set:
+            return  # entries, and ids with them, would be dated 1970
+        self.is_ready = True
+        # Each leader counts a session's TTL anew. But time that an earlier leader has logged as spent stays spent:
+        # otherwise frequent elections would keep dead sessions alive.
+        for session in machine.sessions.live():
+            remaining = session.ttl_ms if session.remaining_ms is None else session.remaining_ms
+            self._deadlines[session.session] = now + remaining
+            if session.remaining_ms is not None:
+                self._checkpointed.add(session.session)
+        self.next_expiry = self.next_tidy = now
+        held, self._held = self._held, []
+        for source, request in held:
+            self.handle(source, (request,), now)
+
+    # -- requests ------------------------------------------------------------------------------------------
+
+    def handle(
+        self, source: Asker, requests: Sequence[WireRequest], now: int, *, is_confirmed: bool = False
+    ) -> None:
+        """Take requests. Each gets a reply, now or later. `is_confirmed`: this member led after they had arrived."""
+        if not self.is_ready:
+            self._put_off(source, requests)
+            return
+        for request in requests:
+            kind = request.kind
+            if request.session in self._deadlines:
+                self._sources[request.session] = source
+            try:
+                if kind == RequestKind.COMMAND:
+                    self._command(source, request, now)
+                elif kind not in _READS:
+                    raise UsageError(f"unknown kind of request {kind}: upgrade this node")
+                elif self._reads_asked + len(self._reads) >= self._tuning.requests_held_max:
+                    raise Overloaded("too many reads wait for confirmation; back off and retry")
+                elif kind == RequestKind.KEEP_ALIVE:
+                    self._keep_alive(source, request, now)
+                else:
+                    self._confirm(source, request)
+            except CoordError as error:
+                self._failed(source, request, error, is_confirmed)
+
+    def _put_off(self, source: Asker, requests: Sequence[WireRequest]) -> None:
+        """This member cannot answer: it follows, or has only just been elected."""
+        log = self._log
+        if log.is_leader:
+            room = self._tuning.requests_held_max - len(self._held)
+            self._held += (_Read(source, request) for request in requests[:room])
+            for request in requests[room:]:
+                self._refuse(
+                    source, request, Overloaded("the new leader is not ready yet and its queue is full")
+                )
+            return
+        hint = log.leader.encode()
+        for request in requests:
+            self._reply(source, request.request_id, ReplyStatus.NOT_LEADER, hint)
+
+    def _failed(self, source: Asker, request: WireRequest, error: CoordError, is_confirmed: bool) -> None:
+        if isinstance(error, NotLeader):
+            hint = str(error.leader_hint).encode()
+            self._reply(source, request.request_id, ReplyStatus.NOT_LEADER, hint)
+        elif isinstance(error, Overloaded) and self._log.is_handing_over:
+            self._reply(source, request.request_id, ReplyStatus.NOT_LEADER, b"")  # soon there is another one
+        elif isinstance(error, SessionExpired) and request.kind == RequestKind.COMMAND and not is_confirmed:
+            # A leader that was deposed, and has not noticed it, does not know the sessions that were opened since. It
+            # must not call them ended.
+            try:
+                self._confirm(source, request)
+            except CoordError:
+                self._reply(source, request.request_id, ReplyStatus.NOT_LEADER, b"")
+        else:
+            self._refuse(source, request, error)
+
+    def _command(self, source: Asker, request: WireRequest, now: int) -> None:
+        session, sequence, body = request.session, request.sequence, request.body
+        key: tuple[int, int] | None = None
+        if session:
+            reply = self._machine.lookup(session, sequence)
+            if reply is not None:
+                self._reply(source, request.request_id, ReplyStatus.OK, reply)
+                return
+            key = (session, sequence)
+            known = self._by_key.get(key)
+            if known is not None:
+                asker = (source, request.request_id)
+                if asker not in known.askers:
+                    known.askers.append(asker)
+                return
+        pending = self._pending_of.get(session, 0)
+        self._machine.check(session, sequence, request.acknowledged, body, pending, self._pending_bytes)
+        self.check_known(body)
+        self.counters["commands"] += 1
+        entry = self._log.propose(
+            commands.pack_entry(self.log_clock.read(now), session, sequence, request.acknowledged, body)
+        )
+        proposed = _Proposed(entry.term, key, len(body), [(source, request.request_id)])
+        self._proposed[entry.index] = proposed
+        self._pending_bytes += len(body)
+        if key is not None:
+            self._by_key[key] = proposed
+            self._pending_of[session] = pending + 1
+
+    def propose_internal(self, operation: bytes, now: int) -> Entry | None:
+        """Append a command of the cluster's own. None if that is not possible now: the caller tries again later."""
+        if not self.is_ready:
+            return None
+        try:
+            return self._log.propose(commands.pack_entry(self.log_clock.read(now), 0, 0, 0, operation))
+        except (NotLeader, Overloaded):
+            return None
+
+    def _keep_alive(self, source: Asker, request: WireRequest, now: int) -> None:
+        session = request.session
+        self.counters["keep_alives"] += 1
+        if session in self._expiring:
+            # The end of the session is in the log. An answer now would promise what may not be true.
+            self._expiring[session].append(_Read(source, request))
+            return
+        if session in self._deadlines:
+            self._deadlines[session] = now + self._machine.sessions.ttl_ms(session)
+            if session in self._checkpointed:
+                # The next leader would start from the remaining time in the log: clear that first.
+                if session not in self._clearing:
+                    entry = self.propose_internal(Sessions.checkpoint.encode([(session, -1)]), now)
+                    if entry is None:
+                        raise NotLeader("not now: ask again", leader_hint="")
+                    self._clearing[session] = entry.index, []
+                self._clearing[session][1].append(_Read(source, request))
+                return
+        # Never by a lease: others rely on this answer for longer than a lease lasts.
+        self._confirm(source, request, by_quorum=True)
+
+    def _confirm(self, source: Asker, request: WireRequest, *, by_quorum: bool = False) -> None:
+        """Answer a request when it is certain that this member still leads."""
+        self._log.confirm_read(_Read(source, request), by_quorum=by_quorum)
+        self._reads_asked += 1
+
+    # -- what the log brings -------------------------------------------------------------------------------
+
+    def reads_confirmed(self, reads: Sequence[tuple[object, int]]) -> None:
+        for read, index in reads:
+            assert isinstance(read, _Read)
+            self._reads.append((index, read))
+        self._reads_asked = max(0, self._reads_asked - len(reads))
+
+    def reads_failed(self, reads: Sequence[object]) -> None:
+        hint = self._log.leader.encode()
+        for read in reads:
+            assert isinstance(read, _Read)
+            self._reply(read.source, read.request.request_id, ReplyStatus.NOT_LEADER, hint)
+        self._reads_asked = max(0, self._reads_asked - len(reads))
+
+    def applied(self, entry: Entry, applied: Applied, now: int) -> None:
+        """An entry was applied: answer its askers, and follow its effects."""
+        proposed = self._proposed.pop(entry.index, None)
+        if proposed is not None:
+            if proposed.term != entry.term:
+                invariant(False, "entry %d changed its term under its leader", entry.index)
+            key = proposed.key
+            self._pending_bytes -= proposed.size_bytes
+            if key is not None:
+                self._by_key.pop(key, None)
+                pending = self._pending_of.pop(key[0], 0)
+                if pending > 1:
+                    self._pending_of[key[0]] = pending - 1
+            for source, request_id in proposed.askers:
+                self._reply(source, request_id, ReplyStatus.OK, applied.reply)
+        for effect in applied.effects:
+            if isinstance(effect, LockGranted | LockWithdrawn):
+                if self._waits:
+                    self._wake_waits((effect.session, effect.sequence))
+                if isinstance(effect, LockGranted):
+                    self._notify(effect.session, effect.sequence, effect.token, Demand.NONE)
+            elif isinstance(effect, LockDemanded):
+                self._notify(*effect)
+            elif isinstance(effect, SessionOpened):
+                if self.is_ready:
+                    self._deadlines[effect.session] = now + effect.ttl_ms
+                    self.next_expiry = min(self.next_expiry, now + effect.ttl_ms - effect.ttl_ms // 2)
+            elif isinstance(effect, SessionEnded):
+                self._session_ended(effect.session)
+
+    def settle(self, now: int) -> None:
+        """After entries were applied, or reads confirmed: go on with what waited for them."""
+        if not self.is_ready:
+            if self.term:
+                self._try_to_get_ready(now)
+            return
+        applied = self._machine.applied_index
+        if 0 < self._tidy_index <= applied:
+            self._tidy_index = 0
+            self.next_tidy = now  # there may be more
+        # Something may be due earlier than before.
+        self.next_tidy = min(self.next_tidy, now + TIDY_EVERY_MS)
+        if self._clearing:
+            # `remaining_ms` alone does not tell: an earlier checkpoint may be in the log, and set it yet.
+            for session in [session for session, (index, _) in self._clearing.items() if applied >= index]:
+                self._checkpointed.discard(session)
+                for source, request in self._clearing.pop(session)[1]:
+                    self.handle(source, (request,), now)
+        if self._reads:
+            reads, self._reads = self._reads, []
+            for index, read in reads:
+                if index > applied:
+                    self._reads.append((index, read))
+                else:
+                    self._answer(read.source, read.request, now)
+
+    def _answer(self, source: Asker, request: WireRequest, now: int) -> None:
+        """Answer a read: this member led after it had arrived, and has applied everything committed by then."""
+        session = request.session
+        if request.kind == RequestKind.QUERY:
+            self.counters["queries"] += 1
+            reply = self._machine.query(request.body, lambda: self.log_clock.read(now))
+            self._reply(source, request.request_id, ReplyStatus.OK, reply)
+        elif request.kind == RequestKind.COMMAND:
+            self.handle(source, (request,), now, is_confirmed=True)
+        elif request.kind == RequestKind.WAIT:
+            self._wait(source, request)
+        elif request.kind in _OPERATIONS:
+            self._reply(source, request.request_id, ReplyStatus.OK, self.operate(request, now))
+        elif session in self._expiring:
+            self._expiring[session].append(_Read(source, request))
+        elif session in self._deadlines:
+            reply = cbor.encode((0, self._machine.applied_index))
+            self._reply(source, request.request_id, ReplyStatus.OK, reply)
+            for demand in self._machine.kind(Locks).demands(session):  # the first notice may be lost
+                self._notify(*demand)
+        else:
+            self._refuse(
+                source, request, SessionExpired("the session has ended; everything it held is released")
+            )
+
+    def _notify(self, session: int, sequence: int, token: int, demand: int) -> None:
+        """Send a notice to the holder of a lock."""
+        if session in self._sources:
+            body = cbor.encode((0, session, sequence, token, demand))
+            self._reply(self._sources[session], NOTICE_ID, ReplyStatus.OK, body)
+
+    def _wait(self, source: Asker, request: WireRequest) -> None:
+        reply = self._machine.wait_condition(request.body)
+        if reply is not None:
+            self._reply(source, request.request_id, ReplyStatus.OK, reply)
+            return
+        if self._waits_count >= self._tuning.lock_waits_max:
+            self._refuse(source, request, Overloaded("too many waiters; back off and retry"))
+            return
+        waits = self._waits.setdefault(request.session, {}).setdefault(request.sequence, {})
+        if not isinstance(source, tuple):
+            self._waiting_at.setdefault(source, set()).add(request.session)
+        if request.request_id not in waits:
+            self.counters["waits"] += 1
+            self._waits_count += 1
+        waits[request.request_id] = _Read(source, request)
+
+    def _wake_waits(self, key: tuple[int, int]) -> None:
+        for source, request in self._take_waits(*key):
+            self._wait(source, request)
+
+    def _take_waits(self, session: int, sequence: int) -> list[_Read]:
+        of_session = self._waits.get(session, {})
+        waits = of_session.pop(sequence, {})
+        if not of_session:
+            self._waits.pop(session, None)
+        self._waits_count -= len(waits)
+        return list(waits.values())
+
+    def _session_ended(self, session: int) -> None:
+        self._deadlines.pop(session, None)
+        self._checkpointed.discard(session)
+        self._pending_of.pop(session, None)
+        _, clearing = self._clearing.pop(session, (0, []))
+        for source, request in (*self._expiring.pop(session, ()), *clearing):
+            self._refuse(
+                source, request, SessionExpired("the session has expired; everything it held is released")
+            )
+        for sequence in list(self._waits.get(session, ())):
+            self._wake_waits((session, sequence))
+        self._waiting_at.get(self._sources.pop(session, b""), set()).discard(session)
+
+    def source_gone(self, source: bytes) -> None:
+        """
+        There is no way back to a client any more: forget its waits. It asks again on its next connection.
+
+        Nobody reports the end of clients behind other members: their waits end with the acquisition or the session.
+        """
+        for session in sorted(self._waiting_at.pop(source, ())):
+            for sequence in list(self._waits.get(session, ())):
+                for wait in self._take_waits(session, sequence):
+                    if wait.source != source:
+                        self._wait(*wait)
+
+    # -- sessions ------------------------------------------------------------------------------------------
+
+    def end_early(self, sessions: Sequence[int], now: int) -> None:
+        """Let sessions expire now, because their processes have certainly ended."""
+        for session in sessions:
+            if session in self._deadlines:
+                self._deadlines[session] = self.next_expiry = now
+
+    def expire_sessions(self, now: int, stalled_ms: int) -> None:
+        """
+        Log how long each silent session has left, once half of its TTL is over, and end those that have nothing left.
+
+        Args:
+            stalled_ms: How long this node did nothing. Keep-alives may have arrived in that time, unread.
+        """
+        ttl_ms = self._machine.sessions.ttl_ms
+        if stalled_ms > STALL_MS + self._timing.session_ttl_ms // 2:
+            self._deadlines = {session: now + ttl_ms(session) for session in self._deadlines}
+        due: list[int] = []
+        quiet: list[tuple[int, int]] = []
+        self.next_expiry = _NEVER
+        for session, deadline in self._deadlines.items():
+            if session in self._expiring:
+                continue
+            if deadline <= now:
+                due.append(session)
+                continue
+            next_look = deadline
+            if session not in self._checkpointed:
+                checkpoint_at = deadline - ttl_ms(session) // 2
+                if checkpoint_at <= now:
+                    quiet.append((session, deadline - now))
+                else:
+                    next_look = checkpoint_at
+            self.next_expiry = min(self.next_expiry, next_look)
+        if quiet:
+            self._checkpointed.update(session for session, _ in quiet)
+            self.propose_internal(Sessions.checkpoint.encode(quiet), now)
+        if not due:
+            return
+        batch = due[: self._tuning.expire_batch_max]
+        if self.propose_internal(Sessions.expire.encode(batch), now) is None:
+            self.next_expiry = now + EXPIRE_AGAIN_MS
+            return
+        self.counters["expired"] += len(batch)
+        self._expiring.update((session, []) for session in batch)
+        if len(due) > len(batch):
+            self.next_expiry = now
+
+    # -- what is due ---------------------------------------------------------------------------------------
+
+    def tidy(self, now: int) -> None:
+        """Have the maps and the locks drop what is due: one small command after the other."""
+        self.next_tidy = _NEVER
+        if not self.is_ready or self._tidy_index:
+            return
+        kinds = (self._machine.kind(Maps), self._machine.kind(Locks))
+        due = [(due_ms, kind.tidy.encode()) for kind in kinds if (due_ms := kind.due_ms()) is not None]
+        if not due:
+            return
+        due_ms, command = min(due)
+        left_ms = due_ms - self.log_clock.read(now)
+        if left_ms > 0:
+            self.next_tidy = now + left_ms
+            return
+        entry = self.propose_internal(command, now)
+        if entry is None:
+            self.next_tidy = now + TIDY_EVERY_MS
+        else:
+            self._tidy_index = entry.index
+
+    # -- replies -------------------------------------------------------------------------------------------
+
+    def _reply(self, source: Asker, request_id: int, status: int, body: bytes) -> None:
+        reply = Reply(request_id, status, body)
+        if source in self.replies:
+            self.replies[source].append(reply)
+        else:
+            self.replies[source] = [reply]
+
+    def _refuse(self, source: Asker, request: WireRequest, error: CoordError) -> None:
+        self.counters["refused"] += 1
+        self._reply(source, request.request_id, ReplyStatus.ERROR, commands.encode_error(error))
+
+
+class LogClock:
+    """
+    log_time: the cluster's own time, which every entry carries. Each leadership begins with a new clock.
+
+    The leader advances it by its monotonic clock, from the last time in the log. It slews it by at most 10 % toward the
+    median of the voters' wall clocks. Log time never goes back, whatever the clocks do. No safety rests on its being
+    right: it dates things.
+
+    Source: slewing as in NTP clients (RFC 5905 §11.3), much simplified.
+    """
+
+    __slots__ = ("_last_ms", "_mono_ms", "_offsets", "_quorum")
+
+    def __init__(self, last_logged_ms: int, now_ms: int, quorum: int) -> None:
+        self._last_ms = last_logged_ms
+        self._mono_ms = now_ms
+        self._quorum = quorum
+        self._offsets: dict[str, int] = {}  # voter -> its wall clock minus our monotonic clock
+
+    def follow(self, logged_ms: int) -> None:
+        """
+        Note a time that an earlier leader has logged: `read` returns none before it.
+
+        A new leader may not have applied the whole log yet, and so have begun with an earlier time.
+        """
+        self._last_ms = max(self._last_ms, logged_ms)
+
+    @property
+    def is_set(self) -> bool:
+        """Whether `read` returns a date. The first leader of all has none before a quorum's clocks are known."""
+        return self._last_ms >= UNSET_MS_MAX or len(self._offsets) >= self._quorum
+
+    def keep_voters(self, voters: Sequence[str]) -> None:
+        """The voters have changed: only their clocks count from now on."""
+        self._quorum = len(voters) // 2 + 1
+        self._offsets = {name: offset for name, offset in self._offsets.items() if name in voters}
+
+    def observe(self, voter: str, wall_ms: int, now_ms: int) -> None:
+        """Note what a voter's wall clock shows about now."""
+        self._offsets[voter] = wall_ms - now_ms
+
+    def read(self, now_ms: int) -> int:
+        """The log time now. It is not before any that was logged or read."""
+        elapsed = max(0, now_ms - self._mono_ms)
+        self._mono_ms = max(self._mono_ms, now_ms)
+        value = self._last_ms + elapsed
+        offsets = sorted(self._offsets.values())
+        if offsets:
+            median = offsets[(len(offsets) - 1) // 2]
+            gap = median + now_ms - value
+            is_unset = self._last_ms < UNSET_MS_MAX
+            if gap > GAP_MS_MAX or (is_unset and gap > 0):
+                # A jump, for example after the whole cluster was down for long. A quorum must agree on it. Only the
+                # first time of all needs no agreement: a cluster whose clocks differ would stay in 1970.
+                agreeing = offsets if is_unset else [o for o in offsets if abs(o - median) <= GAP_MS_MAX]
+                if len(agreeing) >= self._quorum:
+                    value += gap
+            elif gap:
+                slew = elapsed // SLEW_DIVISOR
+                value += max(-slew, min(slew, gap))
+        self._last_ms = max(self._last_ms, value)
+        return self._last_ms

@@ -1,0 +1,738 @@
+"""
+One whole member, sans-I/O: a server for its peers and its clients. No application runs in it.
+
+The driver gives it all input that is there: messages, and reports of the disk and of ended processes. Then it calls
+`tick`. So a node that did not run for a while hears what has happened before it concludes anything from silence. Then the
+driver calls `collect`, and carries out the effects, until there are none.
+
+What is not here: clocks, randomness, sockets, files, threads. They are handed in, or asked for by effects. What the
+members of a group agree on is in `Group` and below.
+
+A member is in one of two states. `Formation`: it belongs to no cluster yet. `RaftLog`: it does. Either is the group's
+log. `EtcdKernel` is a member with another log.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from coordlib import cbor
+from coordlib.compiled import mypyc_attr
+from coordlib.config import Timing, Tuning
+from coordlib.errors import CoordError, FatalError, StartError
+from coordlib.eventual.replica import Replica
+from coordlib.machine import Machine, commands
+from coordlib.machine.limits import Limits
+from coordlib.machine.members import Members
+from coordlib.node.common.calls import CallRouter
+from coordlib.node.common.effects import Effects, Source
+from coordlib.node.common.gossip import Gossip, SavedMaps
+from coordlib.node.common.membership import Membership
+from coordlib.node.log.formation import Formation
+from coordlib.node.log.own_disk import OwnDisk
+from coordlib.node.log.peers import Peers
+from coordlib.node.log.raft_log import RaftLog
+from coordlib.node.member.backup import Backups
+from coordlib.node.member.group import AppliedListener, Group
+from coordlib.node.member.leadership import Leadership
+from coordlib.node.member.owners import SessionOwners
+from coordlib.node.member.profiles import Profiles
+from coordlib.node.member.reconfiguration import Reconfiguration
+from coordlib.raft import RawNode
+from coordlib.sharding import describe, mismatch
+from coordlib.storage.base import DiskIdentity, EventStorage, RecoveredGroup
+from coordlib.wire.messages import (
+    Announce,
+    ClientInfo,
+    GossipQuery,
+    GossipReply,
+    LeaderInfo,
+    LocalQuery,
+    LogLine,
+    MemberStatus,
+    Refusal,
+    Replies,
+    Reply,
+    RequestKind,
+    Requests,
+    Roster,
+    ServiceCall,
+    ServiceReply,
+    Serving,
+    SessionsEnded,
+    StatusQuery,
+    StatusReply,
+    WireRequest,
+)
+
+if TYPE_CHECKING:
+    from coordlib.node.etcd.log import EtcdLog
+
+__all__ = ["MemberKernel"]
+
+STATUS_EVERY_MS: Final = 1000
+REPLIES_SIZE_BYTES_MAX: Final = 2 * 1024 * 1024
+"""Of the replies in one message. Others go into the next message."""
+
+_NEVER: Final = 1 << 62
+
+
+@mypyc_attr(allow_interpreted_subclasses=True)
+class MemberKernel:
+    """
+    See the module's docstring. Times are whole milliseconds of one clock that never goes back.
+
+    Args:
+        members: Member -> endpoint, as configured; this node included.
+        group: Number of the Raft group.
+        recovered, snapshot, events: What the disk holds of the group.
+        replica, saved_maps: The eventual maps, and what the disk has of them; None: nothing is saved.
+        watch_process: See `SessionOwners`.
+        wants_bootstrap: Form a cluster without waiting for all members (`Formation`).
+        on_applied: Sees every command that is applied: for tests.
+        core_type: See `RaftLog`.
+    """
+
+    raft_log: RaftLog  # as soon as this member belongs to a cluster
+    _consensus: RawNode | EtcdLog  # the same
+
+    def __init__(
+        self,
+        *,
+        node_id: str,
+        members: Mapping[str, str],
+        timing: Timing,
+        tuning: Tuning,
+        limits: Limits,
+        identity: DiskIdentity,
+        recovered: RecoveredGroup | None,
+        snapshot: Iterable[bytes],
+        events: EventStorage,
+        replica: Replica,
+        saved_maps: SavedMaps | None = None,
+        random_bytes: Callable[[int], bytes],
+        random_ticks: Callable[[int, int], int],
+        watch_process: Callable[[str], bool],
+        now: int,
+        group: int = 0,
+        reads_by_lease: bool = False,
+        wants_bootstrap: bool = False,
+        on_applied: AppliedListener | None = None,
+        core_type: Callable[..., RawNode] = RawNode,
+    ) -> None:
+        self.node_id = node_id
+        self.out = Effects(group)
+        self.membership = Membership(node_id, members)
+        self._disk = OwnDisk(identity, self.out)
+        self.peers = Peers(self.membership, self._disk, self.out)
+        self.calls = CallRouter(self, self.out, random_bytes, tuning.calls_pending_max)
+        self.owners = SessionOwners(watch_process)
+        self.profiles = Profiles(self.peers, self.out, tuning.priority)
+        self._leadership = Leadership(self.profiles, self._is_staying, timing, self.out)
+        self._backups = Backups(events, replica, tuning.chunk_size_bytes)
+        self.gossip = Gossip(
+            self,
+            self.out,
+            replica,
+            tuning,
+            is_member=True,
+            quorum=lambda: len(self.membership.seats) // 2 + 1,  # learners have replicas, too
+            saved=saved_maps,
+        )
+        self.wire_status: Callable[[], dict[str, Any]] = dict  # counters and problems of the links
+        self.why_no_quorum: Callable[[], list[str]] = list  # for people
+        self._timing = timing
+        self._tuning = tuning
+        self._limits = limits
+        self._events = events
+        self._random_ticks = self._leadership.election_timeouts(random_ticks)
+        self._reads_by_lease = reads_by_lease
+        self._on_applied = on_applied
+        self._core_type = core_type
+        self._clients: dict[bytes, str] = {}  # route -> name
+        self._log_readers: dict[bytes, None] = {}  # routes of the clients on this host, the oldest first
+        self._now = self._next_status = now
+        self._wall_ms = self._late_ms = 0
+        self._leader_seen = (0, "")  # term and leader
+        self._members_seen = self.membership.revision
+        self._has_warned = False  # of a member that the settings lack
+        self._is_closing = False
+        self._close_deadline = _NEVER
+        self.counters = dict.fromkeys(
+            ("leader_changes", "requests_passed_on", "stale_refusals", "untrusted_messages"), 0
+        )
+        self.log: Formation | RaftLog | EtcdLog
+        self.group: Group
+        if identity.cluster_uuid:
+            self._enter_cluster(recovered, snapshot)
+        else:
+            self.log = Formation(self.peers, self.out, random_bytes, wants_bootstrap=wants_bootstrap)
+            self.group = self._make_group(self.log, self._make_machine(()))
+
+    def _enter_cluster(self, recovered: RecoveredGroup | None, snapshot: Iterable[bytes]) -> None:
+        disks = self._disk.identity.disks
+        # Without endpoints: members may reach each other under different ones, and the state must be the same
+        # everywhere.
+        machine = self._make_machine(tuple((name, "", disk) for name, disk in disks))
+        self.log = self.raft_log = RaftLog(
+            timing=self._timing,
+            tuning=self._tuning,
+            peers=self.peers,
+            out=self.out,
+            recovered=recovered,
+            snapshot=snapshot,
+            begin_restore=machine.begin_restore,
+            events=self._events,
+            random_ticks=self._random_ticks,
+            now=self._now,
+            reads_by_lease=self._reads_by_lease,
+            core_type=self._core_type,
+        )
+        self.group = self._make_group(self.log, machine)
+        self._consensus = self.raft_log.raft
+        self._reconfiguration = Reconfiguration(
+            self.raft_log.raft,
+            self.group,
+            self.out,
+            lambda name: self._answers(name) and self.gossip.has_read_all(name),
+            self._leadership.leave,
+        )
+        self.peers.check_seat()
+        self._follow_members()
+        self.group.service.check_known = partial(self.profiles.check_known, machine)
+        self.group.service.operate = self._operate
+
+    def _make_machine(self, members: tuple[tuple[str, str, bytes], ...]) -> Machine:
+        tuning = self._tuning
+        return Machine(
+            self._limits,
+            scan_items_max=tuning.scan_items_max,
+            scans_max=tuning.scans_max,
+            initial_members=members,
+            contacts=self._contacts,
+            events=self._events,
+        )
+
+    def _make_group(self, log: Formation | RaftLog | EtcdLog, machine: Machine) -> Group:
+        return Group(
+            log,
+            machine,
+            self._events,
+            self.membership,
+            self._timing,
+            self._tuning,
+            self._now,
+            on_applied=self._on_applied,
+        )
+
+    @property
+    def is_formed(self) -> bool:
+        """Whether this member belongs to a cluster."""
+        return self.peers.is_formed
+
+    @property
+    def has_usable_leader(self) -> bool:
+        return self.log.leader != ""
+
+    @property
+    def cluster_uuid(self) -> bytes:
+        """Identifies this cluster for its whole life, whatever its name; b"" before it is formed."""
+        return self._disk.identity.cluster_uuid
+
+    # -- reports of the disk -------------------------------------------------------------------------------
+
+    def identity_stored(self, identity: DiskIdentity, now: int) -> None:
+        """`Effects.identity` is durable."""
+        self._now = now
+        if identity.cluster_uuid and not self.is_formed:
+            self._enter_cluster(None, ())
+        elif self.is_formed:
+            self.peers.check_seat()  # only now, so that a removed member knows it at its next start
+        self.peers.announce_to_all()
+
+    # -- members that come and go --------------------------------------------------------------------------
+
+    def _follow_members(self) -> None:
+        """Let all parts follow `membership`, if it has changed."""
+        if self._members_seen == self.membership.revision:
+            return
+        self._members_seen = self.membership.revision
+        for name in self.peers.follow():
+            self.log.peer_down(name)
+            self.calls.source_gone(name)
+            self.profiles.forget(name)
+            self.gossip.member_gone(name, self._now)
+        self.group.service.log_clock.keep_voters(self.membership.voters)
+        for route in self._clients:
+            self.out.send_client(route, self._leader_info())
+        if isinstance(self.log, Formation):
+            self.log.members_changed()
+
+    def admits(self, name: str, disk_id: bytes) -> bool:
+        """Whether a node that connects is a member. If not, its messages go to `stranger_messages`."""
+        return self.membership.admits(name, disk_id)
+
+    def stranger_messages(self, name: str, route: bytes, messages: Sequence[tuple[int, Any]]) -> None:
+        """
+        Answer a node without a seat with the list of members.
+
+        It may want to join, or have been removed. Or it has joined while this node was away: then its own list shows that.
+        """
+        for group, message in messages:
+            if group != self.out.group:
+                self.counters["untrusted_messages"] += 1
+            elif type(message) is Roster:
+                self.peers.take_roster(message)
+                self._follow_members()
+            elif type(message) is Announce and self.peers.take_offer(name, message):
+                self._record_disks(self._now)
+        if self.is_formed:
+            self.out.send_client(route, self.membership.roster)
+        elif name not in self.membership.seats and not self.membership.cluster_uuid and not self._has_warned:
+            self._has_warned = True
+            text = f"member {name!r} is not in this node's list of members: a new cluster needs the same list everywhere"
+            self.out.say(logging.WARNING, "members.unknown", text, peer=name)
+
+    def _reconfigure(self, now: int) -> None:
+        self._reconfiguration.tick(now)
+
+    def _record_disks(self, now: int) -> None:
+        for name, disk_id in self.peers.unrecorded_disks():
+            self.group.service.propose_internal(Members.record_disk.encode(name, disk_id), now)
+
+    def _answers(self, name: str) -> bool:
+        """Whether a member is connected, and has lately answered this one if that leads."""
+        if not self.can_reach(name):
+            return name == self.node_id
+        progress = self.raft_log.raft.progress.get(name)
+        return progress is None or progress.is_recent
+
+    def _is_staying(self, name: str) -> bool:
+        return self.can_reach(name) and name in self.membership.seats and not self.membership.seats[name].fate
+
+    def _contacts(self) -> dict[str, tuple[str, bool]]:
+        return {name: (endpoint, self._answers(name)) for name, endpoint in self.membership.endpoints.items()}
+
+    # -- input from peers ----------------------------------------------------------------------------------
+
+    def peer_up(self, name: str, incarnation: int, now: int) -> None:
+        """This node's connection to a member is established; `incarnation` is the run of its process."""
+        self._now = now
+        peer = self.peers.known.get(name)
+        if peer is None:
+            return  # it was removed a moment ago
+        peer.is_up = True
+        self.log.peer_up(name, is_same_run=peer.incarnation == incarnation)
+        if peer.is_trusted:
+            self._link_up(name)
+
+    def _link_up(self, name: str) -> None:
+        self.gossip.link_up(name, self._now)
+
+    def peer_down(self, name: str) -> None:
+        if name in self.peers.known:
+            self.peers.known[name].is_up = False
+        self.calls.link_down(name)
+        self.gossip.link_down(name)
+        self.log.peer_down(name)
+
+    def peer_incarnation(self, name: str, incarnation: int) -> None:
+        """Note the run of a member's process. If it is a new one, forget everything that the last run has announced."""
+        peer = self.peers.known[name]
+        if peer.incarnation != incarnation:
+            self.profiles.restarted(name)  # first: it reads the last announcement
+            peer.incarnation = incarnation
+            peer.announce = None
+            peer.is_trusted = False
+            peer.status = None
+            peer.offered_disk = b""
+            self.calls.source_gone(name)
+            self.gossip.source_gone(name, self._now)
+
+    def peer_messages(self, name: str, messages: Sequence[tuple[int, Any]], now: int) -> None:
+        """
+        Take messages of a member, in the order in which they came.
+
+        Raises:
+            StartError: This node must stop; the message says why.
+        """
+        self._now = now
+        peer = self.peers.known.get(name)
+        if peer is None:
+            return  # it was removed a moment ago
+        for group, message in messages:
+            kind = type(message)
+            if group != self.out.group:
+                self.counters["untrusted_messages"] += 1
+                peer.problem = mismatch(name, group, self.out.group)
+            elif kind is Requests:
+                self.group.service.handle((name, message.client), message.requests, now)
+            elif kind is Replies:
+                self.out.send_client(message.client, Replies(message.replies))
+            elif kind is MemberStatus:
+                peer.status = message
+                peer.status_ms = now
+                if name in self.membership.voters:
+                    self.group.service.observe_clock(name, message.wall_ms, now)
+            elif kind is Roster:
+                if self.peers.check_cluster(name, message.cluster_uuid) and self.peers.take_roster(message):
+                    self.out.send(name, self.membership.roster)
+                self._follow_members()
+                if self.peers.known.get(name) is not peer:
+                    return  # the name has another seat now
+            elif kind is StatusReply:
+                self.counters["untrusted_messages"] += not self.profiles.receive(name, message.body)
+            elif kind is Refusal:
+                self._refused(name, message)
+            elif kind is SessionsEnded and peer.is_trusted:
+                self.group.service.end_early(message.sessions, now)
+            elif kind in (ServiceCall, ServiceReply) and peer.is_trusted:
+                self.calls.receive(name, message, now)
+            elif kind in (GossipQuery, GossipReply) and peer.is_trusted:
+                self.gossip.receive(name, message, now)
+            else:
+                was_trusted = peer.is_trusted
+                if not self.log.receive(name, message, now):
+                    self.counters["untrusted_messages"] += 1
+                if peer.is_trusted and peer.is_up and not was_trusted:
+                    self._link_up(name)
+
+    def _refused(self, name: str, refusal: Refusal) -> None:
+        if self.membership.version or not self.is_formed:
+            return  # the newest roster decides, or `Formation` by the member's announcement
+        if not self.peers.knows_this_disk(name):
+            raise StartError(f"member {name!r} refused this node: {refusal.message}")
+        # It refused an earlier run of this node, on another disk. Since then it has announced that it knows this disk.
+        self.counters["stale_refusals"] += 1
+
+    # -- input from clients --------------------------------------------------------------------------------
+
+    def client_attached(self, route: bytes, name: str) -> None:
+        if len(self._clients) >= self._tuning.clients_max:
+            self.client_gone(next(iter(self._clients)))
+        self._clients[route] = name
+        self.out.send_client(route, self._leader_info())
+
+    def client_gone(self, route: bytes, unsent: Sequence[tuple[int, Any]] = ()) -> None:
+        """A client is gone, or does not read its messages. Those in `unsent` were not sent."""
+        self._clients.pop(route, None)
+        self._log_readers.pop(route, None)
+        for _, message in unsent:
+            if type(message) is ServiceCall:
+                self.calls.not_sent(route, message.call_id, self._now)
+        self.calls.source_gone(route)
+        self.gossip.source_gone(route, self._now)
+        self.group.service.source_gone(route)
+
+    def client_messages(self, route: bytes, messages: Sequence[tuple[int, Any]], now: int) -> None:
+        self._now = now
+        for group, message in messages:
+            if group != self.out.group and not isinstance(message, StatusQuery):
+                text = f"this is {describe(self.out.group)}. A client needs a version of coordlib that knows shards"
+                self.out.send_client(route, Refusal("wrong-shard", text))
+            elif isinstance(message, Requests):
+                self._serve_client(route, message.requests, now)
+            elif isinstance(message, LocalQuery):
+                self.group.local.ask(route, message, now)
+            elif isinstance(message, StatusQuery):
+                self.out.send_client(route, StatusReply(message.request_id, cbor.encode(self.status(now))))
+            elif isinstance(message, Serving | ServiceCall | ServiceReply):
+                self.calls.receive(route, message, now)
+            elif isinstance(message, GossipQuery | GossipReply):
+                self.gossip.receive(route, message, now)
+            elif isinstance(message, ClientInfo):
+                self._introduced(route, message)
+            else:
+                self.counters["untrusted_messages"] += 1
+
+    def _introduced(self, route: bytes, info: ClientInfo) -> None:
+        if info.wants_log:
+            self._log_readers[route] = None
+        # In another cluster, the number means another session.
+        if info.session and info.cluster_uuid == self.cluster_uuid:
+            self.owners.add(info.session, info.process, self.group.machine)
+
+    @property
+    def has_log_reader(self) -> bool:
+        return bool(self._log_readers)
+
+    def tell_log(self, line: LogLine) -> None:
+        """Send a log record to one client of this host."""
+        self.out.send_client(next(iter(self._log_readers)), line)
+
+    def _serve_client(self, route: bytes, requests: Sequence[WireRequest], now: int) -> None:
+        """
+        Answer a client's requests, or pass them on to the leader, which the client may be unable to reach.
+
+        Passing on only adds a hop: this member keeps and promises nothing. The leader sees the client's own session and
+        sequence, so a request that also arrives on another way is executed once. It begins the quorum round for a read or
+        keep-alive when that arrives *there*, and the client counts from before the first hop. The leader passes nothing on.
+        """
+        log = self.log
+        if not log.is_leader and self.can_reach(log.leader):
+            self.counters["requests_passed_on"] += len(requests)
+            self.out.send(log.leader, Requests(tuple(requests), route))
+        else:
+            self.group.service.handle(route, requests, now)
+
+    def _operate(self, request: WireRequest, now: int) -> bytes:
+        """Answer a request for a transfer, or for a piece of a backup."""
+        try:
+            match request.kind, cbor.decode(request.body):
+                case RequestKind.TRANSFER, [int(term), str(target)]:
+                    results = self._leadership.transfer(self._consensus, term, target)
+                case RequestKind.BACKUP, [int(number), str(name)]:
+                    results = self._backups.piece(self.group, self.cluster_uuid, number, name, now)
+                case _:
+                    raise commands.malformed("not a number and a name")
+        except FatalError:
+            raise
+        except CoordError as error:
+            return commands.encode_error(error)
+        return cbor.encode((0, *results))
+
+    def _leader_info(self) -> LeaderInfo:
+        # Without newcomers that have not joined yet: anything may listen at their endpoints.
+        seats = [seat for seat in self.membership.seats.values() if seat.disk_id or not seat.since]
+        endpoints = tuple((seat.name, self.membership.endpoints[seat.name]) for seat in seats)
+        return LeaderInfo(self.log.term, self.log.leader, endpoints, self.cluster_uuid)
+
+    # -- for calls between applications --------------------------------------------------------------------
+
+    def can_reach(self, source: Source) -> bool:
+        if isinstance(source, bytes):
+            return source in self._clients
+        peer = self.peers.known.get(source)
+        return peer is not None and peer.is_up and peer.is_trusted
+
+    def reachable_members(self) -> list[str]:
+        return [name for name in self.peers.known if self.can_reach(name)]
+
+    # -- leaving -------------------------------------------------------------------------------------------
+
+    def begin_close(self, now: int, deadline_ms: int) -> None:
+        """Begin to leave: hand over the leadership."""
+        if not self._is_closing:
+            self._is_closing = True
+            self._close_deadline = deadline_ms
+            self.profiles.set_fit(False)
+
+    def has_left(self, now: int) -> bool:
+        """Whether the member can stop now."""
+        if not self._is_closing:
+            return False
+        if now >= self._close_deadline:
+            return True
+        if self.log.is_leader:
+            self._leadership.leave(self._consensus)
+        return not self.log.hand_over()
+
+    # -- time ----------------------------------------------------------------------------------------------
+
+    @property
+    def deadline(self) -> int:
+        """When `tick` must be called at the latest."""
+        return min(
+            self.log.deadline,
+            self.group.deadline,
+            self.calls.next_ms,
+            self.owners.next_ms,
+            self.gossip.deadline,
+            self._next_status,
+            self._close_deadline,
+        )
+
+    def tick(self, now: int, wall_ms: int, late_ms: int = 0) -> None:
+        """Let time pass. Call it after all input that is there; `now` was read after that."""
+        self._now = now
+        self._wall_ms = wall_ms
+        if late_ms > 0:
+            self._late_ms = max(self._late_ms, late_ms)
+            self._leadership.was_late(late_ms, now)
+        if now >= self.owners.next_ms:
+            self._report_ended_sessions(now)
+        self.log.tick(now)
+        self.group.tick(now)
+        if self.membership.version and self.log.is_leader:
+            self._reconfigure(now)
+        if now >= self.calls.next_ms:
+            self.calls.tick(now)
+        if now >= self.gossip.deadline:
+            self.gossip.tick(now)
+        if now >= self._next_status:
+            self._tell_status(now)
+            self.log.remind()
+            self.peers.search()
+            self._backups.close(now)
+            if self.is_formed and not self._is_closing:
+                self._leadership.review(self._consensus, now)
+
+    def _report_ended_sessions(self, now: int) -> None:
+        sessions = self.owners.take_due(self.group.machine, now)
+        if self.log.is_leader:
+            self.group.service.end_early(sessions, now)
+        elif sessions and self.log.leader:
+            self.out.send(self.log.leader, SessionsEnded(sessions))
+
+    def _tell_status(self, now: int) -> None:
+        """Tell the leader this node's wall clock: log time needs those of a quorum. A leader also records new disks."""
+        self._next_status = now + STATUS_EVERY_MS
+        log, service = self.log, self.group.service
+        if log.is_leader:
+            service.observe_clock(self.node_id, self._wall_ms, now)
+            self._record_disks(now)
+        elif log.leader:
+            status = MemberStatus(self.group.machine.applied_index, self._wall_ms, self._late_ms)
+            self.out.send(log.leader, status)
+            self.profiles.tell(log.leader)
+            self._late_ms = 0
+
+    # -- output --------------------------------------------------------------------------------------------
+
+    def collect(self, now: int) -> Effects | None:
+        """The next effects to carry out; None when there is nothing left to do in this round."""
+        self._now = now
+        log, group, out = self.log, self.group, self.out
+        if log.committed and out.sends:
+            return out  # acknowledgements leave before anything is applied
+        is_busy = log.advance(now)
+        if log.has_news:
+            self._take_news(now)
+        if log.committed and out.persist is None and group.apply(now):
+            is_busy = len(log.committed) <= self._tuning.apply_batch  # if more is left, take new input first
+        if self._members_seen != self.membership.revision:
+            self._follow_members()
+            is_busy = True  # the log has yet to write them down
+        if group.service.replies:
+            self._send_replies()
+        if group.local.replies:
+            self._send_local_replies()
+        if (
+            is_busy
+            or out.sends
+            or out.persist
+            or out.client_sends
+            or out.disk
+            or out.events
+            or out.identity
+            or out.links
+            or out.save
+        ):
+            return out
+        return None
+
+    def _take_news(self, now: int) -> None:
+        log, out = self.log, self.out
+        self.group.take_news(now)
+        term, leader = seen = (log.term, log.leader)
+        if seen == self._leader_seen:
+            return
+        if self._leader_seen[1] == self.node_id:
+            text = f"no longer leader of term {self._leader_seen[0]}"
+            out.say(logging.INFO, "leader.lost", text, term=term)
+            self._backups.close()
+        self._leader_seen = seen
+        if leader:
+            self.counters["leader_changes"] += 1
+            if leader == self.node_id:
+                out.say(logging.INFO, "leader.elected", f"leader of term {term}", term=term)
+            else:
+                text = f"{leader!r} leads term {term}"
+                out.say(logging.INFO, "leader.changed", text, term=term, leader=leader)
+            self._tell_status(now)  # at once: without a quorum's clocks, the leader cannot date anything
+        for route in self._clients:
+            out.send_client(route, self._leader_info())
+
+    def _send_replies(self) -> None:
+        service = self.group.service
+        replies, service.replies = service.replies, {}
+        for asker, batch in replies.items():
+            for part in _split(batch, self._tuning.replies_max):
+                if isinstance(asker, bytes):
+                    self.out.send_client(asker, Replies(part))
+                else:
+                    self.out.send(asker[0], Replies(part, asker[1]))
+
+    def _send_local_replies(self) -> None:
+        service = self.group.local
+        replies, service.replies = service.replies, {}
+        for route, batch in replies.items():
+            for reply in batch:
+                self.out.send_client(route, reply)
+
+    # -- status --------------------------------------------------------------------------------------------
+
+    def status(self, now: int) -> dict[str, Any]:
+        """What `coordlib status` and `stats()` show. Keys are stable; more may come."""
+        log, group, machine = self.log, self.group, self.group.machine
+        status: dict[str, Any] = {
+            **self.wire_status(),
+            "node": self.node_id,
+            "cluster_uuid": self.cluster_uuid.hex(),
+            "disk_id": self._disk.identity.disk_id.hex(),
+            "clients": len(self._clients),
+            "application_calls": {**self.calls.sizes, **self.calls.counters},
+            "eventual": self.gossip.status(),
+            **log.status(),
+        }
+        if not self.has_usable_leader:
+            status["problems"] = self.why_no_quorum() or log.problems()
+        if isinstance(log, Formation) or not self.is_formed:
+            return status
+        if status["role"] == "follower" and self.node_id not in self.membership.voters:
+            status["role"] = "learner"
+        members: dict[str, Any] = {}
+        for name, endpoint in self.membership.endpoints.items():
+            role = "follower" if name in self.membership.voters else "learner"
+            state = self.membership.seats[name].state
+            entry = members[name] = {"endpoint": endpoint, "role": role, "state": state}
+            entry.update(self.profiles.status(name))
+            if name == log.leader:
+                entry["role"] = "leader"
+            if name == self.node_id:
+                entry.update(is_up=True, applied_index=machine.applied_index, role=status["role"], lag=0)
+                continue
+            peer = self.peers.known[name]
+            entry.update(is_up=peer.is_up, is_trusted=peer.is_trusted)
+            if peer.status is not None:
+                entry["applied_index"] = peer.status.applied_index
+                entry["lag"] = max(0, status["commit_index"] - peer.status.applied_index)
+                entry["late_ms"] = peer.status.late_ms
+                entry["heard_ms_ago"] = now - peer.status_ms
+        status.update(
+            applied_index=machine.applied_index,
+            sessions=len(machine.sessions),
+            state={**machine.counters, "state_bytes_max": machine.limits.state_size_bytes_max},
+            members=members,
+            transactions=self._transactions_status(),
+            counters={**self.counters, **group.counters, **group.service.counters, **log.counters},
+        )
+        return status
+
+    def _transactions_status(self) -> dict[str, int]:
+        """What this member remembers of transactions. Ages are in log time."""
+        machine = self.group.machine
+        found = {
+            name.removeprefix("tx_"): value
+            for name, value in machine.counters.items()
+            if name.startswith("tx_")
+        }
+        since_ms = found.pop("pending_since_ms")
+        found["pending_oldest_ms"] = max(0, machine.log_time_ms - since_ms) if since_ms else 0
+        return found
+
+
+def _split(replies: list[Reply], count_max: int) -> list[tuple[Reply, ...]]:
+    """In parts that fit into a message."""
+    parts: list[list[Reply]] = [[]]
+    size = 0
+    for reply in replies:
+        size += len(reply.body) + 16
+        if parts[-1] and (size > REPLIES_SIZE_BYTES_MAX or len(parts[-1]) >= count_max):
+            parts.append([])
+            size = len(reply.body) + 16
+        parts[-1].append(reply)
+    return [tuple(part) for part in parts]

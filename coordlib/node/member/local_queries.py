@@ -1,0 +1,173 @@
+"""
+Local queries: one member answers them from its own state, whether it leads or not. Sans-I/O.
+
+A local query names the log index that must be applied first. If it can wait (`Query.waits_while`), the answer comes when
+there is something to tell, and after `WAIT_MS` in any case: then the application asks again. So a watch is a chain of
+queries, each from where the last one ended. A member keeps nothing of it but the present query.
+
+This is the member's side; `node.client.local_queries` is the other. Each keeps equal queries together: a thousand tasks that
+watch one key cost one query and one answer.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator
+from typing import Final
+
+from coordlib.config import Tuning
+from coordlib.errors import Overloaded
+from coordlib.machine import Machine, commands
+from coordlib.machine.commands import KeyRange, Topics
+from coordlib.node.common.ordered_log import OrderedLog
+from coordlib.wire.messages import WAIT_MS, LocalQuery, LocalReply
+
+__all__ = ["LocalService"]
+
+
+_NEVER: Final = 1 << 62
+
+
+class _Waiting:
+    """A query that waits at a member, and its askers with the numbers that they gave it."""
+
+    __slots__ = ("askers", "question", "topics", "until_ms")
+
+    def __init__(self, question: tuple[int, bytes], until_ms: int) -> None:
+        self.question = question
+        self.until_ms = until_ms
+        self.askers: dict[tuple[bytes, int], None] = {}
+        self.topics: Topics = {}
+
+
+class LocalService:
+    """
+    Answers local queries from this member's state.
+
+    It answers every query within `WAIT_MS`. So it soon forgets those of a client that is gone.
+
+    Attributes:
+        replies: By route. The sender removes them. One without a body says that this member cannot tell: it has not
+            applied the index that the query names, or knows no leader who could have news.
+        next_ms: When `tick` must be called at the latest.
+    """
+
+    def __init__(self, tuning: Tuning, log: OrderedLog, machine: Machine) -> None:
+        self.replies: dict[bytes, list[LocalReply]] = {}
+        self.next_ms = _NEVER
+        self._waits_max = tuning.local_waits_max
+        self._log = log
+        self._machine = machine
+        self._waiting: dict[tuple[int, bytes], _Waiting] = {}  # oldest first
+        self._by_topic: dict[object, dict[_Waiting, KeyRange | None]] = {}
+        self._askers_count = 0
+        self._asked_until_ms = 0
+
+    def ask(self, source: bytes, query: LocalQuery, now: int) -> None:
+        """Take a query. It is answered now or later."""
+        question = query[1:]
+        waiting = self._waiting.get(question)
+        if waiting is None:
+            reply = self._answer(question)
+            if reply is None and self._askers_count >= self._waits_max:
+                reply = commands.encode_error(
+                    Overloaded("too many local queries wait here; back off and retry")
+                )
+            if reply is not None:
+                self._reply(source, query.number, reply)
+                return
+            waiting = self._waiting[question] = _Waiting(question, now + WAIT_MS)
+            self._file(waiting)
+            self._asked_until_ms = waiting.until_ms
+            self._log.wants_commits = True
+            self.next_ms = min(self.next_ms, waiting.until_ms)
+        if (source, query.number) not in waiting.askers:
+            self._askers_count += 1
+            waiting.askers[source, query.number] = None
+
+    def _has_applied(self, index: int) -> bool:
+        return self._log.term > 0 and self._machine.applied_index >= index
+
+    def _answer(self, question: tuple[int, bytes]) -> bytes | None:
+        """The reply; None if it has to wait."""
+        index, body = question
+        return self._machine.wait_condition(body) if self._has_applied(index) else None
+
+    def _file(self, waiting: _Waiting) -> None:
+        """Note which news the query waits for."""
+        index, body = waiting.question
+        waiting.topics = self._machine.topics(body) if self._has_applied(index) else {None: None}
+        if self._machine.news is None:
+            self._machine.news = {}
+        for topic, keys in waiting.topics.items():
+            self._by_topic.setdefault(topic, {})[waiting] = keys
+
+    def _take_out(self, waiting: _Waiting) -> None:
+        for topic in waiting.topics:
+            others = self._by_topic[topic]
+            del others[waiting]
+            if not others:
+                del self._by_topic[topic]
+
+    def settle(self, *, is_restored: bool = False) -> None:
+        """Entries were applied, or a snapshot has replaced the state: answer the queries that need not wait any more."""
+        news, self._machine.news = self._machine.news, {} if self._waiting else None
+        if not self._waiting:
+            return
+        if is_restored:
+            concerned = list(self._waiting.values())
+        else:
+            concerned = list(dict.fromkeys(self._concerned({None: [], **(news or {})})))
+        for waiting in concerned:
+            reply = self._answer(waiting.question)
+            if reply is not None:
+                self._end(waiting, reply)
+            elif None in waiting.topics:
+                self._take_out(waiting)
+                self._file(waiting)
+
+    def _concerned(self, news: dict[object, list[bytes]]) -> Iterator[_Waiting]:
+        """
+        The queries that may have an answer now.
+
+        Thousands may wait for other keys of a busy map, so it takes less than a microsecond to see that of one.
+        """
+        for topic, changed in news.items():
+            waiting = self._by_topic.get(topic)
+            if waiting is not None:
+                changed.sort()
+                for each, keys in waiting.items():
+                    if keys is None:
+                        yield each
+                        continue
+                    start, stop = keys
+                    place = bisect_left(changed, start)
+                    if place < len(changed) and (stop is None or changed[place] < stop):
+                        yield each
+
+    def tick(self, now: int) -> None:
+        """Answer the queries that have waited long enough."""
+        for waiting in list(self._waiting.values()):
+            if waiting.until_ms > now:
+                break
+            index, body = waiting.question
+            can_tell = self._log.leader and self._has_applied(index)
+            self._end(waiting, self._machine.query(body) if can_tell else b"")
+        oldest = next(iter(self._waiting.values()), None)
+        if oldest is not None:
+            self.next_ms = oldest.until_ms
+        elif now < self._asked_until_ms:
+            self.next_ms = self._asked_until_ms
+        else:
+            self.next_ms = _NEVER
+            self._log.wants_commits = False
+
+    def _end(self, waiting: _Waiting, reply: bytes) -> None:
+        self._take_out(waiting)
+        del self._waiting[waiting.question]
+        self._askers_count -= len(waiting.askers)
+        for source, number in waiting.askers:
+            self._reply(source, number, reply)
+
+    def _reply(self, source: bytes, number: int, reply: bytes) -> None:
+        self.replies.setdefault(source, []).append(LocalReply(number, reply))

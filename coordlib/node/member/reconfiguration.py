@@ -1,0 +1,165 @@
+"""
+How the leader lets the configuration of consensus follow the list of members. Sans-I/O.
+
+The list (`machine.members`) says what was asked for. The leader takes one step at a time, each after the last one is
+applied. All that it needs is in the log, so the next leader goes on where this one stops:
+
+1. A newcomer whose disk is recorded becomes a learner.
+2. When the newcomers have caught up, the old and the new voters decide together (joint consensus).
+3. The new voters decide alone. A leader that is not among them hands over first.
+
+Invariant: the voters change only through a committed joint configuration.
+Invariant: a member gets its vote only when it has caught up, and a change begins only when most new voters have.
+
+Source: Thesis §4.3 (joint consensus), §4.2.1 (catching up), §4.2.2 (removing the leader).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from coordlib import cbor
+from coordlib.errors import Overloaded
+from coordlib.machine.members import REPLACED, Members, Seat
+from coordlib.node.common.effects import Effects
+from coordlib.node.member.group import Group
+from coordlib.raft import RawNode
+from coordlib.raft.messages import Configuration, EntryKind
+
+__all__ = ["ConfigurationEntry", "Reconfiguration", "next_configuration"]
+
+STEP_EVERY_MS: Final = 20
+
+
+class ConfigurationEntry(NamedTuple):
+    """
+    The data of a CONFIGURATION entry. It has the committed list of members that says which disks its names stand for.
+
+    Disk, Wire: CBOR [[voters, learners, outgoing], version, [seat, ...]].
+    """
+
+    configuration: Configuration
+    version: int
+    seats: Sequence[Seat]
+
+    @classmethod
+    def decode(cls, data: bytes) -> ConfigurationEntry:
+        names, version, seats = cbor.decode(data)
+        return cls(Configuration(*map(tuple, names)), version, [Seat(*seat) for seat in seats])
+
+
+def next_configuration(
+    present: Configuration, seats: Sequence[Seat], current: Collection[str]
+) -> Configuration:
+    """
+    The next step towards what was asked for; `present` if there is none now.
+
+    Args:
+        seats: Sorted by name.
+        current: The members that answer and have caught up.
+    """
+    if present.outgoing:
+        return present._replace(outgoing=())
+    # Members that were added together get their votes together: two voters survive no failure.
+    awaited = {
+        seat.since
+        for seat in seats
+        if seat.will_vote and seat.name not in present.voters and seat.name not in current
+    }
+
+    def votes(seat: Seat) -> bool:
+        if seat.name not in present.voters:
+            return seat.will_vote and seat.since not in awaited
+        # A voter leaves when the newcomers are ready. But a lost disk must make room for its successor at once.
+        return not seat.fate or (seat.fate != REPLACED and bool(awaited))
+
+    voters = tuple(seat.name for seat in seats if votes(seat))
+    if 2 * sum(name in current for name in voters) <= len(voters):
+        voters = present.voters  # the cluster would stop
+    learners = tuple(
+        seat.name for seat in seats if seat.disk_id and not seat.fate and seat.name not in voters
+    )
+    return Configuration(voters, learners, () if voters == present.voters else present.voters)
+
+
+class Reconfiguration:
+    """
+    Takes the steps while its member leads.
+
+    Args:
+        is_ready: Whether another member answers, and has all that does not come with the log.
+        hand_over: Begins a transfer of the leadership to a voter that stays, if there is one.
+    """
+
+    def __init__(
+        self,
+        raft: RawNode,
+        group: Group,
+        out: Effects,
+        is_ready: Callable[[str], bool],
+        hand_over: Callable[[RawNode], None],
+    ) -> None:
+        self._raft = raft
+        self._group = group
+        self._out = out
+        self._is_ready = is_ready
+        self._hand_over = hand_over
+        self._term = 0
+        self._next_ms = 0
+
+    def _begin_term(self, now: int) -> None:
+        self._term = self._raft.term
+        self._step_index = 0  # of the last step
+        self._has_offered = False  # its leadership to a new voter
+        # A member has caught up if it has what was committed one or two election timeouts ago.
+        self._required_index = self._noted_index = self._raft.commit_index
+        self._noted_ms = now
+
+    def tick(self, now: int) -> None:
+        """Take the next step, if one is due. A leader's heartbeats make sure that this is called often."""
+        raft, service, machine = self._raft, self._group.service, self._group.machine
+        if now < self._next_ms or not (raft.is_leader and service.is_ready and service.term == raft.term):
+            return
+        self._next_ms = now + STEP_EVERY_MS
+        if self._term != raft.term:
+            self._begin_term(now)
+        if now - self._noted_ms >= raft.config.election_ticks_max:
+            self._required_index, self._noted_index = self._noted_index, raft.commit_index
+            self._noted_ms = now
+        if machine.applied_index < self._step_index or raft.is_transferring:
+            return
+        members = machine.kind(Members)
+        voters, learners, outgoing = raft.configuration
+        if not outgoing and members.settled(voters, learners) != members.seats():
+            entry = service.propose_internal(Members.settle.encode(voters, learners), now)
+            self._step_index = entry.index if entry is not None else 0
+        else:
+            self._configure(members)
+
+    def _configure(self, members: Members) -> None:
+        raft, seats = self._raft, members.seats()
+        current = [
+            name
+            for name, progress in raft.progress.items()
+            if progress.match >= max(self._required_index, seats[name].since)
+            and (name == raft.node_id or self._is_ready(name))
+        ]
+        wanted = next_configuration(raft.configuration, list(seats.values()), current)
+        if wanted == raft.configuration:
+            return
+        if raft.node_id not in (*wanted.voters, *wanted.outgoing) and not self._has_offered:
+            # This saves an election timeout. If it fails, this leader commits its own removal and then steps down.
+            self._has_offered = True
+            self._hand_over(raft)
+            if raft.is_transferring:
+                return
+        data = cbor.encode(ConfigurationEntry(wanted, members.version, list(seats.values())))
+        with suppress(Overloaded):  # the next step tries again
+            self._step_index = raft.propose(data, int(EntryKind.CONFIGURATION)).index
+            text = "; ".join(
+                f"{part} {', '.join(names)}" for part, names in wanted._asdict().items() if names
+            )
+            self._out.say(logging.INFO, "members.configured", f"new configuration: {text}")

@@ -1,0 +1,99 @@
+"""The thread that keeps the eventual maps of a member on its disk. A slow disk delays neither the node nor writers."""
+
+from __future__ import annotations
+
+import logging
+import queue
+import threading
+from collections.abc import Callable, Iterable
+from typing import Protocol
+
+from coordlib.errors import StorageFailed
+from coordlib.node.common.effects import SaveStates
+
+__all__ = ["MapsStore", "MemoryMaps", "SavingThread"]
+
+log = logging.getLogger("coordlib")
+
+
+_State = tuple[bytes, bytes, int, bytes]
+
+
+class MapsStore(Protocol):
+    """Keeps eventual maps. See `storage.eventual.EventualFile`."""
+
+    def load(self) -> tuple[list[_State], bytes]: ...
+
+    def write(self, states: Iterable[_State], gone: Iterable[tuple[bytes, bytes]], notes: bytes) -> None: ...
+
+    def close(self) -> None: ...
+
+
+class MemoryMaps:
+    """A `MapsStore` for a member without a disk. It outlives a restart of the member in the same process."""
+
+    def __init__(self) -> None:
+        self._states: dict[tuple[bytes, bytes], _State] = {}
+        self._notes = b""
+
+    def load(self) -> tuple[list[_State], bytes]:
+        return sorted(self._states.values(), key=lambda state: state[2]), self._notes
+
+    def write(self, states: Iterable[_State], gone: Iterable[tuple[bytes, bytes]], notes: bytes) -> None:
+        for place in gone:
+            self._states.pop(place, None)
+        self._states.update((state[:2], state) for state in states)
+        self._notes = notes
+
+    def close(self) -> None:
+        pass
+
+
+class SavingThread:
+    """Stores one batch after the other. The node gives it the next one when the last one has ended."""
+
+    def __init__(self, file: MapsStore, name: str) -> None:
+        self._file = file
+        self.load = file.load
+        self._name = name
+        self._batches: queue.SimpleQueue[tuple[SaveStates, Callable[[bool], None]] | None] = (
+            queue.SimpleQueue()
+        )
+        self._thread: threading.Thread | None = None
+        self._has_failed = False
+
+    def begin(self, batch: SaveStates, ended: Callable[[bool], None]) -> None:
+        """Store a batch in the background. Then call `ended`, in any thread, with whether it is durable."""
+        if self._thread is None:
+            self._thread = threading.Thread(
+                target=self._work, name=f"coordlib-{self._name}-saving", daemon=True
+            )
+            self._thread.start()
+        self._batches.put((batch, ended))
+
+    def _work(self) -> None:
+        while (item := self._batches.get()) is not None:
+            batch, ended = item
+            ended(self._write(batch))
+
+    def _write(self, batch: SaveStates) -> bool:
+        try:
+            self._file.write(batch.states, batch.gone, batch.notes)
+        except StorageFailed as error:
+            if not self._has_failed:
+                text = "%s: eventual maps are not saved for now, and are only in memory: %s"
+                log.warning(text, self._name, error, extra={"event": "eventual.not-saved"})
+            self._has_failed = True
+            return False
+        self._has_failed = False
+        return True
+
+    def finish(self, batch: SaveStates | None, timeout_seconds: float) -> None:
+        """Store the last batch, after those that were begun, and close the file."""
+        if batch is not None:
+            self.begin(batch, lambda _: None)
+        self._batches.put(None)
+        if self._thread is not None:
+            self._thread.join(timeout_seconds)
+        if self._thread is None or not self._thread.is_alive():
+            self._file.close()

@@ -1,0 +1,326 @@
+"""
+How the processes of one host share one member: files in its directory.
+
+That is its `data_dir`, or a private runtime directory if the log is in etcd::
+
+    lock             locked by the process that runs the member, or that is about to start it
+    socket           where the member listens for the clients of this host
+    member.json      the `Run` of the present or last member
+    attached-<name>  one for each `Version`. Its handles hold shared locks on it, which end with their processes
+
+Invariant: a member runs only while its process holds the lock. Everything else decides only when it starts and stops.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import os
+import shutil
+import stat
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, dataclass, field
+from functools import cache, cached_property
+from itertools import filterfalse
+from pathlib import Path
+from typing import Any, Final
+
+from coordlib import fork, system
+from coordlib.config import MemberSettings
+from coordlib.errors import StartError
+from coordlib.sharding import counts_in, directory_of, place_of
+from coordlib.storage.base import check_identity
+from coordlib.storage.files import PosixFileSystem, PosixLock, describe_holder
+from coordlib.storage.identity import IDENTITY_NAME, read_identity
+from coordlib.storage.segments import LOCK_NAME
+from coordlib.wire.keys import ClusterKeys
+
+__all__ = ["MemberDirectory", "Run", "Version", "check_shards", "wanted"]
+
+RUN_NAME: Final = "member.json"
+ATTACHED_PREFIX: Final = "attached-"
+TURN_SECONDS_MAX: Final = 1.0  # see `MemberDirectory._taking_turns`
+
+_CLIENT_TIMES: Final = ("session_ttl_ms", "request_timeout_ms", "start_timeout_ms")
+
+
+@dataclass(frozen=True)
+class Version:
+    """
+    The code, settings and secrets with which a handle wants the member to run. Equal versions can share a member.
+
+    Attributes:
+        digests: Of the code, and of each setting that concerns the member.
+        key_ids: The public ids of the secrets.
+        is_pinned: It is that of `coordlib serve`, which no handle replaces.
+        made_ms: When the first of its handles was made, on the monotonic clock of this host.
+    """
+
+    digests: dict[str, str]
+    key_ids: list[str]
+    is_pinned: bool = False
+    made_ms: int = field(default=0, compare=False)
+
+    @classmethod
+    def of(cls, settings: MemberSettings, made_ms: int, *, is_pinned: bool = False) -> Version:
+        values = asdict(settings)
+        values.update(values.pop("timing"), **values.pop("tuning"), code=_code_digest())
+        for name in ("secrets", "is_restart", "data_dir", *_CLIENT_TIMES):
+            del values[name]
+        keys = ClusterKeys.from_secrets(settings.secrets, settings.cluster)
+        key_ids = [key_id.hex() for key_id in keys.epoch_ids]
+        keys.wipe()
+        return cls({name: _digest(value) for name, value in values.items()}, key_ids, is_pinned, made_ms)
+
+    @cached_property
+    def name(self) -> str:
+        return _digest([self.digests, self.key_ids, self.is_pinned])
+
+    def differences(self, other: Version) -> str:
+        """The names of what differs, for people. "": nothing."""
+        names = {name for name, _ in self.digests.items() ^ other.digests.items()}
+        return ", ".join(sorted(names | {"secret"} if self.key_ids != other.key_ids else names))
+
+
+def wanted(attached: Sequence[Version]) -> Version | None:
+    """
+    The version that the member should run: the newest one.
+
+    Not one that shares no secret with an older one. Its member would lock the older handles out, and its secret may be wrong.
+    """
+    ordered = sorted(attached, key=lambda version: (version.made_ms, version.name))
+    fitting = [
+        version
+        for place, version in enumerate(ordered)
+        if all(set(version.key_ids) & set(older.key_ids) for older in ordered[:place])
+    ]
+    return next((version for version in ordered if version.is_pinned), fitting[-1] if fitting else None)
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:16]
+
+
+@cache
+def _code_digest() -> str:
+    """Of the installed coordlib. A forked child keeps that of its parent, as it keeps the parent's code."""
+    digest = hashlib.sha256()
+    for path in sorted(Path(__file__).parents[2].rglob("*.py")):
+        with contextlib.suppress(FileNotFoundError):  # an installer is at work
+            digest.update(path.read_bytes())
+    return digest.hexdigest()
+
+
+@dataclass
+class Run:
+    """
+    One run of a member. Only the holder of the lock writes it.
+
+    Attributes:
+        is_running: It has not ended by itself. If the lock is free all the same, it was killed.
+        problem: Why it has ended. "": it was asked to.
+        is_final: A restart would not help, or could do harm.
+        reported: The last problem that a handle has logged.
+        next_ms, backoff_ms: The next run begins no earlier, which is so long after the start of this one.
+    """
+
+    version: Version | None = None
+    is_running: bool = False
+    problem: str = ""
+    is_final: bool = False
+    reported: str = ""
+    next_ms: int = 0
+    backoff_ms: int = 0
+
+
+class MemberDirectory:
+    """See the module's docstring. All methods may wait for the disk, and raise OSError unless they say otherwise."""
+
+    def __init__(self, settings: MemberSettings) -> None:
+        assert settings.directory is not None
+        self.path = settings.directory
+        self._settings = settings
+
+    def make(self) -> None:
+        """
+        Make the directory, unless it exists.
+
+        Raises:
+            StartError: It belongs to another member, or to another user.
+        """
+        settings, files = self._settings, PosixFileSystem()
+        if settings.data_dir is None:
+            os.makedirs(self.path, 0o700, exist_ok=True)
+            found = os.lstat(self.path)
+            if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o077:
+                raise StartError(
+                    f"{self.path} is no private directory of this user: remove it, or set TMPDIR"
+                )
+            return
+        count = place_of(settings.group)[1]
+        top = os.path.dirname(self.path) if count > 1 else self.path
+        check_shards(top, count)
+        for index in range(count):  # Invariant: all shards have a directory before the first one has data
+            files.make_directory(directory_of(top, index, count))
+        if self.has_identity():
+            check_identity(read_identity(files, self.path), self.path, settings.node, settings.cluster)
+
+    def has_identity(self) -> bool:
+        return os.path.exists(f"{self.path}/{IDENTITY_NAME}")
+
+    def try_lock(self) -> PosixLock | None:
+        """Take the lock. None: it is taken."""
+        lock = self._open(LOCK_NAME)
+        if system.try_lock(lock.fileno()):
+            return lock
+        lock.hand_over()
+        return None
+
+    def has_lock(self, lock: PosixLock, version: Version | None = None) -> bool:
+        """Whether the file of the lock, or of an attachment to this version, is still in the directory."""
+        name = LOCK_NAME if version is None else ATTACHED_PREFIX + version.name
+        try:
+            return os.path.samestat(os.fstat(lock.fileno()), os.stat(f"{self.path}/{name}"))
+        except FileNotFoundError:
+            return False
+
+    def describe_holder(self) -> str:
+        """Who has the lock, for people."""
+        return describe_holder(Path(self.path, LOCK_NAME).read_bytes())
+
+    def _open(self, name: str, flags: int = os.O_RDWR | os.O_CREAT) -> PosixLock:
+        with fork.starting:  # or a child could inherit a descriptor that it does not know of
+            return PosixLock(os.open(f"{self.path}/{name}", flags, 0o600))
+
+    def remove_if_unused(self) -> None:
+        """With the lock: remove a runtime directory to which nobody is attached."""
+        if self._settings.data_dir is None:
+            with self._taking_turns():
+                if not self._attached():
+                    shutil.rmtree(self.path, ignore_errors=True)
+
+    # -- the run
+
+    def read_run(self) -> Run:
+        """Never raises. Without the lock, a run that is being written may look like none."""
+        try:
+            with open(f"{self.path}/{RUN_NAME}", "rb") as file:
+                values = json.load(file)
+            return Run(**{**values, "version": values["version"] and Version(**values["version"])})
+        except (OSError, ValueError, TypeError, KeyError):
+            return Run()
+
+    def write_run(self, run: Run) -> bool:
+        """Returns whether the disk has taken it. Never raises."""
+        try:
+            with open(os.open(f"{self.path}/{RUN_NAME}", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+                _overwrite(file.fileno(), asdict(run))
+        except OSError:
+            return False
+        return True
+
+    # -- handles
+
+    def attach(self, version: Version) -> tuple[PosixLock, bool]:
+        """Announce a handle until `detach` or the end of this process. Also returns whether it is the first of its version."""
+        with self._taking_turns():
+            lock = self._open(ATTACHED_PREFIX + version.name)
+            is_first = system.try_lock(lock.fileno())
+            if is_first:
+                _overwrite(lock.fileno(), asdict(version))
+            if not system.try_lock(lock.fileno(), is_shared=True):
+                raise OSError(f"{self.path}: a process that is paused keeps others from attaching")
+        return lock, is_first
+
+    def detach(self, version: Version, lock: PosixLock) -> bool:
+        """Returns whether no other handle is attached. The last one of a version removes its file."""
+        with self._taking_turns():
+            lock.release()
+            attached = self._attached()
+            if version not in attached:
+                Path(self.path, ATTACHED_PREFIX + version.name).unlink(missing_ok=True)
+        return not attached
+
+    def was_closed(self, version: Version) -> bool:
+        """Whether the last handle of this version has detached. If it was killed instead, another one may follow soon."""
+        return not os.path.exists(f"{self.path}/{ATTACHED_PREFIX}{version.name}")
+
+    def attached(self) -> list[Version]:
+        """The versions that have handles."""
+        with self._taking_turns():
+            return self._attached()
+
+    def remove_unused_versions(self) -> None:
+        """With the lock, before a member starts: remove what killed handles have left."""
+        with self._taking_turns():
+            for name in set(self._attached_names()) - {
+                ATTACHED_PREFIX + one.name for one in self._attached()
+            }:
+                os.unlink(f"{self.path}/{name}")
+
+    def _attached_names(self) -> list[str]:
+        return [name for name in os.listdir(self.path) if name.startswith(ATTACHED_PREFIX)]
+
+    def _attached(self) -> list[Version]:
+        versions = []
+        for name in self._attached_names():
+            lock = self._open(name, os.O_RDONLY)
+            try:
+                if not system.try_lock(lock.fileno()):
+                    versions.append(Version(**json.loads(os.pread(lock.fileno(), 1 << 16, 0))))
+            except (ValueError, TypeError):
+                pass  # its first handle could not write it
+            finally:
+                lock.release()
+        return versions
+
+    @contextlib.contextmanager
+    def _taking_turns(self) -> Iterator[None]:
+        """
+        Lock the directory itself. Looking at a lock means taking it for a moment, which must not look like a handle.
+
+        A process that is paused here delays the others only for a while.
+        """
+        lock = self._open(".", os.O_RDONLY)
+        try:
+            deadline = time.monotonic() + TURN_SECONDS_MAX
+            while not system.try_lock(lock.fileno()) and time.monotonic() < deadline:
+                time.sleep(0.001)
+            yield
+        finally:
+            lock.release()
+
+
+def _overwrite(descriptor: int, values: dict[str, Any]) -> None:
+    """In place: a full disk still has room for that."""
+    data = json.dumps(values).encode()
+    if os.pwrite(descriptor, data, 0) < len(data):
+        raise OSError("the disk is full")
+    os.ftruncate(descriptor, len(data))
+
+
+def check_shards(directory: str, count: int) -> None:
+    """
+    Raises:
+        StartError: The member of this directory has run with another number of shards, or has lost one.
+    """
+    paths = [directory_of(directory, index, count) for index in range(count)]
+    try:
+        names = os.listdir(directory)
+    except OSError:
+        return  # it is new, or its storage will explain the error
+    for found in (counts_in(names) | ({1} if IDENTITY_NAME in names else set())) - {count}:
+        raise StartError(
+            f"{directory} belongs to a cluster with shards={found}, not with shards={count}. The number is fixed when a "
+            f"cluster forms: give shards={found}. Only if this member has never joined a cluster, empty the directory",
+            path=directory,
+        )
+    if any(os.path.exists(f"{path}/{IDENTITY_NAME}") for path in paths):
+        for path in filterfalse(os.path.isdir, paths):
+            raise StartError(
+                f"{path} is missing, but other shards of this member have data. An empty shard could give the same tokens "
+                f"again. Put it back. Or empty {directory}, and run `coordlib members replace` or `coordlib restore`",
+                path=path,
+            )

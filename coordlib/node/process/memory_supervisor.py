@@ -1,0 +1,49 @@
+"""A member without files, on a thread of the one process that can use it: that of `local()`. See `supervisor`."""
+
+from __future__ import annotations
+
+import os
+
+from coordlib.config import MemberSettings
+from coordlib.node.client.supervisor import Supervisor
+from coordlib.node.member.driver import STOP_SECONDS, MemberDriver
+from coordlib.node.member.saving import MemoryMaps
+from coordlib.storage.memory import MemoryStorage
+
+__all__ = ["MemoryDisk", "MemorySupervisor"]
+
+
+class MemoryDisk:
+    """What such a member stores. It lasts as long as its handle, so data outlives `close()` as it does on a disk."""
+
+    def __init__(self, settings: MemberSettings) -> None:
+        self.storage = MemoryStorage(
+            node_id=settings.node, cluster_name=settings.cluster, new_disk_id=os.urandom(16)
+        )
+        self.maps = MemoryMaps()
+
+
+class MemorySupervisor(Supervisor):
+    """It starts the member once: without a disk, only a bug can end it."""
+
+    def __init__(self, settings: MemberSettings, disk: MemoryDisk, *, has_run: bool) -> None:
+        super().__init__(settings, has_run=has_run)
+        self.member = MemberDriver(settings, disk.storage, disk.maps)
+        self._has_begun = self._is_announced = False
+
+    def _look(self, now: int) -> bool:
+        member = self.member
+        if not self._has_begun:
+            self._has_begun = True
+            member.begin()
+        if member.has_opened and not self._is_announced:
+            self._is_announced = True
+            self._client.connect_to_member()
+        if member.error is not None and not self.final_problem:
+            self.problem = self.final_problem = str(member.error)
+            self._report(self.problem, is_final=True)
+            self._fail_start(member.error)
+        return member.error is None
+
+    def _leave(self) -> None:
+        self.member.stop(STOP_SECONDS)

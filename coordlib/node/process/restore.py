@@ -1,0 +1,283 @@
+"""
+Make a cluster of one member from a backup (`restore`), or from the directory of a survivor (`repair`). Offline.
+
+The original cluster went on after this state, and nobody knows how far. Its tokens, ids, revisions and sessions may be in use
+somewhere. So the new cluster continues with numbers that follow from the time of day, and that grow faster than a cluster
+can use them. This also holds if one backup is restored twice. See docs/adr/0010-restore.md.
+
+Invariant: the new cluster gives no token, id or revision that the original can have given, and presumes no outcome of a
+transaction that the original can have decided.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, closing
+from itertools import chain, groupby
+from typing import Final
+
+from coordlib import cbor
+from coordlib.errors import UsageError
+from coordlib.machine import Machine, commands
+from coordlib.machine.effects import EventsAppended
+from coordlib.machine.ids import DEFAULT_EPOCH_MS, SKIP_MS_MAX, IdWindows
+from coordlib.machine.locks import Locks
+from coordlib.machine.members import Members, Seat
+from coordlib.machine.sessions import Sessions
+from coordlib.machine.streams import Streams
+from coordlib.machine.transactions import Transactions
+from coordlib.node.common.gossip import SavedMaps
+from coordlib.node.common.lineage import successor_of
+from coordlib.node.member.backup import Piece
+from coordlib.node.member.disk import READ_SIZE_BYTES, DiskAgent
+from coordlib.node.member.reconfiguration import ConfigurationEntry
+from coordlib.raft.messages import Configuration, EntryKind, HardState, SnapshotMeta
+from coordlib.raft.quorum import VoteResult, vote_result
+from coordlib.sharding import counts_in, directory_of, group_of
+from coordlib.storage.base import DiskIdentity, EventStorage, LogStorage, Persist, Recovered
+from coordlib.storage.eventual import EventualFile, SavedState
+from coordlib.storage.files import PosixFileSystem
+from coordlib.storage.identity import IDENTITY_NAME, write_identity
+from coordlib.storage.segments import SegmentStorage
+
+__all__ = [
+    "check_clock",
+    "known_endpoints",
+    "load_backup",
+    "load_directory",
+    "needs_repair",
+    "open_directory",
+    "repair",
+    "restore",
+    "skip_ahead",
+]
+
+# Disk: these three never change. A later restore must arrive at higher numbers than an earlier one.
+EPOCH_MS: Final = 24 * 60 * 60 * 1000  # 15 bits of restore epochs last until 2114
+GRANTS_PER_MS: Final = 1 << 20  # those of a day take a third of the 48 bits of the counter
+ENTRIES_PER_MS: Final = 100  # a log index has 48 bits, which last as long
+
+SLACK_MS: Final = 60_000
+"""For clocks that differ, and for windows of ids, which end at whole units of up to 10 seconds."""
+
+UNFINISHED: Final = "(unfinished restore: empty this directory, and restore again)"
+"""The cluster's name in a directory until it is complete. So no member starts with a part of the data."""
+
+
+def open_directory(directory: str, cluster: str, node: str) -> SegmentStorage:
+    return SegmentStorage(
+        PosixFileSystem(), directory, node_id=node, cluster_name=cluster, new_disk_id=os.urandom(16)
+    )
+
+
+def restore(
+    pieces: Iterator[bytes],
+    directory: str,
+    cluster: str,
+    node: str,
+    now_ms: int,
+    not_before_ms: int = 0,
+    shards: int = 1,
+) -> Machine:
+    """
+    Fill a new directory from a backup, and return the state of its last shard. For the times, see `skip_ahead`.
+
+    Raises:
+        UsageError: The directory has data, the backup has another number of shards, or the clock is wrong.
+        StartError, FatalError, OSError: The directory cannot be written, or a newer version made the backup.
+    """
+    first = next(pieces)
+    kind, count, *_ = cbor.decode(first)
+    first, count = (next(pieces), count) if kind == Piece.SHARDS else (first, 1)
+    if count != shards:
+        raise UsageError(
+            f"the backup is of a cluster with shards={count}, not with shards={shards}. Nothing was changed. Set "
+            f"COORDLIB_SHARDS={count}, or shards in the file of settings"
+        )
+    check_clock(cbor.decode(first)[3], now_ms, not_before_ms)
+    names = os.listdir(directory) if os.path.isdir(directory) else []
+    if IDENTITY_NAME in names or counts_in(names):
+        raise UsageError(
+            f"{directory} belongs to a member already. Nothing was changed. Move it aside, or give another data_dir"
+        )
+    paths = [directory_of(directory, index, count) for index in range(count)]
+    with ExitStack() as stack:
+        # All at first: a shard without a directory could start empty beside the restored ones.
+        storages = [stack.enter_context(closing(open_directory(path, UNFINISHED, node))) for path in paths]
+        identities = [storage.open().identity for storage in storages]
+        for index, part in _by_shard(chain([first], pieces)):
+            storage, identity, group = storages[index], identities[index], group_of(index, count)
+            _, original, _, _ = cbor.decode(next(part))
+            machine, states = load_backup(part, storage.events(group))
+            skip_ahead(machine, now_ms, not_before_ms)
+            _save_alone(storage, machine, identity, 1, group)
+            with closing(EventualFile(paths[index], warn=lambda text: None)) as file:
+                file.load()
+                file.write(states, (), SavedMaps.first_notes())
+            identity = _alone(identity, successor_of(original, machine.log_time_ms, identity.disk_id))
+            write_identity(PosixFileSystem(), paths[index], identity._replace(cluster_name=cluster))
+    return machine
+
+
+def _by_shard(pieces: Iterable[bytes]) -> Iterator[tuple[int, Iterator[bytes]]]:
+    """The index and the pieces of each shard. They begin with a header."""
+    index = -1
+
+    def shard_of_piece(piece: bytes) -> int:
+        nonlocal index
+        if cbor.decode(piece)[0] == Piece.HEADER:
+            index += 1
+        return index
+
+    return groupby(pieces, shard_of_piece)
+
+
+def repair(
+    storage: LogStorage, found: Recovered, machine: Machine, now_ms: int, not_before_ms: int = 0
+) -> None:
+    """
+    Make this member the only one of a new cluster, with the state from `load_directory`. If it is interrupted, do it again.
+
+    Raises:
+        UsageError: The clock is wrong. Nothing was changed.
+    """
+    check_clock(machine.log_time_ms, now_ms, not_before_ms)
+    skip_ahead(machine, now_ms, not_before_ms)
+    identity = found.identity
+    cluster_uuid = successor_of(identity.cluster_uuid, machine.log_time_ms, identity.disk_id)
+    # First: the old members must never get the new state, and this one must not lead alone with the old state.
+    storage.set_identity(identity._replace(cluster_uuid=cluster_uuid))
+    ((number, group),) = found.groups.items()
+    _save_alone(storage, machine, identity, group.hard_state.term + 1, number)
+    storage.set_identity(_alone(identity, cluster_uuid))
+
+
+def load_backup(pieces: Iterable[bytes], events: EventStorage) -> tuple[Machine, list[SavedState]]:
+    """Store the events of a backup. Returns its replicated state, and the states of its eventual maps."""
+    machine = Machine(events=events)
+    sink = machine.begin_restore()
+    states: list[SavedState] = []
+    events.resume(1, 1)
+    for kind, *fields in map(cbor.decode, pieces):
+        if kind == Piece.STATE:
+            sink.feed(*fields)
+        elif kind == Piece.EVENTS:
+            events.append(*fields)
+        elif kind == Piece.EVENTUAL:
+            states += [
+                (id, key, number, state) for number, (id, key, state) in enumerate(fields[0], len(states) + 1)
+            ]
+    sink.finish()
+    events.resume(*sink.events())
+    return machine, states
+
+
+def load_directory(storage: LogStorage, found: Recovered) -> Machine:
+    """
+    The state after all entries of a member's log. Those at the end count, too: the lost members may have committed them.
+
+    Raises:
+        UsageError: The member has no log, or lacks events.
+    """
+    number, group = next(iter(found.groups.items()), (0, None))
+    if group is None or not (group.snapshot or group.entries):
+        raise UsageError("this member has no data. Repair another survivor, or use `coordlib restore`")
+    events = storage.events(number)
+    machine = Machine(
+        events=events, initial_members=tuple((name, "", disk) for name, disk in found.identity.disks)
+    )
+    if group.snapshot is not None:
+        sink = machine.begin_restore()
+        for data in DiskAgent(storage, number).read_snapshot():
+            sink.feed(data)
+        sink.finish()
+    events.resume(machine.kind(Streams).first, machine.kind(Streams).next)
+    for entry in group.entries:
+        if entry.kind != EntryKind.COMMAND:
+            machine.skip(entry.index)
+            continue
+        for effect in machine.apply(entry.index, entry.data).effects:
+            if isinstance(effect, EventsAppended):
+                events.append(effect.position, effect.events)
+    if events.first > machine.kind(Streams).first:
+        raise UsageError(
+            "this member was catching up, and lacks events. Repair another survivor, or use `coordlib restore`"
+        )
+    return machine
+
+
+def known_endpoints(identity: DiskIdentity, machine: Machine) -> set[tuple[str, str]]:
+    """Each (member, endpoint) that a directory knows. The log lacks those of founders, and may lack the latest members."""
+    _, rows, hints = cbor.decode(identity.roster) if identity.roster else (0, (), ())
+    seats = (*machine.kind(Members).seats().values(), *map(Seat._make, rows))
+    return {(name, endpoint) for name, endpoint, *_ in (*seats, *hints) if endpoint}
+
+
+def needs_repair(found: Recovered, alive: Iterable[str]) -> bool:
+    """Whether these members are no quorum by the newest configuration in this log, or a repair was interrupted."""
+    identity, (group,) = found.identity, found.groups.values()
+    configuration = Configuration(tuple(name for name, _ in identity.disks))
+    if group.snapshot is not None:
+        is_identity_old = bool(identity.roster) or configuration != group.snapshot.configuration
+        configuration = group.snapshot.configuration
+        if is_identity_old and configuration == Configuration((identity.node_id,)) and not group.entries:
+            return True
+    for entry in group.entries:
+        if entry.kind == EntryKind.CONFIGURATION:
+            configuration = ConfigurationEntry.decode(entry.data).configuration
+    return vote_result(configuration, dict.fromkeys(alive, True)) is not VoteResult.WON
+
+
+def check_clock(log_time_ms: int, now_ms: int, not_before_ms: int) -> None:
+    if max(now_ms, not_before_ms) + SLACK_MS < max(log_time_ms, DEFAULT_EPOCH_MS):
+        raise UsageError(
+            "the clock of this machine is behind the last write, so tokens and ids could repeat. Nothing was changed. Set "
+            "the clock. If the clocks of the original were ahead, give their latest time as --not-before"
+        )
+    if not_before_ms > max(now_ms, log_time_ms) + SKIP_MS_MAX // 2:
+        raise UsageError(
+            "--not-before is more than half a year ahead. Nothing was changed. Is its unit right?"
+        )
+
+
+def skip_ahead(machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
+    """
+    End all sessions, and skip everything that the original cluster can have given.
+
+    Args:
+        now_ms: The time of day. The original has stopped before it.
+        not_before_ms: The time of the original's newest id, if that may be later. If `now_ms` is before the last write,
+            all numbers follow from this time.
+    """
+    if now_ms < machine.log_time_ms:
+        now_ms = not_before_ms  # this clock does not tell when the original has stopped
+    now_ms = max(now_ms, machine.log_time_ms + 1)
+    age_ms = now_ms - DEFAULT_EPOCH_MS
+    expire = Sessions.expire.encode([live.session for live in machine.sessions.live()])
+    index = max(machine.applied_index + 1, age_ms * ENTRIES_PER_MS)
+    machine.apply(index, commands.pack_entry(now_ms, 0, 0, 0, expire))
+
+    locks, ids, limits = machine.kind(Locks), machine.kind(IdWindows), machine.limits
+    epoch, within_ms = divmod(age_ms, EPOCH_MS)
+    locks.epoch, locks.grants = max((locks.epoch, locks.grants), (epoch, within_ms * GRANTS_PER_MS))
+    floor_ms = max(now_ms + ids.ahead_ms, not_before_ms) + limits.ids_window_ms_max + SLACK_MS
+    IdWindows.skip.function(ids, floor_ms)
+    Transactions.skip.function(machine.kind(Transactions), now_ms + limits.tx_lifetime_ms)
+
+
+def _save_alone(storage: LogStorage, machine: Machine, identity: DiskIdentity, term: int, group: int) -> None:
+    """Replace the log by a snapshot of this state, in which this member is the only one."""
+    machine.kind(Members).found([(identity.node_id, "", identity.disk_id)])
+    meta = SnapshotMeta(machine.applied_index, term, Configuration((identity.node_id,)))
+    storage.write([Persist(group, HardState(term, ""), ())])
+    writer = storage.create_snapshot(group, meta)
+    with closing(machine.begin_snapshot()) as state:
+        while (data := state.next(READ_SIZE_BYTES)) is not None:
+            writer.write(data)
+    writer.finish()
+    storage.write([Persist(group, None, (), meta)])
+
+
+def _alone(identity: DiskIdentity, cluster_uuid: bytes) -> DiskIdentity:
+    return DiskIdentity(*identity[:4], cluster_uuid, ((identity.node_id, identity.disk_id),))

@@ -1,0 +1,204 @@
+"""
+A member in its directory. The same `Server` runs in a process of its own (`main`), on a thread of an application, or in
+the foreground (`coordlib serve`).
+
+It stops when it fails, when handles with a newer version have attached, or when it has had no handle for a while.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+import signal
+import sys
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Final
+
+from coordlib import cbor, fork
+from coordlib.config import MemberSettings, Timing, Tuning
+from coordlib.errors import CoordError, FatalError, StorageFailed
+from coordlib.node.common.driver import log, monotonic_ms
+from coordlib.node.member.driver import STOP_SECONDS, MemberDriver, ServerDriver
+from coordlib.node.process.directory import MemberDirectory, Version, wanted
+from coordlib.storage.eventual import EventualFile
+from coordlib.storage.files import PosixFileSystem, PosixLock
+from coordlib.storage.segments import SegmentStorage
+from coordlib.wire.messages import LogLine
+
+__all__ = ["Server", "driver_maker", "main"]
+
+LINGER_MS: Final = 5000
+"""If its last handle was killed, a member waits so long for the next one: a server soon replaces its workers."""
+
+LOOK_SECONDS: Final = 0.1
+LOG_TEXT_MAX: Final = 16_000  # characters
+
+DriverMaker = Callable[[MemberSettings, PosixLock], ServerDriver]
+
+
+def driver_maker(settings: MemberSettings) -> DriverMaker:
+    """
+    Import what a member with these settings needs.
+
+    Raises:
+        ConfigError: An extra is missing.
+    """
+    if not settings.log:
+        return _driver_with_disk
+    with fork.importing_extra("etcd"):
+        from coordlib.node.etcd.driver import EtcdDriver
+
+    def make(settings: MemberSettings, lock: PosixLock) -> ServerDriver:
+        with contextlib.suppress(OSError):  # it is only for people, and this member needs no disk
+            lock.sign()
+        return EtcdDriver(settings, settings.local_socket)
+
+    return make
+
+
+def _driver_with_disk(settings: MemberSettings, lock: PosixLock) -> ServerDriver:
+    assert settings.data_dir is not None
+    storage = SegmentStorage(
+        PosixFileSystem(lock),
+        settings.data_dir,
+        node_id=settings.node,
+        cluster_name=settings.cluster,
+        new_disk_id=os.urandom(16),
+        segment_size_bytes=settings.segment_size_bytes,
+    )
+
+    def warn(text: str) -> None:
+        log.warning("%s: %s", settings.node, text, extra={"event": "eventual.damaged"})
+
+    return MemberDriver(settings, storage, EventualFile(settings.data_dir, warn), settings.local_socket)
+
+
+class Server:
+    """
+    One run of a member. For one thread at a time.
+
+    Args:
+        lock: The lock of the directory. It is kept until `release`.
+
+    Attributes:
+        linger_ms: See `LINGER_MS`.
+    """
+
+    def __init__(
+        self, settings: MemberSettings, version: Version, lock: PosixLock, make: DriverMaker
+    ) -> None:
+        self.driver = make(settings, lock)
+        self._lock = lock
+        lock.is_kept = True  # the storage would release it before the end of the run is recorded
+        self.linger_ms = LINGER_MS
+        with contextlib.suppress(OSError):  # the storage meets the same error, and explains it
+            lock.sign()
+        self._version = version
+        self._directory = MemberDirectory(settings)
+        self._needed_ms = monotonic_ms()
+
+    def should_stop(self) -> bool:
+        """Whether it has stopped by itself, or is no longer wanted. Call it a few times a second."""
+        if not self.driver.is_running or self._is_removed():
+            return True
+        try:
+            attached = self._directory.attached()
+        except OSError:
+            return False  # for example, there is no free descriptor
+        own = next((version for version in attached if version == self._version), None)
+        if own is not None:
+            self._version, self._needed_ms = own, monotonic_ms()
+        successor = wanted(attached) or self._version
+        if successor != self._version and (successor.is_pinned or successor.made_ms >= self._version.made_ms):
+            return True
+        is_late = monotonic_ms() - self._needed_ms >= self.linger_ms
+        return own is None and (is_late or self._directory.was_closed(self._version))
+
+    def _is_removed(self) -> bool:
+        with contextlib.suppress(OSError):  # if the disk fails, the member's next write shows it
+            return not self._directory.has_lock(self._lock)
+        return False
+
+    def finish(self) -> tuple[CoordError | None, bool]:
+        """Stop the member gracefully. Returns the error that had stopped it, and whether the `Run` tells of that."""
+        driver = self.driver
+        driver.stop(STOP_SECONDS)
+        error = driver.error
+        if self._is_removed():
+            return error, False
+        run = replace(self._directory.read_run(), is_running=False, problem=str(error or ""))
+        if error is not None:
+            # A port or a disk may be free again soon. But corruption, a removal or a bug stays.
+            run.is_final = not isinstance(error, StorageFailed) and (
+                driver.has_opened or isinstance(error, FatalError)
+            )
+        return error, self._directory.write_run(run)
+
+    def release(self) -> None:
+        """After `finish`: let another member run, unless this one still hangs in a write."""
+        self._lock.is_kept = self.driver.is_running
+        self._lock.release()
+
+
+class _LogForwarder(logging.Handler):
+    """Passes the log records of this process on to an application."""
+
+    def __init__(self, driver: ServerDriver) -> None:
+        super().__init__()
+        self._driver = driver
+        self._standard = vars(logging.makeLogRecord({})).keys() | {"message"}
+
+    def emit(self, record: logging.LogRecord) -> None:
+        text = self.format(record)[:LOG_TEXT_MAX].encode(errors="replace").decode()
+        fields = {
+            name: value if isinstance(value, int) else str(value).encode(errors="replace").decode()
+            for name, value in vars(record).items()
+            if name not in self._standard
+        }
+        self._driver.tell_log(LogLine(record.levelno, text, cbor.encode(fields)))
+
+
+def main() -> None:
+    """
+    Run a member in this process, until it should stop.
+
+    Standard input has one line of JSON: the settings, the version, and the descriptor that holds the lock. Standard error
+    ends with JSON, too: the code and the message of the error, both empty without one, and whether the `Run` tells of it.
+
+    While handles are attached, SIGTERM does not end it: a service manager may stop all processes at once, and the
+    applications still have work to finish.
+    """
+    signals: list[int] = []
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
+    given = json.loads(sys.stdin.buffer.readline())
+    settings = _decode(given["settings"])
+    server = Server(settings, Version(**given["version"]), PosixLock(given["lock"]), driver_maker(settings))
+    logging.basicConfig(handlers=[_LogForwarder(server.driver)], format="%(message)s")
+    log.setLevel(logging.INFO)
+    server.driver.begin()
+    while not server.should_stop():
+        server.driver.wait_for_end(LOOK_SECONDS)
+        if signals:
+            server.linger_ms = 0
+    error, is_recorded = server.finish()
+    with contextlib.suppress(OSError):  # the process that has started this one may have ended
+        MemberDirectory(settings).remove_if_unused()
+    with contextlib.suppress(OSError):
+        for line in server.driver.untold_log():
+            if line.level >= logging.WARNING:
+                sys.stderr.write(f"{line.text}\n")
+        code, message = ("", "") if error is None else (error.code, error.message)
+        sys.stderr.write(json.dumps([code, message, is_recorded]))
+        sys.stderr.flush()
+    os._exit(error is not None)  # the lock ends with the process, also if a thread still hangs in a write
+
+
+def _decode(values: dict[str, Any]) -> MemberSettings:
+    values["timing"] = Timing(**values["timing"])
+    values["tuning"] = Tuning(**values["tuning"])
+    values["secrets"] = tuple(values["secrets"])
+    return MemberSettings(**values)

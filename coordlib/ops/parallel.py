@@ -1,0 +1,126 @@
+"""I/O of the application, several at once, for one waiting thread. Loaded with the first transaction that needs it."""
+
+from __future__ import annotations
+
+import queue
+import threading
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Final, Protocol, TypeAlias
+
+from coordlib import fork
+from coordlib.errors import CoordError
+from coordlib.ops.polling import Polled, poll_all
+
+__all__ = ["do_all"]
+
+IDLE_SECONDS: Final = 1.0
+"""How long a helper thread is kept for the next work."""
+
+Ended: TypeAlias = tuple[Any, Exception | None]
+"""The result of some work, or its error."""
+
+
+class Work(Protocol):
+    """See `request.Do`."""
+
+    run: Callable[[], Any]
+    polled: Callable[[], Polled[Any] | None] | None
+
+
+def do_all(steps: Mapping[int, Work]) -> dict[int, Ended]:
+    """
+    Do all at once. Returns the results and errors under the same keys.
+
+    Those that can be polled share this thread. The others get helper threads; if nothing is polled, this thread does
+    the first of them.
+
+    Raises:
+        BaseException: The interrupt of this thread, after all have ended. The next step may use the same connections.
+    """
+    ended: dict[int, Ended] = dict.fromkeys(steps, (None, CoordError("it was interrupted before it ended")))
+    polled: dict[int, Polled[Any]] = {}
+    helped: list[threading.Lock] = []
+    interrupt: BaseException | None = None
+
+    def do(place: int) -> None:
+        try:
+            ended[place] = steps[place].run(), None
+        except Exception as error:
+            ended[place] = None, error
+
+    try:
+        for place, step in steps.items() if len(steps) > 1 else ():
+            if step.polled is not None and (begun := step.polled()) is not None:
+                polled[place] = begun
+        blocking = [place for place in steps if place not in polled]
+        here = [] if polled else blocking[:1]
+        for place in blocking[len(here) :]:
+            helped.append(_helpers.get().submit(partial(do, place)))
+        for place in here:
+            do(place)
+        if polled:
+            ended.update(zip(polled, poll_all(polled.values()), strict=True))
+    except BaseException as error:
+        interrupt = error
+    for helper_ended in helped:
+        while True:
+            try:
+                helper_ended.acquire()
+                break
+            except BaseException as error:
+                interrupt = error
+    if interrupt is not None:
+        raise interrupt
+    return ended
+
+
+class _Helpers:
+    """
+    Threads that are kept for a moment after their work, because starting one costs as much as the work.
+
+    There are as many as are needed at once. None of them keeps the process alive.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._idle: list[queue.SimpleQueue[Callable[[], None]]] = []
+
+    def submit(self, work: Callable[[], None]) -> threading.Lock:
+        """Begin the work on another thread. The returned lock is released when it has ended. `work` does not raise."""
+        ended = threading.Lock()
+        ended.acquire()
+
+        def work_and_tell() -> None:
+            try:
+                work()
+            finally:
+                ended.release()
+
+        with self._lock:
+            idle = self._idle.pop() if self._idle else None
+        if idle is not None:
+            idle.put(work_and_tell)
+        else:
+            threading.Thread(
+                target=self._work, args=(work_and_tell,), name="coordlib-io", daemon=True
+            ).start()
+        return ended
+
+    def _work(self, work: Callable[[], None]) -> None:
+        inbox: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        while True:
+            work()
+            with self._lock:
+                self._idle.append(inbox)
+            try:
+                work = inbox.get(timeout=IDLE_SECONDS)
+            except queue.Empty:
+                with self._lock:
+                    if inbox in self._idle:
+                        self._idle.remove(inbox)
+                        return
+                work = inbox.get()  # work arrived at this very moment
+
+
+_helpers: Final = fork.PerProcess(_Helpers)

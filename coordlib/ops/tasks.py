@@ -1,0 +1,205 @@
+"""Run operations in asyncio tasks. See `request` for the steps that an operation yields."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from functools import partial
+from typing import Any, Final, TypeVar
+from weakref import WeakKeyDictionary
+
+from coordlib.ops.request import (
+    Do,
+    Failure,
+    Join,
+    OpGen,
+    Outcome,
+    Pause,
+    Request,
+    RequestDriver,
+    Step,
+    Success,
+)
+
+__all__ = ["arun", "wait_in_loop"]
+
+T = TypeVar("T")
+
+WATCH_SECONDS: Final = 0.25
+
+
+async def arun(driver: RequestDriver, operation: OpGen[T]) -> T:
+    """Run an operation in this task. Cancelled, it raises CancelledError; the operation withdraws its request behind that."""
+    go_on: Callable[[Any], Step] = operation.send
+    result: Any = None
+    while True:
+        try:
+            step = go_on(result)
+        except StopIteration as stop:
+            returned: T = stop.value
+            return returned
+        finally:
+            result = None  # an error would keep this frame alive, which is in its traceback
+        try:
+            if isinstance(step, Request) and not step.is_detached:
+                result = await _ask(driver, step)
+            else:
+                result = await _perform(driver, step)
+            go_on = operation.send
+        except GeneratorExit:
+            _abandon(driver, operation)
+            raise
+        except BaseException as error:
+            go_on, result = operation.throw, error
+
+
+def wait_in_loop(
+    coroutine: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop, timeout: float | None = None
+) -> T:
+    """
+    Run a coroutine in the event loop of another thread, with this thread's context, and return its result.
+
+    Raises:
+        RuntimeError: The loop was closed.
+        TimeoutError: It took longer than `timeout` seconds, and is cancelled.
+    """
+    try:
+        future = asyncio.run_coroutine_threadsafe(coroutine, loop)
+    except RuntimeError:
+        coroutine.close()
+        raise
+    try:
+        return future.result(timeout)
+    finally:
+        future.cancel()  # does nothing if it has ended
+
+
+def _abandon(driver: RequestDriver, operation: OpGen[Any]) -> None:
+    """The task is destroyed, because its loop was closed: only submit detached requests."""
+    try:
+        step = operation.throw(asyncio.CancelledError())
+        while isinstance(step, Request) and step.is_detached:
+            driver.submit(step)
+            step = operation.send(b"")
+        operation.close()
+    except (StopIteration, asyncio.CancelledError):
+        pass
+
+
+async def _perform(driver: RequestDriver, step: Step) -> Any:
+    """Carry out a step that waits for no reply, and return its result."""
+    if isinstance(step, Request):
+        driver.submit(step)
+        return b""
+    if isinstance(step, Pause):
+        return await asyncio.sleep(step.seconds)
+    if isinstance(step, Do):
+        (outcome,) = await _perform_together(driver, (step,))
+        if isinstance(outcome, Failure):
+            raise outcome.error
+        return outcome.value
+    return await _perform_together(driver, step.steps)
+
+
+async def _ask(driver: RequestDriver, request: Request) -> bytes:
+    """Send a request, and wait for its reply. Raises as `request.run` does."""
+    loop = asyncio.get_running_loop()
+    ended: asyncio.Future[None] = loop.create_future()
+    request.loop, request.wake = loop, partial(_resolve, ended)
+    watch = _watches.get(loop)
+    if watch is None:
+        watch = _watches[loop] = _Watch()
+    watch.add(request, driver.clock)
+    try:
+        if isinstance(request, Join):
+            request.add(request)
+        else:
+            driver.submit(request)
+        await ended
+    finally:
+        watch.discard(request)
+    if request.error is not None:
+        raise request.error
+    if request.reply is None:
+        raise request.give_up()
+    return request.reply
+
+
+def _resolve(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)
+
+
+class _Watch:
+    """
+    Wakes the tasks of one event loop whose node is stalled, a moment after their deadlines.
+
+    One timer serves the whole loop: a timer for each request would cost more than the request.
+    """
+
+    __slots__ = ("_is_running", "_requests")
+
+    def __init__(self) -> None:
+        # An entry keeps its loop alive. So it is removed when its task stops waiting.
+        self._requests: dict[Request, Callable[[], int]] = {}  # with the clock of its node
+        self._is_running = False
+
+    def add(self, request: Request, clock: Callable[[], int]) -> None:
+        self._requests[request] = clock
+        if not self._is_running:
+            self._is_running = True
+            asyncio.get_running_loop().call_later(WATCH_SECONDS, self._look)
+
+    def discard(self, request: Request) -> None:
+        self._requests.pop(request, None)
+
+    def _look(self) -> None:
+        for request, clock in list(self._requests.items()):
+            if request.deadline_ms < clock() - WATCH_SECONDS * 1000 and request.wake is not None:
+                request.wake()
+        self._is_running = bool(self._requests)
+        if self._is_running:
+            asyncio.get_running_loop().call_later(WATCH_SECONDS, self._look)
+
+
+_watches: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, _Watch]] = WeakKeyDictionary()
+
+
+async def _perform_together(driver: RequestDriver, steps: Sequence[Request | Do]) -> list[Outcome]:
+    """
+    Raises:
+        BaseException: What interrupted this task, or one of the steps. All of them have ended then: the next step may
+            use the same connections.
+    """
+    tasks = [asyncio.ensure_future(_begin(driver, step)) for step in steps]
+    interrupt: BaseException | None = None
+    pending = set(tasks)
+    while pending:
+        try:
+            _, pending = await asyncio.wait(pending)
+        except asyncio.CancelledError as error:
+            interrupt = error
+            for step, task in zip(steps, tasks, strict=True):
+                if isinstance(step, Request) or step.arun is not None:  # a thread cannot be cancelled
+                    task.cancel()
+            pending = {task for task in pending if not task.done()}
+    outcomes: list[Outcome] = []
+    for task in tasks:
+        failure = asyncio.CancelledError() if task.cancelled() else task.exception()
+        if failure is None:
+            outcomes.append(Success(task.result()))
+        elif isinstance(failure, Exception):
+            outcomes.append(Failure(failure))
+        else:
+            interrupt = interrupt or failure
+    if interrupt is not None:
+        raise interrupt
+    return outcomes
+
+
+def _begin(driver: RequestDriver, step: Request | Do) -> Awaitable[Any]:
+    if isinstance(step, Request):
+        return _ask(driver, step)
+    if step.arun is not None:
+        return step.arun()
+    return asyncio.to_thread(step.run)

@@ -1,3 +1,0 @@
-from coordlib.testing.simulation.campaign import main
-
-raise SystemExit(main())

@@ -1,0 +1,558 @@
+"""Aggregates: their events, snapshots, the cache, and conflicts."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from dataclasses import dataclass, field
+from typing import Any, assert_type
+
+import pytest
+
+import coordlib
+from coordlib import Aggregate, Aggregates
+from coordlib.api.streams import aggregates as module
+from coordlib.api.streams.backends import ReplicatedStreams
+from coordlib.errors import (
+    LeadershipLost,
+    RevisionCompacted,
+    TransactionConflict,
+    UsageError,
+    ValueUnreadable,
+    VersionConflict,
+)
+from coordlib.testing import given, stored
+
+
+class Overdrawn(Exception):
+    pass
+
+
+@coordlib.event
+@dataclass(frozen=True)
+class Renamed:
+    owner: str
+
+
+class Account(Aggregate):
+    balance: int = 0
+    owner: str = ""
+    notes: list[str] = field(default_factory=list)
+
+    @coordlib.event
+    def deposited(self, amount: int, note: str | None = None) -> None:
+        self.balance += amount
+        if note is not None:
+            self.notes.append(note)
+
+    @coordlib.event("Withdrawn")
+    def withdrawn(self, amount: int) -> None:
+        self.balance -= amount
+
+    @coordlib.event
+    def renamed(self, event: Renamed) -> None:
+        self.owner = event.owner
+
+    def withdraw(self, amount: int) -> None:
+        if amount > self.balance:
+            raise Overdrawn
+        self.withdrawn(amount)
+
+
+@pytest.fixture
+def accounts(cluster: coordlib.Cluster) -> Aggregates[Account]:
+    return cluster.aggregates(Account)
+
+
+def log_of(cluster: coordlib.Cluster, name: str = "Account-alice") -> list[coordlib.Event]:
+    return list(cluster.stream(name).read())
+
+
+@pytest.fixture
+def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The number of events in each reply to a read of a stream."""
+    found = []
+    page_gen = ReplicatedStreams.page_gen
+
+    def counted_gen(*args: Any, **how: Any) -> Any:
+        page = yield from page_gen(*args, **how)
+        found.append(len(page.events))
+        return page
+
+    monkeypatch.setattr(ReplicatedStreams, "page_gen", counted_gen)
+    return found
+
+
+def test_events_change_an_aggregate_and_are_stored(
+    cluster: coordlib.Cluster, accounts: Aggregates[Account]
+) -> None:
+    """Method arguments and declared classes are events. What was stored leads to the same state."""
+    with accounts.edit("alice") as account:
+        account.deposited(100, note="salary")
+        account.withdraw(30)
+        account.renamed(Renamed("Alice"))
+        assert (account.id, account.version, account.balance) == ("alice", 0, 70)
+    assert account.version == 3
+    assert [event.type for event in log_of(cluster)] == ["Account.deposited", "Withdrawn", "Renamed"]
+    assert {event.stream for event in log_of(cluster)} == {"Account-alice"}
+    found = accounts.get("alice")
+    assert found == Account(balance=70, owner="Alice", notes=["salary"])
+    assert found.version == 3
+    assert accounts.get("bob") == Account()
+    assert accounts.get("bob").version == 0
+
+
+def test_type_checkers_know_the_types(accounts: Aggregates[Account]) -> None:
+    """mypy checks this function. It complains about an `ignore` without an error."""
+    with accounts.edit("alice") as account:
+        assert_type(account, Account)
+        account.deposited(100)
+        with pytest.raises(UsageError, match=r"amount cannot be stored: it must be int, and is str"):
+            account.deposited("100")  # type: ignore[arg-type]
+        with pytest.raises(TypeError, match="amount"):
+            account.deposited()  # type: ignore[call-arg]
+    assert_type(accounts.update("alice", lambda account: account.balance), int)
+
+
+def test_an_exception_in_the_block_appends_nothing(accounts: Aggregates[Account]) -> None:
+    with pytest.raises(Overdrawn), accounts.edit("alice") as account:
+        account.deposited(10)
+        account.withdraw(11)
+    assert accounts.get("alice").version == 0
+
+
+def test_only_one_of_two_writers_wins(accounts: Aggregates[Account]) -> None:
+    """The other one changes nothing, also not what later readers get."""
+    with accounts.edit("alice") as account:
+        account.deposited(100)
+    with pytest.raises(VersionConflict), accounts.edit("alice") as account:
+        account.withdraw(60)
+        with accounts.edit("alice") as other:
+            other.withdraw(70)
+    assert accounts.get("alice") == Account(balance=30)
+
+
+def test_update_repeats_the_change_after_a_conflict(accounts: Aggregates[Account]) -> None:
+    """With the new state. It gives up after the given number of retries."""
+    seen = []
+
+    def deposit(account: Account) -> int:
+        seen.append(account.balance)
+        if len(seen) <= 2:
+            accounts.update("alice", lambda other: other.deposited(10))
+        account.deposited(1)
+        return account.balance
+
+    assert accounts.update("alice", deposit, retries=2) == 21
+    assert seen == [0, 10, 20]
+    seen.clear()
+    with pytest.raises(VersionConflict):
+        accounts.update("alice", deposit, retries=1)
+    assert accounts.get("alice").balance == 41
+
+
+def test_events_are_appended_once_if_the_reply_is_lost(
+    accounts: Aggregates[Account], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The append is repeated, and the cluster knows the events."""
+    append_gen = ReplicatedStreams.append_gen
+    calls = []
+
+    def losing_gen(*args: Any) -> Any:
+        where = yield from append_gen(*args)
+        calls.append(where)
+        if len(calls) == 1:
+            raise LeadershipLost("the session ended before the answer came")
+        return where
+
+    monkeypatch.setattr(ReplicatedStreams, "append_gen", losing_gen)
+    with accounts.edit("alice") as account:
+        account.deposited(1)
+        account.deposited(2)
+    assert calls == [(2, 2), (2, 2)]
+    assert (accounts.get("alice").balance, account.version) == (3, 2)
+
+
+def test_no_event_is_lost_unnoticed(accounts: Aggregates[Account]) -> None:
+    """Events are refused where they would not be stored."""
+    with accounts.edit("alice") as account:
+        account.deposited(100)
+    for loaded in (account, accounts.get("alice")):
+        with pytest.raises(UsageError, match="edit"):
+            loaded.deposited(1)
+        assert loaded.balance == 100
+
+
+class Careless(Aggregate):
+    balance: int = 0
+
+    @coordlib.event
+    def doubled(self) -> None:
+        self.balance *= 2
+
+    @coordlib.event
+    def added(self, amount: int) -> None:
+        self.balance += amount
+        self.doubled()
+
+    @coordlib.event
+    def checked(self) -> None:
+        self.balance = -1
+        raise Overdrawn
+
+    @coordlib.event
+    def noted(self) -> None:
+        self.note = "new"
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments", "error", "why"),
+    [
+        ("added", [1], UsageError, "must not cause another"),
+        ("checked", [], Overdrawn, None),
+        ("noted", [], UsageError, "note, which Careless does not declare"),
+    ],
+)
+def test_nothing_is_stored_after_an_event_that_failed(
+    cluster: coordlib.Cluster, name: str, arguments: list[Any], error: type[Exception], why: str | None
+) -> None:
+    """The state may be half changed. So the block cannot end well, even if it catches the exception."""
+    careless = cluster.aggregates(Careless)
+    with pytest.raises(UsageError, match="nothing was appended"), careless.edit("x") as aggregate:
+        with pytest.raises(error, match=why):
+            getattr(aggregate, name)(*arguments)
+        with pytest.raises(UsageError, match="not recorded"):
+            aggregate.doubled()
+    assert careless.get("x").version == 0
+
+
+def test_an_event_keeps_the_arguments_of_its_moment(accounts: Aggregates[Account]) -> None:
+    """The aggregate does not share mutable arguments with its caller."""
+
+    class Basket(Aggregate):
+        lines: list[str] = field(default_factory=list)
+
+        @coordlib.event
+        def filled(self, lines: list[str]) -> None:
+            self.lines = lines
+
+    basket, lines = Basket(), ["apple"]
+    basket.filled(lines)
+    lines.append("pear")
+    assert basket.lines == ["apple"]
+
+
+# --- snapshots and the cache
+
+
+def test_a_snapshot_is_written_every_n_events(cluster: coordlib.Cluster, reads: list[int]) -> None:
+    """With the next events, before them. Another process then reads only what follows."""
+    accounts = cluster.aggregates(Account, snapshot_every=20)
+    for _ in range(50):
+        accounts.update("alice", lambda account: account.deposited(1))
+    types = [event.type for event in log_of(cluster)]
+    assert types.count("$snapshot") == 2
+    assert types.index("$snapshot") == 20
+    reads.clear()
+    found = cluster.aggregates(Account).get("alice")
+    assert (found.balance, found.version) == (50, 52)
+    assert len(reads) == 1
+
+
+def test_a_cached_state_catches_up(
+    cluster: coordlib.Cluster, accounts: Aggregates[Account], reads: list[int]
+) -> None:
+    """Also with the events of others. Only events that it does not know are read."""
+    with accounts.edit("alice") as account:
+        for _ in range(50):
+            account.deposited(1)
+    assert accounts.get("alice").balance == 50
+    cluster.aggregates(Account).update("alice", lambda account: account.deposited(1))
+    reads.clear()
+    assert accounts.get("alice").balance == 51
+    assert reads == [2]
+
+
+def test_a_reader_cannot_change_the_cache(accounts: Aggregates[Account]) -> None:
+    with accounts.edit("alice") as account:
+        for _ in range(20):
+            account.deposited(1, note="x")
+    accounts.get("alice").notes.clear()
+    assert len(accounts.get("alice").notes) == 20
+
+
+def test_a_stream_that_began_again_is_not_mixed_with_the_old_one(
+    cluster: coordlib.Cluster, accounts: Aggregates[Account]
+) -> None:
+    """Whether it is shorter, as long, or longer than the cached one."""
+    for count in (15, 10, 15, 40):
+        cluster.stream("Account-alice").delete()
+        with accounts.edit("alice") as account:
+            for _ in range(count):
+                account.deposited(count)
+        assert accounts.get("alice").balance == count * count
+
+
+def test_snapshots_of_another_class_are_ignored(cluster: coordlib.Cluster) -> None:
+    """A new field has what the events say, and a new `schema` applies them again."""
+    cluster.aggregates(Account, snapshot_every=10).update(
+        "alice", lambda a: [a.deposited(1) for _ in range(15)]
+    )
+    cluster.aggregates(Account, snapshot_every=10).update("alice", lambda a: a.deposited(1))
+    assert log_of(cluster)[15].type == "$snapshot"
+
+    class Counted(Account, category="Account"):
+        count: int = 0
+
+        @coordlib.event("Account.deposited")
+        def deposited(self, amount: int) -> None:  # type: ignore[override]
+            self.count += 1
+
+    class Doubled(Account, category="Account", schema=2):
+        @coordlib.event("Account.deposited")
+        def deposited(self, amount: int) -> None:  # type: ignore[override]
+            self.balance += 2 * amount
+
+    assert cluster.aggregates(Counted).get("alice").count == 16
+    assert cluster.aggregates(Doubled).get("alice").balance == 32
+    assert cluster.aggregates(Account).get("alice").balance == 16
+
+
+def test_an_aggregate_is_not_built_from_a_part_of_its_events(cluster: coordlib.Cluster) -> None:
+    """If old events are no longer kept, there must be a snapshot. Without any event it is as if it had never been."""
+    cluster.aggregates(Account).update("alice", lambda a: [a.deposited(1) for _ in range(15)])
+    cluster.keep_events(count=12)
+    with pytest.raises(RevisionCompacted, match="before version 4"):
+        cluster.aggregates(Account).get("alice")
+    cluster.aggregates(Account).update("bob", lambda a: [a.deposited(1) for _ in range(15)])
+    assert cluster.aggregates(Account).get("alice") == Account()
+
+
+def test_the_cache_has_a_bound(cluster: coordlib.Cluster) -> None:
+    accounts = cluster.aggregates(Account, cache_size=3)
+    for name in "abcde":
+        accounts.update(name, lambda a: [a.deposited(1) for _ in range(15)])
+        accounts.get(name)
+        accounts.get("a")
+    assert set(accounts._cache) == {"a", "d", "e"}
+
+
+def test_a_state_that_cannot_be_stored_is_loaded_from_events(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    """It is slower, and a warning says so."""
+    accounts = cluster.aggregates(Account)
+    for _ in range(12):
+        accounts.update("alice", lambda a: a.deposited(1, note="x" * 110_000))
+    assert len(accounts.get("alice").notes) == 12
+    assert "neither a snapshot" in caplog.text
+
+
+# --- old events
+
+
+def with_currency(fields: dict[str, Any]) -> dict[str, Any]:
+    return {**fields, "currency": "eur"}
+
+
+def in_cents(fields: dict[str, Any]) -> dict[str, Any]:
+    return {"cents": fields["amount"] * 100, "currency": fields["currency"]}
+
+
+class Purse(Aggregate):
+    cents: int = 0
+
+    @coordlib.event("Purse.filled", upcasters=[with_currency, in_cents], formerly=["Purse.deposited"])
+    def filled(self, cents: int, currency: str) -> None:
+        assert currency == "eur"
+        self.cents += cents
+
+    @coordlib.event("Purse.opened")
+    def _opened(self) -> None:
+        """Nothing is done for these events any more."""
+
+
+def test_old_events_are_converted_step_by_step() -> None:
+    """From any version, also under an earlier name. New events have the last version."""
+    given(
+        Purse,
+        stored("Purse.opened", {"owner": "ann"}),
+        stored("Purse.deposited", {"amount": 1}),
+        stored("Purse.filled", {"amount": 2, "currency": "eur"}, schema=2),
+        stored("Purse.filled", {"cents": 3, "currency": "eur"}, schema=3),
+    ).when(lambda purse: purse.filled(4, "eur")).then(Purse.filled(4, "eur"))
+    purse = Purse()
+    purse.filled(4, "eur")
+    assert [(event.type, event.schema) for event in purse._caused] == [("Purse.filled", 3)]
+
+
+@pytest.mark.parametrize(
+    ("event", "why"),
+    [
+        (stored("Purse.closed", {}), "has no event 'Purse.closed'"),
+        (stored("Purse.filled", {}, schema=4), "versions up to 3"),
+        (stored("Purse.filled", {"cents": "4"}, schema=3), r"event\.cents: it must be int, and is str"),
+    ],
+)
+def test_an_event_that_cannot_be_read_is_an_error(event: Any, why: str) -> None:
+    """An aggregate without it would be wrong."""
+    with pytest.raises(ValueUnreadable, match=why):
+        given(Purse, event)
+
+
+# --- the test helper
+
+
+def test_given_when_then() -> None:
+    test = given(Account, Account.deposited(100), Renamed("Alice"))
+    test.when(lambda account: account.withdraw(30)).then(Account.withdrawn(30))
+    assert test.aggregate.balance == 70
+    assert repr(Account.withdrawn(30)) == "Account.withdrawn(amount=30)"
+    with pytest.raises(Overdrawn):
+        test.when(lambda account: account.withdraw(71))
+    with pytest.raises(AssertionError, match=r"have followed: \[Account\.withdrawn\(amount=30\)\]"):
+        test.then()
+
+
+def test_the_helper_finds_changes_without_an_event() -> None:
+    def cheat(account: Account) -> None:
+        account.balance = 1_000_000
+
+    with pytest.raises(AssertionError, match="only events may change it"):
+        given(Account).when(cheat).then()
+
+
+@pytest.mark.parametrize("library", ["pydantic", "msgspec"])
+def test_classes_of_other_libraries_are_events_too(library: str) -> None:
+    module = pytest.importorskip(library)
+    base: Any = module.BaseModel if library == "pydantic" else module.Struct
+
+    @coordlib.event("Opened")
+    class Opened(base):  # type: ignore[misc]
+        owner: str
+        limit: int = 3
+
+    class Safe(Aggregate):
+        owner: str = ""
+
+        @coordlib.event
+        def opened(self, event: Opened) -> None:
+            self.owner = event.owner
+
+    Safe.opened._function.__annotations__["event"] = Opened
+    test = given(Safe, stored("Opened", {"owner": "ann"}))
+    test.when(lambda safe: safe.opened(Opened(owner="bob"))).then(Opened(owner="bob"))
+
+
+# --- declarations
+
+
+def test_wrong_declarations_are_refused() -> None:
+    with pytest.raises(UsageError, match="needs a default"):
+
+        class NoDefault(Aggregate):
+            owner: str
+
+    with pytest.raises(UsageError, match="choose another name"):
+
+        class OwnVersion(Aggregate):
+            version: int = 0
+
+    with pytest.raises(UsageError, match="'-'"):
+
+        class Dash(Aggregate, category="bank-account"):
+            pass
+
+    class Twice(Aggregate):
+        @coordlib.event("Same")
+        def one(self) -> None: ...
+
+        @coordlib.event("Same")
+        def two(self) -> None: ...
+
+    with pytest.raises(UsageError, match="both have events of type 'Same'"):
+        coordlib.local().aggregates(Twice)
+
+
+def test_tasks_have_aggregates_too() -> None:
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            accounts = cluster.aggregates(Account)
+            async with accounts.edit("alice") as account:
+                account.deposited(100)
+            await accounts.update("alice", lambda account: account.withdraw(30))
+            assert (await accounts.get("alice")).balance == 70
+
+    asyncio.run(main())
+
+
+def test_threads_share_the_cache(cluster: coordlib.Cluster) -> None:
+    """Many ids, a small cache, and no error."""
+    accounts = cluster.aggregates(Account, cache_size=2)
+    for name in "abcdef":
+        accounts.update(name, lambda a: [a.deposited(1) for _ in range(module.CACHE_AFTER_EVENTS)])
+
+    def read() -> None:
+        for _ in range(50):
+            for name in "abcdef":
+                balances.add(accounts.get(name).balance)
+
+    balances: set[int] = set()
+    threads = [threading.Thread(target=read) for _ in range(4)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert balances == {module.CACHE_AFTER_EVENTS}
+
+
+# --- in transactions
+
+
+def test_events_of_a_transaction_are_appended_by_its_commit(
+    cluster: coordlib.Cluster, accounts: Aggregates[Account]
+) -> None:
+    """With everything else in it. It sees its own events."""
+    accounts.update("alice", lambda a: [a.deposited(1) for _ in range(15)])
+    totals = cluster.map("totals")
+    for amount in (10, 20):  # the second one does not see events of the first one
+        with pytest.raises(ZeroDivisionError), cluster.transaction():
+            for _ in range(15):
+                cluster.aggregates(Account).update("alice", lambda a: a.deposited(amount))  # noqa: B023
+            assert accounts.get("alice").balance == 15 + 15 * amount
+            raise ZeroDivisionError
+    assert accounts.get("alice").balance == 15
+    with cluster.transaction():
+        for name in ("alice", "bob", "alice"):
+            with accounts.edit(name) as account:
+                account.deposited(10)
+                totals[name] = account.balance
+    assert totals.snapshot() == {"alice": 35, "bob": 10}
+    found = accounts.get("alice")
+    assert (found.balance, found.version, found.position) == (35, 17, 17)
+
+
+def test_a_transaction_conflicts_with_other_writers(
+    cluster: coordlib.Cluster, accounts: Aggregates[Account]
+) -> None:
+    """Also if it has only read the aggregate."""
+    for change in (Account.deposited, None):
+        with pytest.raises(TransactionConflict), cluster.transaction():
+            cluster.map("seen")["alice"] = accounts.get("alice").balance
+            if change is not None:
+                accounts.update("alice", lambda a: a.deposited(1))
+            thread = threading.Thread(target=lambda: accounts.update("alice", lambda a: a.deposited(10)))
+            thread.start()
+            thread.join()
+    assert accounts.get("alice").balance == 20
+    with pytest.raises(VersionConflict), cluster.transaction(), accounts.edit("alice") as account:
+        account.deposited(1)
+        accounts.update("alice", lambda a: a.deposited(1))
+
+
+def test_update_refuses_an_async_function(cluster: coordlib.Cluster) -> None:
+    async def deposit(account: Account) -> None:
+        account.deposited(1)
+
+    with pytest.raises(coordlib.FlavourError, match="Nothing was appended"):
+        _ = cluster.aggregates(Account).update("alice", deposit)

@@ -1,0 +1,153 @@
+"""Conditional batches: compare, then write."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import coordlib
+from coordlib import ABSENT, BatchResult, Delete, Equals, Put, Revision, Unchanged
+from coordlib.cbor import encode
+from coordlib.errors import LockLost, QuotaExceeded, UsageError
+from coordlib.machine import commands
+from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.node.common.driver import monotonic_ms
+from coordlib.ops.request import OpGen, Request
+from coordlib.wire.messages import RequestKind
+from tests.contract.conftest import node_of
+
+
+def entries(cluster: coordlib.Cluster) -> int:
+    """The number of entries in the log."""
+    _, last = commands.decode_reply(node_of(cluster).run(_ask()))
+    assert isinstance(last, int)
+    return last
+
+
+def _ask() -> OpGen[bytes]:
+    reply: bytes = yield Request(RequestKind.QUERY, Transactions.read.encode(), monotonic_ms() + 10_000)
+    return reply
+
+
+def test_all_writes_of_a_batch_are_one_entry(cluster: coordlib.Cluster) -> None:
+    """Writes to several maps get one revision."""
+    stock, orders = cluster.map("stock"), cluster.map("orders")
+    stock["sku"] = 3
+    stock["old"] = 1
+    before = entries(cluster)
+    result = (
+        cluster.compare(Equals(stock, "sku", 3), Equals(orders, "o-1", ABSENT))
+        .then(Put(stock, "sku", 2), Delete(stock, "old"), Put(orders, "o-1", {"sku": "sku"}))
+        .otherwise(Put(orders, "missed", True))
+        .commit()
+    )
+    assert result == BatchResult(True, Revision(before + 1), None)
+    assert result
+    assert entries(cluster) == before + 1
+    assert (stock.snapshot(), orders.snapshot()) == ({"sku": 2}, {"o-1": {"sku": "sku"}})
+    found = orders.get_versioned("o-1")
+    assert found is not None
+    assert found.mod_revision == result.revision
+
+
+def test_a_failed_condition_selects_the_otherwise_writes(cluster: coordlib.Cluster) -> None:
+    """The result names the failed condition. Without `otherwise`, nothing is written."""
+    stock = cluster.map("stock")
+    stock["sku"] = 3
+    batch = cluster.compare(Equals(stock, "sku", 3), Equals(stock, "sku", 4)).then(Put(stock, "sku", 5))
+    result = batch.commit()
+    assert (result.succeeded, result.failed) == (False, 1)
+    assert not result
+    assert stock["sku"] == 3
+    assert not batch.otherwise(Put(stock, "sku", 4)).commit()
+    assert stock["sku"] == 4
+    assert batch.commit().failed == 0  # a batch is immutable, and can be committed again
+    assert stock["sku"] == 4
+
+
+def test_unchanged_detects_every_write(cluster: coordlib.Cluster) -> None:
+    """Even if the value is the same again. Revision 0 stands for a missing key."""
+    stock = cluster.map("stock")
+    revision = stock.put("sku", 3)
+    assert cluster.compare(Unchanged(stock, "sku", revision)).then(Put(stock, "n", 1)).commit()
+    stock["sku"] = 3
+    assert not cluster.compare(Unchanged(stock, "sku", revision)).then(Put(stock, "n", 2)).commit()
+    assert cluster.compare(Unchanged(stock, "none", 0)).then(Put(stock, "none", ABSENT)).commit()
+    assert stock.snapshot() == {"sku": 3, "n": 1}
+
+
+def test_a_batch_without_conditions_writes_to_many_maps(cluster: coordlib.Cluster) -> None:
+    """The last write of a key counts."""
+    stock, orders = cluster.map("stock"), cluster.map("orders")
+    batch = cluster.compare().then(Put(stock, "a", 1), Put(orders, "b", 2))
+    assert batch.then(Put(stock, "a", 3)).commit().succeeded
+    assert (stock["a"], orders["b"]) == (3, 2)
+
+
+def test_conditions_without_writes_make_no_entry(cluster: coordlib.Cluster) -> None:
+    """All conditions are checked at one revision, which the result has."""
+    stock = cluster.map("stock")
+    stock.update(a=1, b=2)
+    before = entries(cluster)
+    assert cluster.compare(Equals(stock, "a", 1), Equals(stock, "b", 2)).commit() == (True, before, None)
+    assert cluster.compare(Equals(stock, "a", 1), Equals(stock, "b", 1)).commit() == (False, before, 1)
+    assert entries(cluster) == before
+
+
+def test_a_lost_guard_refuses_the_whole_batch(cluster: coordlib.Cluster) -> None:
+    """Neither the `then` nor the `otherwise` writes are made."""
+    stock = cluster.map("stock")
+    lock = cluster.lock("l")
+    grant = lock.acquire()
+    assert grant
+    batch = cluster.compare(Equals(stock, "a", ABSENT)).then(Put(stock, "a", 1)).otherwise(Put(stock, "b", 1))
+    assert batch.guard(grant).commit()
+    lock.release()
+    with pytest.raises(LockLost):
+        batch.guard(grant).commit()
+    assert stock.snapshot() == {"a": 1}
+
+
+def test_invalid_batches_are_refused_before_they_are_sent(cluster: coordlib.Cluster) -> None:
+    """Maps of other clusters, wrong types, values that cannot be stored, too many writes."""
+    stock = cluster.map("stock")
+    with coordlib.local() as other, pytest.raises(UsageError, match="handle"):
+        cluster.compare(Equals(other.map("stock"), "a", 1))
+    with pytest.raises(UsageError, match="condition"):
+        cluster.compare(Put(stock, "a", 1))  # type: ignore[arg-type]
+    with pytest.raises(UsageError, match="write"):
+        cluster.compare().then(Equals(stock, "a", 1))  # type: ignore[arg-type]
+    with pytest.raises(UsageError, match="object"):
+        cluster.compare().then(Put(stock, "a", object()))
+    with pytest.raises(UsageError, match="revision"):
+        cluster.compare(Unchanged(stock, "a", -1))
+    with pytest.raises(UsageError, match="map"):
+        cluster.compare(Equals("stock", "a", 1))  # type: ignore[arg-type]
+    many = [Put(stock, number, 1) for number in range(5000)]
+    with pytest.raises(QuotaExceeded, match="tx_writes_max"):
+        cluster.compare().then(*many).commit()
+    with cluster.transaction(), pytest.raises(UsageError, match="transaction"):
+        cluster.compare().then(Put(stock, "a", 1)).commit()
+    assert len(stock) == 0
+
+
+def test_a_quota_exceeded_at_apply_time_is_an_error(cluster: coordlib.Cluster) -> None:
+    """The leader checks the quota before the append, and each member again when it applies."""
+    operation = cluster.compare().then(Put(cluster.map("stock"), "a", 1))._commit_gen()
+    next(operation)
+    with pytest.raises(QuotaExceeded, match="nothing was written"):
+        operation.send(encode((0, TxStatus.ABORTED.value, "quota", 7, 0, -1)))
+
+
+def test_async_batches_do_the_same() -> None:
+    async def work() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            stock = cluster.map("stock")
+            batch = cluster.compare(Equals(stock, "a", ABSENT)).then(Put(stock, "a", 1))
+            results = await asyncio.gather(*[batch.commit() for _ in range(8)])
+            assert sum(result.succeeded for result in results) == 1
+            assert await stock.get("a") == 1
+            assert "1 conditions, 1 writes" in repr(batch)
+
+    asyncio.run(work())

@@ -1,0 +1,216 @@
+"""Values of applications as bytes: what is stored comes back, and everything else is refused."""
+
+from __future__ import annotations
+
+from datetime import UTC, date, datetime, timedelta, timezone
+from decimal import Decimal
+from typing import Any, NamedTuple
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import coordlib
+from coordlib.api.core.codec import (
+    KEY_SIZE_BYTES_MAX,
+    VALUE_SIZE_BYTES_MAX,
+    decode_key,
+    decode_value,
+    encode_key,
+    encode_value,
+    key_range,
+)
+from coordlib.cbor import CBORError, encode_canonical
+
+fuzz = settings(derandomize=True, deadline=None, max_examples=300)
+offsets = st.integers(-1439, 1439).map(lambda minutes: timezone(timedelta(minutes=minutes)))
+scalars = (
+    st.none()
+    | st.booleans()
+    | st.integers(-(2**63), 2**63 - 1)
+    | st.floats(allow_nan=False, allow_infinity=False)
+    | st.text(max_size=8)
+    | st.binary(max_size=8)
+    | st.datetimes(timezones=st.none() | offsets, allow_imaginary=False)
+    | st.dates()
+    | st.decimals(allow_nan=False, allow_infinity=False)
+    | st.uuids()
+)
+values = st.recursive(
+    scalars,
+    lambda inner: (
+        st.lists(inner, max_size=3)
+        | st.lists(inner, max_size=3).map(tuple)
+        | st.dictionaries(st.text(max_size=4), inner, max_size=3)
+    ),
+    max_leaves=8,
+)
+
+
+@fuzz
+@given(values)
+def test_a_value_comes_back_as_it_was_put(value: Any) -> None:
+    """Also written alike: so compare_and_set finds what an application has read."""
+    data = encode_value(value)
+    restored = decode_value(data)
+    assert (value, type(value)) == (restored, type(restored))
+    assert data == encode_value(restored)
+
+
+@pytest.mark.parametrize(
+    ("value", "encoded"),
+    [
+        (
+            datetime(2026, 3, 1, 14, 30, tzinfo=UTC),
+            "c07819323032362d30332d30315431343a33303a30302b30303a3030",
+        ),
+        (
+            datetime(2026, 3, 1),  # noqa: DTZ001  # without a time zone
+            "d81b826f707974686f6e2f6461746574696d6573323032362d30332d30315430303a30303a3030",
+        ),
+        (date(2026, 3, 1), "d903ec6a323032362d30332d3031"),
+        (Decimal("-27.315"), "c48222396ab2"),
+        (Decimal(2**64), "c48200c249010000000000000000"),
+        (UUID(int=1), "d8255000000000000000000000000000000001"),
+        ((1, [2]), "d81b836c707974686f6e2f7475706c65018102"),
+    ],
+    ids=repr,
+)
+def test_the_bytes_of_a_value_are_the_same_in_every_version(value: Any, encoded: str) -> None:
+    """Members and clients of different versions compare values by their bytes."""
+    assert encoded == encode_value(value).hex()
+
+
+def test_values_that_python_writes_differently_are_different_values(cluster: coordlib.Cluster) -> None:
+    """As 1 and 1.0 are. What comes back keeps its digits, its offset and its type."""
+    ours = cluster.map("m")
+    noon = datetime(2026, 7, 1, 12, tzinfo=UTC)
+    for value, equal in (
+        (Decimal("1.10"), Decimal("1.1")),
+        (noon, noon.astimezone(timezone(timedelta(hours=2)))),
+        (1, 1.0),
+    ):
+        ours["k"] = value
+        assert value == equal
+        assert not ours.compare_and_set("k", equal, "new")
+        assert repr(ours["k"]) == repr(value)
+        assert ours.compare_and_set("k", ours["k"], "new")
+
+
+def test_a_time_zone_comes_back_as_its_offset() -> None:
+    """The instant and the local time are the same."""
+    summer = datetime(2026, 7, 1, 12, tzinfo=ZoneInfo("Europe/Berlin"))
+    restored = decode_value(encode_value(summer))
+    assert (restored, restored.hour, restored.utcoffset()) == (summer, 12, timedelta(hours=2))
+
+
+class Point(NamedTuple):
+    x: int
+
+
+@pytest.mark.parametrize(
+    ("value", "words"),
+    [
+        ("\ud800", "value cannot be stored: it is not valid text"),
+        ({"lines": [0, {"name": "\ud800"}]}, r"value\['lines'\]\[1\]\['name'\] cannot .* not valid text"),
+        ({"\ud800": 1}, r"value\['\\ud800'\] cannot .* not valid text"),
+        ([(1, 2**63)], r"value\[0\]\[1\] cannot .* 64 bits"),
+        ({"a": float("nan")}, r"value\['a'\] .* finite"),
+        ([Decimal("Infinity")], r"value\[0\] .* finite"),
+        ([{1: 2}], r"value\[0\] .* must be str"),
+        ([Point(1)], r"value\[0\] .* its type is Point"),
+        ({"x": {1}}, r"value\['x'\] .* its type is set"),
+    ],
+    ids=ascii,
+)
+def test_a_value_that_cannot_be_stored_is_a_usage_error_that_names_the_place(value: Any, words: str) -> None:
+    with pytest.raises(coordlib.UsageError, match=words):
+        encode_value(value)
+
+
+def test_a_value_that_is_larger_than_memory_is_refused_at_once() -> None:
+    """Lists that share items, and a list that contains itself. The size is checked on the way."""
+    shared: list[Any] = []
+    for _ in range(11):
+        shared = [shared] * 60
+    with pytest.raises(coordlib.QuotaExceeded, match=str(VALUE_SIZE_BYTES_MAX)):
+        encode_value(shared)
+    circle: list[Any] = []
+    circle += [circle] * 60
+    with pytest.raises(coordlib.UsageError, match="contains itself"):
+        encode_value(circle)
+
+
+@fuzz
+@given(st.binary(max_size=24) | st.binary(max_size=24).map(lambda data: b"\xd8\x1b" + data))
+def test_bytes_that_no_codec_has_written_are_a_protocol_error(data: bytes) -> None:
+    try:
+        decode_value(data)
+    except CBORError:
+        pass
+
+
+@pytest.mark.parametrize("encoded", ["c100", "d81c80", "d8236161", "d81b816161", "d81b00", "d9010280"])
+def test_other_tags_are_refused(encoded: str) -> None:
+    """Times as numbers, shared references, regular expressions, unknown types and sets."""
+    with pytest.raises(CBORError):
+        decode_value(bytes.fromhex(encoded))
+
+
+@fuzz
+@given(
+    st.lists(st.integers(-(2**63), 2**63 - 1))
+    | st.lists(st.binary(max_size=3))
+    | st.lists(st.text(max_size=3))
+)
+def test_encoded_keys_sort_like_the_keys(keys: list[Any]) -> None:
+    encoded = [encode_key(key) for key in keys]
+    assert sorted(keys) == [decode_key(data) for data in sorted(encoded)]
+
+
+@fuzz
+@given(st.text("a\x7f\U0010ffff", max_size=3), st.text("a\x7f\U0010ffff", max_size=3))
+def test_a_prefix_is_a_range_of_encoded_keys(prefix: str, key: str) -> None:
+    start, stop = key_range(prefix)
+    assert stop is not None
+    assert key.startswith(prefix) == (start <= encode_key(key) < stop)
+
+
+def test_a_prefix_of_bytes_may_end_with_the_last_byte() -> None:
+    for prefix in (b"", b"\xff", b"a\xff\xff"):
+        start, stop = key_range(prefix)
+        assert stop is not None
+        assert start <= encode_key(prefix + b"\xff" * 9) < stop
+        assert not start <= encode_key("a") < stop
+    with pytest.raises(coordlib.UsageError, match="str or bytes"):
+        key_range(1)
+
+
+@pytest.mark.parametrize(
+    ("key", "words"),
+    [
+        (True, "got bool"),
+        (None, "got NoneType"),
+        (2**63, "64 bits"),
+        (-(2**63) - 1, "64 bits"),
+        ("\ud800", "encoded"),
+    ],
+    ids=ascii,
+)
+def test_other_keys_are_refused(key: Any, words: str) -> None:
+    with pytest.raises(coordlib.UsageError, match=words):
+        encode_key(key)
+
+
+def test_a_key_has_at_most_4_kib() -> None:
+    assert len(encode_key("x" * (KEY_SIZE_BYTES_MAX - 1))) == KEY_SIZE_BYTES_MAX
+    with pytest.raises(coordlib.QuotaExceeded, match=str(KEY_SIZE_BYTES_MAX)):
+        encode_key("x" * KEY_SIZE_BYTES_MAX)
+
+
+@fuzz
+@given(st.dictionaries(st.text("abé", max_size=30), st.integers(0, 300) | st.just(1.5), max_size=4))
+def test_a_dict_has_the_canonical_bytes(value: dict[str, Any]) -> None:
+    assert encode_canonical([value]) == encode_value([value])

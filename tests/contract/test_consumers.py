@@ -1,0 +1,256 @@
+"""Consumer groups. Most tests run the rounds of their workers by hand."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+import coordlib
+from coordlib.api.consumers import consumer_groups as consumers
+from coordlib.api.consumers.consumer_groups import Worker
+from coordlib.testing import Simulation
+
+
+def pay(cluster: coordlib.Cluster, *orders: int) -> int:
+    return max(cluster.stream(f"order-{order}").append(("Paid", {})).position for order in orders)
+
+
+class ByHand:
+    """A worker, and the positions of the events that it has handled."""
+
+    def __init__(
+        self, cluster: coordlib.Cluster, name: str, call: Callable[[Any], object] = id, **how: Any
+    ) -> None:
+        def handle(event: coordlib.Event) -> None:
+            call(event)
+            self.handled.append(event.position)
+
+        self.handled: list[int] = []
+        self.group = cluster.consumer_group("mails", {"Paid": handle}, **how)
+        self.worker = Worker(self.group, name)
+        self.run = self.group._node.run
+
+    def share(self) -> list[str]:
+        return self.run(self.worker._share_gen())
+
+    def until(self, is_done: Callable[[], object]) -> None:
+        for _ in range(30):
+            self.run(self.worker.round_gen())
+            if is_done():
+                return
+        pytest.fail("the worker makes no progress")
+
+    def lose_presence(self) -> None:
+        """As when its session ends, and it does not know yet."""
+        self.run(self.group._folder.write_gen({self.worker._name: None}))
+
+
+def test_workers_share_out_the_streams(cluster: coordlib.Cluster) -> None:
+    """A partition moves only when its owner gives it up."""
+    one, other = ByHand(cluster, "one"), ByHand(cluster, "other")
+    assert [len(worker.share()) for worker in (one, other, one, other)] == [32, 0, 16, 16]
+    pay(cluster, *range(20), *range(20))
+    one.until(lambda: max(one.worker._done.values()) == 40 and one.handled)
+    assert one.group.lag() == 40
+    other.until(lambda: one.group.lag() == 0)
+    assert sorted(one.handled + other.handled) == list(range(1, 41))
+    assert {position % 20 for position in one.handled}.isdisjoint(position % 20 for position in other.handled)
+
+
+def test_a_worker_that_lost_its_share_can_neither_acknowledge_nor_park(cluster: coordlib.Cluster) -> None:
+    def fail_late(event: coordlib.Event) -> None:
+        late.lose_presence()
+        assert event.position == 1
+
+    late, other = ByHand(cluster, "late", fail_late, attempts=1), ByHand(cluster, "other")
+    pay(cluster, 1, 1)
+    late.until(lambda: late.handled)
+    assert (late.group.position(), late.group.parked()) == (0, [])
+    other.until(lambda: other.handled == [1, 2])
+    assert [len(worker.share()) for worker in (late, late, other, late)] == [0, 0, 16, 16]  # it joins again
+
+
+def test_a_failed_event_holds_up_only_its_partition(cluster: coordlib.Cluster) -> None:
+    worker = ByHand(cluster, "one", lambda event: 1 / (event.position - 2), retry_delay=1000)
+    pay(cluster, 1, 1, 1, 2)
+    worker.until(lambda: 4 in worker.handled)
+    assert (worker.handled, worker.group.position()) == ([1, 4], 1)
+
+
+def test_an_event_is_retried_parked_and_replayed(cluster: coordlib.Cluster) -> None:
+    failures = [1, 1, 2, 2, 2, 2, 3, 3, 3]
+
+    def fail(event: coordlib.Event) -> None:
+        if event.position in failures:
+            failures.remove(event.position)
+            raise OSError("down")
+
+    worker = ByHand(cluster, "one", fail, attempts=3, retry_delay=0)
+    group = worker.group
+    pay(cluster, 1, 1, 1, 1)
+    worker.until(lambda: group.lag() == 0)
+    with pytest.raises(OSError, match="down"):
+        group.replay(2)
+    assert group.parked() == [(position, "order-1", "Paid", "OSError('down')") for position in (2, 3)]
+    group.replay(2)
+    group.discard(3)
+    assert (worker.handled, group.parked()) == ([1, 4, 2], [])
+    with pytest.raises(coordlib.KeyMissing):
+        group.replay(2)
+
+
+def test_dropped_events_stop_the_group_until_it_may_skip_them(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(consumers, "ERROR_PAUSE_SECONDS", 0.001)
+    pay(cluster, 1, 1, 1, 1)
+    cluster.keep_events(count=1)
+    slow = ByHand(cluster, "slow", after=1)
+    slow.run(slow.worker.patient_round_gen())
+    assert isinstance(slow.group.error, coordlib.RevisionCompacted)
+    slow.lose_presence()
+    worker = ByHand(cluster, "one", after=3)
+    worker.until(lambda: worker.handled == [4])
+
+
+def test_a_closed_worker_has_acknowledged_its_events(cluster: coordlib.Cluster) -> None:
+    """A function may close it. It also ends with the cluster."""
+    handled = []
+
+    def handle(event: coordlib.Event) -> None:
+        handled.append(event.position)
+        if event.position == 2:
+            group.close()
+
+    group = cluster.consumer_group("mails", {"Paid": handle}, category="order")
+    cluster.stream("user-1").append(("Paid", {}))
+    pay(cluster, 1, 2)
+    group.run()
+    assert (group.position(), group.wait(3, timeout=0)) == (2, False)
+    group.start()
+    assert group.wait(3)
+    assert handled == [2, 3]
+    cluster.close()
+    assert isinstance(group._thread, threading.Thread)
+    group._thread.join()
+
+
+def test_the_event_of_a_cancelled_task_comes_again() -> None:
+    async def main() -> None:
+        has_begun, handled = asyncio.Event(), []
+
+        async def handle(event: coordlib.Event) -> None:
+            if not has_begun.is_set():
+                has_begun.set()
+                await asyncio.Future()
+            handled.append(event)
+
+        async with coordlib.AsyncCluster.local() as cluster:
+            await cluster.stream("order-1").append(("Paid", {}))
+            group = cluster.consumer_group("mails", {"Paid": handle}, attempts=1)
+            task = asyncio.create_task(group.run())
+            await has_begun.wait()
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await task
+            async with group:
+                assert await group.wait(1)
+            assert handled == [event async for event in cluster.events()]
+            assert (await group.lag(), await group.parked()) == (0, [])
+
+    asyncio.run(main())
+
+
+def test_an_async_function_may_close_its_worker() -> None:
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            await cluster.stream("order-1").append([("Paid", {})] * 2)
+            group: Any = cluster.consumer_group("mails", {"Paid": lambda event: group.close()})
+            task = asyncio.create_task(group.run())
+            assert await group.wait(1)
+            await task
+            assert await group.position() == 1
+
+    asyncio.run(main())
+
+
+def test_a_function_that_awaits_something_cancelled_has_failed() -> None:
+    """Nobody has cancelled the worker, so it goes on."""
+
+    async def main() -> None:
+        cancelled = asyncio.Future[None]()
+        cancelled.cancel()
+        async with coordlib.AsyncCluster.local() as cluster:
+            await cluster.stream("order-1").append(("Paid", {}))
+            async with cluster.consumer_group(
+                "mails", {"Paid": lambda event: cancelled}, attempts=1
+            ) as group:
+                assert await group.wait(1)
+                assert [parked.position for parked in await group.parked()] == [1]
+
+    asyncio.run(main())
+
+
+def test_a_closed_worker_ends_although_its_handle_starts_again(cluster: coordlib.Cluster) -> None:
+    """Otherwise it would keep its partitions, and handle nothing."""
+
+    def restart(event: coordlib.Event) -> None:
+        if event.position == 1:
+            group.close()
+            group.start()
+
+    group = cluster.consumer_group("mails", {"Paid": restart})
+    last = pay(cluster, *range(20))
+    first = threading.Thread(target=group.run)
+    first.start()
+    assert group.wait(last)
+    first.join()
+    group.close()
+
+
+@pytest.mark.parametrize(
+    ("how", "text"),
+    [
+        ({"handlers": {}}, "a function for each type"),
+        ({"handlers": {"Paid": asyncio.sleep}}, "nothing would await it"),
+        ({"attempts": 0}, "attempts is"),
+        ({"after": None}, "after is"),
+        ({"retry_delay": -1}, "retry_delay"),
+        ({"category": "order-1"}, "a category is"),
+    ],
+)
+def test_wrong_arguments_are_refused(cluster: coordlib.Cluster, how: dict[str, Any], text: str) -> None:
+    with pytest.raises(coordlib.UsageError, match=text):
+        cluster.consumer_group("mails", **{"handlers": {"Paid": print}, **how})
+
+
+@pytest.mark.coordlib(seeds=2, faults="all", session_ttl=3)
+def test_each_stream_is_handled_in_order_under_faults(sim: Simulation) -> None:
+    """The real threads, in processes that pause, die and lose their connections."""
+    is_open = [True]
+    appended: set[int] = set()
+    handled: dict[int, coordlib.Event] = {}
+
+    def work(cluster: coordlib.Cluster) -> None:
+        with cluster.consumer_group(
+            "mails", {"Paid": lambda event: handled.setdefault(event.position, event)}
+        ):
+            while is_open or appended - handled.keys():
+                if is_open:
+                    appended.add(pay(cluster, len(appended) % 7))
+                time.sleep(0.3)
+
+    workers = [sim.start(name, work, restart_on=(coordlib.CoordError,)) for name in ("n1", "n2", "worker")]
+    sim.run(seconds=15)
+    sim.heal()
+    is_open.clear()
+    sim.run_until(lambda: all(worker.is_done for worker in workers), seconds=100)
+    assert appended <= handled.keys()
+    for order in range(7):
+        versions = [event.version for event in handled.values() if event.stream == f"order-{order}"]
+        assert versions == list(range(1, len(versions) + 1))

@@ -1,0 +1,353 @@
+"""Background work for transactions: finished branches are forgotten, interrupted transactions are finished."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+import coordlib
+from coordlib import cbor
+from coordlib.api.core.base import Runner
+from coordlib.api.transactions.coordinator import FINISHERS, FORGET_BATCH_MAX, HELPERS, LATER_MAX, Coordinator
+from coordlib.errors import NoQuorum, SessionExpired, StorageFailed
+from coordlib.machine import commands
+from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.node.common.driver import monotonic_ms
+from coordlib.ops.request import FOREVER_MS, Do, OpGen, Pause, Request
+from coordlib.txn.branches import Finish, PreparedBranch
+from coordlib.txn.commit import Unfinished
+from coordlib.txn.gtid import BranchName, join_gtid, mint_ms_of, node_tag, resource_tag, session_of
+from coordlib.txn.journal import Handler, JournalResource, MemoryJournal, Record, SqliteJournal
+from coordlib.txn.participants import FinishResult, Participant
+from coordlib.wire.messages import RequestKind
+
+LEFT = HELPERS + FINISHERS
+GONE = 1 << 40  # no session has this number
+
+
+def ask(cluster: coordlib.Cluster, kind: int, body: bytes) -> Any:
+    def operation() -> OpGen[Any]:
+        return commands.decode_reply((yield Request(kind, body, monotonic_ms() + 5000)))
+
+    return cluster._node.run(operation())
+
+
+class Store:
+    """A resource that holds nothing prepared. `finish_as` is how its branches had ended."""
+
+    def __init__(self, name: str, finish_as: Finish = Finish.ALREADY) -> None:
+        self.name = name
+        self.tag = resource_tag(name)
+        self.finish_as = finish_as
+        self.told: list[tuple[bytes, bytes, bool]] = []
+
+    def prepared(self) -> list[PreparedBranch]:
+        return []
+
+    def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
+        self.told.append((branch.gtid, branch.bqual, commit))
+        return self.finish_as
+
+
+class Log:
+    """Decisions whose initiators died right after them."""
+
+    def __init__(self, cluster: coordlib.Cluster) -> None:
+        self.cluster = cluster
+        self.now_ms, _, _ = ask(cluster, RequestKind.QUERY, Transactions.clock.encode())
+        self._number = 0
+
+    def commit(self, *participants: tuple[str, bytes]) -> bytes:
+        self._number += 1
+        gtid = join_gtid(self.now_ms, GONE, self._number)
+        body = Transactions.decide.encode(
+            gtid, participants=[(name, "n", bqual) for name, bqual in participants]
+        )
+        assert ask(self.cluster, RequestKind.COMMAND, body)[0] == TxStatus.COMMITTED
+        return gtid
+
+    def pending(self, gtid: bytes) -> list[bytes]:
+        state = ask(self.cluster, RequestKind.QUERY, Transactions.state.encode(gtid))
+        return [bqual for _, _, bqual in state[5]]
+
+    def sweep(self, resource: Store) -> None:
+        """As the agent does, twice: the first time finds pending branches, the second forgets them."""
+        coordinator = self.cluster._coordinator
+        coordinator._thread = threading.current_thread()  # the test does the agent's work
+        coordinator.resources[resource.name] = resource
+        coordinator.sweep()
+        assert resource.told == []
+        coordinator.sweep()
+        self.flush()
+
+    def flush(self) -> None:
+        """Until no branch is left to forget."""
+        coordinator = self.cluster._coordinator
+        while coordinator._forgotten or coordinator._is_forgetting:
+            coordinator.flush()
+            self.cluster.map("m").put("k", 1)
+
+
+def bqual(name: str, number: int) -> bytes:
+    return BranchName(resource_tag(name), node_tag("n"), number).pack()
+
+
+@pytest.fixture
+def log() -> Iterator[Log]:
+    with coordlib.local() as cluster:
+        yield Log(cluster)
+
+
+def test_finished_branches_of_dead_initiators_are_forgotten(log: Log) -> None:
+    """Otherwise pending branches pile up until no transaction is possible."""
+    first, other = bqual("orders", 1), bqual("stock", 2)
+    gtid = log.commit(("orders", first), ("stock", other))
+    orders = Store("orders")
+    log.sweep(orders)
+    assert orders.told == [(gtid, first, True)]
+    assert log.pending(gtid) == [other]  # its resource is not registered here
+
+
+def test_a_reopened_journal_answers_only_for_its_own_branches(log: Log, tmp_path: Path) -> None:
+    """Another replica may have prepared the others."""
+    mine, others = SqliteJournal(tmp_path / "a.db"), SqliteJournal(tmp_path / "b.db")
+    bquals = [
+        BranchName(resource_tag("service:s"), node_tag("n"), number, evidence=journal.id).pack()
+        for number, journal in enumerate((mine, others), 1)
+    ]
+    gtid = log.commit(*[("service:s", name) for name in bquals])
+    resource = JournalResource("s", mine, cast(Handler, None))  # the handler has nothing to do
+    coordinator = log.cluster._coordinator
+    coordinator._thread = threading.current_thread()
+    coordinator.resources[resource.name] = resource
+    coordinator.sweep()
+    coordinator.sweep()
+    log.flush()
+    assert log.pending(gtid) == bquals[1:]
+    mine.close()
+    others.close()
+
+
+def test_a_resource_is_searched_by_one_thread_at_a_time(log: Log) -> None:
+    """Otherwise an older search could replace the result of a newer one, and hide a transaction in doubt."""
+    both = threading.Barrier(2)
+    met: list[int] = []
+
+    class Searched(Store):
+        def prepared(self) -> list[PreparedBranch]:
+            with contextlib.suppress(threading.BrokenBarrierError):
+                met.append(both.wait(0.1))
+            return []
+
+    coordinator, orders = log.cluster._coordinator, Searched("orders")
+    threads = [threading.Thread(target=coordinator.search, args=(orders,)) for _ in range(2)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert met == []
+
+
+def test_a_heuristic_outcome_is_recorded(log: Log) -> None:
+    """The branch is no longer pending, and a warning is logged."""
+    gtid = log.commit(("orders", bqual("orders", 1)))
+    log.sweep(Store("orders", Finish.HEURISTIC_ROLLBACK))
+    assert log.pending(gtid) == []
+    state = ask(log.cluster, RequestKind.QUERY, Transactions.state.encode(gtid))
+    assert [outcome for _, outcome, _, _ in state[6]] == ["heuristic-rollback"]
+
+
+def test_finished_branches_are_forgotten_in_batches(log: Log) -> None:
+    """A full batch is sent at once, a smaller one later: two entries for 600 branches."""
+    decided = [log.commit(("orders", bqual("orders", 1))) for _ in range(600)]
+    coordinator = log.cluster._coordinator
+    coordinator._thread = threading.current_thread()  # so that no agent starts
+    coordinator._forget_at = FOREVER_MS
+    for gtid in decided:
+        coordinator.forget([(gtid, bqual("orders", 1))])
+    log.flush()
+    assert not any(map(log.pending, decided))
+    assert coordinator.counters["log_entries_lazy"] == 2
+
+
+def test_closing_sends_the_last_batch(log: Log) -> None:
+    decided = [log.commit(("orders", bqual("orders", 1))) for _ in range(3)]
+    coordinator = log.cluster._coordinator
+    coordinator._thread = threading.current_thread()
+    coordinator._forget_at = FOREVER_MS
+    for gtid in decided:
+        coordinator.forget([(gtid, bqual("orders", 1))])
+    coordinator.close(log.cluster._node.run, 5)
+    assert not any(map(log.pending, decided))
+
+
+def test_a_gtid_needs_a_session(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without one, two processes could make the same gtid."""
+    coordinator = log.cluster._coordinator
+    session = coordinator._session
+    found = iter([0, 0, session])
+    monkeypatch.setattr(Coordinator, "_session", property(lambda self: next(found)))
+    gtid, _ = log.cluster._node.run(coordinator.name_gen())
+    assert session_of(gtid) == session
+    monkeypatch.setattr(Coordinator, "_session", 0)
+    coordinator.request_timeout_ms = 0
+    with pytest.raises(NoQuorum, match="no session"):
+        log.cluster._node.run(coordinator.name_gen())
+
+
+def test_dead_participants_do_not_delay_searches(log: Log) -> None:
+    """All threads that deliver decisions wait for dead members. Searches go on."""
+    coordinator = log.cluster._coordinator
+    is_over, was_searched = threading.Event(), threading.Event()
+
+    class Away:
+        is_remote = True
+        prepared = (("service:away", "n", b"x"),)
+
+        def finish(self, commit: bool, deadline_ms: int) -> Do:
+            return Do(is_over.wait)
+
+        def read_finish(self, commit: bool, outcome: object) -> FinishResult:
+            return FinishResult(True)
+
+    class Searched(Store):
+        def prepared(self) -> list[PreparedBranch]:
+            was_searched.set()
+            return []
+
+    for number in range(LEFT):
+        unfinished = Unfinished(join_gtid(log.now_ms, GONE, number), True, (cast(Participant, Away()),))
+        coordinator.finish_later(unfinished)
+    try:
+        coordinator.register(Searched("stock"))
+        assert was_searched.wait(30)
+        assert coordinator.stats()["backlog"] >= LEFT
+    finally:
+        is_over.set()
+
+
+class Offline:
+    """A node without a cluster. The test runs the operations that its coordinator begins."""
+
+    request_timeout_ms = 1000
+    clock = staticmethod(monotonic_ms)
+
+    def __init__(self) -> None:
+        self.begun: list[OpGen[None]] = []
+        self.begin = self.begun.append
+        self.may_end = threading.Event()
+        self.coordinator = Coordinator(cast(Runner, self))
+        self.coordinator._thread = threading.current_thread()  # so that no agent starts
+
+    def run(self, operation: OpGen[Any]) -> Any:
+        """Block for as long as the test wants."""
+        operation.close()
+        self.may_end.wait(30)
+        return True
+
+    def forget(self, count: int) -> None:
+        self.coordinator._forget_at = FOREVER_MS
+        for number in range(count):
+            self.coordinator.forget([(number.to_bytes(16), b"x")])
+
+
+@pytest.fixture
+def offline() -> Iterator[Offline]:
+    offline = Offline()
+    yield offline
+    offline.may_end.set()
+    offline.coordinator.close(offline.run, 5)
+
+
+def test_a_batch_of_finished_branches_is_sent_when_it_is_full(offline: Offline) -> None:
+    """One branch less waits. Branches that arrive meanwhile follow in full batches."""
+    offline.forget(FORGET_BATCH_MAX - 1)
+    assert offline.begun == []
+    offline.forget(1)
+    (operation,) = offline.begun
+    offline.forget(FORGET_BATCH_MAX + 1)
+    requests = [next(operation), operation.send(None)]
+    with pytest.raises(StopIteration):
+        operation.send(None)
+    sent = [cbor.decode(request.body)[1] for request in requests if isinstance(request, Request)]
+    assert [len(branches) for branches in sent] == [FORGET_BATCH_MAX, FORGET_BATCH_MAX]
+    assert len(offline.coordinator._forgotten) == 1
+
+
+def test_a_refused_batch_does_not_block_the_next(offline: Offline) -> None:
+    """Searches find its branches later."""
+    for _ in range(2):
+        offline.forget(FORGET_BATCH_MAX)
+        operation = offline.begun.pop()
+        next(operation)
+        with pytest.raises(StopIteration):
+            operation.throw(SessionExpired("gone"))
+
+
+def test_background_work_is_limited(offline: Offline, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Beyond the limit, the initiator delivers the outcome itself, and searches find the rest."""
+    monkeypatch.setattr("coordlib.api.transactions.coordinator.UNFINISHED_MAX", 3)
+
+    def operation() -> OpGen[None]:
+        yield Pause(1)
+
+    assert [offline.coordinator.later(operation()) for _ in range(LATER_MAX + 1)] == [
+        *[True] * LATER_MAX,
+        False,
+    ]
+    gtids = [join_gtid(number, 1, 0) for number in range(4)]
+    for gtid in gtids:
+        offline.coordinator.finish_later(Unfinished(gtid, True, ()))
+    assert [offline.coordinator.is_live(gtid) for gtid in gtids] == [True, True, True, False]
+
+
+def test_a_transaction_is_live_while_anyone_works_on_it(log: Log) -> None:
+    """After its initiator gave up, the background still works on it. Searches skip it until then."""
+    coordinator = log.cluster._coordinator
+    gtid, _ = log.cluster._node.run(coordinator.name_gen())
+    may_end = threading.Event()
+
+    class Slow:
+        is_remote = True
+        prepared = (("service:away", "n", b"x"),)
+
+        def finish(self, commit: bool, deadline_ms: int) -> Do:
+            return Do(may_end.wait)
+
+        def read_finish(self, commit: bool, outcome: object) -> FinishResult:
+            return FinishResult(True)
+
+    coordinator.finish_later(Unfinished(gtid, True, (cast(Participant, Slow()),)))
+    coordinator.ended(gtid)
+    assert coordinator.is_live(gtid)
+    may_end.set()
+    while coordinator.stats()["backlog"]:
+        log.cluster.map("m").put("k", 1)
+    assert not coordinator.is_live(gtid)
+
+
+def test_no_gtid_is_older_than_the_horizon(log: Log) -> None:
+    """After a restore from a backup, log time is behind the horizon. Older transactions could not be decided."""
+    horizon_ms = log.now_ms + 600_000
+    ask(log.cluster, RequestKind.COMMAND, Transactions.skip.encode(horizon_ms))
+    gtid, _ = log.cluster._node.run(log.cluster._coordinator.name_gen())
+    assert mint_ms_of(gtid) >= horizon_ms
+
+
+class Broken(MemoryJournal):
+    """A journal on a full disk."""
+
+    def records(self, service: str) -> list[Record]:
+        raise StorageFailed("no space left on the device")
+
+
+def test_a_broken_journal_is_logged_and_tried_again(log: Log, caplog: pytest.LogCaptureFixture) -> None:
+    """The node itself is well, so nothing else would show it."""
+    resource = JournalResource("s", Broken(), cast(Handler, None))
+    assert not log.cluster._coordinator.search(resource)
+    assert "no space left" in caplog.text

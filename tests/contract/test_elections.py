@@ -1,0 +1,178 @@
+"""Elections, `leader_only` and `once_per`."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from itertools import groupby, pairwise
+
+import pytest
+
+import coordlib
+from coordlib import Leader
+from coordlib.testing import Simulation
+from tests.contract.conftest import LOCAL_OWNER
+
+
+def test_one_candidate_leads_and_all_see_it(cluster: coordlib.Cluster) -> None:
+    first, second = cluster.election("e", payload=1), cluster.election("e", payload=2)
+    leaders = second.watch()
+    assert next(leaders) is None
+    with first as grant:
+        assert (first.campaign(), second.campaign(blocking=False)) == (grant, None)
+        assert (first.is_leader, second.is_leader) == (True, False)
+        assert next(leaders) == second.leader() == Leader(LOCAL_OWNER, grant.token, 1)
+        first.proclaim("ready")
+        assert next(leaders) == Leader(LOCAL_OWNER, grant.token, "ready")
+        with pytest.raises(coordlib.NotHolder):
+            second.proclaim("me")
+    assert (next(leaders), first.leader(), first.grant) == (None, None, None)
+    first.resign()
+    with second as later, pytest.raises(coordlib.LockLost):
+        cluster.map("m").put("k", 1, guard=grant)
+    assert later.token > grant.token
+
+
+@pytest.mark.parametrize("steps", range(3))
+def test_a_cancelled_campaign_leaves_nothing(steps: int) -> None:
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            election = cluster.election("e", payload="next")
+
+            async def lead() -> None:
+                async with cluster.election("e"):
+                    await asyncio.Event().wait()
+
+            task = asyncio.create_task(lead())
+            await asyncio.sleep(0)
+            for _ in range(steps):
+                await cluster.counter("steps").add()
+            task.cancel()
+            async with election as grant:
+                await election.proclaim("now")
+                assert await election.leader() == Leader(LOCAL_OWNER, grant.token, "now")
+            assert await election.leader() is None
+            async for leader in election.watch():  # the announcement is removed in the background
+                if leader is None:
+                    break
+
+    asyncio.run(main())
+
+
+def test_a_deposed_leader_is_cancelled_and_a_candidate_can_give_up() -> None:
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+
+            async def lead() -> None:
+                async with cluster.election("e", on_lost=coordlib.cancel_task):
+                    elected.set()
+                    await asyncio.Event().wait()
+
+            elected, other = asyncio.Event(), cluster.election("e")
+            leading = asyncio.create_task(lead())
+            await elected.wait()
+            campaign, leaders = asyncio.create_task(other.campaign()), other.watch()
+            assert await anext(leaders) is not None
+            await other.resign()
+            assert await campaign is None
+            await cluster.lock("coordlib.election.e").break_()
+            with pytest.raises(coordlib.LockLost):
+                await leading
+            assert await anext(leaders) is None
+
+    asyncio.run(main())
+
+
+def test_a_leader_that_is_cut_off_is_told_before_the_next_one_leads() -> None:
+    events: list[str] = []
+
+    def candidate(cluster: coordlib.Cluster, name: str) -> None:
+        election = cluster.election("e", on_lost=lambda _: events.append(f"{name} lost"))
+        with pytest.raises(coordlib.LockLost), election:
+            events.append(f"{name} leads")
+            while election.is_leader:
+                time.sleep(0.1)
+
+    with Simulation(seed=1, members=1, session_ttl=2) as sim:
+        for name in "ab":
+            sim.start(name, candidate, name)
+            sim.run(seconds=3)
+        sim.isolate("a")
+        sim.run(seconds=5)
+        assert events == ["a leads", "a lost", "b leads"]
+
+
+def test_leader_only_stays_with_one_process_until_it_dies() -> None:
+    ran: list[str] = []
+
+    def scheduler(cluster: coordlib.Cluster, name: str) -> None:
+        job = cluster.leader_only("e")(ran.append)
+        while True:
+            job(name)
+            time.sleep(0.5)
+
+    with Simulation(seed=1, members=1, session_ttl=2) as sim:
+        for name in "abc":
+            sim.start(name, scheduler, name)
+        sim.run(seconds=5)
+        sim.kill(ran[0])
+        sim.run(seconds=6)
+    assert len(list(groupby(ran))) == 2
+
+
+def test_all_first_calls_of_the_leading_process_run() -> None:
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+
+            @cluster.leader_only("e")
+            async def job(number: int) -> int:
+                return number
+
+            assert await asyncio.gather(*map(job, range(5))) == list(range(5))
+
+    asyncio.run(main())
+
+
+def test_bad_arguments_are_refused(cluster: coordlib.Cluster) -> None:
+    def generator() -> Iterator[None]:
+        yield
+
+    with pytest.raises(coordlib.UsageError, match="needs the name"):
+        cluster.leader_only(print)  # type: ignore[arg-type]
+    with pytest.raises(coordlib.FlavourError, match="generator"):
+        cluster.leader_only("e")(generator)
+    with pytest.raises(coordlib.FlavourError, match="async def"):
+        coordlib.AsyncCluster.local().leader_only("e")(print)
+    with pytest.raises(coordlib.UsageError):
+        cluster.election("e", payload=object())
+    with pytest.raises(coordlib.UsageError, match="seconds"):
+        cluster.once_per("report", 0)
+
+
+def test_once_per_has_one_winner_in_each_period_also_over_a_restart() -> None:
+    won: list[float] = []
+
+    async def scheduler(cluster: coordlib.AsyncCluster) -> None:
+        while True:
+            if await cluster.once_per("report", seconds=10):
+                won.append(time.time())
+            await asyncio.sleep(0.5)
+
+    with Simulation(seed=1, members=1) as sim:
+        for name in "ab":
+            sim.start(name, scheduler)
+        sim.run(seconds=15)
+        sim.crash("n1")
+        sim.restart("n1")
+        sim.run(seconds=15)
+    assert len(won) == 3
+    assert all(later - earlier > 9 for earlier, later in pairwise(won))
+
+
+def test_callers_at_the_same_moment_have_one_winner() -> None:
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            assert sum(await asyncio.gather(*[cluster.once_per("report", 3600) for _ in range(10)])) == 1
+
+    asyncio.run(main())

@@ -1,0 +1,209 @@
+"""A forked child keeps nothing of its parent's node. Its handles attach anew."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import coordlib
+from coordlib import system
+from coordlib.txn.resources.sqlite import SQLite
+from tests.contract.conftest import SECRET, free_ports
+from tests.forking import in_child
+
+pytestmark = [
+    pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork"),
+    # The parent has a node thread on purpose: this is what the test is about.
+    pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning"),
+]
+
+HERE = Path(__file__).resolve().parents[2]
+
+
+def member(directory: Path, port: int) -> coordlib.Cluster:
+    return coordlib.Cluster(
+        "shop",
+        node="n1",
+        members={"n1": f"tcp://127.0.0.1:{port}"},
+        secret=SECRET,
+        data_dir=directory,
+        start_timeout=10.0,
+    )
+
+
+def refused(call: Callable[[], Any]) -> None:
+    with pytest.raises(coordlib.ForkedError):
+        call()
+
+
+def test_a_fork_while_a_thread_raises_the_limit_of_files_does_no_harm() -> None:
+    """The child can do the same."""
+    is_held, ends = threading.Event(), threading.Event()
+
+    def hold() -> None:
+        with system._limit_lock.get():
+            is_held.set()
+            ends.wait()
+
+    thread = threading.Thread(target=hold)
+    thread.start()
+    is_held.wait()
+    try:
+        in_child(lambda: (signal.alarm(10), system.raise_limit()))
+    finally:
+        ends.set()
+        thread.join()
+
+
+def test_a_started_local_cluster_is_refused_in_the_child() -> None:
+    """It exists only in the parent, which goes on. One that was not started works in both."""
+    fresh = coordlib.local()
+    with coordlib.local() as cluster:
+
+        def check() -> None:
+            refused(lambda: cluster.map("m").put("k", 1))
+            refused(cluster.start)
+            refused(cluster.stats)
+            refused(cluster.ids)
+            cluster.close()
+            fresh.map("m")["k"] = 1
+            fresh.close()
+
+        in_child(check)
+        cluster.map("m")["k"] = 2
+    with fresh:
+        assert "k" not in fresh.map("m")
+
+
+@pytest.mark.parametrize("kind", ["member", "client"])
+def test_a_child_attaches_by_itself(kind: str, tmp_path: Path) -> None:
+    """All handles of the parent work. What the parent holds stays the parent's."""
+    port = free_ports(1)[0]
+    endpoint = f"tcp://127.0.0.1:{port}"
+    with member(tmp_path / "d", port) as host:
+        cluster = host if kind == "member" else coordlib.connect(endpoint, cluster="shop", secret=SECRET)
+        numbers, lock, ids = cluster.map("m"), cluster.lock("a"), cluster.ids()
+        minted = ids.mint()
+        numbers["k"] = "from the parent"
+        with lock as grant:
+
+            def check() -> None:
+                assert numbers["k"] == "from the parent"
+                numbers["k"] = "from the child"
+                assert grant.lost
+                assert grant.remaining() == 0
+                with pytest.raises(coordlib.LockLost, match="parent"):
+                    grant.ensure_held()
+                refused(lock.release)
+                assert ids.mint() > minted
+                assert ids.worker == 1
+                with cluster.lock("b"):
+                    pass
+                cluster.close()
+
+            in_child(check)
+            grant.ensure_held()
+        assert numbers["k"] == "from the child"
+        assert ids.mint() > minted
+        assert ids.worker == 0
+        cluster.close()
+
+
+class Adder:
+    def add(self, a: int, b: int) -> int:
+        return a + b
+
+
+@pytest.mark.parametrize("is_started", [False, True])
+def test_a_child_has_the_resources_and_services_of_its_parent(tmp_path: Path, is_started: bool) -> None:
+    """They may be registered before the start. The parent need not start at all."""
+    cluster = member(tmp_path / "d", free_ports(1)[0])
+    if is_started:
+        cluster.start()
+    store = cluster.resource(SQLite("store", tmp_path / "store.db"))
+    cluster.participant("adder")(Adder)
+
+    def use() -> None:
+        with cluster.transaction() as tx:
+            tx.enlist(store).execute("CREATE TABLE IF NOT EXISTS things (name)")
+        cluster.start()
+        assert cluster.service("adder").add(1, 2) == 3
+        cluster.close()
+        store.close()
+
+    in_child(use)
+    use()
+
+
+PARENT = """
+import os, sys, time
+import coordlib
+cluster = coordlib.Cluster("shop", node="n1", members={"n1": "tcp://127.0.0.1:" + sys.argv[2]},
+                           secret=sys.argv[3], data_dir=sys.argv[1])
+cluster.start()
+cluster.map("m")["k"] = "kept"
+child = os.fork()
+if not child:
+    print("child", os.getpid(), flush=True)
+    os.close(1)
+    time.sleep(60)
+    os._exit(0)
+time.sleep(60)
+"""
+
+
+def test_a_killed_parent_restarts_while_its_child_lives(tmp_path: Path) -> None:
+    """The child holds neither the port nor the directory."""
+    import subprocess
+
+    port = free_ports(1)[0]
+    parent = subprocess.Popen(
+        [sys.executable, "-W", "ignore", "-c", PARENT, str(tmp_path / "d"), str(port), SECRET],
+        stdout=subprocess.PIPE,
+        text=True,
+        cwd=HERE,
+        env={**os.environ, "PYTHONPATH": f"{HERE}{os.pathsep}{HERE / 'transports'}"},
+    )
+    assert parent.stdout is not None
+    child = int(parent.stdout.readline().split()[1])
+    try:
+        parent.send_signal(signal.SIGKILL)
+        parent.wait(10)
+        begin = time.monotonic()
+        with member(tmp_path / "d", port) as cluster:
+            assert cluster.map("m")["k"] == "kept"
+        assert time.monotonic() - begin < 8
+        os.kill(child, 0)  # it is still there
+    finally:
+        os.kill(child, signal.SIGKILL)
+        parent.stdout.close()
+
+
+def test_a_child_does_not_use_the_locks_that_its_parent_keeps_or_owns() -> None:
+    """Neither kind asks the node, so each must notice the fork by itself."""
+    with coordlib.local() as cluster, cluster.rlock("owned"):
+        kept = cluster.lock("kept")
+        for _ in range(3):
+            with kept:
+                pass
+
+        def check() -> None:
+            refused(kept.acquire)
+            refused(cluster.rlock("owned").acquire)
+
+        in_child(check)
+
+
+def test_a_child_that_ends_without_a_word_leaves_no_lock_behind(tmp_path: Path) -> None:
+    with member(tmp_path / "d", free_ports(1)[0]) as cluster:
+        task = cluster.locked("a")(lambda: None)
+        in_child(lambda: [task() for _ in range(5)])
+        assert cluster.lock("a").contenders() == []

@@ -1,0 +1,280 @@
+"""Ids from the cluster, for threads and tasks."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from collections.abc import Callable
+from itertools import islice, pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import coordlib
+from coordlib.api.ids import FIRST_WINDOW_MS, WINDOW_MS_MAX
+from coordlib.ids.layout import COORDLIB_EPOCH_MS, DEFAULT, DISCORD, JS53, SONYFLAKE, TWITTER, Layout
+from coordlib.machine import commands
+from coordlib.machine.ids import DEFAULT_EPOCH_MS, IdWindows
+from coordlib.machine.limits import Limits
+from coordlib.node.common.driver import monotonic_ms
+from coordlib.ops.request import OpGen, Request
+from coordlib.wire.messages import RequestKind
+from tests.contract.conftest import SECRET, free_ports
+
+TINY = Layout(time_bits=41, sequence_bits=12, worker_bits=1, name="two workers")
+
+
+def member(directory: Path, **settings: Any) -> coordlib.Cluster:
+    port = free_ports(1)[0]
+    return coordlib.Cluster(
+        "shop",
+        node="n1",
+        members={"n1": f"tcp://127.0.0.1:{port}"},
+        secret=SECRET,
+        data_dir=directory,
+        start_timeout=15.0,
+        **settings,
+    )
+
+
+def client_of(cluster: coordlib.Cluster, endpoint: str, name: str = "") -> coordlib.Cluster:
+    return coordlib.connect(endpoint, cluster="shop", secret=SECRET, name=name)
+
+
+def endpoint_of(cluster: coordlib.Cluster) -> str:
+    (row,) = cluster.stats()["members"].values()
+    return str(row["endpoint"])
+
+
+def leased(cluster: coordlib.Cluster, name: str = "default") -> int:
+    """How many workers of a generator the cluster has leased."""
+
+    def ask() -> OpGen[int]:
+        body = IdWindows.info.encode(name.encode())
+        reply = yield Request(RequestKind.QUERY, body, monotonic_ms() + 5000)
+        return int(commands.decode_reply(reply)[3])
+
+    return cluster._node.run(ask())
+
+
+def test_constants_match_the_replicated_ones() -> None:
+    """They exist twice, because neither module may import the other."""
+    assert COORDLIB_EPOCH_MS == DEFAULT_EPOCH_MS
+    assert Limits().ids_window_ms_max == WINDOW_MS_MAX
+
+
+def test_ids_rise_strictly(cluster: coordlib.Cluster) -> None:
+    """By mint, next, iteration and in blocks. All are positive and have one worker."""
+    ids = cluster.ids()
+    minted = [ids.mint(), ids.next(), next(ids), *islice(ids, 1000), *ids.mint_many(5000), ids.mint()]
+    assert all(before < after for before, after in pairwise(minted))
+    assert minted[0] > 0 and minted[-1] < 1 << 63
+    assert {DEFAULT.decompose(number)[2] for number in minted} == {ids.worker} == {0}
+
+
+def test_async_ids_do_the_same() -> None:
+    """With a window, they do not suspend: no other task runs."""
+
+    async def check() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            ids = cluster.ids()
+            minted = [await ids.mint()]
+            turns: list[int] = []
+            asyncio.get_running_loop().call_soon(turns.append, 1)
+            minted += [await ids.mint(), await ids.next(), *await ids.mint_many(1000)]
+            async for number in ids:
+                minted.append(number)
+                if len(minted) == 2000:
+                    break
+            assert turns == []
+            assert all(before < after for before, after in pairwise(minted))
+            assert ids.worker == 0
+
+    asyncio.run(check())
+
+
+def test_mint_many_returns_a_range_or_a_sequence(cluster: coordlib.Cluster) -> None:
+    """A range if the layout's worker is lowest. More ids than a second has are refused."""
+    assert isinstance(cluster.ids().mint_many(1000), range)
+    block = cluster.ids("t", layout=TWITTER).mint_many(5000)
+    assert len(block) == 5000
+    assert sorted(set(block)) == list(block)
+    assert list(cluster.ids().mint_many(0)) == []
+    for count in (-1, 5_000_000):
+        with pytest.raises(coordlib.UsageError, match="at once"):
+            cluster.ids().mint_many(count)
+
+
+@pytest.mark.parametrize("layout", [TWITTER, DISCORD, SONYFLAKE, JS53], ids=lambda layout: layout.name)
+def test_ids_of_every_preset_layout_can_be_inspected(cluster: coordlib.Cluster, layout: Layout) -> None:
+    """Time and worker of an id are those of its minting."""
+    ids = cluster.ids("t", layout=layout)
+    for number in (ids.mint(), *ids.mint_many(20)):
+        assert layout.decompose(number)[2] == ids.worker
+        assert ids.window_ends is not None and layout.time_of(number) < ids.window_ends
+    assert layout is not JS53 or ids.mint() < 1 << 53
+
+
+def test_a_name_has_one_generator_in_a_handle(cluster: coordlib.Cluster) -> None:
+    """A second call returns it. Another layout, or something that is not a layout, is refused."""
+    ids = cluster.ids("orders", layout=JS53)
+    assert cluster.ids("orders") is ids
+    assert cluster.ids("orders", layout=JS53) is ids
+    assert cluster.ids("others") is not ids
+    with pytest.raises(coordlib.UsageError, match="another name"):
+        cluster.ids("orders", layout=DEFAULT)
+    for arguments in ({"layout": "twitter"}, {"window": 0}, {"window": 601}, {"window": "1"}, {"name": ""}):
+        with pytest.raises(coordlib.UsageError):
+            cluster.ids(**arguments)
+
+
+def test_making_a_generator_sends_nothing() -> None:
+    """It works before the start."""
+    cluster = coordlib.local()
+    ids = cluster.ids()
+    assert (ids.worker, ids.window_ends) == (None, None)
+    assert cluster._node._driver is None
+    with cluster:
+        assert ids.mint() > 0
+        assert ids.counters == {"leases": 1, "renewals": 0, "borrowed": 0, "regressions": 0, "waits": 0}
+
+
+def test_a_closed_cluster_mints_nothing(cluster: coordlib.Cluster) -> None:
+    """Neither from the rest of the window, nor with a new generator."""
+    ids = cluster.ids()
+    ids.mint()
+    cluster.close()
+    for attempt in (ids.mint, ids.next, lambda: next(ids), lambda: ids.mint_many(1), lambda: ids.inspect(1)):
+        with pytest.raises(coordlib.ClusterClosed):
+            attempt()
+    with pytest.raises(coordlib.ClusterClosed):
+        cluster.ids("later").mint()
+
+
+def test_threads_share_one_request_for_a_window(cluster: coordlib.Cluster) -> None:
+    """They share one worker, and no id comes twice."""
+    ids = cluster.ids()
+    together = threading.Barrier(20)
+    minted: list[int] = []
+
+    def mint() -> None:
+        together.wait()
+        minted.extend([ids.mint() for _ in range(100)])
+
+    threads = [threading.Thread(target=mint) for _ in range(20)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert len(set(minted)) == 2000
+    assert ids.counters["leases"] == 1
+
+
+def test_tasks_share_one_request_for_a_window() -> None:
+    """The others get it even if the first task is cancelled."""
+
+    async def check() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            ids = cluster.ids()
+            tasks = [asyncio.create_task(ids.mint()) for _ in range(20)]
+            await asyncio.sleep(0)
+            tasks[0].cancel()
+            minted = await asyncio.gather(*tasks, return_exceptions=True)
+            assert isinstance(minted[0], asyncio.CancelledError)
+            assert len(set(minted[1:])) == 19
+            assert ids.counters["leases"] == 1
+
+    asyncio.run(check())
+
+
+def test_each_process_has_its_own_worker(tmp_path: Path) -> None:
+    """With two workers, a third process is refused until one of the others closes."""
+    with member(tmp_path / "d") as cluster:
+        endpoint = endpoint_of(cluster)
+        ours = cluster.ids("t", layout=TINY)
+        with client_of(cluster, endpoint) as client, client_of(cluster, endpoint) as another:
+            theirs = client.ids("t", layout=TINY)
+            minted = [*ours.mint_many(1000), *theirs.mint_many(1000)]
+            assert len(set(minted)) == 2000
+            assert {ours.worker, theirs.worker} == {0, 1}
+            third = another.ids("t", layout=TINY)
+            with pytest.raises(coordlib.QuotaExceeded, match="becomes free in"):
+                third.mint()
+            client.close()
+            number = third.mint()
+            assert third.worker == 1
+            assert number > max(minted)
+            with pytest.raises(coordlib.ConditionFailed, match="another name"):
+                another.ids("default").mint_many(1) and cluster.ids("default", layout=JS53).mint()
+        assert leased(cluster, "t") == 1
+
+
+def test_async_clusters_return_their_windows(tmp_path: Path) -> None:
+    """A generator that never minted returns nothing."""
+    with member(tmp_path / "d") as cluster:
+        endpoint = endpoint_of(cluster)
+
+        async def work() -> int:
+            client = coordlib.connect_async(endpoint, cluster="shop", secret=SECRET)
+            async with client:
+                client.ids("never")
+                return await client.ids().mint()
+
+        assert asyncio.run(work()) > 0
+        assert leased(cluster) == 0
+
+
+def test_inspect_names_the_process_that_minted_an_id(tmp_path: Path) -> None:
+    """The name of the member or client. None for an id that was never granted."""
+    with member(tmp_path / "d") as cluster, client_of(cluster, endpoint_of(cluster), "worker-7") as client:
+        ours, theirs = cluster.ids().mint(), client.ids().mint()
+        ids = cluster.ids()
+        assert ids.inspect(ours).node == f"n1.{os.getpid()}"
+        info = ids.inspect(theirs)
+        assert (info.node, info.worker, info.id) == ("worker-7", 1, theirs)
+        assert ids.inspect(theirs - (1 << 50)).node is None
+        with pytest.raises(coordlib.UsageError):
+            ids.inspect(-1)
+
+        async def ask() -> Any:
+            client = coordlib.connect_async(endpoint_of(cluster), cluster="shop", secret=SECRET)
+            async with client:
+                return await client.ids().inspect(theirs)
+
+        assert asyncio.run(ask()) == info
+
+
+def test_first_windows_are_small() -> None:
+    """So a process that dies at once blocks its worker only shortly."""
+    with coordlib.local() as cluster:
+        for window, expected_ms in ((60, FIRST_WINDOW_MS), (2, 2000)):
+            ids = cluster.ids(f"w{window}", window=window)
+            number = ids.mint()
+            assert ids.window_ends is not None
+            span = ids.window_ends - ids.layout.time_of(number)
+            assert 0 < span.total_seconds() * 1000 <= expected_ms
+
+
+def error_of(mint: Callable[[], int]) -> type[BaseException]:
+    try:
+        mint()
+    except coordlib.CoordError as error:
+        return type(error)
+    raise AssertionError("minted")
+
+
+def test_closing_ends_the_wait_for_a_window() -> None:
+    cluster = coordlib.local()
+    with cluster:
+        ids = cluster.ids()
+        asked = threading.Event()
+        # The request is lost, as by a leader that crashes.
+        ids._begin = lambda operation: asked.set()
+        results: list[type[BaseException]] = []
+        thread = threading.Thread(target=lambda: results.append(error_of(ids.mint)))
+        thread.start()
+        asked.wait()
+    thread.join()
+    assert results == [coordlib.ClusterClosed]

@@ -1,0 +1,339 @@
+"""Signals, timeouts and exits of the application's code: everything ends, and nothing of ours stops for good."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+import random
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from itertools import count
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import pytest
+
+import coordlib
+from coordlib.api.core.write_buffer import Overlay
+from coordlib.ops.pool import Crew
+from coordlib.txn.resources.sqlite import SQLite
+from tests.contract.conftest import SECRET, free_ports, members_on
+from tests.contract.test_locks import lose_session
+from tests.unit.ids.test_threads import InterruptAt
+
+NONSENSE = (-1, -0.5, math.nan, math.inf, "5", True, b"")
+
+
+@pytest.mark.parametrize("timeout", NONSENSE)
+def test_a_timeout_that_is_none_is_refused_before_anything_is_changed(
+    cluster: coordlib.Cluster, timeout: Any
+) -> None:
+    """A cluster that was asked to close with it is still open."""
+    for call in (
+        lambda: cluster.close(timeout=timeout),
+        lambda: cluster.lock("a", timeout=timeout),
+        lambda: cluster.locked("a", timeout=timeout)(print),
+        lambda: cluster.transaction(timeout=timeout),
+        lambda: cluster.transactional(timeout=timeout),
+        lambda: SQLite("s", ":memory:", timeout=timeout),
+    ):
+        with pytest.raises(coordlib.ConfigError, match="timeout"):
+            call()
+    cluster.map("m")["a"] = 1
+
+
+@pytest.mark.parametrize("timeout", [None, 0, 0.5, 3])
+def test_close_takes_every_number_of_seconds(timeout: float | None) -> None:
+    """None stands for the default."""
+    cluster = coordlib.local()
+    cluster.start()
+    cluster.close(timeout=timeout)
+    assert not cluster._node._driver.is_running  # type: ignore[union-attr]
+
+
+def test_a_close_that_was_interrupted_can_be_called_again(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The second call does the rest."""
+    driver: Any = cluster._node.driver
+
+    def interrupted(seconds: float) -> None:
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patched:
+        patched.setattr(driver, "stop", interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            cluster.close()
+    assert driver.is_running
+    cluster.close()
+    assert not driver.is_running
+
+
+@pytest.mark.timeout(100, method="thread")
+@pytest.mark.filterwarnings(
+    "ignore::pytest.PytestUnraisableExceptionWarning"
+)  # an exit in a weak reference's callback
+@pytest.mark.slow
+def test_a_signal_handler_may_close_the_cluster_at_every_moment() -> None:
+    """It interrupts the start, a transaction or a lock, and exits or returns. Each time the node has stopped soon."""
+    moments = random.Random(1)
+    before = signal.getsignal(signal.SIGALRM)
+    try:
+        for _ in range(200):
+            cluster, exits = coordlib.local(), moments.random() < 0.7
+
+            def stop(*_: object, cluster: coordlib.Cluster = cluster, exits: bool = exits) -> None:
+                is_before_start = cluster._node._driver is None  # then start() would open it again
+                cluster.close()
+                if exits or is_before_start:
+                    sys.exit()
+
+            signal.signal(signal.SIGALRM, stop)
+            began, after = time.monotonic(), moments.uniform(0.0001, 0.02)
+            # Python itself may replace the exit by an error, for example in Thread.start().
+            with suppress(SystemExit, RuntimeError, coordlib.CoordError):
+                signal.setitimer(signal.ITIMER_REAL, after)
+                cluster.start()
+                with cluster.transaction():
+                    cluster.map("m")["a"] = 1
+                while True:
+                    with cluster.lock("a"):
+                        pass
+            assert time.monotonic() - began < 3, f"a signal after {after * 1000:.2f} ms"
+            driver: Any = cluster._node._driver
+            assert driver is None or not driver.is_running
+    finally:
+        signal.signal(signal.SIGALRM, before)
+
+
+@pytest.mark.timeout(100, method="thread")
+@pytest.mark.slow
+def test_a_signal_handler_may_use_a_cluster_that_starts() -> None:
+    """It interrupts the first use of the handle. The interrupted code goes on with the same node."""
+    moments = random.Random(2)
+    before = signal.getsignal(signal.SIGALRM)
+    try:
+        for number in range(100):
+            with closing(coordlib.local()) as cluster:
+                numbers = cluster.map("m")
+
+                def use(*_: object, numbers: Any = numbers, number: int = number) -> None:
+                    numbers["handler"] = number
+
+                signal.signal(signal.SIGALRM, use)
+                signal.setitimer(signal.ITIMER_REAL, moments.uniform(0.00002, 0.002))
+                numbers["main"] = number
+                while "handler" not in numbers:
+                    pass
+                assert dict(numbers) == {"handler": number, "main": number}
+    finally:
+        signal.signal(signal.SIGALRM, before)
+
+
+def test_what_a_signal_handler_writes_during_a_commit_is_kept(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It interrupts the block's end, after the writes of the transaction were collected."""
+    numbers, collect = cluster.map("m"), Overlay.change
+
+    def interrupted(self: Overlay, **options: Any) -> Any:
+        collected = collect(self, **options)
+        numbers["handler"] = 2
+        return collected
+
+    monkeypatch.setattr(Overlay, "change", interrupted)
+    with cluster.transaction():
+        numbers["block"] = 1
+    assert dict(numbers) == {"block": 1, "handler": 2}
+
+
+@pytest.mark.parametrize("kind", [coordlib.Cluster, coordlib.AsyncCluster])
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_a_signal_ends_the_wait_for_a_quorum(kind: type, number: int, tmp_path: Path) -> None:
+    """Also if its handler only takes note of it, as that of uvicorn does. Afterwards the handler is the same as before."""
+    noted: list[int] = []
+
+    def note(number: int, frame: object) -> None:
+        noted.append(number)
+
+    cluster = kind("c", node="n1", members=members_on(free_ports(2)), secret=SECRET, data_dir=tmp_path / "n1")
+    before = signal.signal(number, note)
+
+    def send() -> None:
+        while signal.getsignal(number) is note:  # it does not wait yet
+            time.sleep(0.01)
+        time.sleep(0.1)
+        os.kill(os.getpid(), number)
+
+    sender = threading.Thread(target=send)
+    sender.start()
+    began = time.monotonic()
+    try:
+        with pytest.raises(coordlib.ClusterClosed):
+            asyncio.run(cluster.start()) if kind is coordlib.AsyncCluster else cluster.start()
+        assert signal.getsignal(number) is note
+    finally:
+        signal.signal(number, before)
+        sender.join()
+    assert time.monotonic() - began < 5
+    assert noted == [number]
+
+
+@pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")  # Python itself loses it
+def test_an_interrupted_first_use_does_no_harm_to_the_next() -> None:
+    """A signal handler raises KeyboardInterrupt at one point after the other. Then the handle works."""
+    before = sys.gettrace()
+    for nth in count(1):
+        cluster = coordlib.local()
+        trace = InterruptAt(nth, _is_launching)
+        sys.settrace(trace)
+        try:
+            cluster.start(wait=False)
+        except KeyboardInterrupt:
+            pass
+        finally:
+            sys.settrace(before)
+        assert cluster.counter("n").add() == 1
+        cluster.close(timeout=0)
+        if not trace.reached:
+            break
+    assert nth > 30
+
+
+def _is_launching(frame: FrameType) -> bool:
+    return frame.f_globals.get("__name__") in (
+        "coordlib.api.cluster.cluster",
+        "coordlib.api.cluster.runtime",
+        "coordlib.node.common.driver",
+        "coordlib.node.client.driver",
+    )
+
+
+def test_an_interrupted_block_releases_its_lock(cluster: coordlib.Cluster) -> None:
+    """A signal handler raises KeyboardInterrupt at one point after the other, from `with` to the end of the block."""
+    for nth in count(1):
+        is_reached = _interrupt_block(cluster.lock("a", keep=False), nth)
+        with cluster.lock("a", keep=False, timeout=5):
+            pass
+        if not is_reached:
+            break
+    assert nth > 50
+
+
+@pytest.mark.parametrize("uses_before", [0, 1, 2])
+def test_an_interrupted_block_leaves_a_kept_lock_to_others(
+    cluster: coordlib.Cluster, uses_before: int
+) -> None:
+    """While it gets its tokens, and while it borrows one. The next holder of the process really has the lock."""
+    for nth in count(1):
+        lock = cluster.lock(str(nth), timeout=5)
+        for _ in range(uses_before):
+            with lock:
+                pass
+        if not _interrupt_block(lock, nth):
+            break
+        with lock as grant:
+            cluster.map("m").put("k", 1, guard=grant)
+        assert cluster.lock(str(nth), keep=False).acquire(timeout=5)
+    assert nth > 20
+
+
+def test_an_interrupted_long_block_releases_its_lock(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It waits for its release."""
+    monkeypatch.setattr("coordlib.api.locks.cache.BRIEF_MS", 0)
+    for nth in count(1):
+        if not _interrupt_block(cluster.lock(str(nth)), nth):
+            break
+        assert cluster.lock(str(nth), keep=False).acquire(timeout=5)
+    assert nth > 50
+
+
+def test_an_interrupted_block_of_a_reentrant_lock_counts_once(cluster: coordlib.Cluster) -> None:
+    """As the inner block, and as the only one."""
+    lock = cluster.rlock("a", timeout=5)
+    for nth in count(1):
+        with lock as grant:
+            _interrupt_block(lock, nth)
+            grant.ensure_held()
+        is_reached = _interrupt_block(lock, nth)
+        with cluster.lock("a", timeout=5):
+            if not is_reached:
+                break
+
+
+def _interrupt_block(lock: coordlib.Lock, nth: int) -> bool:
+    before, trace = sys.gettrace(), InterruptAt(nth, _is_locking)
+    sys.settrace(trace)
+    try:
+        with lock:
+            pass
+    except KeyboardInterrupt:
+        pass
+    finally:
+        sys.settrace(before)
+    trace._last.clear()  # or the garbage collector ends this block during a later one
+    return trace.reached
+
+
+def _is_locking(frame: FrameType) -> bool:
+    return frame.f_globals.get("__name__") in (
+        "coordlib.api.locks.grants",
+        "coordlib.api.locks.cache",
+        "coordlib.api.locks.kinds",
+        "coordlib.api.locks.lock",
+        "coordlib.api.cluster.cluster",
+        "coordlib.api.cluster.runtime",
+        "coordlib.ops.request",
+    )
+
+
+def test_an_exit_in_a_callback_ends_no_other_callback(cluster: coordlib.Cluster) -> None:
+    """`on_lost` of two locks: both are called."""
+    is_told = threading.Event()
+    first = cluster.lock("a", on_lost=lambda grant: sys.exit("lost"))
+    second = cluster.lock("b", on_lost=lambda grant: is_told.set())
+    first.acquire()
+    second.acquire()
+    lose_session(cluster)
+    assert is_told.wait(10)
+
+
+def test_an_exit_in_background_work_ends_no_thread() -> None:
+    """The only thread does the next work."""
+    crew, is_done = Crew("coordlib-crew", 1), threading.Event()
+    crew.submit(sys.exit)
+    crew.submit(is_done.set)
+    assert is_done.wait(10)
+    crew.close(10)
+
+
+@pytest.mark.parametrize("error", [ValueError, SystemExit])
+def test_a_log_handler_that_raises_stops_no_thread(
+    cluster: coordlib.Cluster, error: Callable[[], BaseException]
+) -> None:
+    """The node logs that its session is lost, and goes on."""
+    is_called = threading.Event()
+
+    class Failing(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            is_called.set()
+            raise error()
+
+    logger, handler = logging.getLogger("coordlib"), Failing()
+    cluster.lock("a").acquire()
+    logger.addHandler(handler)
+    try:
+        lose_session(cluster)
+        assert is_called.wait(10)  # the node logs at the end of its turn
+    finally:
+        logger.removeHandler(handler)
+    cluster.map("m")["a"] = 1

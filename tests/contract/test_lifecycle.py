@@ -1,0 +1,493 @@
+"""From construction to close, and the errors on the way."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import socket
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from functools import partial
+from multiprocessing import get_context
+from pathlib import Path
+from queue import SimpleQueue
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import coordlib
+from coordlib.txn.resources import SQLite
+from tests.contract.conftest import OTHER_SECRET, SECRET, free_ports
+from tests.programs import until
+
+
+def settings(directory: Path | None, **changes: Any) -> dict[str, Any]:
+    """The settings of a cluster with one member."""
+    port = free_ports(1)[0]
+    return {
+        "name": "shop",
+        "node": "n1",
+        "members": {"n1": f"tcp://127.0.0.1:{port}"},
+        "secret": SECRET,
+        "data_dir": directory,
+        "start_timeout": 5.0,
+        **changes,
+    }
+
+
+def lonely(directory: Path, **changes: Any) -> dict[str, Any]:
+    """The settings of a member whose only peer is down."""
+    ports = free_ports(2)
+    members = {"n1": f"tcp://127.0.0.1:{ports[0]}", "n2": f"tcp://127.0.0.1:{ports[1]}"}
+    return settings(directory, members=members, start_timeout=0.5, **changes)
+
+
+def open_descriptors() -> set[str]:
+    found = set()
+    for descriptor in os.listdir("/proc/self/fd"):
+        try:
+            found.add(f"{descriptor} {os.readlink(f'/proc/self/fd/{descriptor}')}")
+        except FileNotFoundError:
+            pass
+    return found
+
+
+def test_constructing_starts_nothing(tmp_path: Path) -> None:
+    """No thread, no descriptor, no file."""
+    threads, descriptors = threading.enumerate(), open_descriptors()
+    handles = [
+        coordlib.Cluster(**settings(tmp_path / "data")),
+        coordlib.AsyncCluster(**settings(tmp_path / "data")),
+        coordlib.Cluster(**settings(tmp_path / "data", isolation="process")),
+        coordlib.connect("tcp://127.0.0.1:1", cluster="shop", secret=SECRET),
+        coordlib.local(),
+    ]
+    assert len(handles) == 5
+    assert set(threading.enumerate()) <= set(threads)  # idle ones of other tests may end
+    assert open_descriptors() == descriptors
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_the_first_use_starts_a_handle() -> None:
+    """Whatever it is, and in however many threads at once."""
+    uses: list[Callable[[coordlib.Cluster], object]] = [
+        lambda cluster: cluster.map("m").put("k", 1),
+        lambda cluster: cluster.lock("a").acquire(),
+        lambda cluster: cluster.ids().mint(),
+        lambda cluster: cluster.stats(),
+    ]
+    for use in uses:
+        cluster = coordlib.local()
+        use(cluster)
+        cluster.close()
+    cluster = coordlib.local()
+    threads = [threading.Thread(target=uses[0], args=(cluster,)) for _ in range(8)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert cluster.map("m")["k"] == 1
+    assert cluster.is_ready()
+    cluster.close()
+
+    async def check() -> None:
+        cluster = coordlib.AsyncCluster.local()
+        await cluster.map("m").put("k", 1)
+        await cluster.close()
+
+    asyncio.run(check())
+
+
+def test_one_thread_waits_to_register_everything(tmp_path: Path) -> None:
+    """However many resources and services are registered before there is a session."""
+    cluster, before = coordlib.Cluster(**lonely(tmp_path)), set(threading.enumerate())
+    cluster.start(wait=False)
+    for number in range(5):
+        cluster.participant(f"s{number}")(object())
+    names = [thread.name for thread in set(threading.enumerate()) - before]
+    cluster.close(timeout=0)
+    assert names.count("coordlib-registrations") == 1
+
+
+def test_a_registration_that_fails_is_repeated_ever_more_rarely() -> None:
+    """Its database may be down for hours."""
+    times: list[float] = []
+    cluster = coordlib.local()
+
+    def fail() -> None:
+        times.append(time.monotonic())
+        raise OSError("the database is down")
+
+    cluster._node.register("a database", fail)
+    with cluster:
+        until(lambda: len(times) == 5)
+    assert times[4] - times[3] > 0.3
+
+
+def test_start_and_close_may_be_repeated() -> None:
+    """The second call does nothing."""
+    cluster = coordlib.local()
+    cluster.start()
+    cluster.start()
+    cluster.map("m")["k"] = 1
+    cluster.close()
+    cluster.close()
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
+def test_a_child_of_multiprocessing_forgets_closed_handles() -> None:
+    """A worker may open one for each task."""
+
+    def work() -> None:
+        references = []
+        for _ in range(3):
+            with coordlib.local() as cluster:
+                references.append(weakref.ref(cluster._node))
+        del cluster
+        gc.collect()
+        sys.exit(sum(reference() is not None for reference in references))
+
+    child = get_context("fork").Process(target=work)
+    child.start()
+    child.join(20)
+    assert child.exitcode == 0
+
+
+def test_a_closed_handle_stays_closed_until_it_is_started() -> None:
+    """Then all its objects work again, with the old data. Its old grants stay lost."""
+    with coordlib.local() as cluster:
+        ids, grant = cluster.ids(), cluster.lock("a").acquire()
+        maps: list[Any] = [cluster.map("m"), cluster.map("s", consistency="sequential")]
+        maps.append(cluster.map("e", consistency="eventual"))
+        for one in maps:
+            one["k"] = 1
+        first = ids.mint()
+    uses: list[Any] = [ids.mint, *(partial(one.get, "k") for one in maps)]
+    for use in uses:
+        with pytest.raises(coordlib.ClusterClosed):
+            use()
+    with cluster:
+        assert [one["k"] for one in maps] == [1, 1, 1]
+        assert ids.mint() > first
+        assert grant and grant.lost
+        with cluster.lock("a", timeout=0) as again:
+            assert again.token > grant.token
+
+
+def test_what_was_registered_goes_on_after_a_restart(tmp_path: Path) -> None:
+    """A watch with a callback, a service and a database."""
+    cluster, changes = coordlib.local(), SimpleQueue[Any]()
+    database = cluster.resource(SQLite("shop", tmp_path / "shop.db"))
+    cluster.participant("names")(SimpleNamespace(upper=str.upper))
+    cluster.map("m").watch(on_change=changes.put)
+    for number in range(3):
+        with cluster:
+            cluster.map("m")["k"] = number
+            assert changes.get(timeout=10).value == number
+            assert cluster.service("names").upper("a") == "A"
+            with cluster.transaction() as transaction:
+                transaction.enlist(database).execute(f"create table t{number} (a)")
+    assert changes.empty()
+
+
+def test_an_async_handle_starts_again_in_another_event_loop() -> None:
+    """As in two tests of one web application."""
+    cluster = coordlib.AsyncCluster.local()
+    waiting: list[asyncio.Future[Any]] = []
+
+    async def main(number: int) -> None:
+        async with cluster:
+            if not number:
+                cluster.map("m").watch(
+                    since=0, on_change=lambda change: waiting.pop().set_result(change.value)
+                )
+            waiting.append(called := asyncio.get_running_loop().create_future())
+            await cluster.map("m").put("k", number)
+            assert await asyncio.wait_for(called, 10) == number
+
+    for number in range(2):
+        asyncio.run(main(number))
+
+
+def test_close_frees_everything(tmp_path: Path) -> None:
+    """Threads, descriptors, the port and the directory."""
+    with coordlib.local():
+        pass  # makes all that a process has only once
+    arguments = settings(tmp_path / "data")
+    with coordlib.Cluster(**arguments) as first:
+        first.map("m")["k"] = 1
+    threads, descriptors = threading.enumerate(), open_descriptors()
+    with coordlib.Cluster(**arguments) as second:
+        assert second.map("m")["k"] == 1
+    assert set(threading.enumerate()) <= set(threads)  # idle ones of other tests may end
+    assert open_descriptors() == descriptors
+
+
+def test_close_ends_waiting_requests() -> None:
+    cluster = coordlib.local()
+    cluster.start()
+    cluster.lock("a").acquire()
+    ended: list[BaseException] = []
+    asked = threading.Event()
+
+    def wait() -> None:
+        asked.set()
+        try:
+            cluster.lock("a").acquire()
+        except coordlib.CoordError as error:
+            ended.append(error)
+
+    thread = threading.Thread(target=wait)
+    thread.start()
+    asked.wait(5)
+    while cluster.lock("a").info().waiters == 0:
+        pass
+    cluster.close()
+    thread.join(5)
+    assert not thread.is_alive()
+    assert len(ended) == 1
+
+
+# -- failures to start -------------------------------------------------------------------------------------
+
+
+def fails_to_start(arguments: dict[str, Any], error: type[coordlib.CoordError], *words: str) -> None:
+    """Start it. It must fail within its deadline, with this message, and leave nothing behind."""
+    threads = set(threading.enumerate())
+    begin = time.monotonic()
+    cluster = coordlib.Cluster(**arguments)
+    with pytest.raises(error) as caught:
+        cluster.start()
+    assert time.monotonic() - begin < arguments["start_timeout"] + 3
+    for word in words:
+        assert word in str(caught.value), caught.value
+    assert {t for t in threading.enumerate() if t.name.startswith("coordlib")} <= threads
+
+
+def test_a_port_in_use_is_named_in_the_error(tmp_path: Path) -> None:
+    with socket.socket() as taken:
+        taken.bind(("127.0.0.1", 0))
+        taken.listen()
+        port = taken.getsockname()[1]
+        members = {"n1": f"tcp://127.0.0.1:{port}"}
+        fails_to_start(settings(tmp_path / "d", members=members), coordlib.StartError, str(port), "taken")
+
+
+def test_the_error_names_members_that_do_not_answer(tmp_path: Path) -> None:
+    """It also says what a new cluster needs."""
+    fails_to_start(lonely(tmp_path / "d"), coordlib.StartError, "n2", "does not answer", "0.5 s")
+
+
+def test_a_member_that_waits_for_others_says_so(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In the log, long before its start fails."""
+    monkeypatch.setattr("coordlib.node.common.driver.NO_QUORUM_MS", 100)
+    with pytest.raises(coordlib.StartError) as caught:
+        coordlib.Cluster(**lonely(tmp_path / "d"), isolation="thread").start()
+    records = [record for record in caplog.records if getattr(record, "event", "") == "node.no-quorum"]
+    (text,) = [record.getMessage() for record in records if getattr(record, "node", "") == "n1"]
+    assert "a new one forms when all 2 members run at once" in text
+    assert text.count("'n2'") == str(caught.value).count("'n2'") == 1
+
+
+def test_an_unusable_directory_is_named_in_the_error(tmp_path: Path) -> None:
+    """The test uses a file, because root may write everywhere."""
+    (tmp_path / "d").write_text("")
+    fails_to_start(settings(tmp_path / "d"), coordlib.StartError, str(tmp_path / "d"), "data_dir")
+
+
+def test_another_nodes_directory_is_refused(tmp_path: Path) -> None:
+    """A directory belongs to one node name."""
+    with coordlib.Cluster(**settings(tmp_path / "d")):
+        pass
+    port = free_ports(1)[0]
+    other = settings(tmp_path / "d", node="n9", members={"n9": f"tcp://127.0.0.1:{port}"})
+    fails_to_start(other, coordlib.StartError, "n1", "n9")
+    fails_to_start(settings(tmp_path / "d", name="other"), coordlib.StartError, "shop", "other")
+
+
+def test_a_failed_start_may_be_tried_again(tmp_path: Path) -> None:
+    (tmp_path / "d").write_text("")
+    cluster = coordlib.Cluster(**settings(tmp_path / "d"))
+    with pytest.raises(coordlib.StartError):
+        cluster.start()
+    (tmp_path / "d").unlink()
+    with cluster:
+        cluster.map("m")["k"] = 1
+
+
+def test_a_client_without_a_member_names_its_endpoints() -> None:
+    """Within its deadline."""
+    port = free_ports(1)[0]
+    client = coordlib.connect(f"tcp://127.0.0.1:{port}", cluster="shop", secret=SECRET, start_timeout=0.5)
+    with pytest.raises(coordlib.StartError, match=str(port)):
+        client.start()
+
+
+@pytest.mark.parametrize(
+    ("changes", "word"),
+    [
+        ({"secret": None}, "secret"),
+        ({"secret": ""}, "secret"),
+        ({"secret": "short"}, "secret"),
+        ({"members": {}}, "members"),
+        ({"members": {"n2": "tcp://127.0.0.1:7400"}}, "n1"),
+        ({"members": {"n1": "127.0.0.1:7400"}}, "tcp://"),
+        ({"members": {"n1": "tcp://127.0.0.1:99999"}}, "tcp://"),
+        ({"members": {"n1": "tcp://10.0.0.1:1", "n2": "tcp://10.0.0.1:1"}}, "same endpoint"),
+        ({"node": "no spaces please"}, "node"),
+        ({"name": ""}, "cluster"),
+        ({"heartbeat": 0.2}, "election_timeout"),
+        ({"election_timeout": (0.3, 0.31)}, "election_timeout"),
+        ({"session_ttl": 0.5}, "session_ttl"),
+        ({"session_ttl": float("nan")}, "session_ttl"),
+        ({"drift_bound": 0.5}, "drift_bound"),
+        ({"isolation": "both"}, "isolation"),
+        ({"reads": "dirty"}, "reads"),
+        ({"data_dir": None, "members": {"n1": "tcp://a:1", "n2": "tcp://b:1"}}, "data_dir"),
+    ],
+    ids=lambda value: str(value)[:40],
+)
+def test_invalid_settings_are_refused_at_construction(changes: dict[str, Any], word: str) -> None:
+    """The message names the setting."""
+    with pytest.raises(coordlib.ConfigError) as caught:
+        coordlib.Cluster(**settings(Path("/nowhere"), **changes))
+    assert word in str(caught.value)
+    assert SECRET not in str(caught.value)
+
+
+def test_an_unknown_transport_is_refused_at_construction() -> None:
+    """The message lists the known ones."""
+    with pytest.raises(coordlib.TransportNotFound, match="zmq"):
+        coordlib.Cluster(**settings(None, transport="pigeons"))
+
+
+# -- from the environment and from files -------------------------------------------------------------------
+
+ENVIRONMENT = {
+    "COORDLIB_CLUSTER": "shop",
+    "COORDLIB_NODE": "a",
+    "COORDLIB_MEMBERS": "a=tcp://10.0.0.1:7400, b=tcp://10.0.0.2:7400",
+    "COORDLIB_SECRET": SECRET,
+    "COORDLIB_DATA_DIR": "/var/lib/shop",
+    "COORDLIB_SESSION_TTL": "5",
+    "COORDLIB_ELECTION_TIMEOUT": "0.5,1",
+}
+
+
+def test_the_environment_describes_a_member() -> None:
+    cluster = coordlib.Cluster.from_env(ENVIRONMENT)
+    assert isinstance(cluster, coordlib.Cluster)
+    assert isinstance(coordlib.AsyncCluster.from_env(ENVIRONMENT), coordlib.AsyncCluster)
+
+
+def test_the_environment_describes_a_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """What `connect` is not told comes from there."""
+    for name in ("ENDPOINTS", "CLUSTER", "MEMBERS", "SECRET", "SECRET_FILE"):
+        monkeypatch.delenv(f"COORDLIB_{name}", raising=False)
+    with pytest.raises(coordlib.ConfigError, match="endpoint"):
+        coordlib.connect(cluster="shop", secret=SECRET)
+    with pytest.raises(coordlib.ConfigError, match="secret"):
+        coordlib.connect("tcp://127.0.0.1:1", cluster="shop")
+    arguments = settings(tmp_path / "d")
+    monkeypatch.setenv("COORDLIB_CLUSTER", "shop")
+    monkeypatch.setenv("COORDLIB_SECRET", f"{SECRET}, {OTHER_SECRET}")
+    monkeypatch.setenv("COORDLIB_MEMBERS", f"n1={arguments['members']['n1']}")
+    with coordlib.Cluster(**arguments), coordlib.connect() as client:
+        client.map("m")["k"] = 1
+    monkeypatch.setenv("COORDLIB_ENDPOINTS", "tcp://127.0.0.1:1")
+    with pytest.raises(coordlib.StartError, match="nobody answers"):
+        coordlib.connect(start_timeout=0.3).start()
+
+
+@pytest.mark.parametrize(
+    ("changes", "word"),
+    [
+        ({"COORDLIB_NODE": ""}, "COORDLIB_NODE"),
+        ({"COORDLIB_MEMBERS": "a"}, "COORDLIB_MEMBERS"),
+        ({"COORDLIB_SESSION_TTL": "soon"}, "COORDLIB_SESSION_TTL"),
+        ({"COORDLIB_COLOUR": "red"}, "COORDLIB_COLOUR: known are COORDLIB_BIND"),
+        ({"COORDLIB_SESION_TTL": "5"}, "COORDLIB_SESION_TTL: did you mean COORDLIB_SESSION_TTL?"),
+        ({"COORDLIB_CLUSTER": "", "COORDLIB_CLUTSER": "shop"}, "did you mean COORDLIB_CLUSTER?"),
+        ({"COORDLIB_PORT": "7400"}, "COORDLIB_PORT"),
+        ({"COORDLIB_SECRET": ""}, "COORDLIB_SECRET"),
+        ({"COORDLIB_ELECTION_TIMEOUT": "1"}, "election_timeout"),
+        ({"COORDLIB_BOOTSTRAP": "maybe"}, "COORDLIB_BOOTSTRAP"),
+    ],
+)
+def test_an_invalid_environment_is_refused(changes: dict[str, str], word: str) -> None:
+    """The message names the variable."""
+    with pytest.raises(coordlib.ConfigError, match=word):
+        coordlib.Cluster.from_env({**ENVIRONMENT, **changes})
+
+
+@pytest.mark.parametrize("service", ["COORDLIB", "COORDLIB_HEADLESS", "COORDLIB_DATA_DIR"])
+def test_variables_that_kubernetes_sets_for_services_are_ignored(service: str) -> None:
+    """A Service named "coordlib", or "coordlib-something", leaves such variables in every container."""
+    links = {
+        "SERVICE_HOST": "10.96.0.12",
+        "SERVICE_PORT": "7400",
+        "SERVICE_PORT_RAFT": "7400",
+        "PORT": "tcp://10.96.0.12:7400",
+        "PORT_7400_TCP": "tcp://10.96.0.12:7400",
+        "PORT_7400_TCP_PROTO": "tcp",
+        "PORT_7400_TCP_PORT": "7400",
+        "PORT_7400_TCP_ADDR": "10.96.0.12",
+    }
+    coordlib.Cluster.from_env(
+        {**ENVIRONMENT, **{f"{service}_{name}": value for name, value in links.items()}}
+    )
+
+
+FILE = f"""
+cluster = "shop"
+node = "a"
+secret = "{SECRET}"
+data_dir = "data"
+election_timeout = [0.5, 1.0]
+[members]
+a = "tcp://10.0.0.1:7400"
+b = "tcp://10.0.0.2:7400"
+"""
+
+
+def test_a_file_describes_a_member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The secret is in the file, in another file, or in the environment."""
+    monkeypatch.delenv("COORDLIB_SECRET", raising=False)
+    path = tmp_path / "coordlib.toml"
+    path.write_text(FILE)
+    coordlib.Cluster.from_file(path)
+    path.write_text(FILE.replace(f'secret = "{SECRET}"', 'secret_file = "secret"'))
+    (tmp_path / "secret").write_text(SECRET + "\n")
+    coordlib.Cluster.from_file(str(path))
+    path.write_text(FILE.replace(f'secret = "{SECRET}"', ""))
+    with pytest.raises(coordlib.ConfigError, match="secret"):
+        coordlib.Cluster.from_file(path)
+    monkeypatch.setenv("COORDLIB_SECRET", SECRET)
+    coordlib.Cluster.from_file(path)
+
+
+@pytest.mark.parametrize(
+    ("text", "word"),
+    [
+        ("cluster =", "TOML"),
+        (FILE.replace("node", "nodes", 1), "nodes"),
+        (FILE.replace('node = "a"', ""), "node"),
+        (FILE.replace('"a"', '"c"'), "c"),
+        (FILE.replace("[0.5, 1.0]", "7"), "election_timeout"),
+    ],
+)
+def test_an_invalid_file_is_refused(tmp_path: Path, text: str, word: str) -> None:
+    """The message names the file or the key."""
+    path = tmp_path / "coordlib.toml"
+    path.write_text(text)
+    with pytest.raises(coordlib.ConfigError, match=word):
+        coordlib.Cluster.from_file(path)
+    with pytest.raises(coordlib.ConfigError, match="missing"):
+        coordlib.Cluster.from_file(tmp_path / "missing.toml")

@@ -1,0 +1,722 @@
+"""Locks: order, timeouts, loss, and exceptions in blocks."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import coordlib
+from coordlib import GrantState
+from coordlib.api.locks.grants import _Limit
+from coordlib.api.locks.lock import _LockBase
+from coordlib.machine.sessions import Sessions
+from coordlib.node.common.driver import Driver, monotonic_ms
+from coordlib.ops.request import Request, SessionState, SessionView
+from coordlib.testing import Simulation
+from tests.contract.conftest import LOCAL_OWNER, Trio, member_of, node_of
+
+
+class Background:
+    """Runs a function on a thread. `result()` returns its result, or raises its error."""
+
+    def __init__(self, function: object) -> None:
+        self._function = function
+        self._value: object = None
+        self._error: BaseException | None = None
+        self._thread = threading.Thread(target=self._run)
+        self._thread.start()
+
+    def _run(self) -> None:
+        try:
+            self._value = self._function()  # type: ignore[operator]  # a callable
+        except BaseException as error:
+            self._error = error
+
+    def result(self) -> object:
+        self._thread.join(10)
+        assert not self._thread.is_alive()
+        if self._error is not None:
+            raise self._error
+        return self._value
+
+
+def wait_for_waiters(lock: coordlib.Lock, count: int) -> None:
+    """Wait until the lock has so many waiters in the cluster."""
+    for _ in range(10_000):
+        if lock.info().waiters == count:
+            return
+    raise AssertionError(f"{lock.info()} instead of {count} waiters")
+
+
+def test_a_grant_is_held_until_it_is_released(cluster: coordlib.Cluster) -> None:
+    """Its token is positive."""
+    lock = cluster.lock("a")
+    with lock as grant:
+        assert lock.grant is grant
+        assert grant.token > 0
+        assert grant.state == GrantState.HELD
+        assert 0 < grant.remaining() <= 10
+        assert not grant.lost
+        grant.ensure_held()
+        assert lock.locked()
+        assert lock.info() == (LOCAL_OWNER, grant.token, 0)
+    assert grant.state == GrantState.RELEASED
+    assert grant.remaining() == 0
+    with pytest.raises(coordlib.LockLost):
+        grant.ensure_held()
+    assert lock.grant is None
+    assert not lock.locked()
+
+
+def test_tokens_rise_over_all_locks(cluster: coordlib.Cluster) -> None:
+    """Also after a lock was removed and made again."""
+    tokens = []
+    for name in ("a", "b", "a", "c"):
+        with cluster.lock(name) as grant:
+            tokens.append(grant.token)
+    assert tokens == sorted(set(tokens))
+
+
+def test_waiters_are_served_in_order(cluster: coordlib.Cluster) -> None:
+    """First come, first served."""
+    order: list[int] = []
+    first = cluster.lock("a")
+    first.acquire()
+
+    def wait(number: int) -> None:
+        with cluster.lock("a"):
+            order.append(number)
+
+    waiting = []
+    for number in range(5):
+        waiting.append(Background(lambda number=number: wait(number)))
+        wait_for_waiters(first, number + 1)
+    first.release()
+    for thread in waiting:
+        thread.result()
+    assert order == [0, 1, 2, 3, 4]
+
+
+def test_timeout_0_does_not_wait_for_another_holder(cluster: coordlib.Cluster) -> None:
+    """The request is refused at once, and leaves no waiter behind. `blocking=False` is the same."""
+    with cluster.lock("a"):
+        assert cluster.lock("a").acquire(timeout=0) is None
+        assert cluster.lock("a", timeout=5).acquire(False) is None
+        with pytest.raises(coordlib.LockTimeout), cluster.lock("a", timeout=0):
+            raise AssertionError("entered")
+        assert cluster.lock("a").info().waiters == 0
+    assert cluster.lock("a").acquire(timeout=0)
+
+
+def test_a_timeout_withdraws_the_request(cluster: coordlib.Cluster) -> None:
+    """The lock is not granted later."""
+    lock = cluster.lock("a")
+    with lock:
+        assert cluster.lock("a").acquire(timeout=0.05) is None
+        assert cluster.lock("a", timeout=9).acquire(True, 0.05) is None
+        assert cluster.lock("a", timeout=0.05).acquire() is None  # the timeout of the handle
+        assert lock.info().waiters == 0
+    assert not lock.locked()
+
+
+def test_a_block_does_not_run_after_a_timeout(cluster: coordlib.Cluster) -> None:
+    """The `with` statement raises instead, and says who holds the lock if it is this process."""
+    with (
+        cluster.lock("a"),
+        pytest.raises(TimeoutError, match=r"this process \(thread 'MainThread'\)") as caught,
+        cluster.lock("a", timeout=0.02),
+    ):
+        raise AssertionError("entered")
+    assert isinstance(caught.value, coordlib.LockTimeout)
+
+
+def test_releasing_a_lock_that_is_not_held_is_an_error(cluster: coordlib.Cluster) -> None:
+    """Never acquired, or released twice."""
+    lock = cluster.lock("a")
+    with pytest.raises(coordlib.NotHolder):
+        lock.release()
+    lock.acquire()
+    lock.release()
+    with pytest.raises(coordlib.NotHolder):
+        lock.release()
+
+
+def test_a_late_release_does_not_free_a_later_holder(cluster: coordlib.Cluster) -> None:
+    """A release names its acquisition."""
+    old = cluster.lock("a")
+    grant = old.acquire()
+    assert grant
+    old.release()
+    with cluster.lock("a") as held:
+        assert cluster._node.run(old._release_gen(grant)) is False
+        assert cluster.lock("a").info().token == held.token
+
+
+def test_the_exception_of_a_block_is_not_hidden(cluster: coordlib.Cluster) -> None:
+    """The lock is free after it."""
+    lock = cluster.lock("a")
+    with pytest.raises(ZeroDivisionError), lock:
+        raise ZeroDivisionError
+    assert not lock.locked()
+    with pytest.raises(ZeroDivisionError), lock:
+        lock.release()  # so that the exit fails as well
+        raise ZeroDivisionError
+
+
+def test_a_guarded_write_needs_a_valid_grant(cluster: coordlib.Cluster) -> None:
+    """After the release it is refused, and writes nothing."""
+    data = cluster.map("m")
+    with cluster.lock("a") as grant:
+        data.put("k", 1, guard=grant)
+        assert data.compare_and_set("k", 1, 2, guard=grant)
+    with pytest.raises(coordlib.LockLost):
+        data.put("k", 3, guard=grant)
+    with cluster.lock("a") as newer:
+        with pytest.raises(coordlib.LockLost):
+            data.put("k", 3, guard=grant)
+        with pytest.raises(coordlib.LockLost):
+            data.pop("k", guard=grant)
+        data.put("k", 4, guard=newer)
+    assert data["k"] == 4
+    with pytest.raises(coordlib.UsageError):
+        data.put("k", 5, guard="a")  # type: ignore[arg-type]  # that is the point
+
+
+def test_a_guard_is_of_the_same_cluster(cluster: coordlib.Cluster) -> None:
+    """Another cluster may have a lock of the same name, with the same token."""
+    with coordlib.local() as other:
+        lock = other.lock("a")
+        with cluster.lock("a") as own, lock as grant:
+            assert own.token == grant.token
+            rates, hits = cluster.map("rates"), cluster.counter("hits")
+            for write in (
+                lambda: rates.put("eur", 1, guard=grant),
+                lambda: rates.delete("eur", guard=grant),
+                lambda: hits.add(1, guard=grant),
+                lambda: cluster.compare().then(coordlib.Put(rates, "eur", 1)).guard(grant),
+            ):
+                with pytest.raises(coordlib.UsageError, match="another cluster"):
+                    write()
+            for use in (coordlib.Transaction.guard, coordlib.Transaction.release):
+                with pytest.raises(coordlib.UsageError, match="another cluster"), cluster.transaction() as tx:
+                    use(tx, grant)
+            assert (rates.snapshot(), hits.value()) == ({}, 0)
+        late = lock.acquire()
+    with pytest.raises(coordlib.LockLost, match="closed"):
+        rates.put("eur", 1, guard=late)
+
+
+def test_a_guard_of_another_handle_is_accepted(trio: Trio) -> None:
+    """If both are of one cluster."""
+    host = trio.nodes["n1"]
+    with trio.connect() as client, client.lock("a") as grant:
+        host.map("rates").put("eur", 1, guard=grant)
+        assert client.map("rates")["eur"] == 1
+
+
+def test_a_decorated_function_runs_while_holding_the_lock(cluster: coordlib.Cluster) -> None:
+    """It keeps its name and signature. The lock's name may depend on the arguments."""
+
+    @cluster.locked(lambda number, **_: f"invoice-{number}")
+    def work(number: int, *, more: int = 0) -> tuple[bool, int]:
+        """Says so."""
+        return cluster.lock(f"invoice-{number}").locked(), number + more
+
+    assert work(7, more=1) == (True, 8)
+    assert (work.__name__, work.__doc__) == ("work", "Says so.")
+    assert not cluster.lock("invoice-7").locked()
+
+
+def test_both_clusters_decorate_coroutines(cluster: coordlib.Cluster) -> None:
+    """It holds the lock while it runs."""
+
+    @cluster.locked("a")
+    async def work() -> bool:
+        return await asyncio.to_thread(cluster.lock("a").locked)
+
+    assert asyncio.run(work())
+
+
+def test_decorators_refuse_the_wrong_kind_of_function(cluster: coordlib.Cluster) -> None:
+    """A generator would run after the release. A plain function would block the event loop."""
+
+    def generator() -> Iterator[int]:
+        yield 1
+
+    with pytest.raises(coordlib.FlavourError):
+        cluster.locked("a")(generator)
+    unstarted = coordlib.AsyncCluster.local()
+    with pytest.raises(coordlib.FlavourError):
+        unstarted.locked("a")(lambda: None)
+
+
+def test_locked_without_a_name_is_refused(cluster: coordlib.Cluster) -> None:
+    """`@cluster.locked` takes the function for one that names the lock. The call must not silently do nothing."""
+
+    def pay(invoice: int) -> str:
+        return f"paid {invoice}"
+
+    decorated = cluster.locked(pay)
+    with pytest.raises(coordlib.UsageError, match="needs the name of a lock"):
+        decorated(42)  # type: ignore[arg-type]  # as a caller of the decorated function does
+
+
+@pytest.mark.parametrize("timeout", [-2, float("nan"), "5", True])
+def test_invalid_timeouts_are_refused_before_anything_is_sent(
+    cluster: coordlib.Cluster, timeout: object
+) -> None:
+    """By the handle, and by each acquire."""
+    with pytest.raises(coordlib.UsageError):
+        cluster.lock("a", timeout=timeout)  # type: ignore[arg-type]  # that is the point
+    with pytest.raises(coordlib.UsageError):
+        cluster.lock("a", ttl=timeout)  # type: ignore[arg-type]  # that is the point
+    with pytest.raises(coordlib.UsageError):
+        cluster.lock("a").acquire(timeout=timeout)  # type: ignore[arg-type]  # that is the point
+    with pytest.raises(coordlib.UsageError):
+        cluster.lock("a").acquire(False, 1)  # as threading.Lock does
+
+
+@pytest.mark.parametrize("name", [["a"], "", None, 5, "x" * 5000])
+def test_invalid_names_are_refused_before_anything_is_sent(cluster: coordlib.Cluster, name: object) -> None:
+    """A name is text, not empty and not too long."""
+    with pytest.raises((coordlib.UsageError, coordlib.QuotaExceeded)):
+        cluster.lock(name).acquire(timeout=0)  # type: ignore[arg-type]  # that is the point
+
+
+def test_on_lost_is_called_when_the_session_ends(cluster: coordlib.Cluster) -> None:
+    """With the grant, on another thread. The release raises LockLost."""
+    told: list[object] = []
+    is_told = threading.Event()
+
+    def lost(grant: coordlib.Grant) -> None:
+        told.extend((grant, threading.current_thread()))
+        is_told.set()
+
+    lock = cluster.lock("a", on_lost=lost)
+    grant = lock.acquire()
+    assert grant
+    driver = node_of(cluster).driver
+    assert isinstance(driver, Driver) and driver._kernel is not None
+    kernel = driver._kernel
+    driver.ask(lambda: kernel.session._lose(0), 5)
+    assert is_told.wait(10)
+    assert told[0] is grant
+    assert told[1] is not threading.current_thread()
+    assert grant.lost
+    with pytest.raises(coordlib.LockLost):
+        grant.ensure_held()
+    with pytest.raises(coordlib.LockLost):
+        lock.release()
+    with pytest.raises(coordlib.LockLost):
+        cluster.map("m").put("k", 1, guard=coordlib.Grant(lock, grant._view, 1, 0))
+
+
+def test_a_block_may_release_its_lock(cluster: coordlib.Cluster) -> None:
+    """Itself, or by a transaction. It may acquire the lock again: the end of the block releases that grant, too."""
+    lock = cluster.lock("a")
+    with lock:
+        lock.release()
+        assert not lock.locked()
+    with lock as grant, cluster.transaction() as tx:
+        tx.release(grant)
+    with lock as grant:
+        with cluster.transaction() as tx:
+            tx.release(grant)
+        with pytest.raises(coordlib.NotHolder):
+            lock.release()
+    with lock:
+        for _ in range(2):
+            lock.release()
+            assert lock.acquire()
+        assert lock.locked()
+    assert not lock.locked()
+    with lock:
+        lock.release()
+        with lock:
+            assert lock.locked()
+        assert not lock.locked()
+
+
+def test_a_condition_can_use_a_lock(cluster: coordlib.Cluster) -> None:
+    """As threading.Condition promises: wait, notify, and timeouts. Nobody waits or notifies without the lock."""
+    lock = cluster.lock("a")
+    condition = threading.Condition(lock)  # type: ignore[arg-type]  # the standard library takes any lock
+    items: list[int] = []
+    taken: list[int] = []
+
+    def take() -> None:
+        with condition:
+            assert condition.wait_for(lambda: items, timeout=10)
+            taken.append(items.pop())
+
+    with condition:
+        takers = [Background(take) for _ in range(3)]
+        assert not condition.wait(timeout=0.01)
+        assert not condition.wait_for(lambda: False, timeout=0.01)
+        assert lock.locked()
+    for number in range(3):
+        with condition:
+            items.append(number)
+            condition.notify()
+    for taker in takers:
+        taker.result()
+    assert sorted(taken) == [0, 1, 2]
+    assert not lock.locked()
+    for use in (condition.wait, condition.notify):
+        with pytest.raises(RuntimeError, match="un-acquired"):
+            use()
+
+
+def test_a_condition_does_not_go_on_without_its_lock(cluster: coordlib.Cluster) -> None:
+    """If the lock is not granted again within the timeout of the handle, `wait` raises, as the `with` block would."""
+    condition = threading.Condition(cluster.lock("a", timeout=0))  # type: ignore[arg-type]  # see above
+    other = cluster.lock("a")
+    waiter = threading.Thread(target=other.acquire)
+    with pytest.raises(coordlib.LockTimeout), condition:
+        waiter.start()
+        wait_for_waiters(other, 1)
+        condition.wait(timeout=0.01)
+    waiter.join()
+    other.release()
+
+
+def lose_session(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> None:
+    """End the session in the cluster and in this process. Its locks are free at once."""
+    driver: Any = node_of(cluster).driver
+    session, member = driver._kernel.session, member_of(cluster)
+    expire = Sessions.expire.encode([session.id])
+    driver.ask(lambda: session._lose(monotonic_ms()), 5)
+    member.ask(lambda: member._kernel.group.service.propose_internal(expire, monotonic_ms()), 5)
+
+
+def test_a_block_releases_its_own_grant(cluster: coordlib.Cluster) -> None:
+    """Two threads share a handle. A thread whose grant was lost does not release the other's."""
+    lock = cluster.lock("a")
+    entered, leave = threading.Event(), threading.Event()
+
+    def hold() -> coordlib.Grant:
+        with lock as grant:
+            entered.set()
+            assert leave.wait(10)
+            grant.ensure_held()
+        return grant
+
+    with pytest.raises(coordlib.LockLost), lock as first:
+        lose_session(cluster)
+        second = Background(hold)
+        assert entered.wait(10)
+        assert first.lost
+    try:
+        assert lock.grant is not None
+        assert lock.info().token == lock.grant.token > first.token
+    finally:
+        leave.set()
+    grant = second.result()
+    assert isinstance(grant, coordlib.Grant)
+    assert grant.state == GrantState.RELEASED
+    assert lock.grant is None
+    assert not lock.locked()
+
+
+def test_async_locks_do_the_same() -> None:
+    """Order, timeout, exceptions, decorator."""
+
+    async def check() -> None:
+        task = asyncio.current_task()
+        assert task
+        task.set_name("first")
+        async with coordlib.AsyncCluster.local() as cluster:
+            order: list[int] = []
+            first = cluster.lock("a")
+            await first.acquire()
+
+            async def wait(number: int) -> None:
+                async with cluster.lock("a"):
+                    order.append(number)
+
+            tasks = []
+            for number in range(3):
+                tasks.append(asyncio.create_task(wait(number)))
+                while (await first.info()).waiters != number + 1:
+                    pass
+            assert await cluster.lock("a").acquire(timeout=0.02) is None
+            assert await cluster.lock("a", timeout=5).acquire(False) is None
+            with pytest.raises(coordlib.LockTimeout, match=r"this process \(task 'first'\)"):
+                async with cluster.lock("a", timeout=0):
+                    raise AssertionError("entered")
+            await first.release()
+            await asyncio.gather(*tasks)
+            assert order == [0, 1, 2]
+            with pytest.raises(ZeroDivisionError):
+                async with cluster.lock("a"):
+                    raise ZeroDivisionError
+
+            @cluster.locked("a")
+            async def work() -> bool:
+                return await cluster.lock("a").locked()
+
+            assert await work()
+            assert not await cluster.lock("a").locked()
+
+    asyncio.run(check())
+
+
+def test_a_block_of_a_task_releases_its_own_grant() -> None:
+    """Two tasks share a handle."""
+
+    async def check() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            lock = cluster.lock("a")
+            entered, leave = asyncio.Event(), asyncio.Event()
+
+            async def hold() -> coordlib.Grant:
+                async with lock as grant:
+                    entered.set()
+                    await leave.wait()
+                    grant.ensure_held()
+                return grant
+
+            with pytest.raises(coordlib.LockLost):
+                async with lock as first:
+                    await asyncio.to_thread(lose_session, cluster)
+                    second = asyncio.create_task(hold())
+                    await entered.wait()
+            assert lock.grant is not None
+            assert (await lock.info()).token == lock.grant.token > first.token
+            leave.set()
+            assert (await second).state == GrantState.RELEASED
+            assert not await lock.locked()
+
+    asyncio.run(check())
+
+
+def test_a_cancelled_acquire_is_withdrawn() -> None:
+    """The task gets its CancelledError, and the place in the queue is given up in the background."""
+
+    async def check() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            lock = cluster.lock("a")
+            await lock.acquire()
+            task = asyncio.create_task(cluster.lock("a").acquire())
+            while (await lock.info()).waiters != 1:
+                pass
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await task
+            while (await lock.info()).waiters != 0:
+                pass
+            await lock.release()
+            assert not await lock.locked()
+
+    asyncio.run(check())
+
+
+def test_a_task_cancelled_at_any_moment_holds_nothing() -> None:
+    """The lock is free in the end."""
+
+    async def check() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            for pauses in range(30):
+                lock = cluster.lock("a")
+                task = asyncio.create_task(lock.acquire())
+                for _ in range(pauses):
+                    await asyncio.sleep(0)
+                task.cancel()
+                try:
+                    await task
+                except asyncio.CancelledError:
+                    pass
+                else:
+                    await lock.release()
+                while await cluster.lock("a").locked():
+                    pass
+
+    asyncio.run(check())
+
+
+def test_another_thread_can_leave_a_block(cluster: coordlib.Cluster) -> None:
+    """For example if an ExitStack was passed to it."""
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(cluster.lock("handed-on"))
+        moved = stack.pop_all()
+    thread = threading.Thread(target=moved.close)
+    thread.start()
+    thread.join()
+    assert not cluster.lock("handed-on").locked()
+
+
+def test_a_plain_cluster_decorates_coroutines(cluster: coordlib.Cluster) -> None:
+    """One runs after the other. Waiting for the lock does not block the event loop."""
+    seen: list[str] = []
+    may_go = asyncio.Event()
+
+    @cluster.locked(lambda name: f"door of {name}")
+    async def work(name: str) -> str:
+        seen.append("in")
+        assert cluster.lock(f"door of {name}").locked()
+        await may_go.wait()
+        seen.append("out")
+        return name
+
+    async def check() -> None:
+        waiting = [asyncio.create_task(work("a")) for _ in range(2)]
+        while not seen:
+            await asyncio.sleep(0.001)
+        may_go.set()
+        assert await asyncio.gather(*waiting) == ["a", "a"]
+
+    asyncio.run(check())
+    assert seen == ["in", "out"] * 2
+    assert not cluster.lock("door of a").locked()
+
+
+# --- ttl ----------------------------------------------------------------------------------------------------
+
+
+def run_simulated(main: Callable[..., Any]) -> None:
+    """Run it on a cluster of one member, where time costs nothing."""
+    with Simulation(1, members=1, session_ttl=100) as sim:
+        application = sim.start("n1", main)
+        sim.run_until(lambda: application.is_done, seconds=1000)
+
+
+def test_a_holder_that_hangs_loses_its_lock_after_the_ttl() -> None:
+    """`on_lost` is called, and the next waiter gets the lock. The grant says the same as the cluster."""
+
+    def main(cluster: coordlib.Cluster) -> None:
+        told: list[coordlib.Grant] = []
+        lock = cluster.lock("a", ttl=30, on_lost=told.append)
+        began = time.monotonic()
+        grant = lock.acquire()
+        assert grant and 29 < grant.remaining() <= 30
+        with cluster.lock("a") as other:
+            assert 30 <= time.monotonic() - began < 31
+            assert grant.lost and grant.remaining() == 0
+            with pytest.raises(coordlib.LockLost, match="nor extended within its ttl of 30 s"):
+                grant.ensure_held()
+            with pytest.raises(coordlib.LockLost):
+                grant.extend()
+            with pytest.raises(coordlib.LockLost):
+                cluster.map("m").put("k", 1, guard=grant)
+            with pytest.raises(coordlib.LockLost):
+                lock.release()
+            time.sleep(100)
+            other.ensure_held()
+        assert told == [grant]
+
+    run_simulated(main)
+
+
+def test_a_ttl_begins_again_when_it_is_extended() -> None:
+    """A grant that was released in time is not lost later."""
+
+    def main(cluster: coordlib.Cluster) -> None:
+        told: list[coordlib.Grant] = []
+        with cluster.lock("a", ttl=30, on_lost=told.append) as grant:
+            for _ in range(5):
+                time.sleep(29)
+                grant.extend()
+                assert 29 < grant.remaining() <= 30
+            assert cluster.lock("a").info().token == grant.token
+        time.sleep(100)
+        assert grant.state == GrantState.RELEASED
+        assert not told
+
+    run_simulated(main)
+
+
+def test_a_waiter_has_the_whole_ttl() -> None:
+    """It counts from the grant, however long the wait was. Also for a decorated task."""
+
+    async def main(cluster: coordlib.AsyncCluster) -> None:
+        @cluster.locked("a", ttl=30)
+        async def work(seconds: float) -> None:
+            await asyncio.sleep(seconds)
+
+        async with cluster.lock("a"):
+            task = asyncio.create_task(work(29))
+            await asyncio.sleep(100)
+        await task
+        with pytest.raises(coordlib.LockLost):
+            await work(31)
+
+    run_simulated(main)
+
+
+@pytest.mark.parametrize("has_waited", [False, True])
+def test_a_caller_that_hangs_before_it_takes_its_grant_loses_it(
+    cluster: coordlib.Cluster, has_waited: bool
+) -> None:
+    """For example a task, if its event loop hangs when the lock is granted."""
+    driver = node_of(cluster).driver
+    first = cluster.lock("a")
+    if has_waited:
+        first.acquire()
+    hanging = cluster.lock("a", ttl=0.2)._acquire_gen(None)
+    expiry, ask = next(hanging), next(hanging)
+    assert isinstance(expiry, Request) and isinstance(ask, Request)
+    driver.submit(expiry)
+    driver.submit(ask)
+    if has_waited:
+        wait_for_waiters(first, 1)
+        wait = hanging.send(ask.reply)
+        assert isinstance(wait, Request)
+        driver.submit(wait)
+        first.release()
+    with cluster.lock("a", timeout=10):
+        pass
+    with pytest.raises(KeyboardInterrupt):
+        hanging.throw(KeyboardInterrupt)
+        next(hanging)
+
+
+@pytest.mark.parametrize("start", range(94, 103))
+@pytest.mark.parametrize("moment", range(5))
+def test_a_grant_is_extended_or_released_but_not_both(start: int, moment: int) -> None:
+    """The node thread looks at the grant at any moment of `extend`."""
+    now, readings, releases = start - 100, 0, 0
+
+    def clock() -> int:
+        nonlocal now, readings, releases
+        if readings == moment:
+            releases += limit.hold_until(now) <= now
+        readings += 1
+        now += 1
+        return now
+
+    node: Any = SimpleNamespace(clock=clock)
+    view = SessionView(1000)
+    view.state, view.valid_until_ms = SessionState.CONNECTED, 1000
+    limit = _Limit(100)
+    grant = coordlib.Grant(_LockBase(node, "a"), view, 1, 1)
+    readings = -1  # not yet
+    limit.begin(grant)
+    now = start
+    with contextlib.suppress(coordlib.LockLost):
+        grant.extend()
+        assert not releases
+    readings = 9
+    assert grant.lost or not releases
+
+
+def test_only_a_lock_with_a_ttl_can_be_extended(cluster: coordlib.Cluster) -> None:
+    with cluster.lock("a") as grant, pytest.raises(coordlib.UsageError, match="no ttl"):
+        grant.extend()
+
+
+def test_dropping_the_exit_method_does_not_release_the_lock(cluster: coordlib.Cluster) -> None:
+    """`ExitStack.pop_all()` does this since Python 3.15, and elections use it."""
+    lock = cluster.lock("x")
+    leave = lock.__exit__
+    grant = lock.__enter__()
+    del leave
+    grant.ensure_held()
+    lock.__exit__(None, None, None)
+    assert not lock.locked()

@@ -1,0 +1,312 @@
+"""Projections into a database, into a map, and for side effects."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import threading
+import time
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import coordlib
+from coordlib import Aggregates
+from coordlib.api.consumers import projections as module
+from coordlib.errors import UsageError
+from tests.contract.test_aggregates import Account, Renamed
+
+
+@pytest.fixture
+def accounts(cluster: coordlib.Cluster) -> Aggregates[Account]:
+    return cluster.aggregates(Account)
+
+
+@pytest.fixture
+def connect(tmp_path: Path) -> Callable[[], sqlite3.Connection]:
+    def connect() -> sqlite3.Connection:
+        return sqlite3.connect(tmp_path / "views.db")
+
+    with closing(connect()) as connection:
+        connection.execute("CREATE TABLE balances (account TEXT PRIMARY KEY, balance INTEGER)")
+        connection.commit()
+    return connect
+
+
+def deposited(event: Any, cursor: Any) -> None:
+    cursor.execute(
+        "INSERT INTO balances VALUES (?, ?) ON CONFLICT (account) DO UPDATE SET balance = balance + excluded.balance",
+        (event.stream, event.data.amount),
+    )
+
+
+def balances(connect: Callable[[], sqlite3.Connection], table: str = "balances") -> dict[str, int]:
+    with closing(connect()) as connection:
+        return dict(connection.execute(f"SELECT account, balance FROM {table}"))
+
+
+def deposit(accounts: Aggregates[Account], *amounts: int) -> int:
+    """Returns the position of the last event."""
+    with accounts.edit("alice") as account:
+        for amount in amounts:
+            account.deposited(amount)
+    return account.position
+
+
+def test_a_table_follows_the_events(
+    cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
+) -> None:
+    """From the past into the present. Its position is in the same database."""
+    deposit(accounts, *[1] * 250)
+    projection = cluster.projection("balances", {Account.deposited: deposited}, into=connect)
+    assert projection.lag() == 250
+    with projection:
+        assert projection.wait(deposit(accounts, 50))
+        assert balances(connect) == {"Account-alice": 300}
+        assert projection.lag() == 0
+    position = deposit(accounts, 1)
+    with projection:
+        assert projection.wait(position)
+    assert balances(connect) == {"Account-alice": 301}
+
+
+def test_an_event_counts_once_in_spite_of_errors(
+    cluster: coordlib.Cluster,
+    accounts: Aggregates[Account],
+    connect: Any,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """An error rolls back the whole batch, and the next attempt begins with it again."""
+    deposit(accounts, 1, 2, 3, 4, 5)
+    failures = iter([3, 5, 1])
+    failing = next(failures)
+
+    def sometimes(event: Any, cursor: Any) -> None:
+        nonlocal failing
+        deposited(event, cursor)
+        if event.data.amount == failing:
+            failing = next(failures, 0)
+            raise OSError("broken")
+
+    with cluster.projection("balances", {Account.deposited: sometimes}, into=connect) as projection:
+        assert projection.wait(5)
+    assert balances(connect) == {"Account-alice": 15}
+    assert projection.error is None
+    assert "broken" in caplog.text
+    assert ", position 3" in caplog.text
+
+
+def test_a_worker_without_the_lock_changes_nothing(
+    cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
+) -> None:
+    """It was paused before a batch, and another one has applied that meanwhile."""
+    deposit(accounts, 1, 2)
+    view = module.DatabaseView("balances", connect())
+    view.prepare()
+    before = view.read()
+    with cluster.projection("balances", {Account.deposited: deposited}, into=connect) as projection:
+        assert projection.wait(2)
+    with pytest.raises(coordlib.ConditionFailed, match="another process"):
+        view.advance(before, module.Mark(2), pytest.fail, None)  # type: ignore[arg-type]
+    view.close()
+    assert balances(connect) == {"Account-alice": 3}
+
+
+def test_only_one_worker_runs_and_another_goes_on(
+    cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
+) -> None:
+    threads = set()
+
+    def count(event: Any, cursor: Any) -> None:
+        threads.add(threading.current_thread())
+        deposited(event, cursor)
+
+    first, second = (
+        cluster.projection("balances", {Account.deposited: count}, into=connect) for _ in range(2)
+    )
+    with first, second:
+        for _ in range(5):
+            assert first.wait(deposit(accounts, 1))
+        assert len(threads) == 1
+        first.close()
+        assert second.wait(deposit(accounts, 1))
+    assert balances(connect) == {"Account-alice": 6}
+
+
+def test_a_map_follows_the_events(cluster: coordlib.Cluster, accounts: Aggregates[Account]) -> None:
+    """The map and the position change in one transaction."""
+
+    def total(event: Any, view: Any) -> None:
+        view[event.stream] = view.get(event.stream, 0) + event.data.amount
+        if event.data.amount == 3 and not failed:
+            failed.append(event)
+            raise OSError("broken")
+
+    failed: list[Any] = []
+    totals = cluster.map("totals")
+    with cluster.projection("totals", {Account.deposited: total}, into=totals) as projection:
+        assert projection.wait(deposit(accounts, 1, 2, 3, 4))
+        assert totals.snapshot() == {"Account-alice": 10}
+
+
+def test_side_effects_happen_at_least_once(cluster: coordlib.Cluster, accounts: Aggregates[Account]) -> None:
+    """Only the event that failed is repeated. Types can also be names; then the data is a dict."""
+    sent: list[Any] = []
+
+    def mail(event: Any) -> None:
+        sent.append(event.data)
+        if len(sent) == 2:
+            raise OSError("broken")
+
+    with accounts.edit("alice") as account:
+        account.renamed(Renamed("Alice"))
+        account.deposited(5)
+        account.withdraw(1)
+    handlers = {Renamed: mail, "Withdrawn": mail}
+    with cluster.projection("mails", handlers) as projection:
+        assert projection.wait(3)
+    assert sent == [Renamed("Alice"), {"amount": 1}, {"amount": 1}]
+
+
+def test_a_new_view_is_built_beside_the_old_one_and_switched(
+    cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
+) -> None:
+    """Once, as soon as it has all events. An old worker that starts again does not switch back."""
+    with closing(connect()) as connection:
+        connection.execute("CREATE TABLE balances_2 (account TEXT PRIMARY KEY, balance INTEGER)")
+        connection.execute("CREATE VIEW present AS SELECT * FROM balances")
+        connection.commit()
+    calls = []
+
+    def doubled(event: Any, cursor: Any) -> None:
+        cursor.execute("INSERT OR IGNORE INTO balances_2 VALUES (?, 0)", (event.stream,))
+        cursor.execute("UPDATE balances_2 SET balance = balance + ?", (2 * event.data.amount,))
+
+    def switch(cursor: Any) -> None:
+        calls.append(cursor.execute("SELECT balance FROM balances_2").fetchone()[0])
+        cursor.execute("DROP VIEW present")
+        cursor.execute("CREATE VIEW present AS SELECT * FROM balances_2")
+
+    position = deposit(accounts, *[1] * 150)
+    old = cluster.projection("balances", {Account.deposited: deposited}, into=connect)
+    new = cluster.projection("balances-2", {Account.deposited: doubled}, into=connect, on_live=switch)
+    with old:
+        assert old.wait(position)
+        assert balances(connect, "present") == {"Account-alice": 150}
+        with new:
+            until(lambda: balances(connect, "present") == {"Account-alice": 300})
+        with new:
+            assert new.wait(deposit(accounts, 1))
+    assert calls == [300]
+    assert balances(connect, "present") == {"Account-alice": 302}
+
+
+def test_events_of_other_types_do_not_count_as_lag_for_long(
+    cluster: coordlib.Cluster,
+    accounts: Aggregates[Account],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(module, "NOTE_SECONDS", 0.01)
+    with cluster.projection("names", {Renamed: pytest.fail}) as projection:
+        deposit(accounts, 1, 2, 3)
+        until(lambda: projection.lag() == 0)
+
+
+def test_a_connection_that_commits_by_itself_is_refused(cluster: coordlib.Cluster, connect: Any) -> None:
+    def connect_wrongly() -> Any:
+        connection = connect()
+        connection.isolation_level = None
+        return connection
+
+    view = module.DatabaseView("balances", connect_wrongly())
+    with pytest.raises(UsageError, match="autocommit"):
+        view.prepare()
+    view.close()
+    with pytest.raises(UsageError, match="name of a projection"):
+        cluster.projection("x'; DROP TABLE", {}, into=connect)
+
+
+def test_it_ends_with_the_cluster(connect: Any, caplog: pytest.LogCaptureFixture) -> None:
+    """Quietly, at whatever it is."""
+    for seconds in (0.0, 0.002, 0.005, 0.02, 0.1):
+        with coordlib.local() as cluster:
+            projection = cluster.projection("balances", {Account.deposited: deposited}, into=connect)
+            projection.start()
+            time.sleep(seconds)
+        assert projection._thread is not None
+        projection._thread.join(5)
+        assert not projection._thread.is_alive()
+        projection.close()
+    assert caplog.text == ""
+
+
+def test_an_engine_of_sqlalchemy_has_connections(
+    cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
+) -> None:
+    sqlalchemy = pytest.importorskip("sqlalchemy")
+    engine = sqlalchemy.create_engine("sqlite://", creator=connect, poolclass=sqlalchemy.NullPool)
+    with cluster.projection(
+        "balances", {Account.deposited: deposited}, into=engine.raw_connection
+    ) as projection:
+        assert projection.wait(deposit(accounts, 1, 2))
+    engine.dispose()
+    assert balances(connect) == {"Account-alice": 3}
+
+
+def test_tasks_have_projections_too() -> None:
+    """Their functions run on a thread, where a map is a plain one."""
+
+    def total(event: Any, view: coordlib.Map) -> None:
+        view[event.stream] = view.get(event.stream, 0) + event.data.amount
+
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            accounts, totals = cluster.aggregates(Account), cluster.map("totals")
+            async with cluster.projection("totals", {Account.deposited: total}, into=totals) as projection:
+                async with accounts.edit("alice") as account:
+                    account.deposited(5)
+                assert await projection.wait(account.position)
+                assert await totals.snapshot() == {"Account-alice": 5}
+                assert await projection.lag() == 0
+
+    asyncio.run(main())
+
+
+def until(is_true: Callable[[], bool]) -> None:
+    end = time.monotonic() + 10
+    while not is_true():
+        assert time.monotonic() < end
+        time.sleep(0.01)
+
+
+def test_a_view_that_is_ahead_of_its_cluster_waits_for_a_rebuild(
+    cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
+) -> None:
+    """As after a restore. It also waits when new events have passed its position."""
+    handlers = {Account.deposited: deposited}
+    with coordlib.local() as original, original.projection("balances", handlers, into=connect) as projection:
+        assert projection.wait(deposit(original.aggregates(Account), 1, 2))
+    for amounts in ([10], [20, 30]):
+        position = deposit(accounts, *amounts)
+        with cluster.projection("balances", handlers, into=connect) as projection:
+            until(lambda: "ahead of its cluster" in str(projection.error))
+            assert not projection.wait(position, timeout=0)
+            assert projection.lag() == position
+    assert balances(connect) == {"Account-alice": 3}
+    with closing(connect()) as connection:
+        connection.executescript("DELETE FROM balances; DELETE FROM coordlib_projections")
+    with projection:
+        assert projection.wait(position)
+    assert balances(connect) == {"Account-alice": 60}
+
+
+def test_a_wrong_view_or_hook_is_refused_at_once(cluster: coordlib.Cluster, connect: Any) -> None:
+    with closing(connect()) as connection:
+        for into in (connection, "views.db"):
+            with pytest.raises(UsageError, match="opens a new connection"):
+                cluster.projection("balances", {"Paid": print}, into=into)  # type: ignore[arg-type]
+    with pytest.raises(coordlib.FlavourError, match="on_live"):
+        cluster.projection("balances", {"Paid": print}, on_live=asyncio.sleep)

@@ -1,0 +1,191 @@
+"""Maps with consistency="sequential": reads of this process's own state."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import threading
+import time
+from typing import Any
+
+import pytest
+
+import coordlib
+from tests.contract.conftest import Trio
+from tests.forking import in_child
+
+
+def test_reads_are_those_of_a_map(cluster: coordlib.Cluster) -> None:
+    """The same keys, values, defaults and errors, with and without a transaction."""
+    flags = cluster.map("flags", consistency="sequential")
+    assert flags.get("new") is None
+    flags.update({"new": True, "share": 0.2, "teams": ["a", "b"], 7: b"x"})
+    assert flags["new"] is True
+    assert flags.get("share") == 0.2
+    assert flags.get("old", "default") == "default"
+    assert "new" in flags
+    assert "old" not in flags
+    assert len(flags) == 4
+    assert flags == {"new": True, "share": 0.2, "teams": ["a", "b"], 7: b"x"}
+    with pytest.raises(coordlib.KeyMissing):
+        flags["old"]
+    with pytest.raises(coordlib.UsageError):
+        flags.get(1.5)
+    with cluster.transaction():
+        flags["new"] = False
+        assert flags["new"] is False
+        assert cluster.map("flags") == flags
+    assert flags["new"] is False
+    assert cluster.map("flags")["new"] is False
+
+
+def test_each_caller_gets_its_own_list(cluster: coordlib.Cluster) -> None:
+    """A caller that changes a value changes nobody else's."""
+    flags = cluster.map("flags", consistency="sequential")
+    flags["teams"] = {"on": ["a"]}
+    for _ in range(3):
+        flags["teams"]["on"].append("b")
+    assert flags["teams"] == {"on": ["a"]}
+
+
+class _Basket:
+    """Its hash is that of its number, and its contents change."""
+
+    def __init__(self) -> None:
+        self.fruits: list[str] = []
+
+    def __hash__(self) -> int:
+        return 1
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Basket)
+
+
+@pytest.mark.parametrize("value", [_Basket(), (_Basket(),)])
+def test_each_caller_gets_its_own_object(cluster: coordlib.Cluster, value: Any) -> None:
+    """Also if the codec returns objects with a hash."""
+    codec = coordlib.Codec(pickle.dumps, pickle.loads)
+    m = cluster.map("m", consistency="sequential", codec=codec)
+    m["basket"] = value
+    assert m["basket"] is not m["basket"]
+
+
+def test_tasks_read_without_leaving_the_task() -> None:
+    """`get` and `contains` do not wait, once the map was read. A transaction of another cluster does not matter."""
+
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            flags = cluster.map("flags", consistency="sequential")
+            await flags.put("new", True)
+            assert await flags.get("new")
+            for coroutine in (flags.get("new"), flags.contains("new")):
+                with pytest.raises(StopIteration) as ended:
+                    coroutine.send(None)
+                assert ended.value.value is True
+            age = flags.age()
+            assert age is not None
+            assert 0 < age < 60
+
+    with coordlib.local() as other, other.transaction():
+        asyncio.run(main())
+
+
+def test_an_unknown_consistency_is_refused(cluster: coordlib.Cluster) -> None:
+    with pytest.raises(coordlib.UsageError, match="'linearizable', 'sequential' or 'eventual'"):
+        cluster.map("flags", consistency="strong")  # type: ignore[call-overload]
+
+
+def write_in_every_way(cluster: coordlib.Cluster, number: int) -> None:
+    """Each write is visible when it returns, also what a refused one was refused for."""
+    flags: Any = cluster.map("flags", consistency="sequential")
+    plain = cluster.map("flags")
+    flags["a"] = number
+    assert flags["a"] == number
+    flags.delete("a")
+    assert "a" not in flags
+    plain["a"] = -number
+    assert not flags.compare_and_set("a", number, 0)
+    assert flags["a"] == -number
+    plain["b"] = number
+    with pytest.raises(coordlib.KeyExists):
+        flags.insert("b", 0)
+    assert flags["b"] == number
+    with cluster.transaction():
+        flags["a"] = flags["b"] = number + 0.5
+    assert flags["a"] == flags["b"] == number + 0.5
+    assert cluster.compare().then(coordlib.Put(flags, "a", "batch")).commit()
+    assert flags["a"] == "batch"
+    flags.clear()
+    assert len(flags) == 0
+
+
+def test_every_process_reads_its_own_writes(trio: Trio) -> None:
+    """The leader, followers and clients. No write waits there for a heartbeat."""
+    with trio.connect() as client:
+        for cluster in (*trio.nodes.values(), client):
+            write_in_every_way(cluster, 1)
+            began = time.monotonic()
+            for number in range(1, 21):
+                write_in_every_way(cluster, number)
+            assert time.monotonic() - began < 20 * 11 * 0.04
+
+
+def test_reads_go_on_without_a_quorum(trio: Trio) -> None:
+    """They say how old they may be."""
+    name = next(name for name in trio.nodes if name != trio.leader)
+    cluster = trio.nodes.pop(name)
+    flags = cluster.map("flags", consistency="sequential")
+    flags["new"] = True
+    before = flags.age()
+    assert before is not None
+    assert before < 3
+    trio.close()  # all others
+    time.sleep(1.5)
+    assert flags["new"] is True
+    assert flags.snapshot() == {"new": True}
+    after = flags.age()
+    cluster.close(timeout=0)
+    assert after is not None
+    assert after >= 1.5
+    with pytest.raises(coordlib.ClusterClosed):
+        flags["new"]
+
+
+def test_a_value_that_was_waited_for_is_read_next(trio: Trio) -> None:
+    """Also if another member has told it."""
+    with trio.connect() as client:
+        handles = [node.map("flags", consistency="sequential") for node in (*trio.nodes.values(), client)]
+        for number in range(20):
+            trio.nodes[trio.leader].map("flags")["ready"] = number
+            for flags in handles:
+                assert flags.wait_for("ready", lambda value, number=number: value == number) == number  # type: ignore[misc]
+                assert flags["ready"] == number
+
+
+def test_a_map_without_history_is_followed_as_well(trio: Trio) -> None:
+    """A client cannot hear of single changes, and loads the map anew."""
+    with trio.connect() as client:
+        flags = client.map("flags", consistency="sequential")
+        flags.keep_history(changes=0)
+        for number in range(5):
+            flags["new"] = number
+            assert flags["new"] == number
+
+
+def test_a_forked_child_has_a_copy_of_its_own(trio: Trio) -> None:
+    """What it has inherited from its parent would never change."""
+    with trio.connect() as client:
+        flags = client.map("flags", consistency="sequential")
+        flags["new"] = "before"
+        assert flags["new"] == "before"
+
+        def check() -> None:
+            end = time.monotonic() + 10
+            while flags["new"] != "after":
+                assert time.monotonic() < end
+                time.sleep(0.01)
+
+        later = threading.Timer(0.5, flags.put, ("new", "after"))
+        later.start()
+        in_child(check)
+        later.join()

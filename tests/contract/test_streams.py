@@ -1,0 +1,359 @@
+"""Event streams as applications use them, on both faces."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from itertools import islice
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+import coordlib
+from coordlib import ANY, EXISTS, NO_STREAM, Appended
+from coordlib.errors import (
+    ConfigError,
+    LockLost,
+    RevisionCompacted,
+    TransactionConflict,
+    UsageError,
+    ValueUnreadable,
+    VersionConflict,
+)
+from tests.contract.test_counters import in_a_thread
+
+
+@dataclass(frozen=True)
+class Placed:
+    sku: str
+    count: int = 1
+
+
+@dataclass(frozen=True)
+class Paid:
+    amount: int
+
+
+def versions(stream: coordlib.Stream, **how: Any) -> list[int]:
+    return [event.version for event in stream.read(**how)]
+
+
+def test_what_is_appended_is_read(cluster: coordlib.Cluster) -> None:
+    """Objects come back as such if their classes are given, and else as dicts."""
+    order = cluster.stream("order-17")
+    before = datetime.now(UTC)
+    assert order.append(Placed("a"), expected=NO_STREAM) == Appended(1, 1)
+    assert order.append([Paid(7), ("Sent", {"by": "ship"})], metadata={"user": "eve"}) == (3, 3)
+    placed, paid, sent = order.read()
+    assert (placed.data, placed.type, placed.metadata) == ({"sku": "a", "count": 1}, "Placed", {})
+    assert (paid.data, paid.type, paid.metadata) == ({"amount": 7}, "Paid", {"user": "eve"})
+    assert (sent.stream, sent.version, sent.position, sent.data) == ("order-17", 3, 3, {"by": "ship"})
+    assert abs((paid.time - before).total_seconds()) < 60
+    assert len({placed.id, paid.id, sent.id}) == 3
+    assert [event.data for event in order.read(types=[Placed, Paid])] == [Placed("a"), Paid(7)]
+    assert [event.data for event in order.read(types=["Sent"])] == [{"by": "ship"}]
+    assert pickle.loads(pickle.dumps(paid)) == paid
+    assert repr(sent) == "<coordlib.Event Sent order-17@3, position 3>"
+
+
+def test_an_expected_version_must_be_the_present_one(cluster: coordlib.Cluster) -> None:
+    """Whoever was slower reads the new events, and decides again."""
+    order = cluster.stream("order-17")
+    with pytest.raises(VersionConflict):
+        order.append(Placed("a"), expected=EXISTS)
+    assert order.version() == 0
+    order.append(Placed("a"), expected=0)
+    order.append(Placed("b"), expected=EXISTS)
+    with pytest.raises(VersionConflict, match="at version 2, and 1 was expected") as caught:
+        order.append(Paid(7), expected=1)
+    assert caught.value.version == order.version() == 2
+    order.append(Paid(7), expected=2)
+    with pytest.raises(VersionConflict):
+        order.delete(expected=1)
+    assert order.delete() == 3
+    assert (order.version(), versions(order)) == (0, [])
+
+
+@pytest.mark.parametrize("expected", [ANY, 1])
+def test_an_append_with_an_id_is_made_once(cluster: coordlib.Cluster, expected: int) -> None:
+    """With an expected version, even if others have appended since."""
+    order = cluster.stream("order-17")
+    order.append(Placed("a"))
+    events = [Paid(1), Paid(2), Paid(3)]
+    id = UUID(int=(1 << 128) - 1)
+    first = order.append(events, expected=expected, id=id)
+    assert first == order.append(events, expected=expected, id=id) == (4, 4)
+    assert [event.id.int for event in order.read(after=1)] == [id.int, 0, 1]
+    order.append(Placed("b"))
+    if expected != ANY:
+        assert first == order.append(events, expected=expected, id=id)
+        with pytest.raises(VersionConflict):
+            order.append([*events, Paid(4)], expected=expected, id=id)
+        with pytest.raises(VersionConflict):
+            order.append(events, expected=expected)
+    assert order.version() == 5
+
+
+def test_a_long_stream_is_read_in_pages(cluster: coordlib.Cluster) -> None:
+    """In both directions, from a version on, up to a number, and only the wanted types."""
+    order = cluster.stream("order-17")
+    for _ in range(7):
+        order.append([Placed("a"), Paid(1)] * 50)
+    assert versions(order) == list(range(1, 701))
+    assert versions(order, after=650) == list(range(651, 701))
+    assert versions(order, backward=True) == list(range(700, 0, -1))
+    assert versions(order, backward=True, after=690, limit=3) == [700, 699, 698]
+    assert versions(order, limit=300) == list(range(1, 301))
+    assert versions(order, limit=0) == []
+    assert versions(order, types=[Paid], limit=300) == list(range(2, 601, 2))
+    reading = order.read()
+    assert next(reading).version == 1
+    order.append(Placed("new"))
+    assert len(list(reading)) == 699  # it ends where the stream ended when it began
+
+
+@pytest.mark.parametrize(
+    ("call", "text"),
+    [
+        (lambda s: s.append([]), "no event"),
+        (lambda s: s.append({"sku": "a"}), "an event is an object of a class"),
+        (lambda s: s.append("Placed"), "an event is an object of a class"),
+        (lambda s: s.append(("Placed", {"sku": object()})), "cannot be stored"),
+        (lambda s: s.append(Placed("a"), expected=-3), "expected is a version"),
+        (lambda s: s.append(Placed("a"), metadata={"schema": 2}), "choose another key"),
+        (lambda s: s.append(Placed("a"), id="1"), "id is a UUID"),
+        (lambda s: s.read(after=-1), "after is a number"),
+        (lambda s: s.read(limit="x"), "limit is a number"),
+        (lambda s: s.read(types="Placed"), "types is a list"),
+    ],
+)
+def test_mistakes_are_refused_before_anything_is_sent(
+    cluster: coordlib.Cluster, call: Callable[[coordlib.Stream], object], text: str
+) -> None:
+    with pytest.raises(UsageError, match=text):
+        call(cluster.stream("order-17"))
+
+
+def test_an_event_that_does_not_fit_its_class_can_still_be_looked_at(cluster: coordlib.Cluster) -> None:
+    """Only its data cannot be read."""
+    order = cluster.stream("order-17")
+    order.append([("Paid", {"amount": "much"}), Paid(7)])
+    strange, paid = order.read(types=[Paid])
+    assert strange.version == 1
+    with pytest.raises(ValueUnreadable, match=r"event\.amount"):
+        strange.data  # noqa: B018
+    assert paid.data == Paid(7)
+
+
+def test_a_guard_protects_a_stream(cluster: coordlib.Cluster) -> None:
+    """A former holder cannot append."""
+    order = cluster.stream("order-17")
+    with cluster.lock("door") as grant:
+        order.append(Placed("a"), guard=grant)
+    with pytest.raises(LockLost):
+        order.append(Placed("b"), guard=grant)
+    assert order.version() == 1
+
+
+# --- transactions -----------------------------------------------------------------------------------------
+
+
+def test_a_transaction_appends_to_several_streams_at_once(cluster: coordlib.Cluster) -> None:
+    """It reads its own events, and appends all or none."""
+    order, user, totals = cluster.stream("order-17"), cluster.stream("user-1"), cluster.map("totals")
+    order.append(Placed("a"))
+    with cluster.transaction() as tx:
+        assert order.append(Paid(7), expected=1) == (2, 0)
+        assert order.append(Placed("b"), expected=2) == (3, 0)
+        assert user.append(Paid(7)) == (0, 0)
+        totals["paid"] = 7
+        assert [event.type for event in order.read()] == ["Placed", "Paid", "Placed"]
+        assert versions(order, backward=True) == [3, 2, 1]
+        assert versions(order, after=1, limit=1) == [2]
+        with pytest.raises(VersionConflict):
+            order.append(Paid(8), expected=2)
+        in_a_thread(lambda: outside.append(versions(order)))
+        tx.stream("log").append(Paid(1))
+    assert outside == [[1]]
+    assert (versions(order), versions(user), totals["paid"]) == ([1, 2, 3], [1], 7)
+    assert cluster.stream("log").version() == 1
+    with pytest.raises(ZeroDivisionError), cluster.transaction():
+        order.append(Paid(9))
+        raise ZeroDivisionError
+    assert order.version() == 3
+
+
+outside: list[list[int]] = []
+
+
+@pytest.mark.parametrize(
+    ("work", "is_conflict"),
+    [
+        (lambda order: order.append(Paid(7)), False),
+        (lambda order: order.append(Paid(7), expected=EXISTS), True),
+        (lambda order: list(order.read()) and order.append(Paid(7)), True),
+    ],
+)
+def test_a_transaction_conflicts_if_its_versions_have_changed(
+    cluster: coordlib.Cluster, work: Callable[[coordlib.Stream], object], is_conflict: bool
+) -> None:
+    """One that only appends does not."""
+    order = cluster.stream("order-17")
+    order.append(Placed("a"))
+
+    def transact() -> None:
+        with cluster.transaction():
+            work(order)
+            in_a_thread(lambda: cluster.stream("order-17").append(Placed("b")))
+
+    if is_conflict:
+        with pytest.raises(TransactionConflict):
+            transact()
+    else:
+        transact()
+    assert order.version() == 3 - is_conflict
+
+
+# --- subscriptions ----------------------------------------------------------------------------------------
+
+
+def test_a_subscription_goes_from_the_past_into_the_present(cluster: coordlib.Cluster) -> None:
+    """Each event comes once and in order, and one can go on from a position."""
+    for number in range(5):
+        cluster.stream(f"order-{number}").append([Placed("a"), Paid(number)])
+    subscription = cluster.subscribe(after=0, types=[Paid], category="order")
+    assert [event.data.amount for event in islice(subscription, 5)] == [0, 1, 2, 3, 4]
+    assert subscription.position == 10
+    thread = threading.Timer(0.1, append_two, (cluster,))
+    thread.start()
+    assert next(subscription).data == Paid(99)
+    thread.join()
+    subscription.close()
+    assert list(subscription) == []
+    with cluster.subscribe(after=10) as again:
+        assert [event.stream for event in islice(again, 2)] == ["user-1", "order-9"]
+
+
+def append_two(cluster: coordlib.Cluster) -> None:
+    cluster.stream("user-1").append(Paid(98))
+    cluster.stream("order-9").append(Paid(99))
+
+
+def test_a_new_subscription_begins_now(cluster: coordlib.Cluster) -> None:
+    """Unless a position is given."""
+    cluster.stream("order-1").append(Placed("old"))
+    with cluster.subscribe() as subscription:
+        assert subscription.position == 1
+        cluster.stream("order-1").append(Placed("new"))
+        assert next(subscription).data == {"sku": "new", "count": 1}
+    with pytest.raises(UsageError, match="after is a position"):
+        cluster.subscribe(after=-1)
+
+
+def test_old_events_are_dropped(cluster: coordlib.Cluster) -> None:
+    """A subscription that needs them says so."""
+    order = cluster.stream("order-1")
+    order.append([Paid(number) for number in range(10)])
+    cluster.keep_events(count=3)
+    order.append(Paid(10))
+    assert versions(order) == [9, 10, 11]
+    assert [event.position for event in islice(cluster.subscribe(after=0), 3)] == [9, 10, 11]
+    with pytest.raises(RevisionCompacted) as caught:
+        next(cluster.subscribe(after=5))
+    assert caught.value.oldest == 9
+    cluster.keep_events(seconds=3600)
+    order.append(Paid(11))
+    assert len(versions(order)) == 4
+    with pytest.raises(UsageError, match="count"):
+        cluster.keep_events(count=0)
+    with pytest.raises(ConfigError, match="seconds"):
+        cluster.keep_events(seconds=-1)
+
+
+def test_tasks_have_streams_as_well() -> None:
+    """The same operations with awaits."""
+
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            order = cluster.stream("order-1")
+            await order.append([Placed("a"), Paid(7)], expected=NO_STREAM)
+            assert [event.data async for event in order.read(types=[Paid])] == [Paid(7)]
+            assert await order.version() == 2
+            async with cluster.transaction():
+                await order.append(Paid(8))
+                assert [event.version async for event in order.read()] == [1, 2, 3]
+            async with cluster.subscribe(after=2) as subscription:
+                assert (await anext(subscription)).position == 3
+                waiting = asyncio.ensure_future(anext(subscription))
+                await asyncio.sleep(0.01)
+                waiting.cancel()
+                await order.append(Paid(9))
+                assert (await anext(subscription)).position == 4
+            await cluster.keep_events(count=1)
+            assert await order.delete() == 4
+
+    asyncio.run(main())
+
+
+def test_clients_and_members_read_the_same(make_trio: Callable[..., Any]) -> None:
+    """From the files of whichever member they are connected to, also after a restart of all."""
+    trio = make_trio()
+    client = trio.connect()
+    client.stream("order-1").append([Placed("a" * 1000)] * 600)
+    for node in (client, *trio.nodes.values()):
+        assert len(list(node.stream("order-1").read())) == 600
+        assert [event.version for event in islice(node.subscribe(after=0), 600)] == list(range(1, 601))
+
+
+def test_a_long_append_is_repeated_after_others(cluster: coordlib.Cluster) -> None:
+    """It has more events than a page."""
+    order, events = cluster.stream("order-17"), [Paid(1)] * 300
+    first = order.append(events, expected=0, id=UUID(int=1))
+    order.append(Placed("a"))
+    assert first == order.append(events, expected=0, id=UUID(int=1))
+
+
+def test_all_streams_are_read_in_both_directions(cluster: coordlib.Cluster) -> None:
+    """Over pages that end by their number of events, and by their size."""
+
+    def positions(**how: Any) -> list[int]:
+        return [event.position for event in cluster.events(**how)]
+
+    assert positions() == positions(backward=True) == []
+    cluster.stream("user-1").append([Placed("a" * 400_000)] * 5)
+    cluster.stream("order-1").append([Placed("a"), Paid(1)] * 700)
+    assert positions() == positions(backward=True)[::-1] == list(range(1, 1406))
+    assert positions(category="user", backward=True, limit=2) == [5, 4]
+    assert positions(types=[Paid], after=7, limit=2) == [9, 11]
+    assert positions(after=1402, backward=True) == [1405, 1404, 1403]
+    reading = cluster.events()
+    next(reading)
+    cluster.stream("order-1").append(Paid(2))
+    assert len(list(reading)) == 1404
+    cluster.keep_events(count=2)
+    assert positions() == positions(backward=True)[::-1] == [1405, 1406]
+    with pytest.raises(RevisionCompacted):
+        positions(after=7)
+    with pytest.raises(UsageError, match="before the first '-'"):
+        positions(category="order-1")
+
+
+class Parcel(coordlib.Aggregate):
+    @coordlib.event(upcasters=[dict])
+    def sent(self) -> None: ...
+
+
+def test_events_name_their_cause(cluster: coordlib.Cluster) -> None:
+    """The correlation id stays the same along the chain."""
+    order, events = cluster.stream("order-17"), cluster.subscribe()
+    order.append(Placed("a"))
+    order.append(Paid(1), metadata=(placed := next(events)).as_cause())
+    with cluster.aggregates(Parcel).edit("17", metadata=(paid := next(events)).as_cause()) as parcel:
+        parcel.sent()
+    sent = next(events)
+    assert (sent.metadata, sent.schema) == ({"causation_id": paid.id, "correlation_id": placed.id}, 2)

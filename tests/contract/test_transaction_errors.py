@@ -1,0 +1,146 @@
+"""Errors of transactions say what happened, and what to do."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import coordlib
+from coordlib.errors import (
+    ServiceError,
+    ServiceUnreachable,
+    TooManyLastResources,
+    TransactionAborted,
+    UsageError,
+)
+from coordlib.txn.resources import SQLite
+from tests.contract.test_transactions import Store
+
+
+@pytest.mark.parametrize("wrong", ["postgresql://shop", object(), None])
+def test_only_resources_can_be_enlisted(cluster: coordlib.Cluster, wrong: Any) -> None:
+    """The message names examples. The transaction goes on without it."""
+    with pytest.raises(UsageError, match=r"is no resource: give one of coordlib\.txn\.resources"):
+        cluster.resource(wrong)
+    with cluster.transaction() as tx:
+        with pytest.raises(UsageError, match=r"takes what was given to cluster\.resource.*goes into `using`"):
+            tx.enlist(wrong)
+        cluster.map("stock")["sku-1"] = 1
+    assert cluster.map("stock")["sku-1"] == 1
+
+
+def test_an_unregistered_resource_is_refused(cluster: coordlib.Cluster) -> None:
+    with cluster.transaction() as tx, pytest.raises(UsageError, match=r"give it to cluster\.resource"):
+        tx.enlist(Store("orders"))
+
+
+def test_a_second_last_resource_is_refused_at_once(cluster: coordlib.Cluster, tmp_path: Path) -> None:
+    ledgers = [cluster.resource(SQLite(name, tmp_path / name)) for name in ("first", "second")]
+    try:
+        with (
+            pytest.raises(TooManyLastResources, match="a transaction of its own"),
+            cluster.transaction() as tx,
+        ):
+            for ledger in ledgers:
+                tx.enlist(ledger).execute("CREATE TABLE entry (name TEXT)")
+    finally:
+        for ledger in ledgers:
+            ledger.close()
+
+
+def test_using_an_ended_transaction_names_its_outcome(cluster: coordlib.Cluster) -> None:
+    with cluster.transaction() as committed:
+        cluster.map("stock")["sku-1"] = 1
+    with pytest.raises(RuntimeError), cluster.transaction() as rolled_back:
+        raise RuntimeError
+    for tx, how in ((committed, "committed"), (rolled_back, "rolled back")):
+        with pytest.raises(UsageError, match=rf"has ended \({how}\): begin another one"):
+            tx.doom()
+
+
+def test_errors_of_propagation_name_the_option(cluster: coordlib.Cluster) -> None:
+    with pytest.raises(UsageError, match=r"propagation='mandatory'.* there is none"):
+        cluster.transaction(propagation="mandatory").begin()
+    with cluster.transaction(), pytest.raises(UsageError, match=r"propagation='never'.* there is one"):
+        cluster.transaction(propagation="never").begin()
+
+
+def test_outcome_explains_a_gtid_given_as_digits(cluster: coordlib.Cluster) -> None:
+    """Log messages show 32 digits, and `outcome` needs bytes."""
+    text: Any = "00" * 16
+    with pytest.raises(UsageError, match=rf"got '{text}'.*{re.escape('bytes.fromhex(...)')}"):
+        cluster.outcome(text)
+
+
+def test_an_unknown_operation_lists_the_known_ones(cluster: coordlib.Cluster) -> None:
+    class Inventory:
+        def reserve(self) -> None: ...
+
+        def count(self) -> None: ...
+
+    cluster.participant("inventory")(Inventory())
+    with pytest.raises(ServiceError, match="has no operation 'reserv'; it has 'count', 'reserve'"):
+        cluster.service("inventory").reserv()
+
+
+def test_a_service_cannot_change_maps_of_its_caller(cluster: coordlib.Cluster) -> None:
+    class Inventory:
+        def reserve(self) -> None:
+            cluster.map("stock")["sku-1"] = 1
+
+    cluster.participant("inventory")(Inventory())
+    with (
+        pytest.raises(
+            ServiceError, match=r"cannot change maps in its caller's transaction: let the caller do it"
+        ),
+        cluster.transaction(),
+    ):
+        cluster.service("inventory").reserve()
+
+
+def test_a_promise_of_the_wrong_type_is_a_vote_of_no(cluster: coordlib.Cluster) -> None:
+    """The service's reservation is released."""
+    aborted: list[object] = []
+
+    class Inventory:
+        def reserve(self) -> None:
+            with cluster.transaction() as tx:
+                tx.notes["wanted"] = 1
+
+        def prepare(self, tx: Any) -> Any:
+            return "one"
+
+        def restore(self, redo: bytes) -> None: ...
+
+        def commit(self, redo: bytes) -> None: ...
+
+        def abort(self, redo: bytes) -> None:
+            aborted.append(redo)
+
+    cluster.participant("inventory")(Inventory())
+    with (
+        pytest.raises(
+            TransactionAborted, match=r"prepare\(\) of service 'inventory' returned a str: return bytes"
+        ),
+        cluster.transaction(),
+    ):
+        cluster.service("inventory").reserve()
+        cluster.map("orders")["o-1"] = "placed"
+    assert aborted == ["one"]
+    assert "o-1" not in cluster.map("orders")
+
+
+def test_a_call_to_a_service_without_a_host_has_no_effect(cluster: coordlib.Cluster) -> None:
+    """The error says so. A transaction around it can go on."""
+    with pytest.raises(
+        ServiceUnreachable, match=r"no application hosts service 'billing'.* nothing was done"
+    ):
+        cluster.service("billing").charge()
+    with cluster.transaction():
+        with pytest.raises(ServiceUnreachable, match="nothing was done"):
+            cluster.service("billing").charge()
+        cluster.map("orders")["o-1"] = "placed"
+    assert cluster.map("orders")["o-1"] == "placed"

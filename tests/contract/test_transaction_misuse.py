@@ -1,0 +1,734 @@
+"""Transactions that are misused, interrupted, or shared by several tasks: nothing is left half done."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import functools
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any, TypeVar
+
+import pytest
+
+import coordlib
+from coordlib import fork
+from coordlib.errors import (
+    ClusterClosed,
+    FlavourError,
+    ForkedError,
+    HeuristicOutcome,
+    ResourceNotTwoPhase,
+    TransactionAborted,
+    TransactionConflict,
+    TransactionOutcomeUnknown,
+    UsageError,
+)
+from coordlib.txn.branches import BranchFailed, BranchHeuristic, BranchUnknown, Finish
+from tests.contract.test_transactions import LastStore, Store, StoreBranch, in_another_thread
+
+T = TypeVar("T")
+
+
+@pytest.fixture
+def stores(cluster: coordlib.Cluster) -> tuple[Store, Store]:
+    return cluster.resource(Store("orders")), cluster.resource(Store("billing"))
+
+
+# --- several at once --------------------------------------------------------------------------------------
+
+
+def test_branches_enlisted_at_the_same_time_have_one_gtid() -> None:
+    """Otherwise recovery would roll back the branches of the other gtid."""
+
+    async def check() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            orders, billing = (
+                await cluster.resource(Store("orders")),
+                await cluster.resource(Store("billing")),
+            )
+            async with cluster.transaction() as tx:
+                for rows in await asyncio.gather(tx.enlist(orders), tx.enlist(billing)):
+                    rows.append("row")
+                assert tx._record is not None
+                names = {
+                    getattr(member.branch, "gtid", b"")
+                    for member in tx._record.participants
+                    if hasattr(member, "branch")
+                }
+                assert names == {tx.gtid}
+            assert cluster._coordinator._live == {}
+
+    asyncio.run(check())
+
+
+def test_missing_keys_read_at_the_same_time_have_one_revision() -> None:
+    """Several tasks of one transaction read at one revision, or get a conflict."""
+
+    async def check() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            stock, other = cluster.map("stock"), cluster.map("other")
+            await stock.put("a", 1)
+            async with cluster.transaction(read_only=True):
+                assert await stock.get("a") == 1
+                await contextvars.Context().run(asyncio.ensure_future, other.put("noise", 1))
+                found = await asyncio.gather(*(other.get(key, 0) for key in "bcd"), stock.get("a"))
+            assert found == [0, 0, 0, 1]
+
+    asyncio.run(check())
+
+
+def test_services_are_called_one_after_another_in_a_transaction(cluster: coordlib.Cluster) -> None:
+    """Replies are matched by sequence numbers. Two calls at once could get each other's replies."""
+    outcomes: list[object] = []
+    is_in, may_go = threading.Event(), threading.Event()
+
+    @cluster.participant("slow")
+    class Slow:
+        def work(self) -> str:
+            is_in.set()
+            may_go.wait(30)
+            return "done"
+
+    with cluster.transaction(timeout=60):
+        context = contextvars.copy_context()
+        thread = threading.Thread(target=lambda: outcomes.append(context.run(cluster.service("slow").work)))
+        thread.start()
+        is_in.wait(30)
+        with pytest.raises(UsageError, match="one after the other"):
+            cluster.service("slow").work()
+        may_go.set()
+        thread.join()
+    assert outcomes == ["done"]
+
+
+def test_an_abandoned_call_dooms_the_transaction() -> None:
+    """It is not known whether the operation has run."""
+
+    async def check() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            may_go = threading.Event()
+
+            @cluster.participant("slow")
+            class Slow:
+                def work(self) -> None:
+                    may_go.wait(30)
+
+            with pytest.raises(TransactionAborted, match="given up") as caught:
+                async with cluster.transaction():
+                    with pytest.raises(TimeoutError):
+                        await asyncio.wait_for(cluster.service("slow").work(), 0.05)
+                    may_go.set()
+            assert caught.value.reason == "doomed"
+
+    asyncio.run(check())
+
+
+def test_nested_transactions_of_two_clusters_are_separate(cluster: coordlib.Cluster) -> None:
+    """Each handle uses its own innermost transaction, however the blocks are nested."""
+    with coordlib.local() as other:
+        ours, theirs = cluster.map("m"), other.map("m")
+        with pytest.raises(ValueError, match="no"), cluster.transaction() as outer:
+            with other.transaction():
+                ours["a"] = theirs["a"] = 1
+                with cluster.transaction() as inner:
+                    ours["b"] = 1
+                    assert inner._joined is outer
+            assert theirs["a"] == 1
+            assert ours["a"] == 1
+            raise ValueError("no")
+        assert ours.snapshot() == {}
+
+
+# --- repeated ---------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def dependency(cluster: coordlib.Cluster, **options: Any) -> Iterator[coordlib.Transaction]:
+    """A plain `def` dependency of FastAPI."""
+    with cluster.transaction(**options) as tx:
+        yield tx
+
+
+async def request(dependency: AbstractContextManager[T], endpoint: Callable[[T], None]) -> None:
+    """As FastAPI runs them: each part on a thread, with a context of its own."""
+    value = await asyncio.to_thread(dependency.__enter__)
+    try:
+        await asyncio.to_thread(endpoint, value)
+    except ValueError as error:
+        await asyncio.to_thread(dependency.__exit__, type(error), error, None)
+    else:
+        await asyncio.to_thread(dependency.__exit__, None, None, None)
+
+
+def test_a_block_whose_context_is_lost_is_refused(cluster: coordlib.Cluster) -> None:
+    """Its code would silently be outside of the transaction."""
+    stock = cluster.map("stock")
+
+    def buy(tx: object) -> None:
+        stock["a"] = 1
+        raise ValueError("sold out")
+
+    with pytest.raises(UsageError, match="async def"):
+        asyncio.run(request(dependency(cluster), buy))
+    assert "a" not in stock
+
+    # Other such blocks are noticed at their end.
+    tx = cluster.transaction()
+    contextvars.copy_context().run(tx.__enter__)
+    stock["a"] = 1
+    with pytest.raises(UsageError, match="another thread or task"):
+        tx.__exit__(None, None, None)
+
+    # These are no such blocks.
+    def in_one_function() -> None:
+        with dependency(cluster):
+            stock["b"] = 1
+
+    async def joined() -> None:
+        with cluster.transaction():
+            await request(dependency(cluster), lambda tx: stock.update(c=1))
+
+    asyncio.run(asyncio.to_thread(in_one_function))
+    asyncio.run(joined())
+    assert stock.snapshot() == {"a": 1, "b": 1, "c": 1}
+
+
+def test_handles_of_a_transaction_work_in_every_thread(cluster: coordlib.Cluster) -> None:
+    """With `implicit=False` only they belong to it."""
+    stock, sold = cluster.map("stock"), cluster.counter("sold")
+
+    @cluster.participant("till")
+    class Till:
+        def pay(self) -> bool:
+            with cluster.transaction() as tx:
+                return tx.map("stock").get("a") is None and tx.state == "active"
+
+    def buy(tx: coordlib.Transaction) -> None:
+        tx.map("stock")["a"] = 1
+        tx.counter("sold").add(1)
+        assert tx.service("till").pay()
+        stock["seen"] = "a" in stock
+        if len(stock) == 2:
+            raise ValueError("once is enough")
+        with pytest.raises(UsageError, match="one log entry"):
+            cluster.compare(coordlib.Equals(tx.map("stock"), "a", 1))
+
+    asyncio.run(request(dependency(cluster, implicit=False), buy))
+    assert (stock.snapshot(), sold.value()) == ({"a": 1, "seen": False}, 1)
+    del stock["a"]
+    stock["b"] = 1
+    asyncio.run(request(dependency(cluster, implicit=False), buy))
+    assert (stock.snapshot(), sold.value()) == ({"b": 1, "seen": False}, 1)
+    with cluster.transaction() as tx:
+        late = tx.map("stock")
+    with pytest.raises(UsageError, match="has ended"):
+        late["c"] = 1
+
+
+def test_a_plain_transaction_can_be_in_an_async_function(cluster: coordlib.Cluster) -> None:
+    """The work runs on threads. So do the hooks, which may block."""
+    stock, threads = cluster.map("stock"), []
+
+    async def serve(count: int) -> None:
+        async with cluster.transaction() as tx:
+            tx.before_commit(lambda: stock.put("checked", count))
+            tx.on_commit(lambda: threads.append(threading.current_thread()))
+            await asyncio.to_thread(stock.put, "a", count)
+            if count < 0:
+                raise ValueError("less than nothing")
+        assert "a" in stock
+
+    asyncio.run(serve(3))
+    with pytest.raises(ValueError):
+        asyncio.run(serve(-1))
+    assert stock.snapshot() == {"a": 3, "checked": 3}
+    assert [thread is threading.main_thread() for thread in threads] == [False]
+
+
+def test_enlisting_twice_returns_the_same_connection(
+    cluster: coordlib.Cluster, stores: tuple[Store, Store]
+) -> None:
+    """A second connection would wait for the locks of the first."""
+    orders, billing = stores
+    local = cluster.resource(LastStore("local"))
+    with cluster.transaction() as tx:
+        first = tx.enlist(local, read_only=True)
+        with cluster.transaction() as inner:
+            assert inner.enlist(local) is first
+            assert inner.gtid == tx.gtid
+            rows = inner.enlist(orders, read_only=True)
+            assert tx.enlist(orders, read_only=True) is rows
+        own = StoreBranch(billing, tx.gtid, b"own")
+        assert tx.enlist(own) is tx.enlist(own) is own
+        first.append("row")
+        assert tx._record is not None
+        assert len(tx._record.participants) == 3
+        with pytest.raises(UsageError, match="takes part already"):
+            tx.enlist(orders, using=[])
+        with pytest.raises(UsageError, match="without using"):
+            tx.enlist(cluster.resource(Store("other")), using=[])
+    assert local.rows == ["row"]
+
+
+def test_calls_of_one_transaction_share_a_branch(cluster: coordlib.Cluster) -> None:
+    """Ten calls use one branch of the service's database."""
+    bills = cluster.resource(Store("bills"))
+
+    @cluster.participant("billing")
+    class Billing:
+        def charge(self, number: int) -> int:
+            with cluster.transaction() as tx:
+                rows: list[str] = tx.enlist(bills)
+                rows.append(str(number))
+            return len(rows)
+
+    with cluster.transaction():
+        counts = [cluster.service("billing").charge(number) for number in range(10)]
+    assert counts == list(range(1, 11))
+    assert bills.rows == [str(number) for number in range(10)]
+
+
+def test_the_number_of_branches_is_limited(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:
+    orders, _ = stores
+    with pytest.raises(UsageError, match="at most 64"), cluster.transaction() as tx:
+        for number in range(10_000):
+            tx.enlist(StoreBranch(orders, b"", b"%d" % number))
+    assert orders.log == ["rollback"] * 64
+
+
+# --- ended wrongly ----------------------------------------------------------------------------------------
+
+
+def test_commit_is_refused_inside_a_block(cluster: coordlib.Cluster) -> None:
+    """Code after it would be in no transaction. Another thread cannot commit either."""
+    stock = cluster.map("stock")
+    with cluster.transaction() as tx:
+        stock["a"] = 1
+        for end in (tx.commit, tx.rollback):
+            with pytest.raises(UsageError, match="block"):
+                end()
+    assert stock["a"] == 1
+    tx = cluster.transaction().begin()
+    stock["a"] = 2
+    errors: list[str] = []
+
+    def commit() -> None:
+        try:
+            tx.commit()
+        except UsageError as error:
+            errors.append(str(error))
+
+    in_another_thread(commit)
+    assert errors == ["commit() is for the thread or task that began the transaction"]
+    assert tx.state == "active"
+    tx.rollback()
+    assert stock["a"] == 1
+
+
+def test_transactions_can_end_in_any_order(cluster: coordlib.Cluster) -> None:
+    """Also in another context than they began in, as in generators. Later code is in none of them."""
+    stock = cluster.map("stock")
+    first = cluster.transaction().begin()
+    stock["a"] = 1
+    second = cluster.transaction(propagation="requires_new").begin()
+    stock["b"] = 2
+    first.commit()
+    stock["c"] = 3
+    assert second.state == "active"
+    second.rollback()
+    assert stock.snapshot() == {"a": 1}
+    with cluster.transaction():
+        stock["d"] = 4
+
+    def block() -> Iterator[None]:
+        with cluster.transaction():
+            stock["e"] = 5
+            yield
+
+    generator = block()
+    contextvars.copy_context().run(next, generator)
+    assert list(generator) == []
+    assert stock.snapshot() == {"a": 1, "d": 4, "e": 5}
+
+
+def test_a_task_that_outlives_its_transaction_gets_an_error() -> None:
+    """It can begin a new transaction."""
+
+    async def check() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            stock, ended = cluster.map("stock"), asyncio.Event()
+
+            async def worker() -> None:
+                await ended.wait()
+                with pytest.raises(UsageError, match="outlive"):
+                    await stock.put("a", 1)
+                with pytest.raises(UsageError, match="outlive"):
+                    async with cluster.transaction():
+                        pass
+                async with cluster.transaction(propagation="requires_new"):
+                    await stock.put("b", 1)
+
+            async with cluster.transaction():
+                task = asyncio.create_task(worker())
+            ended.set()
+            await task
+            assert await stock.get("b") == 1
+
+    asyncio.run(check())
+
+
+def test_closing_the_cluster_in_a_transaction_rolls_back() -> None:
+    """The databases do not keep an open transaction."""
+    for is_failing in (False, True):
+        heard: list[str] = []
+        cluster = coordlib.local()
+        cluster.start()
+        orders = cluster.resource(Store("orders"))
+        with (
+            pytest.raises(ZeroDivisionError if is_failing else ClusterClosed),
+            cluster.transaction() as tx,
+        ):
+            tx.on_abort(functools.partial(heard.append, "aborted"))
+            tx.before_commit(functools.partial(heard.append, "asked"))
+            tx.enlist(orders).append("row")
+            cluster.close()
+            with pytest.raises(ClusterClosed):
+                tx.enlist(orders)
+            if is_failing:
+                raise ZeroDivisionError
+        assert (orders.log, orders.rows, heard) == (["rollback"], [], ["aborted"])
+
+
+def test_a_forked_child_cannot_end_its_parent_s_transaction(
+    cluster: coordlib.Cluster, stores: tuple[Store, Store], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Neither at the end of the block nor by an exception. Hooks are not called."""
+    orders, heard = stores[0], []
+    for error in (None, ValueError("of the child")):
+        tx = cluster.transaction().__enter__()
+        tx.enlist(orders).append("row")
+        for hook in (tx.before_commit, tx.on_commit, tx.on_abort):
+            hook(lambda: heard.append("called"))
+        with monkeypatch.context() as child:
+            child.setattr(fork, "process", lambda: fork.Process(0))
+            if error is None:
+                with pytest.raises(ForkedError):
+                    tx.__exit__(None, None, None)
+            else:
+                tx.__exit__(ValueError, error, None)
+        assert (orders.log, heard) == ([], [])
+        with monkeypatch.context() as patched:
+            patched.setattr(tx, "_hooks", {})
+            tx.__exit__(ValueError, ValueError("of the parent"), None)
+        assert orders.log.pop() == "rollback"
+
+
+def test_a_conflict_in_an_inner_block_dooms_the_outer_one(cluster: coordlib.Cluster) -> None:
+    """Even if it is caught."""
+    stock = cluster.map("stock")
+    stock.update(a=1, b=1)
+    with (
+        pytest.raises(TransactionAborted, match="inner block raised TransactionConflict"),
+        cluster.transaction(),
+    ):
+        assert stock["a"] == 1
+        in_another_thread(lambda: stock.put("b", 2))
+        with pytest.raises(TransactionConflict), cluster.transaction():
+            stock["half"] = 1
+            stock["half-two"] = stock["b"]
+    assert "half" not in stock
+
+
+def test_doom_works_with_an_empty_reason(cluster: coordlib.Cluster) -> None:
+    with pytest.raises(TransactionAborted, match="doom"), cluster.transaction() as tx:
+        tx.doom("")
+
+
+def test_savepoints_can_be_nested(cluster: coordlib.Cluster) -> None:
+    """An outer one undoes an inner one. The commit does not check a guard that was undone."""
+    stock, lock = cluster.map("stock"), cluster.lock("sku")
+    grant = lock.acquire()
+    assert grant
+    with cluster.transaction() as tx:
+        stock["a"] = 1
+        with pytest.raises(ValueError, match="outer"), tx.savepoint():
+            stock["b"] = 1
+            with tx.savepoint():
+                stock.put("a", 2, guard=grant)
+            with pytest.raises(ValueError, match="inner"), tx.savepoint():
+                stock["b"] = 2
+                raise ValueError("inner")
+            assert (stock["a"], stock["b"]) == (2, 1)
+            raise ValueError("outer")
+        lock.release()
+        with tx.savepoint():
+            stock["c"] = 3
+    assert stock.snapshot() == {"a": 1, "c": 3}
+
+
+def test_a_savepoint_undoes_the_release_of_a_lock(cluster: coordlib.Cluster) -> None:
+    """The grant is still held."""
+    lock = cluster.lock("sku")
+    grant = lock.acquire()
+    assert grant
+    with cluster.transaction() as tx:
+        cluster.map("stock")["a"] = 1
+        with pytest.raises(ValueError, match="no"), tx.savepoint():
+            tx.release(grant)
+            raise ValueError("no")
+    assert grant.state == coordlib.GrantState.HELD
+    assert lock.locked()
+    lock.release()
+    assert not lock.locked()
+
+
+# --- retries ----------------------------------------------------------------------------------------------
+
+
+def test_an_inner_transaction_of_its_own_is_retried(cluster: coordlib.Cluster) -> None:
+    """A function that has joined the outer transaction is not."""
+    stock = cluster.map("stock")
+    stock["a"] = 0
+    runs: list[int] = []
+
+    def increase() -> None:
+        value: int = stock["a"]
+        runs.append(value)
+        if len(runs) == 1:
+            in_another_thread(lambda: stock.put("a", 10))
+        stock["a"] = value + 1
+
+    with cluster.transaction():
+        cluster.transactional(propagation="requires_new")(increase)()
+    assert (runs, stock["a"]) == ([0, 10], 11)
+
+
+def test_an_unknown_outcome_is_not_retried(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:
+    """Even if its cause is a conflict."""
+    orders, _ = stores
+    orders.is_conflict = lambda error: isinstance(error, ConnectionError)  # type: ignore[attr-defined]
+    runs: list[int] = []
+
+    @cluster.transactional()
+    def place() -> None:
+        runs.append(1)
+        with cluster.transaction() as tx:
+            tx.enlist(orders).append("row")
+        orders.at, orders.problem = "one-phase", BranchUnknown("lost")
+        orders.problem.__cause__ = ConnectionError("lost")
+
+    with pytest.raises(TransactionOutcomeUnknown) as caught:
+        place()
+    assert runs == [1]
+    assert len(caught.value.gtid) == 16
+
+
+# --- hooks ------------------------------------------------------------------------------------------------
+
+
+def test_hooks_run_after_every_known_outcome(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:
+    """Commits, refusals and interrupts. No hook runs after an unknown outcome."""
+    orders, billing = stores
+    local = cluster.resource(LastStore("local"))
+    heard: list[str] = []
+
+    def begin() -> coordlib.Transaction:
+        tx = cluster.transaction().begin()
+        tx.on_commit(lambda: heard.append("committed"))
+        tx.on_abort(lambda: heard.append("aborted"))
+        return tx
+
+    tx = begin()
+    tx.enlist(orders).append("row")
+    tx.enlist(billing).append("row")
+    orders.at, orders.problem = "commit", BranchHeuristic(Finish.HEURISTIC_ROLLBACK, "by hand")
+    with pytest.raises(HeuristicOutcome):
+        tx.commit()
+    assert heard.pop() == "committed"
+
+    tx = begin()
+    tx.enlist(local).append("row")
+    cluster.map("stock")["a"] = 1
+    with pytest.raises(ResourceNotTwoPhase):
+        tx.commit()
+    assert heard.pop() == "aborted"
+
+    tx = begin()
+    tx.enlist(orders).append("row")
+    orders.at, orders.problem = "one-phase", BranchUnknown("lost")
+    with pytest.raises(TransactionOutcomeUnknown):
+        tx.commit()
+    assert heard == []
+
+
+def test_async_hooks_are_awaited() -> None:
+    """Transactions of threads refuse them."""
+
+    async def check() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            heard: list[str] = []
+
+            async def hear(what: str) -> None:
+                await asyncio.sleep(0)
+                heard.append(what)
+
+            async with cluster.transaction() as tx:
+                tx.before_commit(lambda: hear("before"))
+                tx.on_commit(lambda: hear("committed"))
+                tx.on_abort(lambda: hear("aborted"))
+            with pytest.raises(ValueError, match="no"):
+                async with cluster.transaction() as tx:
+                    tx.on_abort(lambda: hear("aborted"))
+                    raise ValueError("no")
+            assert heard == ["before", "committed", "aborted"]
+
+    asyncio.run(check())
+
+    async def hook() -> None: ...
+
+    with coordlib.local() as cluster, cluster.transaction() as tx:
+        for add in (tx.before_commit, tx.on_commit, tx.on_abort):
+            with pytest.raises(FlavourError, match="async def"):
+                add(hook)
+
+
+# --- interrupted ------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("kind", [KeyboardInterrupt, ConnectionError, BranchFailed])
+@pytest.mark.parametrize("at", ["prepare", "commit", "rollback", "one-phase", "decide"])
+def test_an_interrupt_at_any_step_leaves_nothing_half_done(
+    cluster: coordlib.Cluster, at: str, kind: type[BaseException], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """All rows or none, and no prepared branch. After "aborted" there are none."""
+    orders, billing = cluster.resource(Store("orders")), cluster.resource(Store("billing"))
+    local = cluster.resource(LastStore("local"))
+    target = {"one-phase": local, "decide": local}.get(at, orders)
+    coordinator, nothing_is_live = cluster._coordinator, threading.Condition()
+    ended = coordinator.ended
+
+    def tell(gtid: bytes) -> None:
+        with nothing_is_live:
+            ended(gtid)
+            nothing_is_live.notify()
+
+    monkeypatch.setattr(coordinator, "ended", tell)
+    target.at, target.problem = at, kind("now")  # type: ignore[assignment]
+    error: BaseException | None = None
+    try:
+        with cluster.transaction() as tx:
+            if target is local:
+                tx.enlist(local).append("row")
+            if at != "one-phase":
+                tx.enlist(orders).append("row")
+                tx.enlist(billing).append("row")
+            if at == "rollback":
+                raise ZeroDivisionError
+    except BaseException as caught:
+        error = caught
+    stores = [local] if at == "one-phase" else [orders, billing, *[local] * (at == "decide")]
+    with nothing_is_live:
+        assert nothing_is_live.wait_for(lambda: not coordinator._live, 30)
+    coordinator.recover()
+    assert (orders.held, billing.held) == ({}, {})
+    rows = [store.rows for store in stores]
+    assert rows in ([[]] * len(stores), [["row"]] * len(stores))
+    if isinstance(error, TransactionAborted):
+        assert rows == [[]] * len(stores)
+    assert not isinstance(error, AssertionError)
+
+
+def test_a_task_cancelled_while_it_enlists_leaves_no_branch() -> None:
+    """A blocking driver goes on in its thread. The branch is rolled back when it is there."""
+
+    async def check() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            is_in, may_go, ended = threading.Event(), threading.Event(), threading.Event()
+
+            class Slow(Store):
+                def begin(self, gtid: bytes, bqual: bytes, remaining_s: Any) -> StoreBranch:
+                    is_in.set()
+                    may_go.wait(30)
+                    return Ending(self, gtid, bqual)
+
+            class Ending(StoreBranch):
+                def rollback(self) -> None:
+                    super().rollback()
+                    ended.set()
+
+            slow = await cluster.resource(Slow("slow"))
+
+            async def work() -> None:
+                async with cluster.transaction() as tx:
+                    await tx.enlist(slow)
+
+            task = asyncio.create_task(work())
+            await asyncio.to_thread(is_in.wait, 30)
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await task
+            may_go.set()
+            assert await asyncio.to_thread(ended.wait, 30)
+            assert slow.log == ["rollback"]
+
+    asyncio.run(check())
+
+
+def test_an_interrupt_before_the_commit_begins_rolls_back(
+    cluster: coordlib.Cluster, stores: tuple[Store, Store], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    heard: list[str] = []
+
+    def interrupt(self: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(coordlib.Transaction, "_commit_gen", interrupt)
+    with pytest.raises(KeyboardInterrupt), cluster.transaction() as tx:
+        tx.on_abort(lambda: heard.append("aborted"))
+        for store in stores:
+            tx.enlist(store).append("row")
+    assert [store.log for store in stores] == [["rollback"], ["rollback"]]
+    assert heard == ["aborted"]
+    assert cluster._coordinator._live == {}
+
+
+def test_an_interrupt_after_the_decision_still_finishes_the_branches(
+    cluster: coordlib.Cluster, stores: tuple[Store, Store], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise they would keep their locks as long as this process lives."""
+    heard: list[str] = []
+
+    def interrupt(finish: object) -> bool:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(cluster._coordinator, "later", interrupt)
+    with pytest.raises(KeyboardInterrupt), cluster.transaction(ack="decided") as tx:
+        tx.on_commit(lambda: heard.append("committed"))
+        for store in stores:
+            tx.enlist(store).append("row")
+    assert heard == ["committed"]
+    for store in stores:
+        assert store.ended.wait(30)
+        assert store.rows == ["row"]
+
+
+def test_a_decorated_function_cannot_return_a_coroutine_or_generator(cluster: coordlib.Cluster) -> None:
+    """It would run after the end of the transaction. The changes so far are not committed."""
+    stock = cluster.map("stock")
+
+    class Later:
+        async def __call__(self) -> None:
+            stock["a"] = 1
+
+    class Piecemeal:
+        def __call__(self) -> Iterator[None]:
+            stock["b"] = 1
+            yield
+
+    functions: list[Callable[[], Any]] = [Later(), Piecemeal()]
+    for function in functions:
+        with pytest.raises(FlavourError, match="has ended"):
+            cluster.transactional()(function)()
+    assert stock.snapshot() == {}

@@ -1,0 +1,327 @@
+"""Maps with a `value_type`: objects come back as they were put, and nothing else gets in or out."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import pickle
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from typing import Any, Literal, NewType, assert_type
+
+import pytest
+
+import coordlib
+from coordlib import ABSENT, AsyncMap, Equals, EventualMap, Map, Put
+from coordlib.api.core.value_types import codec_for
+
+Sku = NewType("Sku", str)
+
+
+class Status(enum.Enum):
+    OPEN = "open"
+    PAID = "paid"
+
+
+@dataclass(frozen=True)
+class Line:
+    sku: Sku
+    count: int = 1
+    price: Decimal | None = None
+
+
+@dataclass
+class Order:
+    customer: str
+    lines: list[Line]
+    status: Status = Status.OPEN
+    weight: float = 0.0
+    tags: set[str] = field(default_factory=set)
+    due: datetime | None = None
+    notes: dict[str, tuple[int, ...]] = field(default_factory=dict)
+    size: tuple[int, int] = (0, 0)
+    currency: Literal["eur", "usd"] = "eur"
+    parent: Order | None = None
+    extra: Any = None
+
+
+@dataclass
+class Refund:
+    customer: str
+    lines: list[Line]
+
+
+ORDER = Order(
+    "ann",
+    [Line(Sku("a")), Line(Sku("b"), 2, Decimal("1.50"))],
+    Status.PAID,
+    1.5,
+    {"x", "y", "z"},
+    datetime(2026, 3, 1, tzinfo=UTC),
+    {"a": (1, 2), "b": ()},
+    (3, 4),
+    parent=Order("bob", []),
+    extra=[1, {"a": None}],
+)
+
+
+def test_an_object_comes_back_as_it_was_put(cluster: coordlib.Cluster) -> None:
+    """By every way into the map and out of it."""
+    orders: Map[str, Order] = cluster.map("orders", value_type=Order)
+    orders["o"] = ORDER
+    assert orders["o"] == orders.get("o") == orders.setdefault("o", Order("new", [])) == ORDER
+    assert orders.snapshot() == {"o": ORDER}
+    found = orders.get_versioned("o")
+    assert found is not None
+    assert found.value == ORDER
+    assert orders.compare_and_set("o", ORDER, Order("ann", []))
+    assert cluster.compare(Equals(orders, "o", Order("ann", []))).then(Put(orders, "o", ORDER)).commit()
+    with cluster.transaction() as tx:
+        assert tx.map("orders", value_type=Order)["o"] == ORDER
+    assert orders.popitem() == ("o", ORDER)
+    assert orders.compare_and_set("o", ABSENT, ORDER)
+    assert orders.pop("o") == ORDER
+
+
+def test_a_sequential_map_shares_only_objects_that_cannot_change(cluster: coordlib.Cluster) -> None:
+    """A frozen one is made once, because that takes longer than the read. A caller may change any other."""
+    lines = cluster.map("lines", value_type=Line, consistency="sequential")
+    lines["a"] = Line(Sku("a"))
+    found = [lines["a"] for _ in range(20)]
+    assert len(set(map(id, found))) < 10  # some reads ask the node, for example the first one
+    orders = cluster.map("orders", value_type=Order, consistency="sequential")
+    orders["o"] = ORDER
+    orders["o"].lines.clear()
+    assert orders["o"] == ORDER
+
+
+def test_type_checkers_know_the_types(cluster: coordlib.Cluster) -> None:
+    """mypy checks this function. It complains about an `ignore` without an error."""
+    orders = cluster.map("orders", value_type=Order)
+    assert_type(orders, Map[Any, Order])
+    assert_type(cluster.map("sizes", value_type=list[int]), Map[Any, list[int]])
+    assert_type(cluster.map("anything"), Map[Any, Any])
+    assert_type(coordlib.AsyncCluster.local().map("orders", value_type=Order), AsyncMap[Any, Order])
+
+    online = cluster.map("online", value_type=Order, consistency="eventual")
+    assert_type(online, EventualMap[Any, Order])
+    assert_type(online.get("o"), Order | None)
+    tags: EventualMap[str, list[str]] = cluster.map(
+        "tags", value_type=str, consistency="eventual", resolve="set"
+    )
+    tags.add("o", "new")
+    assert tags["o"] == ["new"]
+
+    by_id: Map[str, Order] = orders
+    by_id["o"] = ORDER
+    assert_type(by_id["o"], Order)
+    assert_type(by_id.get("o"), Order | None)
+    assert_type(by_id.get("o", 0), Order | int)
+    assert_type(by_id.pop("p", 0), Order | int)
+    assert_type(by_id.snapshot(), dict[str, Order])
+    with pytest.raises(coordlib.UsageError):
+        by_id["o"] = "paid"  # type: ignore[assignment]
+    by_id.get(3)  # type: ignore[arg-type]
+    assert_type(by_id.pop("o"), Order)
+
+    counts: Map[str, int] = cluster.map("counts")
+    assert_type(counts.setdefault("a", 1), int)
+
+
+def test_only_maps_of_ints_can_add(cluster: coordlib.Cluster) -> None:
+    assert cluster.map("hits", value_type=int).add("a") == 1
+    for value_type in (float, Order):
+        with pytest.raises(coordlib.UsageError):
+            cluster.map("others", value_type=value_type).add("a")
+    assert len(cluster.map("others")) == 0
+
+
+def test_tasks_have_typed_maps_too() -> None:
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            orders = cluster.map("orders", value_type=Order)
+            await orders.put("o", ORDER)
+            assert await orders.get("o") == ORDER
+
+    asyncio.run(main())
+
+
+def test_without_the_type_the_values_are_dicts(cluster: coordlib.Cluster) -> None:
+    """So every program can read them, and old values can be changed."""
+    lines, plain = cluster.map("lines", value_type=Line), cluster.map("lines")
+    lines["a"] = Line(Sku("a"))
+    assert plain["a"] == {"sku": "a", "count": 1, "price": None}
+    plain["a"] = {"sku": "a", "colour": "red"}  # an old value, and one of a later version
+    assert lines["a"] == Line(Sku("a"))
+
+
+AnyOrder: Any = Order  # type checkers let it have fields of wrong types
+AnyLine: Any = Line
+
+
+@pytest.mark.parametrize(
+    ("value_type", "value", "why"),
+    [
+        (Order, {"customer": "ann", "lines": []}, r"value cannot .* must be Order, and is dict"),
+        (Order, AnyOrder(3, []), r"value\.customer cannot .* must be str, and is int"),
+        (
+            Order,
+            AnyOrder("ann", [AnyLine(Sku("a")), AnyLine(Sku("b"), "2")]),
+            r"value\.lines\[1\]\.count cannot .* must be int, and is str",
+        ),
+        (Order, AnyOrder("ann", [], size=(1,)), r"value\.size cannot .* have 2 items, and has 1"),
+        (
+            Order,
+            AnyOrder("ann", [], notes={"a": (1, None)}),
+            r"\.notes\['a'\]\[1\] cannot .* int, and is NoneType",
+        ),
+        (Order, AnyOrder("ann", [], currency="gbp"), r"value\.currency cannot .* one of"),
+        (Order, AnyOrder("ann", [], extra=object()), r"value\['extra'\] cannot .* its type is object"),
+        (Line, AnyLine(Sku("a"), 1, 1.5), r"value\.price cannot .* must be .*Decimal.*, and is float"),
+        (int, "1", "must be int, and is str"),
+        (int, True, "must be int, and is bool"),
+        (list[str], ["a", 1], r"value\[1\] cannot .* must be str, and is int"),
+        (Order | Refund, Refund("ann", []), "another type"),
+        (timedelta, timedelta(1), "no way to store values of type .*timedelta"),
+        ([int], [1], "no way to store values of type"),
+    ],
+)
+def test_a_value_of_another_type_is_refused(
+    cluster: coordlib.Cluster, value_type: Any, value: Any, why: str
+) -> None:
+    """Before anything is sent, and the error names the place."""
+    with pytest.raises(coordlib.UsageError, match=why):
+        cluster.map("m", value_type=value_type)["a"] = value
+    assert len(cluster.map("m")) == 0
+
+
+def test_a_value_that_contains_itself_is_refused(cluster: coordlib.Cluster) -> None:
+    order = Order("ann", [])
+    order.parent = order
+    with pytest.raises(coordlib.UsageError, match="contains itself"):
+        cluster.map("m", value_type=Order)["a"] = order
+
+
+@pytest.mark.parametrize(
+    ("stored", "why"),
+    [
+        ({"lines": []}, "value does not fit .* missing 1 required .* 'customer'"),
+        (
+            {"customer": "ann", "lines": [{"sku": "a", "count": "1"}]},
+            r"value\.lines\[0\]\.count does not fit .* int",
+        ),
+        ({"customer": "ann", "lines": [], "status": "lost"}, r"value\.status does not fit .* valid Status"),
+        (3, "value does not fit .* must be dict, and is int"),
+    ],
+)
+def test_a_stored_value_that_no_longer_fits_names_map_key_and_field(
+    cluster: coordlib.Cluster, stored: Any, why: str
+) -> None:
+    """It also has the value, which is all that is left after a `pop`."""
+    cluster.map("orders")["o-1"] = stored
+    orders = cluster.map("orders", value_type=Order)
+    for read in (lambda: orders["o-1"], orders.snapshot, lambda: orders.pop("o-1")):
+        with pytest.raises(coordlib.ValueUnreadable, match=f"key 'o-1' of map 'orders': {why}") as caught:
+            read()
+        assert (caught.value.map, caught.value.key, caught.value.value) == ("orders", "o-1", stored)
+        pickle.dumps(caught.value)
+
+
+def test_equal_values_have_the_same_bytes() -> None:
+    """Whatever the order of a set is, and whether a float was written as an int."""
+    codec = codec_for(Order)
+    tags = [f"tag-{i}" for i in range(20)]
+    forwards, backwards = (
+        Order("ann", [], tags=set(order), weight=w) for order, w in ((tags, 1), (tags[::-1], 1.0))
+    )
+    assert codec.encode(forwards) == codec.encode(backwards)
+    assert codec.decode(codec.encode(forwards)) == forwards
+
+
+def test_a_map_has_a_type_or_a_codec(cluster: coordlib.Cluster) -> None:
+    with pytest.raises(coordlib.UsageError, match="not both"):
+        cluster.map("m", value_type=int, codec=codec_for(int))
+
+
+def test_pydantic_models(cluster: coordlib.Cluster) -> None:
+    """The library converts them: with aliases, sets, URLs, other models and dataclasses."""
+    pydantic = pytest.importorskip("pydantic")
+    item: Any = pydantic.create_model(
+        "Item", sku=(str, ...), count=(int, 1), url=(pydantic.HttpUrl | None, None)
+    )
+    model = pydantic.create_model(
+        "Cart",
+        id=(int, pydantic.Field(alias="cartId")),
+        items=(list[item], ...),
+        tags=(set[Status], set()),
+        due=(datetime | None, None),
+        wait=(timedelta, timedelta(0)),
+        line=(Line | None, None),
+        counts=(dict[int, int], {}),
+        token=(pydantic.SecretStr | None, None),
+    )
+    carts, plain = cluster.map("carts", value_type=model), cluster.map("carts")
+    cart = model(
+        cartId=1,
+        items=[item(sku="a", url="https://example.org/a")],
+        tags=set(Status),
+        due=ORDER.due,
+        wait=timedelta(seconds=1.5),
+        counts={7: 1},
+        line=Line(Sku("a"), 2, Decimal("1.50")),
+    )
+    carts["c"] = cart
+    assert carts["c"] == cart
+    assert plain["c"]["id"] == 1
+    assert plain["c"]["due"] == ORDER.due
+    assert carts.compare_and_set("c", cart, cart.model_copy(update={"line": None}))
+
+    for refused in (
+        {"id": 1},
+        cart.model_copy(update={"id": "x"}),
+        cart.model_copy(update={"token": pydantic.SecretStr("s")}),
+    ):
+        with pytest.raises(coordlib.UsageError):
+            carts["d"] = refused
+    assert "d" not in carts
+    plain["c"] = {"id": 1, "items": [{"sku": "a", "count": "many"}]}
+    with pytest.raises(coordlib.ValueUnreadable, match=r"key 'c' of map 'carts': .* items\.0\.count: "):
+        carts["c"]
+
+
+def test_msgspec_structs(cluster: coordlib.Cluster) -> None:
+    """The library converts them: with renamed fields, sets, other structs and dataclasses."""
+    msgspec = pytest.importorskip("msgspec")
+    item: Any = msgspec.defstruct("Item", [("sku", str), ("count", int, 1)])
+    struct = msgspec.defstruct(
+        "Cart",
+        [
+            ("cart_id", int),
+            ("items", list[item]),
+            ("weight", float, 0.0),
+            ("tags", set[str], msgspec.field(default_factory=set)),
+            ("due", datetime | None, None),
+            ("line", Line | None, None),
+            ("counts", dict[int, int], msgspec.field(default_factory=dict)),
+        ],
+        rename="camel",
+    )
+    carts, plain = cluster.map("carts", value_type=struct), cluster.map("carts")
+    cart = struct(1, [item("a")], 2, {"b", "a"}, ORDER.due, Line(Sku("a"), 2, Decimal("1.50")), {7: 1})
+    carts["c"] = cart
+    assert carts["c"] == cart
+    assert plain["c"]["cartId"] == 1
+    assert plain["c"]["due"] == ORDER.due
+    assert carts.compare_and_set(
+        "c", struct(1, [item("a")], 2.0, {"a", "b"}, cart.due, cart.line, {7: 1}), struct(1, [])
+    )
+
+    unsorted = struct(1, [], tags={Status.OPEN, Status.PAID})
+    for refused in ({"cartId": 1, "items": []}, struct("x", []), struct(1, [{"sku": 3}]), unsorted):
+        with pytest.raises(coordlib.UsageError):
+            carts["d"] = refused
+    assert "d" not in carts
+    plain["c"] = {"cartId": 1, "items": [{"sku": "a", "count": "many"}]}
+    with pytest.raises(coordlib.ValueUnreadable, match=r"key 'c' of map 'carts': .*`\$\.items\[0\]\.count`"):
+        carts["c"]

@@ -1,0 +1,264 @@
+"""Watches: every change once and in order, on threads and in tasks."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+
+import coordlib
+from coordlib import ABSENT
+from coordlib.testing import Simulation
+from tests.interruption import Signal, interrupted
+
+
+def take(watch: coordlib.Watch[Any, Any], count: int) -> list[Any]:
+    """The next changes, as (key, value, previous)."""
+    return [(change.key, change.value, change.previous) for change in (next(watch) for _ in range(count))]
+
+
+def test_a_watch_returns_every_change_with_the_value_before(cluster: coordlib.Cluster) -> None:
+    m = cluster.map("m")
+    m["eur"] = 1
+    watch = m.watch("eur")
+    revision = m.put("eur", 2)
+    m["usd"] = 1
+    del m["eur"]
+    m.update({"eur": 3, "usd": 4})
+    change = next(watch)
+    assert change[0] == revision
+    assert change[2:] == ("eur", 2, 1)
+    assert abs(datetime.now(UTC) - change.time) < timedelta(seconds=30)
+    assert take(watch, 2) == [("eur", ABSENT, 2), ("eur", 3, ABSENT)]
+
+
+def test_a_watch_follows_a_prefix_or_the_whole_map(cluster: coordlib.Cluster) -> None:
+    m = cluster.map("m")
+    users, everything = m.watch(prefix="user/"), m.watch()
+    m.update({"user/1": 1, 7: 2})
+    m.clear()
+    m["user/2"] = 3
+    assert take(users, 3) == [("user/1", 1, ABSENT), ("user/1", ABSENT, 1), ("user/2", 3, ABSENT)]
+    assert len(take(everything, 5)) == 5
+
+
+def test_a_watch_begins_at_a_revision_and_says_where_to_go_on(cluster: coordlib.Cluster) -> None:
+    m = cluster.map("m")
+    m["a"] = 0
+    since = m.revision()
+    m.update(a=1, b=1)
+    m["a"] = 2
+    watch = m.watch(since=since)
+    first = next(watch)
+    assert watch.revision == first.revision - 1  # there is another change at it
+    rest = take(m.watch(since=watch.revision), 3)
+    assert rest == [("a", 1, 0), ("b", 1, ABSENT), ("a", 2, 1)]
+    take(watch, 2)
+    assert take(m.watch("a", since=0), 1) == [("a", 0, ABSENT)]
+
+
+def test_close_ends_a_watch_that_waits_in_another_thread(cluster: coordlib.Cluster) -> None:
+    watch = cluster.map("m").watch("a")
+    seen: list[Any] = []
+    thread = threading.Thread(target=lambda: seen.extend(watch))
+    thread.start()
+    while watch._feed.request is None:
+        time.sleep(0.001)
+    began = time.monotonic()
+    watch.close()
+    thread.join(5)
+    assert time.monotonic() - began < 0.5
+    assert (seen, list(watch)) == ([], [])
+
+
+def test_closing_the_cluster_ends_a_watch_with_an_error() -> None:
+    errors: list[BaseException] = []
+
+    def follow(watch: coordlib.Watch[Any, Any]) -> None:
+        try:
+            next(watch)
+        except coordlib.CoordError as error:
+            errors.append(error)
+
+    with coordlib.local() as cluster:
+        thread = threading.Thread(target=follow, args=(cluster.map("m").watch(),))
+        thread.start()
+        time.sleep(0.05)
+    thread.join(5)
+    assert [type(error) for error in errors] == [coordlib.ClusterClosed]
+
+
+def test_callbacks_come_one_after_the_other_and_may_fail(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    m, seen, done = cluster.map("m"), list[Any](), threading.Event()
+
+    def on_change(change: coordlib.Change[Any, Any]) -> None:
+        seen.append(change.value)
+        if change.value == 1:
+            raise ValueError("no such rate")
+        if change.value == 2:
+            done.set()
+
+    with m.watch("a", on_change=on_change):
+        m["a"] = 1
+        m["a"] = 2
+        assert done.wait(5)
+    m["a"] = 3
+    assert m.wait_for("a", lambda value: value == 3) == 3
+    assert seen == [1, 2]
+    assert "the callback failed" in caplog.text
+    caplog.clear()
+
+
+def test_a_watch_that_is_too_slow_learns_where_to_go_on(cluster: coordlib.Cluster) -> None:
+    """The history of a map ends when a large map is cleared."""
+    m = cluster.map("m")
+    watch = m.watch("a")
+    for first in (0, 4000):
+        m.update({key: key for key in range(first, first + 4000)})
+    m.clear()
+    revision = m.put("b", 1)
+    with pytest.raises(coordlib.RevisionCompacted, match="read the map") as caught:
+        next(watch)
+    oldest = caught.value.details["oldest"]
+    assert 0 < oldest < revision
+    assert next(m.watch(since=oldest)).revision > oldest
+
+
+def test_wait_for_a_key_or_for_a_value(cluster: coordlib.Cluster) -> None:
+    m = cluster.map("m")
+
+    def later(write: Callable[[], object]) -> None:
+        threading.Timer(0.05, write).start()
+
+    later(lambda: m.put("ready", "yes"))
+    assert m.wait_for("ready", timeout=5) == "yes"
+    assert m.wait_for("ready") == "yes"
+    later(lambda: m.update(ready=5))
+    assert m.wait_for("ready", lambda value: value == 5, timeout=5) == 5
+    later(lambda: m.put("level", 5))
+    assert m.wait_for("level", lambda value: value > 3, timeout=5) == 5, "only values are compared"
+    later(lambda: m.delete("ready"))
+    assert m.wait_for("ready", ABSENT, timeout=5) is ABSENT
+    began = time.monotonic()
+    with pytest.raises(coordlib.WaitTimeout, match=r"'ready'.*0\.1 s") as caught:
+        m.wait_for("ready", timeout=0.1)
+    assert isinstance(caught.value, TimeoutError)
+    assert 0.09 < time.monotonic() - began < 1
+    with pytest.raises(coordlib.WaitTimeout):
+        m.wait_for("ready", timeout=0)
+
+
+def test_wrong_arguments_are_refused(cluster: coordlib.Cluster) -> None:
+    m = cluster.map("m")
+
+    async def on_change(change: object) -> None: ...
+
+    with pytest.raises(coordlib.UsageError, match="a key or a prefix"):
+        m.watch("a", prefix="b")
+    with pytest.raises(coordlib.UsageError, match="revision"):
+        m.watch(since=-1)
+    with pytest.raises(coordlib.FlavourError, match="AsyncMap"):
+        m.watch(on_change=on_change)
+    with pytest.raises(coordlib.UsageError, match="on_change is a function"):
+        m.watch(on_change="print")  # type: ignore[arg-type]
+    with pytest.raises(coordlib.UsageError, match="predicate is a function"):
+        m.wait_for("a", 3)  # type: ignore[arg-type]
+    with cluster.transaction():
+        for method in (m.watch, m.revision, lambda: m.wait_for("a")):
+            with pytest.raises(coordlib.UsageError, match="does not work in a transaction"):
+                method()
+
+
+def test_tasks_watch_as_threads_do() -> None:
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            m = cluster.map("m")
+            async with m.watch("a") as watch:
+                for number in range(3):
+                    await m.put("a", number)
+                with pytest.raises(asyncio.TimeoutError):
+                    async with asyncio.timeout(0):
+                        await anext(watch)
+                assert [(await anext(watch)).value for _ in range(3)] == [0, 1, 2]
+                waiting = asyncio.ensure_future(anext(watch, None))
+                await asyncio.sleep(0.05)
+                watch.close()
+                assert await waiting is None
+            assert await m.wait_for("a") == 2
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("consistency", ["linearizable", "eventual"])
+def test_a_signal_handler_that_raises_loses_no_change(cluster: coordlib.Cluster, consistency: Any) -> None:
+    """Wherever it interrupts the watch, as Ctrl-C does. The next iteration goes on."""
+    m = cluster.map("m", consistency=consistency)
+    watch = m.watch()
+
+    def handler() -> None:
+        raise Signal
+
+    line, goes_on = 0, True
+    while goes_on:
+        line += 1
+        m.update({f"{line} {number}": 0 for number in range(2)})
+        found: list[Any] = []
+        goes_on = interrupted(lambda found=found: found.append(next(watch)), line, handler)  # type: ignore[misc]
+        while len(found) < 2:
+            found.append(next(watch))
+        assert [change.key for change in found] == [f"{line} 0", f"{line} 1"]
+    assert line > 20
+
+
+def test_tasks_that_share_a_watch_get_each_change_once() -> None:
+    async def scenario() -> list[Any]:
+        async with coordlib.AsyncCluster.local() as cluster:
+            m = cluster.map("jobs")
+            watch = m.watch(since=0)
+            tasks = [asyncio.ensure_future(anext(watch)) for _ in range(3)]
+            for job in range(3):
+                await asyncio.sleep(0.05)
+                await m.put("next", job)
+            return [change.value for change in await asyncio.gather(*tasks)]
+
+    assert sorted(asyncio.run(scenario())) == [0, 1, 2]
+
+
+def test_a_watch_goes_on_at_another_member_and_after_a_change_of_leader() -> None:
+    """No change is lost or comes twice, whoever crashes."""
+    with Simulation(3) as sim:
+        seen: list[object] = []
+
+        def follow(cluster: coordlib.Cluster) -> None:
+            for change in cluster.map("m").watch("n"):
+                seen.append(change.value)
+                if change.value == 29:
+                    return
+
+        def write(cluster: coordlib.Cluster) -> None:
+            cluster.map("m").wait_for("go")
+            for number in range(30):
+                cluster.map("m")["n"] = number
+                time.sleep(0.3)
+
+        application = sim.start("c1", follow)
+        sim.start("c2", write)
+        sim.run(5)
+        sim.start("c3", lambda cluster: cluster.map("m").put("go", True))
+        for whose in ("own", "leader", "own"):
+            sim.run(1)
+            client: Any = sim.world.processes["c1"]
+            member = sim.leader if whose == "leader" else client.kernel.local.member
+            assert member is not None
+            sim.crash(member)
+            sim.run(1)
+            sim.restart(member)
+        sim.run_until(lambda: application.is_done, seconds=30)
+        assert seen == list(range(30))

@@ -1,0 +1,120 @@
+"""
+Pods, as far as coordlib can tell: each has its own network and a volume, and its program is process 1.
+
+A hosts file stands for the cluster's name server. The settings come from the StatefulSet in docs/deployment.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+from tests.cli.conftest import SECRET
+from tests.faults.rig.netns import NamespaceNetwork
+from tests.faults.rig.workspace import Workspace
+from tests.monitoring.conftest import TOKEN, Site
+from tests.programs import HERE, until
+
+MEMBERS = ("shop-0", "shop-1", "shop-2")
+GRACE_SECONDS = 30  # the default of Kubernetes
+SERVE = ("-m", "coordlib.cli", "serve", "--verbose", "--http", ":8000")
+
+
+class Pods(ExitStack):
+    """The members, and two namespaces for clients: "client", and "outside", which has no name server."""
+
+    def __init__(self, workspace: Workspace) -> None:
+        super().__init__()
+        self.directory = workspace.directory
+        self.network = NamespaceNetwork(workspace.tag, MEMBERS, ["client", "outside"])
+        asyncio.run(self.network.open())
+        guide = (HERE / "docs" / "deployment.md").read_text(encoding="utf-8")
+        self.settings = dict(re.findall(r'\{name: COORDLIB_(\w+), value: "?([^"}]+)', guide))
+        self.settings |= {"SECRET_FILE": "secret", "HTTP_TOKEN": TOKEN}
+        (self.directory / "secret").write_text(SECRET)
+        self.running: dict[str, subprocess.Popen[str]] = {}
+        self.update_names()
+        self._kubelet = self.enter_context(
+            ThreadPoolExecutor(initializer=_enter, initargs=(f"{workspace.tag}-client",))
+        )
+
+    def run(self, name: str, *arguments: str) -> subprocess.Popen[str]:
+        """Start Python in a container of this pod."""
+        settings = {**self.settings, "NODE": name, "DATA_DIR": name}
+        environment = {f"COORDLIB_{key}": value for key, value in settings.items()}
+        environment |= {"PATH": os.environ["PATH"], "PYTHONPATH": f"{HERE}:{HERE / 'transports'}"}
+        script = 'exec "$@"' if name == "outside" else 'mount --bind hosts /etc/hosts && exec "$@"'
+        container = ("unshare", "--mount", "--pid", "--kill-child", "sh", "-c", script, "sh")
+        process = subprocess.Popen(
+            [*self.network.prefix(name), *container, sys.executable, *arguments],
+            cwd=self.directory,
+            env=environment,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        self.enter_context(process)
+        self.callback(process.kill)
+        return process
+
+    def start(self, *names: str, program: tuple[str, ...] = SERVE) -> None:
+        """Start members, and wait until they are alive. Only then the name server learns their addresses."""
+        for name in names:
+            self.running[name] = self.run(name, *program)
+        self.await_probe("livez", *names)
+        self.update_names()
+
+    def update_names(self) -> None:
+        lines = [f"{self.network.address(name)} {name}.shop\n" for name in self.running]
+        (self.directory / "hosts").write_text("".join(lines))
+
+    def signal(self, name: str, number: int) -> None:
+        parent = self.running[name].pid
+        os.kill(int(Path(f"/proc/{parent}/task/{parent}/children").read_text()), number)
+
+    def delete(self, *names: str) -> None:
+        """Each pod must end cleanly within the grace period. Its successor gets another address."""
+        for name in names:
+            self.signal(name, signal.SIGTERM)
+        for name in names:
+            assert self.running.pop(name).wait(GRACE_SECONDS) == 0
+            asyncio.run(self.network.move(name))
+
+    def crash(self, *names: str) -> None:
+        """The machines of these pods fail. Their peers see no end of the connections."""
+        for name in names:
+            asyncio.run(self.network.move(name))
+            self.signal(name, signal.SIGKILL)
+            self.running.pop(name).wait(GRACE_SECONDS)
+
+    def get(self, name: str, path: str) -> tuple[int, str]:
+        try:
+            return self._kubelet.submit(Site(f"http://{self.network.address(name)}:8000/").ask, path).result()
+        except ConnectionError as error:
+            return 0, str(error)
+
+    def await_probe(self, path: str, *names: str) -> None:
+        until(lambda: all(self.get(name, path)[0] == 200 for name in names), 60)
+
+    def await_health(self, name: str) -> None:
+        """Wait until this member is ready, and its page shows no problem."""
+        self.await_probe("readyz", name)
+        until(lambda: json.loads(self.get(name, "overview")[1])["health"] == "healthy")
+
+    def leads(self, name: str) -> bool:
+        return "\ncoordlib_is_leader 1" in self.get(name, "metrics")[1]
+
+
+def _enter(space: str) -> None:
+    """Move this thread into a network namespace."""
+    with open(f"/run/netns/{space}") as file:
+        assert ctypes.CDLL(None).setns(file.fileno(), 0) == 0

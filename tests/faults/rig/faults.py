@@ -1,0 +1,624 @@
+"""All faults. Each is applied, healed, and observed, to prove that it had an effect.
+
+A fault of a host hits its application and its member together. Others hit only one of the two.
+
+Faults of processes and disks are applied one after another. So are faults of the network, at the same time. So a member may be
+killed while others are cut off, but no process has two faults of the first kind at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import math
+import os
+import random
+import re
+import shutil
+import signal
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from time import monotonic, time
+from typing import Final
+
+from coordlib.node.process.restore import load_backup
+from coordlib.node.process.server import LINGER_MS
+from coordlib.storage.backups import read_backup
+from coordlib.storage.memory import MemoryEvents
+from tests.faults.rig.capabilities import DISKS, SHIM
+from tests.faults.rig.disks import LoopDisk
+from tests.faults.rig.fleet import Fleet
+from tests.faults.rig.network import Link, links_between
+from tests.faults.rig.processes import ApplicationError, MemberProcess, Process
+
+__all__ = ["FAULTS", "NETWORK", "NODES", "Effect", "Fault", "Nemesis", "faults_of", "ring"]
+
+NODES: Final = "nodes"
+NETWORK: Final = "network"
+
+PAUSE_SECONDS: Final = (0.1, 8.0)
+BEYOND_LEASE_SECONDS: Final = 6.0  # of etcd, which adds time after its own elections
+CUT_SECONDS: Final = (0.6, 3.0)
+RESET_SECONDS: Final = (0.3, 0.6)
+HOLD_SECONDS: Final = (0.3, 2.0)
+SLOW_SECONDS: Final = (1.0, 2.5)
+SLOW_BITS_PER_SECOND: Final = (150_000, 300_000, 600_000)
+SLOW_SYNC_SECONDS: Final = (0.05, 0.4)
+CHANGE_SECONDS: Final = 0.1  # about the time of all steps of a change of members
+JUMP_SECONDS: Final = 3600
+JUMP_ERROR_SECONDS: Final = 5.0
+END_SECONDS_MAX: Final = 30.0
+DOWN_SECONDS: Final = (0.0, 0.1, 0.5, 1.0)
+FILLER_SIZE_BYTES: Final = 500_000
+
+
+@dataclass(frozen=True, slots=True)
+class Effect:
+    """The observed effect of one fault. `counts` are added up for all faults of a kind."""
+
+    is_observed: bool
+    counts: dict[str, int] = field(default_factory=dict)
+    note: str = ""
+
+
+class Nemesis:
+    """The fleet and the random generator for the faults. With `is_idle`, network faults do nothing, to test the report."""
+
+    def __init__(self, fleet: Fleet, rng: random.Random, *, is_idle: bool = False) -> None:
+        self.fleet = fleet
+        self.rng = rng
+        self.is_idle = is_idle
+
+    async def member(self) -> str:
+        """Return a random member. In half of the cases it is the leader."""
+        if self.rng.random() < 0.5:
+            return await self.fleet.leader()
+        return self.rng.choice(self.fleet.members)
+
+    def some(self, names: Iterable[str], most: int) -> list[str]:
+        names = list(names)
+        return self.rng.sample(names, self.rng.randint(1, min(most, len(names))))
+
+    async def cut(self, links: set[Link]) -> Effect:
+        """Cut these links for a while."""
+        return await self.network(
+            lambda: self.fleet.network.cut(set() if self.is_idle else links), CUT_SECONDS
+        )
+
+    async def network(self, begin: Callable[[], Awaitable[None]], seconds: tuple[float, float]) -> Effect:
+        """Begin a fault of the network, and heal it after a while."""
+        async with self.fleet.network_turn:
+            leaders = self.fleet.leaders_seen
+            await begin()
+            try:
+                await asyncio.sleep(self.rng.uniform(*seconds))
+            finally:
+                seen = await self.fleet.network.heal()
+        return Effect(
+            seen.number > 0,
+            {seen.unit: seen.number, "leader changes": self.fleet.leaders_seen - leaders},
+        )
+
+
+# -- processes ---------------------------------------------------------------------------------------------
+
+
+async def _kill(nemesis: Nemesis, victims: list[str]) -> Effect:
+    fleet = nemesis.fleet
+    codes = await asyncio.gather(*(fleet.kill(name) for name in victims))
+    await asyncio.sleep(nemesis.rng.choice(DOWN_SECONDS))
+    began = monotonic()
+    await fleet.restart(*victims)
+    killed = sum(code == -signal.SIGKILL for code in codes)
+    note = f"{', '.join(victims)} back in {monotonic() - began:.1f} s"
+    return Effect(killed == len(victims), {"hosts killed": killed}, note)
+
+
+async def _kill_leader(nemesis: Nemesis) -> Effect:
+    fleet = nemesis.fleet
+    leader = await fleet.leader()
+    term = max(fleet.leader_by_term)
+    effect = await _kill(nemesis, [leader])
+    await fleet.leader()
+    terms = sum(later > term for later in fleet.leader_by_term)
+    return Effect(effect.is_observed and terms > 0, {**effect.counts, "leader changes": terms}, effect.note)
+
+
+async def _kill_random(nemesis: Nemesis) -> Effect:
+    return await _kill(nemesis, [nemesis.rng.choice(list(nemesis.fleet.processes))])
+
+
+async def _kill_several(nemesis: Nemesis) -> Effect:
+    members = nemesis.fleet.members
+    return await _kill(nemesis, nemesis.rng.sample(members, nemesis.rng.randint(2, len(members) - 1)))
+
+
+async def _kill_all(nemesis: Nemesis) -> Effect:
+    return await _kill(nemesis, list(nemesis.fleet.members))
+
+
+async def _kill_member(nemesis: Nemesis) -> Effect:
+    fleet, name = nemesis.fleet, await nemesis.member()
+    fleet.expect_end(fleet.member_processes[name])
+    await fleet.member_processes[name].kill()
+    began = monotonic()
+    is_reported = await _stops(fleet, name, "its process was killed")
+    await fleet.await_member(name)
+    return Effect(is_reported, {"members killed": 1}, f"{name} back in {monotonic() - began:.1f} s")
+
+
+async def _kill_application(nemesis: Nemesis) -> Effect:
+    fleet, name = nemesis.fleet, await nemesis.member()
+    member, began = fleet.member_processes[name], monotonic()
+    fleet.expect_end(*fleet.host(name))  # on a busy machine, the next application may come too late
+    code = await fleet.processes[name].kill()
+    await asyncio.sleep(nemesis.rng.choice(DOWN_SECONDS))
+    await fleet.restart(name)
+    if member.has_ended and monotonic() - began < LINGER_MS / 1000:
+        fleet.violations.append(f"the member of {name} did not wait for its next application")
+    counts = {"applications killed": 1, "members that went on": int(not member.has_ended)}
+    return Effect(code == -signal.SIGKILL, counts)
+
+
+def _pause_seconds(nemesis: Nemesis) -> float:
+    return math.exp(nemesis.rng.uniform(*map(math.log, PAUSE_SECONDS)))
+
+
+async def _pause(nemesis: Nemesis) -> Effect:
+    fleet, rng = nemesis.fleet, nemesis.rng
+    name = await nemesis.member() if rng.random() < 0.8 else rng.choice(fleet.clients)
+    return await _pause_for(fleet, name, fleet.host(name), _pause_seconds(nemesis))
+
+
+async def _pause_application(nemesis: Nemesis) -> Effect:
+    fleet, name = nemesis.fleet, await nemesis.member()
+    return await _pause_for(fleet, name, [fleet.processes[name]], _pause_seconds(nemesis))
+
+
+async def _pause_for(
+    fleet: Fleet, name: str, processes: list[Process | MemberProcess], seconds: float
+) -> Effect:
+    """Pause processes of a host. Its application is among them, and measures the pause."""
+    await fleet.processes[name].do("measure")
+    for process in processes:
+        process.signal(signal.SIGSTOP)
+    try:
+        await asyncio.sleep(seconds)
+        is_stopped = all(process.is_stopped for process in processes)
+    finally:
+        for process in processes:
+            process.signal(signal.SIGCONT)
+    gap = (await fleet.processes[name].do("measure"))["gap_seconds"]
+    is_felt = is_stopped and gap >= 0.8 * seconds
+    return Effect(is_felt, {"ms of pause": round(gap * 1000)}, f"{name} paused for {gap:.1f} s")
+
+
+async def _pause_member(nemesis: Nemesis) -> Effect:
+    fleet, name = nemesis.fleet, await nemesis.member()
+    member, began = fleet.member_processes[name], monotonic()
+    member.signal(signal.SIGSTOP)
+    try:
+        await asyncio.sleep(_pause_seconds(nemesis))
+        async with fleet.network_turn:
+            await fleet.await_write(name)
+        is_stopped = member.is_stopped
+    finally:
+        member.signal(signal.SIGCONT)
+    return Effect(is_stopped, {"ms of pause": round((monotonic() - began) * 1000)})
+
+
+async def _shut_down(fleet: Fleet, name: str) -> bool:
+    """Let an application end regularly. It must end its member, too. Return whether both did."""
+    fleet.expect_end(*fleet.host(name))
+    code = await fleet.processes[name].end(END_SECONDS_MAX)
+    if code == 0 and not fleet.running_members(name):
+        return True
+    how = {None: "did not end", 0: "left its member running"}.get(code, f"ended with exit code {code}")
+    fleet.violations.append(f"{name} {how} at a regular shutdown")
+    await fleet.kill(name)
+    return False
+
+
+async def _restart_all(nemesis: Nemesis) -> Effect:
+    fleet, rng = nemesis.fleet, nemesis.rng
+    names = rng.sample(fleet.members, len(fleet.members))
+    if rng.random() < 0.5:
+        manner = "at once"
+        ended = sum(await asyncio.gather(*(_shut_down(fleet, name) for name in names)))
+        await fleet.restart(*names)
+    else:
+        manner, ended = "one by one", 0
+        for name in names:
+            ended += await _shut_down(fleet, name)
+            await fleet.restart(name)
+    return Effect(ended == len(names), {"regular shutdowns": ended}, f"all restarted {manner}")
+
+
+async def _operate(nemesis: Nemesis) -> Effect:
+    fleet = nemesis.fleet
+    process = fleet.processes[nemesis.rng.choice(list(fleet.processes))]
+    path = str(fleet.directory / "backup")
+    deadline = monotonic() + END_SECONDS_MAX
+    while True:
+        try:
+            answer = await process.do("operate", path=path, timeout_seconds=END_SECONDS_MAX)
+            break
+        except ApplicationError as error:  # network faults go on meanwhile
+            if monotonic() > deadline:
+                return Effect(False, note=str(error))
+            await asyncio.sleep(0.1)
+    machine, _ = load_backup(read_backup(path), MemoryEvents())
+    machine.check_invariants()
+    if machine.applied_index < answer["written"]:
+        fleet.violations.append(
+            f"a backup has revision {machine.applied_index}, but began after {answer['written']}"
+        )
+    return Effect(True, {"transfers" if answer["leader"] else "transfers refused": 1, "backups": 1})
+
+
+# -- disks -------------------------------------------------------------------------------------------------
+
+
+async def _stops(fleet: Fleet, name: str, reason: str) -> bool:
+    """Wait until a member has ended, and its application has logged this reason. Anything else is a violation."""
+    member, deadline = fleet.member_processes[name], monotonic() + END_SECONDS_MAX
+    report = re.compile(f"the member of this host has stopped: .*{reason}")
+    while not (member.has_ended and report.search(fleet.processes[name].log_since_start())):
+        if monotonic() > deadline:
+            what = "ended without the report" if member.has_ended else "did not stop with"
+            fleet.violations.append(f"the member of {name} {what} {reason!r}")
+            await member.kill()
+            return False
+        await asyncio.sleep(0.05)
+    return True
+
+
+async def _fsync(nemesis: Nemesis) -> Effect:
+    fleet, name = nemesis.fleet, await nemesis.member()
+    shim = fleet.shims[name]
+    before = shim.get("syncs_failed")
+    fleet.expect_end(fleet.member_processes[name])
+    shim.set("sync_errno", errno.EIO)
+    try:
+        has_stopped = await _stops(fleet, name, os.strerror(errno.EIO))
+        async with fleet.network_turn:  # meanwhile the restarts fail, too
+            await fleet.await_write(name)
+    finally:
+        shim.set("sync_errno", 0)
+    failed = shim.get("syncs_failed") - before
+    await fleet.await_member(name)
+    return Effect(has_stopped and failed > 0, {"fsyncs failed": failed, "members stopped": int(has_stopped)})
+
+
+async def _slow_fsync(nemesis: Nemesis) -> Effect:
+    fleet = nemesis.fleet
+    names = nemesis.some(fleet.members, 2)
+    before = sum(fleet.shims[name].get("syncs_slowed") for name in names)
+    delay = nemesis.rng.uniform(*SLOW_SYNC_SECONDS)
+    for name in names:
+        fleet.shims[name].set("sync_delay_ns", round(delay * 1e9))
+    try:
+        await asyncio.sleep(nemesis.rng.uniform(*SLOW_SECONDS))
+    finally:
+        for name in names:
+            fleet.shims[name].set("sync_delay_ns", 0)
+    slowed = sum(fleet.shims[name].get("syncs_slowed") for name in names) - before
+    return Effect(slowed > 0, {"fsyncs slowed": slowed}, f"by {delay * 1000:.0f} ms on {', '.join(names)}")
+
+
+def _loop_disk(nemesis: Nemesis, name: str) -> LoopDisk:
+    disk = nemesis.fleet.disks[name]
+    assert isinstance(disk, LoopDisk)
+    return disk
+
+
+async def _disk_full(nemesis: Nemesis) -> Effect:
+    fleet, name = nemesis.fleet, await nemesis.member()
+    disk = _loop_disk(nemesis, name)
+    member, deadline = fleet.member_processes[name], monotonic() + END_SECONDS_MAX
+    fleet.expect_end(member)
+    disk.fill()
+    try:
+        while not member.has_ended and monotonic() < deadline:  # until the log needs a new file
+            await fleet.processes[name].do("write", size_bytes=FILLER_SIZE_BYTES)
+        has_stopped = await _stops(fleet, name, "the disk is full")
+        async with fleet.network_turn:
+            await fleet.await_write(name)
+    finally:
+        disk.free()
+    await fleet.await_member(name)
+    return Effect(has_stopped, {"members stopped": int(has_stopped)})
+
+
+async def _cut_power(nemesis: Nemesis, names: list[str]) -> Effect:
+    fleet = nemesis.fleet
+    disks = {name: _loop_disk(nemesis, name) for name in names}
+    fleet.expect_end(*(fleet.member_processes[name] for name in names))
+    # Either the processes or the disks stop a moment earlier. Both must be safe.
+    if is_disk_first := nemesis.rng.random() < 0.5:
+        for disk in disks.values():
+            disk.cut_power()
+    await asyncio.gather(*(fleet.kill(name) for name in names))
+    if not is_disk_first:
+        for disk in disks.values():
+            disk.cut_power()
+    lost = sum([await disk.restore_power() for disk in disks.values()])
+    await fleet.restart(*names)
+    counts = {"filesystems shut down": len(names), "unsynced files lost": lost}
+    return Effect(lost == len(names), counts, "disk first" if is_disk_first else "process first")
+
+
+async def _power_cut(nemesis: Nemesis) -> Effect:
+    return await _cut_power(nemesis, [await nemesis.member()])
+
+
+async def _power_cut_all(nemesis: Nemesis) -> Effect:
+    return await _cut_power(nemesis, list(nemesis.fleet.members))
+
+
+# -- members -----------------------------------------------------------------------------------------------
+
+
+async def _kill_soon(nemesis: Nemesis, spared: str) -> Effect:
+    """Kill a member at some point of a change, and restart it."""
+    await asyncio.sleep(nemesis.rng.uniform(0.0, CHANGE_SECONDS))
+    return await _kill(
+        nemesis, [nemesis.rng.choice([name for name in nemesis.fleet.members if name != spared])]
+    )
+
+
+async def _join_empty(nemesis: Nemesis, name: str) -> None:
+    """Start a member on an empty directory, kill any member while it joins, and wait until it votes."""
+    fleet = nemesis.fleet
+    shutil.rmtree(fleet.disks[name].data_dir)
+    await fleet.restart(name)
+    await _kill_soon(nemesis, "")
+    await fleet.change_members(lambda states: states.get(name) == "voter")
+
+
+async def _lose_disk(nemesis: Nemesis) -> Effect:
+    fleet, name = nemesis.fleet, await nemesis.member()
+    old_disk = (await fleet.processes[name].do("stats"))["disk_id"]
+    async with fleet.network_turn:
+        await fleet.share_visits(name)
+        await fleet.kill(name)
+        await fleet.change_members(lambda states: states[name] != "voter", "replace", name=name, timeout=0)
+        await _kill_soon(nemesis, name)
+        await fleet.change_members(lambda states: states[name] == "joining")
+    await _join_empty(nemesis, name)
+    is_new = (await fleet.processes[name].do("stats"))["disk_id"] != old_disk
+    return Effect(is_new, {"disks replaced": int(is_new)}, f"{name} votes again")
+
+
+async def _remove_member(nemesis: Nemesis) -> Effect:
+    fleet, name = nemesis.fleet, await nemesis.member()
+    fleet.expect_end(fleet.member_processes[name])
+    async with fleet.network_turn:
+        await fleet.share_visits(name)
+        await fleet.change_members(lambda states: states.get(name) != "voter", "remove", name=name, timeout=0)
+        await _kill_soon(nemesis, name)
+        is_told = await _stops(fleet, name, "was removed from the cluster.* It is not started again")
+        await fleet.await_write(name)
+        await fleet.share_visits(name)
+    await fleet.kill(name)
+    endpoint = fleet.network.endpoints(fleet.clients[0])[name]
+    await fleet.change_members(lambda states: name in states, "add", name=name, endpoint=endpoint, timeout=0)
+    await _join_empty(nemesis, name)
+    return Effect(is_told, {"members stopped": int(is_told)}, f"{name} votes again")
+
+
+# -- etcd --------------------------------------------------------------------------------------------------
+
+
+async def _kill_etcd(nemesis: Nemesis, *, is_all: bool = False, with_member: bool = False) -> Effect:
+    etcd = nemesis.fleet.etcd
+    assert etcd is not None
+    leader = await nemesis.fleet.leader()
+    servers = etcd.servers if is_all else [etcd.leader()]
+    killed = sum(server.is_running for server in servers)
+    for server in servers:
+        server.kill()
+    effect = await _kill(nemesis, [leader] if with_member else [])
+    etcd.start()
+    return Effect(effect.is_observed and killed > 0, {"servers killed": killed, **effect.counts})
+
+
+async def _pause_etcd(nemesis: Nemesis) -> Effect:
+    fleet = nemesis.fleet
+    assert fleet.etcd is not None
+    server = fleet.etcd.leader()
+    os.kill(server.pid, signal.SIGSTOP)
+    try:
+        await asyncio.sleep(BEYOND_LEASE_SECONDS)
+        statuses = (await fleet.stats()).values()
+    finally:
+        os.kill(server.pid, signal.SIGCONT)
+    noticed = sum("problem" in status["etcd"]["servers"][server.address] for status in statuses)
+    return Effect(noticed > 0, {"members that noticed it": noticed})
+
+
+async def _lose_lease(nemesis: Nemesis) -> Effect:
+    fleet = nemesis.fleet
+    leader, before = await fleet.leader(), fleet.leaders_seen
+    effect = await _pause_for(fleet, leader, fleet.host(leader), BEYOND_LEASE_SECONDS)
+    changes = fleet.leaders_seen - before
+    return Effect(effect.is_observed and changes > 0, {"leader changes": changes}, effect.note)
+
+
+# -- clocks ------------------------------------------------------------------------------------------------
+
+
+async def _clock(nemesis: Nemesis) -> Effect:
+    fleet, rng = nemesis.fleet, nemesis.rng
+    names = nemesis.some(fleet.processes, len(fleet.processes))
+    seen = 0
+    for _ in range(2):
+        for name in names:
+            shift = rng.choice((-JUMP_SECONDS, JUMP_SECONDS))
+            before = fleet.shims[name].get("wall_shift_ns")
+            if before == shift * 10**9:
+                shift = -shift
+            fleet.shims[name].set("wall_shift_ns", shift * 10**9)
+            wall = (await fleet.processes[name].do("measure"))["wall_seconds"]
+            member = fleet.member_processes.get(name)
+            is_shared = member is None or member.has_mapped(fleet.shims[name].control)
+            seen += is_shared and abs(wall - time() - shift) < JUMP_ERROR_SECONDS
+        await asyncio.sleep(rng.uniform(0.3, 1.0))
+    if rng.random() < 0.5:
+        # Otherwise the clocks stay wrong during the next faults.
+        for name in names:
+            fleet.shims[name].set("wall_shift_ns", 0)
+    return Effect(seen == 2 * len(names), {"clock jumps": seen})
+
+
+# -- network -----------------------------------------------------------------------------------------------
+
+
+async def _cut_one_way(nemesis: Nemesis) -> Effect:
+    one = await nemesis.member()
+    other = nemesis.rng.choice([name for name in nemesis.fleet.members if name != one])
+    return await nemesis.cut({nemesis.rng.choice(((one, other), (other, one)))})
+
+
+async def _cut_two_way(nemesis: Nemesis) -> Effect:
+    fleet, rng = nemesis.fleet, nemesis.rng
+    minority = set(rng.sample(fleet.members, rng.randint(1, (len(fleet.members) - 1) // 2)))
+    left = minority | {name for name in fleet.clients if rng.random() < 0.5}
+    return await nemesis.cut(links_between(left, set(fleet.processes) - left))
+
+
+async def _isolate_leader(nemesis: Nemesis) -> Effect:
+    leader = await nemesis.fleet.leader()
+    everybody = set(nemesis.fleet.processes)
+    links = links_between({leader}, everybody)
+    way = nemesis.rng.choice((lambda _: True, lambda link: link[0] == leader, lambda link: link[1] == leader))
+    return await nemesis.cut(set(filter(way, links)))
+
+
+def ring(names: list[str]) -> set[Link]:
+    """
+    Return the links to cut so that each member hears a different majority.
+
+    With three members each one hears only one other.
+    """
+    count = len(names)
+    heard = count // 2
+    steps = (
+        [*range(1, heard // 2 + 1), *range(-(heard // 2), 0)] if heard % 2 == 0 else list(range(1, heard + 1))
+    )
+    kept = {(names[(at + step) % count], names[at]) for at in range(count) for step in steps}
+    return links_between(names, names) - kept
+
+
+async def _ring(nemesis: Nemesis) -> Effect:
+    members = nemesis.fleet.members
+    return await nemesis.cut(ring(nemesis.rng.sample(members, len(members))))
+
+
+async def _bridge(nemesis: Nemesis) -> Effect:
+    # Two halves cannot reach each other. One more member reaches both.
+    _, *others = nemesis.rng.sample(nemesis.fleet.members, len(nemesis.fleet.members))
+    half = len(others) // 2
+    return await nemesis.cut(links_between(others[:half], others[half:]))
+
+
+async def _reset(nemesis: Nemesis) -> Effect:
+    fleet = nemesis.fleet
+    some = nemesis.some(fleet.processes, len(fleet.processes))
+    links = links_between(some, fleet.members)
+    await fleet.stats()
+    before = fleet.connections_lost
+    effect = await nemesis.network(
+        lambda: fleet.network.reset(set() if nemesis.is_idle else links), RESET_SECONDS
+    )
+    await fleet.stats()
+    lost = fleet.connections_lost - before
+    counts = {**effect.counts, "connections lost by members": lost}
+    return Effect(effect.is_observed and lost > 0, counts)
+
+
+async def _hold(nemesis: Nemesis) -> Effect:
+    some = nemesis.some(nemesis.fleet.members, 2)
+    return await nemesis.network(lambda: nemesis.fleet.network.hold(some), HOLD_SECONDS)
+
+
+async def _slow(nemesis: Nemesis) -> Effect:
+    some = nemesis.some(nemesis.fleet.members, 2)
+    rate = nemesis.rng.choice(SLOW_BITS_PER_SECOND)
+    return await nemesis.network(lambda: nemesis.fleet.network.slow(some, rate), SLOW_SECONDS)
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """One kind of fault. `needs` is a capability of the machine, or ""."""
+
+    name: str
+    group: str
+    description: str
+    apply: Callable[[Nemesis], Awaitable[Effect]]
+    needs: str = ""
+
+
+FAULTS: Final = {
+    fault.name: fault
+    for fault in (
+        Fault("kill-leader", NODES, "kill -9 of the leader's host: application and member", _kill_leader),
+        Fault("kill-random", NODES, "kill -9 of any host", _kill_random),
+        Fault("kill-several", NODES, "kill -9 of the hosts of two members or more, not all", _kill_several),
+        Fault("kill-all", NODES, "kill -9 of the hosts of all members", _kill_all),
+        Fault("kill-member", NODES, "kill -9 of a member, which its application restarts", _kill_member),
+        Fault(
+            "kill-application", NODES, "kill -9 of an application, but not of its member", _kill_application
+        ),
+        Fault("pause", NODES, "SIGSTOP of a host for 0.1 to 8 s", _pause),
+        Fault("pause-member", NODES, "the same for a member, whose application must go on", _pause_member),
+        Fault(
+            "pause-application", NODES, "the same for an application, but not its member", _pause_application
+        ),
+        Fault("restart-all", NODES, "regular shutdown of all members, at once or one by one", _restart_all),
+        Fault("operate", NODES, "a transfer of the leadership, then a backup", _operate),
+        Fault("fsync", NODES, "every fsync of a member fails with EIO", _fsync, SHIM),
+        Fault("slow-fsync", NODES, "every fsync takes up to 0.4 s longer", _slow_fsync, SHIM),
+        Fault("disk-full", NODES, "a member's filesystem has no free block", _disk_full, DISKS),
+        Fault("power-cut", NODES, "a member's filesystem loses unsynced data", _power_cut, DISKS),
+        Fault("power-cut-all", NODES, "the same for all members at once", _power_cut_all, DISKS),
+        Fault("lose-disk", NODES, "a member loses its directory, and is replaced", _lose_disk),
+        Fault("remove-member", NODES, "a running member is removed, and added again", _remove_member),
+        Fault("clock", NODES, "wall clocks jump by an hour", _clock, SHIM),
+        Fault("cut-one-way", NETWORK, "cut one direction between two members", _cut_one_way),
+        Fault("cut-two-way", NETWORK, "cut off a minority, with some clients", _cut_two_way),
+        Fault("isolate-leader", NETWORK, "cut off the leader, in both directions or one", _isolate_leader),
+        Fault("ring", NETWORK, "each member hears a different majority", _ring),
+        Fault(
+            "bridge",
+            NETWORK,
+            "cut off two halves from each other, but not from one member between them",
+            _bridge,
+        ),
+        Fault("reset", NETWORK, "TCP resets of connections", _reset),
+        Fault("hold", NETWORK, "hold all messages of members, then deliver them in a burst", _hold),
+        Fault("slow", NETWORK, "slow down all messages of members", _slow),
+        Fault("etcd-kill", NODES, "kill -9 of etcd's leader", _kill_etcd),
+        Fault(
+            "etcd-kill-both",
+            NODES,
+            "the same, and of the leading member",
+            partial(_kill_etcd, with_member=True),
+        ),
+        Fault("etcd-kill-all", NODES, "kill -9 of all etcd servers", partial(_kill_etcd, is_all=True)),
+        Fault("etcd-pause", NODES, "SIGSTOP of etcd's leader", _pause_etcd),
+        Fault("etcd-lease", NODES, "SIGSTOP of the leading member beyond its lease", _lose_lease),
+    )
+}
+
+
+def faults_of(*, has_etcd: bool) -> list[str]:
+    """The names of the faults for one kind of log. With etcd there are no disks, and members bypass the proxies."""
+    if has_etcd:
+        return [
+            name
+            for name in FAULTS
+            if name.startswith(("etcd-", "kill-", "pause", "restart-", "operate", "clock"))
+        ]
+    return [name for name in FAULTS if not name.startswith("etcd-")]

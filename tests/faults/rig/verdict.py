@@ -1,0 +1,246 @@
+"""The checks after a run: histories and contents of all members against coordlib's guarantees.
+
+What must not live here: processes.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from time import monotonic
+from typing import Any, Final, TypeAlias
+
+from coordlib.testing.checkers import check
+from coordlib.testing.history import HistoryWriter, Operation, load
+from tests.faults.rig.work import OWN, UNIQUE
+
+__all__ = [
+    "Contents",
+    "Verdict",
+    "judge",
+    "judge_agreement",
+    "judge_executions",
+    "judge_sections",
+    "judge_unique",
+    "judge_visits",
+    "judge_watches",
+    "read_back",
+]
+
+Contents: TypeAlias = Mapping[str, Mapping[str, Any]]
+"""The contents of one member: map -> key -> value."""
+
+CHECK_SECONDS_MAX: Final = 120.0
+SHOWN_MAX: Final = 5
+
+
+@dataclass
+class Verdict:
+    """All violations, and the numbers of checked items."""
+
+    violations: list[str] = field(default_factory=list)
+    counts: dict[str, int] = field(default_factory=dict)
+
+
+def judge(
+    directory: Path,
+    contents: Mapping[str, Contents],
+    versions: Mapping[str, int],
+    visits: Mapping[str, int],
+) -> Verdict:
+    """
+    Check a run.
+
+    Args:
+        directory: Its histories (`*.jsonl`) and sections (`*.sections`).
+        contents: Contents of all members after the work has ended and all have applied the same entries.
+        versions: How often the cluster has written each key of `own`.
+        visits: The eventual counts on which all members agree.
+    """
+    operations = load(*sorted(directory.glob("*.jsonl")))
+    sections = [
+        json.loads(line)
+        for path in sorted(directory.glob("*.sections"))
+        for line in path.read_text("utf-8").splitlines()
+    ]
+    watched = [one for one in sections if "watch" in one]
+    visited = [one for one in sections if "visits" in one]
+    sections = [one for one in sections if "lock" in one]
+    verdict = Verdict()
+    for found in (
+        judge_agreement(contents),
+        judge_unique(operations, contents),
+        judge_executions(operations, versions),
+        judge_sections(sections),
+        judge_watches(watched),
+        judge_visits(visited, visits),
+    ):
+        verdict.violations += found[:SHOWN_MAX]
+        if len(found) > SHOWN_MAX:
+            verdict.violations.append(f"... and {len(found) - SHOWN_MAX} more like the last")
+    checked = check(operations, time_limit_seconds=CHECK_SECONDS_MAX, clock=monotonic)
+    if checked.result != "legal":
+        verdict.violations.append(f"the history is {checked.result}:\n{checked.explanation}")
+    verdict.counts = {
+        "operations": len(operations),
+        "ok": sum(one.status == "ok" for one in operations),
+        "fail": sum(one.status == "fail" for one in operations),
+        "unknown": sum(one.status is None for one in operations),
+        "keys": len({one.key for one in operations}),
+        "unique writes acknowledged": sum(1 for _ in _unique_puts(operations)),
+        "lock sections": sum("from_ns" in one for one in sections),
+        "guarded writes": sum("revision" in one for one in sections),
+        "watched changes": sum("revision" in one for one in watched),
+        "eventual adds": sum(visits.values()),
+    }
+    return verdict
+
+
+def read_back(
+    path: Path, member: str, contents: Contents, keys: Iterable[str], call_ns: int, return_ns: int
+) -> None:
+    """
+    Write a member's contents as a history with one read of each key.
+
+    With it, the histories alone show a lost write.
+
+    Args:
+        keys: As in histories: map, slash, key. A key that the member does not have counts as read without a value.
+    """
+    writer = HistoryWriter()
+    for key in sorted(keys):
+        name, _, rest = key.partition("/")
+        number = writer.invoke(f"read-back-{member}-{key}", "get", key, None, call_ns)
+        writer.ok(number, contents[name].get(rest), return_ns)
+    writer.dump(path)
+
+
+def judge_agreement(contents: Mapping[str, Contents]) -> list[str]:
+    """All members have the same contents."""
+    violations = []
+    members = sorted(contents)
+    for member in members[1:]:
+        for name, first in contents[members[0]].items():
+            other = contents[member][name]
+            differing = sorted(key for key in {*first, *other} if first.get(key) != other.get(key))
+            if differing:
+                key = differing[0]
+                violations.append(
+                    f"{members[0]} and {member} have applied the same entries, but differ in {len(differing)} keys of {name}: "
+                    f"{key} is {first.get(key)!r} and {other.get(key)!r}"
+                )
+    return violations
+
+
+def _unique_puts(operations: Iterable[Operation]) -> Iterable[Operation]:
+    return (
+        one for one in operations if one.op == "put" and one.status == "ok" and one.key.startswith(UNIQUE)
+    )
+
+
+def judge_unique(operations: Iterable[Operation], contents: Mapping[str, Contents]) -> list[str]:
+    """Each member has all acknowledged writes of keys that were written once."""
+    violations = []
+    for one in _unique_puts(operations):
+        key = one.key.partition("/")[2]
+        for member, has in sorted(contents.items()):
+            if has[UNIQUE].get(key) != one.input:
+                violations.append(
+                    f"{member} has {has[UNIQUE].get(key)!r} at {one.key}: {one.input!r} was acknowledged to {one.client}"
+                )
+    return violations
+
+
+def judge_executions(operations: Iterable[Operation], versions: Mapping[str, int]) -> list[str]:
+    """For keys with one writer: an acknowledged write was executed once, an unknown one at most once."""
+    acknowledged: dict[str, int] = {}
+    unknown: dict[str, int] = {}
+    for one in operations:
+        name, _, key = one.key.partition("/")
+        if name == OWN and one.op == "put" and one.status != "fail":
+            counts = acknowledged if one.status == "ok" else unknown
+            counts[key] = counts.get(key, 0) + 1
+    violations = []
+    for key in sorted({*acknowledged, *unknown, *versions}):
+        least = acknowledged.get(key, 0)
+        most = least + unknown.get(key, 0)
+        if not least <= versions.get(key, 0) <= most:
+            violations.append(
+                f"{OWN}/{key} was written {versions.get(key, 0)} times: {least} writes were acknowledged, "
+                f"{most - least} are unknown"
+            )
+    return violations
+
+
+def judge_sections(sections: Iterable[Mapping[str, Any]]) -> list[str]:
+    """A lock never had two holders, tokens rose, and the tokens of guarded writes never fell."""
+    violations = []
+    held: dict[str, list[tuple[int, int, int]]] = {}
+    guarded: dict[str, list[tuple[int, int]]] = {}
+    for one in sections:
+        if "revision" in one:
+            guarded.setdefault(one["lock"], []).append((one["revision"], one["token"]))
+        else:
+            held.setdefault(one["lock"], []).append((one["from_ns"], one["to_ns"], one["token"]))
+    for lock, times in sorted(held.items()):
+        times.sort()
+        for (_, ended, token), (began, _, later) in itertools.pairwise(times):
+            if began < ended:
+                violations.append(
+                    f"{lock} was held with tokens {token} and {later} at the same time, for {(ended - began) / 1e6:.3f} ms"
+                )
+            if later <= token:
+                violations.append(f"{lock}: token {later} was granted after {token}")
+    for lock, writes in sorted(guarded.items()):
+        writes.sort()
+        for (revision, token), (next_revision, later) in itertools.pairwise(writes):
+            if later < token:
+                violations.append(
+                    f"{lock}: a write with token {later} has revision {next_revision}, after a write with token {token} "
+                    f"and revision {revision}"
+                )
+    return violations
+
+
+def judge_watches(notes: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Every watch returned, once and in order, all changes that any watch has returned, from its begin to its last one."""
+    begins: dict[str, int] = {}
+    changes: dict[str, list[tuple[int, str]]] = {}
+    for one in notes:
+        if "since" in one:
+            begins[one["watch"]] = one["since"]
+        else:
+            changes.setdefault(one["watch"], []).append((one["revision"], one["key"]))
+    everything = sorted({change for found in changes.values() for change in found})
+    violations = []
+    for watch, found in sorted(changes.items()):
+        expected = [change for change in everything if begins[watch] < change[0] <= found[-1][0]]
+        if found != expected:
+            place = next(
+                (n for n, pair in enumerate(zip(found, expected, strict=False)) if pair[0] != pair[1]),
+                len(expected),
+            )
+            violations.append(
+                f"watch {watch} returned {len(found)} changes instead of {len(expected)}. The first difference: "
+                f"{found[place : place + 2]} instead of {expected[place : place + 2]}"
+            )
+    return violations
+
+
+def judge_visits(notes: Iterable[Mapping[str, Any]], visits: Mapping[str, int]) -> list[str]:
+    """An eventual counter has every add that was safe, and no add twice."""
+    begun: dict[str, int] = {}
+    safe: dict[str, int] = {}
+    for one in notes:
+        if "safe" in one:
+            safe[one["visits"]] = one["safe"]
+        else:
+            begun[one["visits"]] = one["begun"]
+    return [
+        f"the eventual counter {key} is {visits.get(key, 0)}: {safe.get(key, 0)} adds were safe, {count} were begun"
+        for key, count in sorted(begun.items())
+        if not safe.get(key, 0) <= visits.get(key, 0) <= count
+    ]

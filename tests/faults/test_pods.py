@@ -1,0 +1,137 @@
+"""The situations of docs/deployment.md and docs/secrets.md, in network namespaces. `pytest -s` prints the longest waits."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.faults.pods import MEMBERS, Pods
+from tests.faults.rig.capabilities import NAMESPACES, find
+from tests.faults.rig.workspace import Workspace
+from tests.programs import until
+
+pytestmark = pytest.mark.slow
+IS_REQUIRED = os.environ.get("REQUIRE_FAULTS") == "1"
+
+WRITER = """
+import select, sys, time, coordlib
+with coordlib.connect(sys.argv[1] or None, session_ttl=120, request_timeout=float(sys.argv[2])) as cluster:
+    with cluster.lock("writer") as grant:
+        counter, longest, is_last = cluster.counter("writes"), 0, False
+        count = counter.add()
+        print("writing", flush=True)
+        while not is_last:
+            is_last = select.select([sys.stdin], [], [], 0.01)[0]
+            begin, count = time.monotonic(), count + 1
+            assert counter.add(guard=grant) == count
+            longest = max(longest, time.monotonic() - begin)
+print(f"{count} writes, the longest took {longest:.2f} s")
+"""
+
+APPLICATION = """
+import asyncio, contextlib, coordlib, uvicorn
+from starlette.responses import PlainTextResponse
+from starlette.routing import Mount, Route, Router
+
+cluster = coordlib.AsyncCluster.from_env()
+
+@contextlib.asynccontextmanager
+async def lifespan(app):
+    await cluster.start(wait=False)
+    yield
+    await cluster.close()
+
+async def order(request):
+    grant = await cluster.lock("order").acquire()  # only the end of the session releases it
+    while not server.should_exit:
+        await asyncio.sleep(0.05)
+    return PlainTextResponse(str(await cluster.counter("orders").add(guard=grant)))
+
+app = Router([Route("/order", order), Mount("/", cluster.asgi())], lifespan=lifespan)
+server = uvicorn.Server(uvicorn.Config(app, host="0.0.0.0", log_level="warning"))
+server.run()
+"""
+
+
+@pytest.fixture
+def pods(tmp_path: Path) -> Iterator[Pods]:
+    with Workspace(tmp_path) as workspace:
+        if not IS_REQUIRED and (missing := asyncio.run(find(workspace, [NAMESPACES]))[NAMESPACES]):
+            pytest.skip(f"no network namespaces: {missing}")
+        with Pods(workspace) as pods:
+            yield pods
+
+
+@contextmanager
+def writing(pods: Pods, where: str = "client", endpoint: str = "", timeout: float = 10) -> Iterator[None]:
+    """A client holds a lock, and counts until after the block. No write may fail, be lost, or count twice."""
+    writer = pods.run(where, "-c", WRITER, endpoint, str(timeout))
+    assert writer.stdout is not None and writer.stdout.readline() == "writing\n"
+    yield
+    sys.stdout.write(writer.communicate(timeout=60)[0])
+    assert writer.returncode == 0
+
+
+def test_pods_start_one_after_another_and_all_restart_with_new_addresses(pods: Pods) -> None:
+    """At first the names of the others do not exist. After the crash they lead to the old addresses for a while."""
+    for name in MEMBERS:
+        assert all(pods.get(earlier, "readyz")[0] == 503 for earlier in pods.running)
+        pods.start(name)
+    pods.await_probe("readyz", *MEMBERS)
+    with writing(pods, timeout=60):
+        pods.crash(*MEMBERS)
+        pods.start(*MEMBERS)
+        pods.await_probe("readyz", *MEMBERS)
+    pods.delete(*MEMBERS)  # the last one has no quorum
+
+
+def test_the_leading_pod_drains_within_the_grace_period(pods: Pods) -> None:
+    """Its last request still writes. Its lock is free at once, and not only after the session's time."""
+    pods.settings["SESSION_TTL"] = "120"
+    pods.start(*MEMBERS, program=("-c", APPLICATION))
+    pods.await_probe("readyz", *MEMBERS)
+    with writing(pods), ThreadPoolExecutor() as pool:
+        other, _, leader = sorted(MEMBERS, key=pods.leads)
+        request = pool.submit(pods.get, leader, "order")
+        until(lambda: 'kind="locks"} 2' in pods.get(other, "metrics")[1])
+        pods.delete(leader)
+        assert request.result() == (200, "1")
+        until(lambda: 'kind="locks"} 1' in pods.get(other, "metrics")[1])
+
+
+def test_two_rolling_updates_change_the_secret_under_load(pods: Pods) -> None:
+    """Each pod is replaced as soon as the status shows no problem. The client is always one step behind."""
+    pods.start(*MEMBERS)
+    pods.await_probe("readyz", *MEMBERS)
+    for step in (["rotate"], ["rotate", "--finish"]):
+        with writing(pods):
+            assert pods.run("client", "-m", "coordlib.cli", "keys", *step).wait(60) == 0
+            for name in reversed(MEMBERS):
+                pods.delete(name)
+                pods.start(name)
+                pods.await_health(name)
+    status = pods.run("client", "-m", "coordlib.cli", "keys", "status")
+    assert "only this secret" in status.communicate(timeout=60)[0]
+
+
+def test_members_and_clients_use_published_ports(pods: Pods) -> None:
+    """No member reaches its own published port. The client outside knows one follower, and cannot look up the others."""
+    for name in MEMBERS:
+        asyncio.run(pods.network.publish(name, 17400))
+    pods.settings["MEMBERS"] = pods.settings["MEMBERS"].replace(":7400", ":17400")
+    pods.start(*MEMBERS)
+    pods.await_probe("readyz", *MEMBERS)
+    follower, _, leader = sorted(MEMBERS, key=pods.leads)
+    pods.await_health(follower)
+    doctor = pods.run(follower, "-m", "coordlib.cli", "doctor")
+    report = doctor.communicate(timeout=60)[0]
+    assert doctor.returncode == 0, report
+    with writing(pods, "outside", f"tcp://{pods.network.address(follower)}:17400"):
+        pods.delete(leader)

@@ -1,0 +1,3 @@
+"""
+The campaign: whole clusters with random faults and workloads, one for each seed. Begin with `run`. See docs/simulation.md.
+"""

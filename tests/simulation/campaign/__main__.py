@@ -1,0 +1,3 @@
+from tests.simulation.campaign.campaign import main
+
+raise SystemExit(main())

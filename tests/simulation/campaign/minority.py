@@ -1,0 +1,114 @@
+"""A phase in which only a minority of the members is faulty. Applications must go on, also those on the same hosts.
+
+It begins with a healthy cluster. Network and disks are mild, and the load continues. Each application that can reach a
+majority writes once a second, and must get a write done at least every `PROGRESS_MS` (check "progress").
+
+It must also keep its session (check "session kept"). Many TTLs of the simulator are too short for an election or a detour. So
+a session may run out until `ELECTION_GRACE_MS` after an election, and during the detours around silent links.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from coordlib.api.maps.map import _MapBase
+from coordlib.node.client.session import RESEND_MS
+from coordlib.ops.request import SessionState
+from coordlib.testing.simulation.fault_kinds import MINORITY_KINDS, Fault
+from coordlib.testing.simulation.faults import FaultInjector
+from coordlib.testing.simulation.marks import Marks
+from coordlib.testing.simulation.model import Violation
+from coordlib.testing.simulation.processes import ClientProcess, Operation
+from coordlib.testing.simulation.surroundings import DiskProfile, NetworkProfile
+from coordlib.testing.simulation.world import World
+
+__all__ = ["PHASE_MS", "PROGRESS_MS", "FaultyMinority"]
+
+PHASE_MS: Final = 8000
+PROGRESS_MS: Final = 6000
+"""Two of the longest election timeouts, and two detours."""
+ELECTION_GRACE_MS: Final = 500
+WRITE_EVERY_MS: Final = 1000
+LEADER_SHARE: Final = 0.6
+LOOK_MS: Final = 50
+
+
+class _Application:
+    def __init__(self, process: ClientProcess) -> None:
+        self.process = process
+        self.view = process.view
+        self.write: Operation | None = None
+        self.since_ms = process.world.now  # when its next write is due, or was
+
+
+class FaultyMinority:
+    """See the module's docstring."""
+
+    def __init__(self, world: World, injector: FaultInjector, marks: Marks) -> None:
+        self._world = world
+        self._injector = injector
+        self._marks = marks
+        self._faulty: dict[str, str] = {}  # member -> kind of fault
+        self._excused_until_ms = 0  # sessions may run out until then
+
+    def run(self, run_until: Callable[[int], None]) -> None:
+        """Apply the faults, and let `PHASE_MS` pass by calling `run_until`. The caller repairs the faults."""
+        world = self._world
+        leader = world.leader
+        assert leader is not None
+        term, end_ms = leader.kernel.log.term, world.now + PHASE_MS
+        world.set_surroundings(NetworkProfile(slow_chance=0), DiskProfile(slow_chance=0))
+        self._apply_faults(leader.name)
+        cut_off = {name for name, kind in self._faulty.items() if kind in ("crash", "isolate_member")}
+        applications = [_Application(client) for client in world.up_clients if client.host not in cut_off]
+        while world.now < end_ms:
+            leader = world.leader
+            if leader is None or leader.is_paused or leader.name in cut_off or leader.kernel.log.term != term:
+                term = term if leader is None else leader.kernel.log.term
+                self._excused_until_ms = max(self._excused_until_ms, world.now + ELECTION_GRACE_MS)
+            for application in applications:
+                self._check(application)
+            run_until(world.now + LOOK_MS)
+        for kind in self._faulty.values():
+            self._marks.hit(f"minority_{kind}")
+
+    def _apply_faults(self, leader: str) -> None:
+        world = self._world
+        chance = world.choices.stream("minority")
+        names = chance.sample(list(world.members), len(world.members))
+        if chance.random() < LEADER_SHARE:
+            names.sort(key=lambda name: name != leader)
+        kinds = [kind for kind in MINORITY_KINDS if not (world.etcd and kind in ("disk_full", "fsync_fails"))]
+        for name in names[: chance.randint(1, (len(names) - 1) // 2)]:
+            kind = self._faulty[name] = chance.choice(kinds)
+            fault = Fault(world.now, kind, chance.randrange(1 << 30), 2 * PHASE_MS, chance.random())
+            self._injector.apply(fault, world.member(name))
+        if "silent_link" in self._faulty.values():
+            # A keep-alive finds the leader silent, and then each member that passes it on over a silent link.
+            ttl_ms = min(timing.session_ttl_ms for timing in world.timings)
+            self._excused_until_ms = world.now + ttl_ms // 3 + (len(self._faulty) + 1) * RESEND_MS + LOOK_MS
+
+    def _check(self, application: _Application) -> None:
+        process, now = application.process, self._world.now
+        if application.view.state >= SessionState.LOST:
+            if now > self._excused_until_ms:
+                raise Violation("session kept", f"{process.name} has lost its session {self._describe()}")
+            application.view = process.view
+        write = application.write
+        if write is not None and write.is_done:
+            application.write = None
+            if write.error is None:
+                application.since_ms = now + WRITE_EVERY_MS
+        elif write is None and now >= application.since_ms:
+            put = _MapBase(process, "probes")._put_gen(f"{process.name} goes on", now, None)
+            application.write = process.start_operation(put)
+        if now - application.since_ms > PROGRESS_MS:
+            raise Violation(
+                "progress", f"{process.name} gets no write done within {PROGRESS_MS} ms {self._describe()}"
+            )
+
+    def _describe(self) -> str:
+        leader = self._world.leader
+        faults = ", ".join(f"{name}: {kind}" for name, kind in self._faulty.items())
+        return f"while only a minority is faulty ({faults}), and {leader.name if leader else 'nobody'} leads"

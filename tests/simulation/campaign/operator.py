@@ -1,0 +1,129 @@
+"""An operator who changes the members of a simulated cluster, while the faults go on.
+
+Every machine always runs a node. When its member is removed or replaced, the machine gets an empty disk, and its node waits
+to be added again. So names pass to new disks all the time. The operator does not wait for one change before the next one.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from coordlib.api.admin.members import _MembersBase
+from coordlib.errors import MemberRemoved, StartError
+from coordlib.machine.members import VOTER
+from coordlib.node.common.membership import Membership
+from coordlib.ops.request import OpGen
+from coordlib.testing.disk import SimulatedFileSystem
+from coordlib.testing.simulation.marks import Marks
+from coordlib.testing.simulation.model import Violation
+from coordlib.testing.simulation.processes import MemberProcess, Operation
+from coordlib.testing.simulation.world import World
+
+__all__ = ["Operator"]
+
+MACHINES_MIN: Final = 5
+SPARES_MAX: Final = 2
+STEP_MS_MAX: Final = 1500
+RESTORE_STEP_MS: Final = 200
+UNTOLD_SHARE: Final = 0.3
+"""In each step, the probability that a removed member loses its disk before it was told."""
+
+
+class Operator:
+    """
+    Changes the members from `begin` on. After `restore` it makes all machines voters, and then stops.
+
+    Attributes:
+        has_wiped: A name has got a new disk, which members that are behind take for a wrong one.
+    """
+
+    def __init__(self, world: World, marks: Marks) -> None:
+        self.has_wiped = self.is_done = False
+        self._world = world
+        self._marks = marks
+        self._chance = world.choices.stream("operator")
+        self._is_restoring = False
+        self._operations: list[Operation] = []
+        self._newest = Membership("", {})
+
+    def begin(self) -> None:
+        """Start spare machines, of which the founders have never heard."""
+        world = self._world
+        world.tolerated = (MemberRemoved,)
+        for _ in range(min(SPARES_MAX, MACHINES_MIN - len(world.members))):
+            name = f"n{len(world.members) + 1}"
+            world.members[name] = f"memory://{name}"
+            self._new_disk(name)
+            world.start_member(name)
+        world.after(self._chance.randint(1, STEP_MS_MAX), self._step)
+
+    def restore(self) -> None:
+        self._is_restoring = True
+
+    def _step(self) -> None:
+        world, chance = self._world, self._chance
+        machines = [world.member(name) for name in world.members]
+        self._newest = max(
+            (self._newest, *(machine.kernel.membership for machine in machines)),
+            key=lambda known: (known.version, bool(known.cluster_uuid)),
+        )
+        for machine in machines:
+            self._recycle(machine)
+        self._operations = [one for one in self._operations if one.process.is_up and not one.is_done]
+        callers = [p for p in world.up_clients if not p.is_paused and p.kernel.has_usable_leader]
+        if callers and not (self._is_restoring and self._operations):
+            caller = chance.choice(callers)
+            change = self._restore_gen if self._is_restoring else self._some_change
+            self._operations.append(caller.start_operation(change(_MembersBase(caller))))
+        if not self.is_done:
+            world.after(RESTORE_STEP_MS if self._is_restoring else chance.randint(1, STEP_MS_MAX), self._step)
+
+    def _recycle(self, machine: MemberProcess) -> None:
+        """Give a machine an empty disk if its member is out."""
+        world, name = self._world, machine.name
+        if machine.fs is not world.disks[name]:
+            return  # it has not started on its new disk yet
+        identity, seat = machine.kernel.peers.disk.identity, self._newest.seats.get(name)
+        is_out = seat is None or (seat.since > 0 and seat.disk_id != identity.disk_id)
+        if isinstance(machine.fatal, MemberRemoved):
+            if not is_out and seat is not None and seat.role == VOTER:
+                raise Violation("member stopped", f"{name} is a voter, but says: {machine.fatal}")
+            self._marks.hit("removed_member_told")
+        else:
+            is_left_alone = machine.is_up and (self._is_restoring or self._chance.random() >= UNTOLD_SHARE)
+            if is_left_alone or not (is_out and identity.cluster_uuid):
+                return
+        machine.kill()
+        self._new_disk(name)
+        self.has_wiped = True
+        world.tolerated = (MemberRemoved, StartError)
+
+    def _new_disk(self, name: str) -> None:
+        world = self._world
+        world.disks[name] = SimulatedFileSystem()
+        if world.observer is not None:
+            world.observer.new_disk(name)
+
+    def _some_change(self, members: _MembersBase) -> OpGen[None]:
+        world, chance, names = self._world, self._chance, list(self._newest.seats)
+        outside = {
+            name: at for name, at in world.members.items() if name not in names and chance.random() < 0.8
+        }
+        leader, drawn = world.leader, chance.random()
+        one = leader.name if leader is not None and chance.random() < 0.3 else chance.choice(names)
+        if outside and drawn < 0.6:
+            removed = chance.choice(([], [], [chance.choice(names)], names))
+            return members._change_gen(outside, removed, chance.random() < 0.2, 0)
+        if drawn < 0.3:
+            return members._change_gen(None, sorted({one, chance.choice(names)}), False, 0)
+        return members._replace_gen(one, None, 0) if drawn < 0.7 else members._promote_gen(one, 0)
+
+    def _restore_gen(self, members: _MembersBase) -> OpGen[None]:
+        world = self._world
+        states = {member.name: member.state for member in (yield from members._list_gen())}
+        for name, endpoint in world.members.items():
+            if name not in states:
+                yield from members._change_gen({name: endpoint}, (), False, 0)
+            elif states[name] == "learner":
+                yield from members._promote_gen(name, 0)
+        self.is_done |= all(states.get(name) == VOTER for name in world.members)

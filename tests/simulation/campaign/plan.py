@@ -1,0 +1,411 @@
+"""The plan of a seed: the size of the cluster, its settings, its load and its faults.
+
+Each seed uses a different selection of everything (swarm testing: Groce et al., ISSTA 2012). If all faults happened in each
+run, none would reach the situations that need long runs with one kind of fault. The plan is complete before the run starts,
+so it can be printed, reduced and repeated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from coordlib.config import Timing, Tuning
+from coordlib.machine.limits import Limits
+from coordlib.testing.simulation.choices import Choices, Stream
+from coordlib.testing.simulation.fault_kinds import (
+    ETCD_KINDS,
+    FAULT_KINDS,
+    FORMING_KINDS,
+    RAFT_KINDS,
+    SPOILING_KINDS,
+    Fault,
+    draw_fault,
+    draw_faults,
+)
+from coordlib.testing.simulation.surroundings import ClockProfile, DiskProfile, NetworkProfile
+from tests.simulation.campaign.workload import Load, draw_load
+
+__all__ = ["Plan", "Reduction", "draw_plan", "loaded_plan"]
+
+FAULTS_FROM_MS = 2_000
+SAFETY_MS = 42_000
+LIVENESS_MS = 8_000
+TOTAL_MS = 60_000
+FORMING_MS = 4_000
+SHARDED_EVERY = 20  # seeds 10, 30, 50 and so on have shards
+SEPARATE_FOUNDERS_SHARE = 0.1
+OPEN_SNAPSHOTS_SHARE = 0.15
+OPERATOR_SHARE = 0.2
+ETCD_SEEDS: Final = range(17, 1 << 64, 20)  # their log is in etcd
+ETCD_FAULTS = 8
+RARE_FAULTS: Final = {"mute_leaders": (0.2, 1), "return_leader": (0.2, 4)}
+"""
+Faults that are added to a share of the plans, and how many.
+
+`mute_leaders` leaves little room for other faults, so plans get it in no other way. By chance alone, only one seed in a
+hundred truncates a log across two terms. `return_leader` rarely meets the right moment, so one is not enough.
+"""
+
+SMALL_SHARE = 0.2
+"""The probability that each of these settings is so small that the run reaches it. See `Tuning` and `Limits`."""
+SMALL_SIZES: Final = {
+    "requests_pending_max": (6, 12),
+    "requests_unanswered_max": (1, 3),
+    "calls_pending_max": (2, 4),
+    "clients_max": (10,),
+    "requests_held_max": (3, 20),
+    "lock_waits_max": (1, 3),
+    "local_waits_max": (1, 3),
+    "expire_batch_max": (1,),
+    "replies_max": (1, 3),
+    "apply_max": (1, 5),
+    "apply_batch": (1, 1000),
+    "scan_items_max": (1, 2),
+    "scans_max": (1,),
+    "snapshot_log_size_bytes": (5000,),
+    "spare_batch_ms": (0, 3),
+    "probe_size_bytes_max": (300, 1),
+    "uncommitted_size_bytes_max": (1000,),
+    "committed_entries_max": (1, 5),
+    "eventual_memory_ms": (5_000, 15_000),
+    "eventual_size_bytes_max": (2_000,),
+}
+SMALL_LIMITS: Final = {
+    "sessions_max": (16,),
+    "replies_max": (4, 8),
+    "replies_size_bytes_max": (100, 400),
+    "acquisitions_max": (6,),
+    "session_acquisitions_max": (2,),
+    "lock_waiters_max": (1,),
+    "services_max": (2,),
+    "id_workers_max": (4,),
+    # Outcomes are forgotten while a participant may still ask for them.
+    "tx_lifetime_ms": (15_000,),
+    "tx_retention_ms": (10_000,),
+    "tx_outcomes_max": (20,),
+    "tx_finished_max": (20,),
+    # Copies and watches must notice that they have missed changes.
+    "history_changes_max": (2, 10),
+}
+
+FOCUS_SHARES: Final = {
+    "bank": 0.2,
+    "shelves": 0.15,
+    "flags": 0.1,
+    "replicas": 0.1,
+    "meetings": 0.05,
+    "journals": 0.05,
+}
+"""The share of the plans in which this service does almost all operations."""
+FOCUS_WEIGHT = 4.0  # relative to all other services together
+
+
+@dataclass(frozen=True)
+class Plan:
+    """Everything that is decided before the run. Times are in milliseconds."""
+
+    seed: int
+    members: int
+    clients: int  # with hosts of their own; each member's host has an application, too
+    timings: tuple[Timing, ...]  # each process draws one of them at its start
+    tunings: tuple[Tuning, ...]  # the same
+    limits: Limits
+    network: NetworkProfile
+    disk: DiskProfile
+    clock: ClockProfile
+    load: Load
+    faults: tuple[Fault, ...]
+    forming_faults: tuple[Fault, ...] = ()  # before the cluster is formed
+    bootstrap: tuple[str, ...] = ()  # members that start with `bootstrap=True`
+    has_operator: bool = False  # who changes the members
+    has_etcd: bool = False  # which keeps the log
+    is_sealed: bool = False
+    reads_by_lease: bool = False
+    segment_size_bytes: int = 64 * 1024
+    safety_ms: int = SAFETY_MS
+    liveness_ms: int = LIVENESS_MS
+    total_ms: int = TOTAL_MS
+    shards: int = 1
+
+    def world_settings(self) -> dict[str, Any]:
+        """The keyword arguments of `World`."""
+        names = (
+            "members timings tunings limits network disk clock is_sealed reads_by_lease segment_size_bytes"
+        )
+        return {name: getattr(self, name) for name in names.split()}
+
+
+@dataclass(frozen=True)
+class Reduction:
+    """The removed parts of a plan. The random numbers of the other parts do not change."""
+
+    faults: tuple[int, ...] | None = None  # positions of the remaining faults; None: all
+    calm: tuple[str, ...] = ()  # parts with mild settings: "network", "disk", "clock", "forming", "settings"
+    without: tuple[str, ...] = ()  # services to leave out
+    clients: int | None = None
+
+    def apply(self, plan: Plan) -> Plan:
+        if self.faults is not None:
+            plan = replace(plan, faults=tuple(plan.faults[place] for place in self.faults))
+        if "network" in self.calm:
+            plan = replace(plan, network=NetworkProfile())
+        if "disk" in self.calm:
+            plan = replace(plan, disk=DiskProfile())
+        if "clock" in self.calm:
+            plan = replace(plan, clock=ClockProfile())
+        if "settings" in self.calm:
+            plan = replace(plan, timings=plan.timings[:1], tunings=(Tuning(),), limits=Limits())
+        if "forming" in self.calm:
+            plan = replace(plan, forming_faults=())
+        if self.without:
+            weights = {name: share for name, share in plan.load.weights.items() if name not in self.without}
+            plan = replace(plan, load=replace(plan.load, weights=weights))
+        if self.clients is not None:
+            plan = replace(plan, clients=self.clients)
+        return plan
+
+    def arguments(self) -> str:
+        """Return the command-line arguments for this reduction."""
+        parts = []
+        if self.faults is not None:
+            parts.append(f"--faults {','.join(map(str, self.faults)) or 'none'}")
+        if self.calm:
+            parts.append(f"--calm {','.join(self.calm)}")
+        if self.without:
+            parts.append(f"--without {','.join(self.without)}")
+        if self.clients is not None:
+            parts.append(f"--clients {self.clients}")
+        return " ".join(parts)
+
+
+def draw_plan(seed: int) -> Plan:
+    """Return the plan of a seed. It changes only with this module."""
+    chance = Choices(seed).stream("plan")
+    load = _draw_focus(Choices(seed).stream("focus"), draw_load(chance))
+    members = chance.choice((1, 2, 2, 3, 3, 3, 3, 3, 4, 4, 5, 5, 5, 6, 7))
+    clients = chance.randint(0, 3) if members > 1 else chance.randint(1, 2)
+    tunings = _draw_tunings(Choices(seed).stream("tunings"), is_padded=bool(load.padding_size_bytes))
+    if tunings[0].append_entries_max < Tuning().append_entries_max:  # the throughput is low
+        load = replace(load, operations_per_second=min(load.operations_per_second, 12))
+    plan = Plan(
+        seed=seed,
+        members=members,
+        clients=clients,
+        timings=_draw_timings(chance),
+        tunings=tunings,
+        limits=Limits(**_draw_small(Choices(seed).stream("limits"), SMALL_LIMITS)),
+        network=NetworkProfile.draw(chance),
+        disk=DiskProfile.draw(chance),
+        clock=ClockProfile.unbounded() if chance.random() < 0.05 else ClockProfile.draw(chance),
+        load=load,
+        faults=draw_faults(
+            chance,
+            members=members,
+            clients=members + clients,
+            from_ms=FAULTS_FROM_MS,
+            to_ms=SAFETY_MS,
+            kinds=FAULT_KINDS.keys() - {"mute_leaders"},
+        ),
+        forming_faults=_draw_forming_faults(chance, members),
+        bootstrap=tuple(
+            f"n{number}"
+            for number in range(1, members + 1)
+            if chance.random() < chance.choice((0.0, 0.0, 0.4))
+        ),
+        is_sealed=chance.random() < 0.04,
+        reads_by_lease=chance.random() < 0.5,
+        segment_size_bytes=chance.choice((8, 16, 64)) * 1024,
+    )
+    if seed % SHARDED_EVERY == SHARDED_EVERY // 2:
+        return _add_shards(Choices(seed).stream("shards"), plan)
+    plan = _keep_snapshots_open(Choices(seed).stream("open snapshots"), plan)
+    plan = _add_rare_faults(Choices(seed).stream("rare faults"), plan)
+    if seed in ETCD_SEEDS:
+        return _move_to_etcd(Choices(seed).stream("etcd plan"), plan)
+    plan = _add_operator(Choices(seed).stream("has operator"), plan)
+    return _separate_founders(Choices(seed).stream("founders"), plan)
+
+
+def _add_shards(chance: Stream, plan: Plan) -> Plan:
+    """Each shard costs as much as a cluster. So these plans have few members and few heartbeats."""
+    timing = Timing(
+        heartbeat_ms=250,
+        election_ms_min=1000,
+        election_ms_max=1500,
+        session_ttl_ms=5000,
+        request_timeout_ms=3000,
+    )
+    # With "drift", the clients of one process would have different clocks. Transactions need wall clocks that roughly agree.
+    kinds = FAULT_KINDS.keys() - SPOILING_KINDS - {"mute_leaders", "drift", "step_wall"}
+    return replace(
+        plan,
+        shards=chance.choice((2, 2, 3, 4)),
+        members=3,
+        clients=2,
+        timings=(timing,),
+        tunings=(Tuning(snapshot_entries=100, entries_retained=5),),
+        limits=Limits(),
+        clock=ClockProfile(),
+        faults=draw_faults(
+            chance, members=3, clients=2, from_ms=FAULTS_FROM_MS, to_ms=SAFETY_MS, kinds=kinds
+        ),
+        forming_faults=(),
+        bootstrap=(),
+    )
+
+
+def _keep_snapshots_open(chance: Stream, plan: Plan) -> Plan:
+    """
+    In some plans, let members take snapshots almost all the time. So they apply every kind of command meanwhile.
+
+    Each turn then takes 40 ms longer. With small sizes besides, members could not keep up with the load.
+    """
+    if plan.load.padding_size_bytes or chance.random() >= OPEN_SNAPSHOTS_SHARE:
+        return plan
+    tuning = Tuning(snapshot_entries=3, chunk_size_bytes=200)
+    return replace(plan, tunings=(tuning,), disk=replace(plan.disk, piece_ms=40))
+
+
+def _add_rare_faults(chance: Stream, plan: Plan) -> Plan:
+    """Add `RARE_FAULTS` to some of the plans that allow them."""
+    faults = list(plan.faults)
+    for kind, (share, count) in RARE_FAULTS.items():
+        if plan.members >= FAULT_KINDS[kind].members_min and chance.random() < share:
+            faults += [
+                draw_fault(chance, kind, chance.randint(FAULTS_FROM_MS, SAFETY_MS)) for _ in range(count)
+            ]
+    return replace(plan, faults=tuple(sorted(faults)))
+
+
+def _move_to_etcd(chance: Stream, plan: Plan) -> Plan:
+    """Keep the log in etcd. Then there are other faults, and no streams."""
+    faults = [fault for fault in plan.faults if fault.kind not in RAFT_KINDS]
+    faults += [
+        draw_fault(chance, chance.choice(list(ETCD_KINDS)), chance.randint(FAULTS_FROM_MS, SAFETY_MS))
+        for _ in range(ETCD_FAULTS)
+    ]
+    weights = {**plan.load.weights, "journals": 0.0}
+    return replace(
+        plan, has_etcd=True, faults=tuple(sorted(faults)), load=replace(plan.load, weights=weights)
+    )
+
+
+def _add_operator(chance: Stream, plan: Plan) -> Plan:
+    """In some plans, change the members. These spoil no disks: any two members may be all the voters."""
+    if chance.random() >= OPERATOR_SHARE:
+        return plan
+    faults = (
+        fault._replace(kind="crash") if fault.kind in SPOILING_KINDS else fault for fault in plan.faults
+    )
+    return replace(plan, has_operator=True, faults=tuple(sorted(faults)))
+
+
+def _separate_founders(chance: Stream, plan: Plan) -> Plan:
+    """In some plans, cut the connections between members that could each form a cluster."""
+    if plan.members < 3 or chance.random() >= SEPARATE_FOUNDERS_SHARE:
+        return plan
+    cut = Fault(
+        0,
+        chance.choice(("bridge", "ring", "random_graph")),
+        chance.randrange(1 << 30),
+        chance.randint(1500, FORMING_MS),
+        0.3 * chance.random(),
+    )
+    names = [f"n{number}" for number in range(1, plan.members + 1)]
+    return replace(
+        plan,
+        forming_faults=(cut, *plan.forming_faults),
+        bootstrap=tuple(name for name in names if chance.random() < 0.7),
+    )
+
+
+def _draw_focus(chance: Stream, load: Load) -> Load:
+    """In some plans, let one service do almost all operations: its bugs need several transactions at the same time."""
+    drawn = chance.random()
+    for name, share in FOCUS_SHARES.items():
+        if drawn < share:
+            return replace(load, weights={**load.weights, name: FOCUS_WEIGHT * sum(load.weights.values())})
+        drawn -= share
+    return load
+
+
+def _draw_small(chance: Stream, values: Mapping[str, tuple[int, ...]]) -> dict[str, int]:
+    """Choose some of these names, each with one of its values."""
+    return {name: chance.choice(small) for name, small in values.items() if chance.random() < SMALL_SHARE}
+
+
+def _draw_tunings(chance: Stream, *, is_padded: bool) -> tuple[Tuning, ...]:
+    """Draw the sizes for the processes."""
+    # With few entries in a message, the first entry of a new leader is sent separately from the earlier ones.
+    append_entries_max, inflight_messages_max = chance.choice(
+        ((1024, 64), (1024, 64), (1024, 1), (1, 8), (2, 4), (5, 2), (1, 64))
+    )
+    snapshot_entries = chance.choice((20, 50, 100, 400, 20_000))
+    return tuple(
+        Tuning(
+            **_draw_small(chance, SMALL_SIZES),
+            priority=chance.choice((0, 1, 1, 1, 2)),
+            snapshot_entries=snapshot_entries,
+            entries_retained=chance.choice((0, 5, 50, 2_000)),
+            # A large state in tiny chunks would take too long.
+            chunk_size_bytes=chance.choice(
+                (16 * 1024, 20_000, 256 * 1024) if is_padded else (1000, 1000, 20_000, 256 * 1024)
+            ),
+            append_entries_max=append_entries_max,
+            inflight_messages_max=inflight_messages_max,
+        )
+        for _ in range(chance.choice((1, 2, 3)))
+    )
+
+
+def _draw_forming_faults(chance: Stream, members: int) -> tuple[Fault, ...]:
+    if chance.random() < 0.7:
+        return ()
+    return draw_faults(chance, members=members, clients=0, from_ms=0, to_ms=FORMING_MS, kinds=FORMING_KINDS)
+
+
+def _draw_timings(chance: Stream) -> tuple[Timing, ...]:
+    """
+    Draw the timing of the processes, which differs as during a change of settings on one machine after the other.
+
+    A leader's lease is half of its own shortest election timeout, but other members wait for theirs. So the shortest
+    timeouts must differ by less than a factor of two.
+    """
+    heartbeat_ms = chance.choice((50, 50, 80, 100))
+    timings = []
+    for _ in range(chance.choice((1, 3, 3, 3))):
+        election_ms = heartbeat_ms * chance.choice((6, 6, 8, 10))
+        timings.append(
+            Timing(
+                heartbeat_ms=heartbeat_ms * chance.choice((2, 2, 3)) // 2,
+                election_ms_min=election_ms,
+                election_ms_max=2 * election_ms,
+                session_ttl_ms=max(chance.choice((3000, 3000, 5000, 10_000)), 4 * election_ms),
+                drift_percent=chance.choice((1, 1, 5)),
+                request_timeout_ms=chance.choice((2000, 3000, 5000)),
+            )
+        )
+    return tuple(timings)
+
+
+def loaded_plan(seed: int) -> Plan:
+    """Return the plan for measurements of speed: five members, 50 operations a second, all faults, default timing."""
+    plan = draw_plan(seed)
+    chance = Choices(seed).stream("loaded")
+    timing = Timing(session_ttl_ms=3000, request_timeout_ms=3000)
+    return replace(
+        plan,
+        members=5,
+        clients=2,
+        shards=1,
+        timings=(timing,),
+        tunings=(Tuning(snapshot_entries=400, entries_retained=50, chunk_size_bytes=20_000),),
+        limits=Limits(),
+        load=replace(plan.load, operations_per_second=50),
+        faults=draw_faults(chance, members=5, clients=2, from_ms=FAULTS_FROM_MS, to_ms=SAFETY_MS),
+        has_operator=False,
+        has_etcd=False,
+        is_sealed=False,
+    )

@@ -1,0 +1,406 @@
+"""Run one seed: a phase with faults, a liveness phase with a bare majority, then repair and the final checks.
+
+1. The cluster forms, applications start, and the planned faults happen. Promises must hold, but operations may fail.
+   In some runs an operator changes the members meanwhile. All these changes must end after a repair.
+2. Liveness: a majority is repaired, and the other members are gone for good. All applications in the majority must soon
+   succeed again. (TigerBeetle's VOPR: with random faults alone, a stuck cluster may recover only because a fault ends.)
+3. Everything is repaired and restarted. Then only a minority of the members is faulty, and all applications must go on
+   (`minority.py`).
+4. Everything is repaired again. All data is read back, all states must be equal, and the history must be legal.
+"""
+
+from __future__ import annotations
+
+import traceback
+import zlib
+from collections import Counter
+from collections.abc import Generator
+from functools import partial
+from typing import Any
+
+from coordlib.api.locks.lock import _LockBase
+from coordlib.api.maps.map import _MapBase
+from coordlib.errors import InvariantViolation, QuotaExceeded, StorageCorrupt
+from coordlib.ops.request import Request
+from coordlib.testing.history import HistoryWriter
+from coordlib.testing.simulation import marks
+from coordlib.testing.simulation.choices import Choices
+from coordlib.testing.simulation.etcd import SimulatedEtcd
+from coordlib.testing.simulation.fault_kinds import SPOILING_KINDS, Fault
+from coordlib.testing.simulation.faults import FaultInjector
+from coordlib.testing.simulation.invariants import Invariants, Violation
+from coordlib.testing.simulation.marks import Marks
+from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
+from coordlib.testing.simulation.world import World
+from tests.simulation.campaign import workload
+from tests.simulation.campaign.etcd_faults import EtcdFaultInjector
+from tests.simulation.campaign.etcd_invariants import EtcdInvariants
+from tests.simulation.campaign.minority import FaultyMinority
+from tests.simulation.campaign.operator import Operator
+from tests.simulation.campaign.plan import FORMING_MS, Plan, draw_plan
+from tests.simulation.campaign.report import FAULTS_MIN, LEADER_CHANGES_MIN, Report
+from tests.simulation.campaign.shards import ShardedRun
+from tests.simulation.campaign.workload import PromiseBroken, Workload
+
+__all__ = ["MARKS", "Report", "simulate"]
+
+MARKS = {**marks.SOMETIMES, **workload.SOMETIMES}
+"""Every situation that a campaign must reach, with a description."""
+
+FORM_MS_MAX = 20_000
+CHECK_EVERY_MS = 50
+RECOVERY_MS_MAX = 15_000
+"""Limit for the first reply after a repair: ten of the longest election timeouts, and a session TTL."""
+QUIET_MS_MAX = 20_000
+RESTORE_MS_MAX = 40_000
+"""A machine may have to leave, restart on a new disk, and catch up. Other changes wait for that."""
+PROBE_SECONDS_MAX = 5.0
+
+EXTRA_FAULTS_MAX = 8
+EXTRA_FAULT_MS = 2500
+
+
+def simulate(seed: int, plan: Plan | None = None, *, history: HistoryWriter | None = None) -> Report:
+    """
+    Run the plan of a seed, or the given plan.
+
+    Args:
+        history: Receives all operations of the applications, also if the run fails.
+
+    Raises:
+        Violation: A promise was broken. `check` names it, and `at_ms` is the time.
+    """
+    plan, history = plan or draw_plan(seed), history or HistoryWriter()
+    run = ShardedRun(plan, history) if plan.shards > 1 else _Run(plan, history)
+    try:
+        return run.go()
+    except Violation as violation:
+        violation.at_ms = run.world.now
+        raise
+    except PromiseBroken as broken:
+        raise _violation(run, broken.check, str(broken)) from broken
+    except InvariantViolation as broken:
+        raise _violation(run, "invariant()", str(broken)) from broken
+    except Exception as error:
+        # Any other exception of production code has ended an application's thread or a member.
+        trace = "".join(traceback.format_exception(error)[-3:])
+        raise _violation(run, "crash", f"{error!r}\n{trace}") from error
+
+
+def _violation(run: _Run | ShardedRun, check: str, message: str) -> Violation:
+    violation = Violation(check, message)
+    violation.at_ms = run.world.now
+    return violation
+
+
+class _Run:
+    def __init__(self, plan: Plan, history: HistoryWriter) -> None:
+        self.plan = plan
+        self.marks = Marks(MARKS)
+        self.world = World(plan.seed, **plan.world_settings())
+        self.are_clocks_bounded = self.world.are_clocks_bounded
+        etcd = self.world.etcd = SimulatedEtcd(self.world) if plan.has_etcd else None
+        self.invariants = (Invariants if etcd is None else partial(EtcdInvariants, etcd))(
+            list(self.world.members),
+            self.marks,
+            are_clocks_bounded=self.are_clocks_bounded,
+            limits=plan.limits,
+        )
+        self.world.observer = self.invariants
+        self.history = history
+        self.workload = Workload(self.world, plan.load, history=self.history, marks=self.marks)
+        self.injector = (FaultInjector if etcd is None else EtcdFaultInjector)(
+            self.world,
+            plan.faults,
+            on_restart=self.workload.start,
+            on_end=self._process_ended,
+            marks=self.marks,
+        )
+        self.operator = Operator(self.world, self.marks)
+        self._probes = 0
+
+    def go(self) -> Report:
+        plan = self.plan
+        with self.world:
+            self._form()
+            self.injector.schedule()
+            self._run_until(plan.safety_ms)
+            self._add_faults()
+            if plan.has_operator:
+                self._restore_members()
+            self._check_liveness()
+            self._repair()
+            if len(self.world.members) >= 3:
+                self._check_minority()
+            self._finish()
+            return self._report()
+
+    def _process_ended(self, process: Process) -> None:
+        self.workload.process_ended(process)
+        self._check_events(process)
+
+    def _check_events(self, process: Process) -> None:
+        spoiling = self.injector.applied.keys() & SPOILING_KINDS
+        process.observer.events(process, is_any_disk_spoiled=bool(spoiling) or self.operator.has_wiped)
+
+    # -- phases ------------------------------------------------------------------------------------------------------
+
+    def _form(self) -> None:
+        world = self.world
+        for name in world.members:
+            world.start_member(name, bootstrap=name in self.plan.bootstrap)
+        if self.plan.forming_faults:
+            early = FaultInjector(world, self.plan.forming_faults, marks=self.marks, hits_unformed=True)
+            early.schedule()
+            world.run(FORMING_MS)
+            early.heal()
+            self.marks.hit("formed_under_faults")
+            world.on_end = self.injector.ended
+        self._await(FORM_MS_MAX, "the cluster does not form", self._has_formed)
+        if self.plan.has_operator:
+            self.operator.begin()
+        for name in world.members:
+            world.application(name)
+        for number in range(self.plan.clients):
+            world.start_client(f"c{number + 1}")
+        for process in list(world.processes.values()):
+            self.workload.start(process)
+
+    def _has_formed(self) -> bool:
+        return all(process.kernel.has_usable_leader for process in self.world.up_members)
+
+    def _add_faults(self) -> bool:
+        """Kill leaders until the run has enough faults and leader changes. Return whether any was killed."""
+        chance = Choices(self.plan.seed).stream("stir")
+        injector = self.injector
+        for number in range(EXTRA_FAULTS_MAX if self.plan.faults else 0):
+            if injector.applied.total() >= FAULTS_MIN and self._leader_changes >= LEADER_CHANGES_MIN:
+                return number > 0
+            fault = Fault(self.world.now, "kill_leader", chance.randrange(1 << 30), 300, 0.5)
+            if injector.apply(fault):
+                injector.applied["kill_leader"] += 1
+            self._run_until(self.world.now + EXTRA_FAULT_MS)
+        return True
+
+    @property
+    def _leader_changes(self) -> int:
+        return max(0, len(self.invariants.leaders) - 1)
+
+    def _restore_members(self) -> None:
+        self.injector.heal()
+        self.operator.restore()
+        self._await(RESTORE_MS_MAX, "the changes of members do not end", lambda: self.operator.is_done)
+
+    def _check_liveness(self) -> None:
+        """Repair a bare majority. The other members are gone for good."""
+        world, names = self.world, list(self.world.members)
+        chance = Choices(self.plan.seed).stream("core")
+        core = self._choose_majority(chance.sample(names, len(names) // 2 + 1))
+        self.injector.heal(keep_dead=frozenset(name for name in names if name not in core))
+        end = world.now + self.plan.liveness_ms
+        self._probe_all()
+        self._run_until(end)
+
+    def _choose_majority(self, drawn: list[str]) -> set[str]:
+        """
+        Choose members for the majority, without those that have lost acknowledged data.
+
+        They must not vote before they have it again, and only a member outside the majority may have it.
+        """
+        behind = {name for name in self.world.members if self._is_behind(name)}
+        others = [name for name in self.world.members if name not in drawn]
+        core = [name for name in (*drawn, *others) if name not in behind][: len(drawn)]
+        if len(core) == len(drawn):
+            return set(core)
+        self.injector.heal()
+        self._await(
+            QUIET_MS_MAX,
+            "members with lost data do not catch up",
+            lambda: not any(map(self._is_behind, behind)),
+        )
+        return set(drawn)
+
+    def _is_behind(self, name: str) -> bool:
+        raft = self.world.member(name).raft
+        is_barred = raft is not None and raft.is_barred
+        return is_barred or self.injector.is_changed(name) or self.invariants.is_behind(name)
+
+    def _repair(self) -> None:
+        self.injector.heal()
+        self._probe_all()
+        if self._add_faults():
+            self.injector.heal()
+            self._probe_all()
+
+    def _check_minority(self) -> None:
+        world, committed = self.world, self.invariants.committed_max
+
+        def is_healthy() -> bool:
+            members = [world.member(name) for name in world.members]
+            return (
+                world.leader is not None
+                and all(p.is_up and p.machine.applied_index >= committed for p in members)
+                and not any(map(self._is_behind, world.members))
+                and self._has_formed()
+                and all(p.kernel.has_usable_leader for p in world.up_clients)
+                and all(len(p.kernel.connected) == len(members) for p in world.up_clients)
+            )
+
+        self._await(QUIET_MS_MAX, "the cluster does not become healthy", is_healthy)
+        FaultyMinority(world, self.injector, self.marks).run(self._run_until)
+        self.injector.heal()
+        self._probe_all()
+
+    def _finish(self) -> None:
+        world, workload = self.world, self.workload
+        workload.stop()
+        self._await(QUIET_MS_MAX, "applications wait for ever", lambda: workload.is_quiet)
+        self._await(QUIET_MS_MAX, "the states of the members do not become equal", self._is_settled)
+        self._check()
+        self.invariants.finish(world.up_members)
+        for process in world.processes.values():
+            self._check_events(process)
+        reader = Choices(self.plan.seed).stream("reader").choice(world.up_clients)
+        self._run_to_end(reader, workload.finish(reader))
+        self._check()
+        if world.now < self.plan.total_ms:
+            self._run_until(self.plan.total_ms)
+        self.verdict = workload.judge()
+
+    def _is_settled(self) -> bool:
+        world = self.world
+        members = world.up_members
+        return (
+            len(members) == len(world.members)
+            and len({process.machine.applied_index for process in members}) == 1
+            and members[0].machine.applied_index >= self.invariants.committed_max
+            # A request may arrive late and be proposed after its caller has given up.
+            and not any(p.kernel.log.last_index > p.machine.applied_index for p in members)
+            # The sessions of ended processes have expired, and with them their locks and waiters.
+            and len(members[0].machine.sessions) <= len(world.up_clients)
+            # Background work, such as a release after a timeout, has ended.
+            and not any(p._submitted or p.kernel.session.pending_count for p in world.up_clients)
+            # The last reply to a snapshot may be lost, and is requested again after some time.
+            and not any(process.transfers for process in members)
+        )
+
+    # -- steps -------------------------------------------------------------------------------------------------------
+
+    def _run_until(self, end_ms: int) -> None:
+        world = self.world
+        while world.now < end_ms:
+            world.run(min(CHECK_EVERY_MS, end_ms - world.now))
+            self._check()
+
+    def _await(self, limit_ms: int, failure: str, condition: Any) -> None:
+        world = self.world
+        end = world.now + limit_ms
+        while not condition():
+            if world.now >= end:
+                raise Violation("liveness", f"{failure} within {limit_ms} ms: {self._describe()}")
+            world.run(CHECK_EVERY_MS, condition)
+            self._check()
+
+    def _check(self) -> None:
+        for name, error in self.world.fatal:
+            if isinstance(error, InvariantViolation):
+                raise Violation("invariant()", f"{name}: {error}") from error
+            if isinstance(error, StorageCorrupt):
+                raise Violation(
+                    "recovered log", f"{name} cannot read its disk, although no fault has damaged it: {error}"
+                )
+            raise Violation("member stopped", f"{name}: {error!r}") from error
+        self.workload.check()
+
+    def _probe_all(self) -> None:
+        """Check that every running application soon succeeds with its operations."""
+        gone = self.injector.gone  # some of them run, but are cut off
+        waiting = {process.name: process for process in self.world.up_clients if process.host not in gone}
+        done: set[str] = set()
+        for process in waiting.values():
+            self._probe(process, done)
+        self._await(
+            RECOVERY_MS_MAX,
+            "after the repair, some applications get no reply",
+            lambda: all(name in done or not self._is_same(process) for name, process in waiting.items()),
+        )
+
+    def _is_same(self, process: Process) -> bool:
+        return process.is_up and self.world.processes.get(process.name) is process
+
+    def _probe(self, process: ClientProcess, done: set[str]) -> None:
+        """Repeat the typical operations of an application until they succeed."""
+        if not self._is_same(process):
+            return
+        operation: Any = None
+
+        def ended() -> None:
+            # The generator may end before `start_operation` returns.
+            self.world.after(0, judge)
+
+        def judge() -> None:
+            if operation.error is None:
+                done.add(process.name)
+            else:
+                self.world.after(100, lambda: self._probe(process, done))
+
+        self._probes += 1
+        operation = process.start_operation(self._probe_gen(process, self._probes), ended)
+
+    def _probe_gen(self, process: ClientProcess, number: int) -> Generator[Any, bytes, None]:
+        """Write a value, read it back, and use a lock without other waiters."""
+        place = _MapBase(process, "probes")
+        yield from place._put_gen(process.name, number, None)
+        seen = yield from place._get_gen(process.name, None)
+        if seen != number and self.are_clocks_bounded:
+            raise Violation("current read", f"{process.name} wrote {number}, but then read {seen}")
+        lock = _LockBase(process, f"probe {number}")
+        try:
+            grant = yield from lock._acquire_gen(PROBE_SECONDS_MAX)
+        except QuotaExceeded:
+            return  # applications hold as many locks as this run allows, which is a valid reply
+        yield from lock._release_gen(grant)
+
+    def _run_to_end(self, process: ClientProcess, generator: Generator[Any, bytes, Any]) -> None:
+        operation = process.start_operation(generator)
+        while not operation.is_done:  # it may need many requests, if maps come in small pages
+
+            def has_reply(request: Request | None = operation.request) -> bool:
+                return operation.is_done or operation.request is not request
+
+            self._await(QUIET_MS_MAX, "the final state cannot be read", has_reply)
+        if operation.error is not None:
+            raise Violation("liveness", f"the final state cannot be read: {operation.error!r}")
+
+    def _describe(self) -> str:
+        lines = []
+        for process in self.world.processes.values():
+            line = f"{process.name}: {'up' if process.is_up else 'down'}"
+            if isinstance(process, MemberProcess) and process.kernel.is_formed:
+                log, applied = process.kernel.log, process.machine.applied_index
+                line += f", {log.status()['role']} of term {log.term}, applied {applied}/{log.last_index}"
+            elif isinstance(process, ClientProcess):
+                session = process.kernel.session
+                line += f", session {session.view.session_id}, {session.pending_count} pending requests"
+            lines.append(line)
+        return "; ".join(lines) + f"; {self.workload.describe()}"
+
+    def _report(self) -> Report:
+        world = self.world
+        trace = zlib.crc32(world.choices.digest(), world.trace)
+        for index in sorted(self.invariants.committed):
+            trace = zlib.crc32(self.invariants.committed[index].data, trace)
+        for operation in self.history.operations:
+            trace = zlib.crc32(repr(operation).encode(), trace)
+        digest = world.up_members[0].machine.digest()
+        return Report(
+            seed=self.plan.seed,
+            operations=self.workload.operations,
+            faults=Counter(self.injector.applied),
+            leader_changes=self._leader_changes,
+            simulated_ms=world.now,
+            marks=self.marks.counts,
+            unknown_keys=len(self.verdict.unknown_keys),
+            checked_keys=self.verdict.keys,
+            trace=f"{trace:08x}{digest.hex()[:24]}",
+        )

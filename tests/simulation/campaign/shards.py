@@ -1,0 +1,225 @@
+"""Run a seed with shards. Each shard is a world with the usual faults and invariants, and all worlds share one time.
+
+A shard is an ordinary cluster, which the other seeds test. So these seeds test what lies between shards: see
+`workload.sharded`. Their applications run on simulated threads and use `Cluster` itself, with its routing and its recovery.
+
+A fault hits one shard, or all shards of a machine. Afterwards the leaders must spread: without one member, and with all.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from functools import partial
+from typing import Any, Final
+
+from coordlib.api.cluster.cluster import Cluster
+from coordlib.api.cluster.runtime import ClusterNode
+from coordlib.node.common.effects import Effects
+from coordlib.node.common.links import Links
+from coordlib.node.member.leadership import RETRY_MS, STALLS_MS
+from coordlib.sharding import SHARDS_MAX, group_of
+from coordlib.testing.history import HistoryWriter
+from coordlib.testing.simulation.application import SimulatedDriver
+from coordlib.testing.simulation.fault_kinds import Fault
+from coordlib.testing.simulation.faults import FaultInjector
+from coordlib.testing.simulation.invariants import Invariants, Violation
+from coordlib.testing.simulation.marks import Marks
+from coordlib.testing.simulation.network import Network
+from coordlib.testing.simulation.processes import ClientProcess, Process
+from coordlib.testing.simulation.standard import Standard
+from coordlib.testing.simulation.threads import Scheduler
+from coordlib.testing.simulation.world import World
+from tests.simulation.campaign.plan import Plan
+from tests.simulation.campaign.report import FAULTS_MIN, OPERATIONS_MIN, Report
+from tests.simulation.campaign.workload.sharded import Shop
+
+__all__ = ["ShardedRun", "shard_worlds"]
+
+CHECK_EVERY_MS: Final = 100
+SETTLE_MS_MAX: Final = STALLS_MS + 2 * RETRY_MS
+"""A member that was paused calls itself unfit for a while, and a leader may have to hand over twice."""
+
+
+class _LaterShard(World):
+    """A world whose events happen in the time of the first one."""
+
+    def __init__(self, first: World, seed: int, **settings: Any) -> None:
+        self._first = first
+        super().__init__(seed, **settings)
+        self.ready = first.ready
+
+    @property
+    def now(self) -> int:
+        return self._first.now
+
+    @now.setter
+    def now(self, now: int) -> None:
+        assert now == self._first.now, "only the first world lets time pass"
+
+    def at(self, time_ms: int, action: Callable[..., None], *arguments: Any) -> None:
+        self._first.at(time_ms, action, *arguments)
+
+
+def shard_worlds(seed: int, count: int, **settings: Any) -> list[World]:
+    """A world for each shard. `run` of the first one runs all."""
+    worlds = [World(seed * SHARDS_MAX, group=group_of(0, count), **settings)]
+    for index in range(1, count):
+        worlds.append(
+            _LaterShard(worlds[0], seed * SHARDS_MAX + index, group=group_of(index, count), **settings)
+        )
+    return worlds
+
+
+class _LaterClient(ClientProcess):
+    """The client of another shard in the process of `first`. It has the same clock."""
+
+    def __init__(self, world: World, first: ClientProcess) -> None:
+        self._first = first
+        super().__init__(world, first.name, list(world.members.values()), world.group)
+
+    def _begin(self, world: Network, name: str) -> None:
+        super()._begin(world, name)
+        self.offset, self.rate = self._first.offset, self._first.rate
+
+
+class _OlderClient(ClientProcess):
+    """Like a version without shards, it sends to group 0, and takes the answers of shard 0."""
+
+    def _send(self, out: Effects, links: Links) -> None:
+        out.sends = {name: [(0, message) for _, message in sends] for name, sends in out.sends.items()}
+        super()._send(out, links)
+
+
+class ShardedRun:
+    """See the module's docstring."""
+
+    def __init__(self, plan: Plan, history: HistoryWriter) -> None:
+        self._plan = plan
+        self._marks = Marks()
+        self._worlds = shard_worlds(plan.seed, plan.shards, **plan.world_settings())
+        self.world = self._worlds[0]
+        self._scheduler = Scheduler(self.world, stall_seconds=60)
+        self._shop = Shop(self.world, plan.load, history, self._marks)
+        self._observers: list[Invariants] = []
+        self._injectors: list[FaultInjector] = []
+        for index, world in enumerate(self._worlds):
+            world.observer = Invariants(list(world.members), self._marks, are_clocks_bounded=True)
+            self._observers.append(world.observer)
+            # In worlds that are alike, a fault picks the same target: a machine.
+            faults = [
+                fault for fault in plan.faults if fault.pick % (plan.shards + 1) in (index, plan.shards)
+            ]
+            self._injectors.append(FaultInjector(world, faults, marks=self._marks))
+            world.on_end = partial(self._ended, self._injectors[-1])
+
+    def go(self) -> Report:
+        plan, shop, standard = self._plan, self._shop, Standard()
+        with ExitStack() as stack:
+            standard.enter(self._scheduler)
+            stack.callback(standard.leave)
+            self._scheduler.is_running = True
+            for world in self._worlds:
+                stack.enter_context(world).start_all()
+            stack.callback(self._scheduler.end)
+            self._await_spread(list(self.world.members))
+            self._try_older_client()
+            for injector in self._injectors:
+                injector.schedule()
+            for number in range(plan.clients):
+                self._start(f"c{number + 1}", shop.work)
+            self.world.run(plan.safety_ms - self.world.now)
+            self._add_faults()
+            self._repair()
+            self._await("liveness", lambda: shop.operations >= OPERATIONS_MIN, shop.describe)
+            shop.stop()
+            self._start("reader", shop.read_back)
+            self._await("liveness", lambda: shop.is_read, shop.describe)
+            verdict = shop.judge()
+            self.world.run(plan.total_ms - self.world.now)
+            return Report(
+                seed=plan.seed,
+                operations=shop.operations,
+                faults=sum((injector.applied for injector in self._injectors), Counter()),
+                leader_changes=sum(len(observer.leaders) - 1 for observer in self._observers),
+                simulated_ms=self.world.now,
+                marks=self._marks.counts,
+                checked_keys=verdict.keys,
+                trace=f"{zlib.crc32(repr([world.trace for world in self._worlds]).encode()):08x}",
+            )
+
+    def _try_older_client(self) -> None:
+        """It would send all names to shard 0. It must not even get a session."""
+        client = _OlderClient(self.world, "older", list(self.world.members.values()), self.world.group)
+        if self.world.run(500, lambda: bool(client.view.session_id)):
+            raise Violation("one group", "shard 0 serves a client that knows nothing of shards")
+        client.kill()
+
+    def _start(self, name: str, main: Callable[[Cluster, ClientProcess], None]) -> None:
+        """Start an application. Like every client, it has to learn the number of shards."""
+        first = ClientProcess(self.world, name, list(self.world.members.values()), None)
+
+        def attach(process: ClientProcess) -> SimulatedDriver:
+            process.world.processes[name] = process
+            driver = process.guest = SimulatedDriver(self._scheduler, process)
+            return driver
+
+        def make_shard(index: int, _: int) -> ClusterNode:
+            return attach(_LaterClient(self._worlds[index], first)).make_node()
+
+        root = attach(first)
+        self._scheduler.spawn(
+            root, lambda: main(Cluster._of(root.make_node(shard_count=0, make_shard=make_shard)), first)
+        )
+
+    def _ended(self, injector: FaultInjector, process: Process) -> None:
+        if not isinstance(process, ClientProcess):
+            injector.ended(process)
+            return
+        for world in self._worlds:
+            if process.name in world.processes:
+                world.processes[process.name].crash()
+        if process is self.world.processes.get(process.name):
+            self.world.after(process.chance.randint(50, 2000), self._start, process.name, self._shop.work)
+
+    def _add_faults(self) -> None:
+        """Kill leaders if too few faults have had a target."""
+        applied = sum(injector.applied.total() for injector in self._injectors)
+        for pick in range(applied, FAULTS_MIN if self._plan.faults else 0):
+            injector = self._injectors[pick % len(self._injectors)]
+            injector.heal()
+            fault = Fault(self.world.now, "kill_leader", pick, 300, 0.5)
+            self._await("liveness", partial(injector.apply, fault), lambda: "a shard has no leader")
+            injector.applied[fault.kind] += 1
+
+    def _repair(self) -> None:
+        names = list(self.world.members)
+        for gone in ([self.world.choices.stream("core").choice(names)], []):
+            for injector in self._injectors:
+                injector.heal(keep_dead=gone)
+            self._await_spread([name for name in names if name not in gone])
+
+    def _await_spread(self, names: Sequence[str]) -> None:
+        """Invariant: if nothing more fails, the shares of these members differ by one shard at most."""
+
+        def shares() -> list[int]:
+            leaders = [world.leader.name for world in self._worlds if world.leader]
+            return [leaders.count(name) for name in names]
+
+        self._await(
+            "spread leaders",
+            lambda: sum(shares()) == len(self._worlds) and max(shares()) - min(shares()) <= 1,
+            lambda: f"{', '.join(names)} lead {shares()} of {len(self._worlds)} shards",
+        )
+
+    def _await(self, check: str, condition: Callable[[], bool], describe: Callable[[], str]) -> None:
+        for _ in range(0, SETTLE_MS_MAX, CHECK_EVERY_MS):
+            self.world.run(CHECK_EVERY_MS)
+            for index, world in enumerate(self._worlds):
+                for name, error in world.fatal:
+                    raise Violation("member stopped", f"{name} of shard {index}: {error!r}") from error
+            if condition():
+                return
+        raise Violation(check, f"after {SETTLE_MS_MAX} ms without faults, {describe()}")

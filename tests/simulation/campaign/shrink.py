@@ -1,0 +1,60 @@
+"""Reduce a failing plan to the parts that make it fail.
+
+Each purpose has its own stream of random numbers, so the remaining parts behave much as before, and a shorter list of
+faults often fails in the same way. Faults are removed in halves, then one by one (delta debugging, Zeller and
+Hildebrandt 2002). Then come milder settings, and fewer services and clients.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from tests.simulation.campaign.plan import Plan, Reduction
+
+__all__ = ["shrink"]
+
+Attempt = Callable[[Plan], str]
+
+
+def shrink(plan: Plan, check: str, attempt: Attempt, *, attempts_max: int = 120) -> tuple[Reduction, int]:
+    """
+    Return the smallest reduction that still fails with `check`, and the number of runs that it took.
+
+    Args:
+        plan: The complete plan.
+        attempt: Runs a plan, and returns the name of the check that failed, or "".
+    """
+    best = Reduction(faults=tuple(range(len(plan.faults))))
+    runs = 0
+
+    def still_fails(candidate: Reduction) -> bool:
+        nonlocal best, runs
+        if runs >= attempts_max:
+            return False
+        runs += 1
+        if attempt(candidate.apply(plan)) != check:
+            return False
+        best = candidate
+        return True
+
+    assert best.faults is not None
+    size = max(1, len(best.faults) // 2)
+    while best.faults and runs < attempts_max:
+        start = 0
+        while start < len(best.faults):
+            kept = best.faults[:start] + best.faults[start + size :]
+            if not still_fails(replace(best, faults=kept)):
+                start += size
+        if size == 1:
+            break
+        size //= 2
+    for name in ("settings", "forming", "network", "disk", "clock"):
+        still_fails(replace(best, calm=(*best.calm, name)))
+    for name in plan.load.weights:
+        if len(best.without) + 1 < len(plan.load.weights):
+            still_fails(replace(best, without=(*best.without, name)))
+    for clients in range(plan.clients):
+        if still_fails(replace(best, clients=clients)):
+            break
+    return best, runs

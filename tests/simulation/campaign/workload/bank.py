@@ -1,0 +1,371 @@
+"""A bank: transactions move money between maps, databases and services, and the total never changes.
+
+Each process starts transactions and hosts a service with a journal on its own machine. It uses two shared databases and a
+local one that cannot prepare, and runs an agent that finishes abandoned transactions. All of this is production code:
+`coordlib.txn`, and calls between applications over the simulated connections.
+
+Some transactions hold the lock of a vault. Its token guards them, and their decision may release it. Sometimes an operator
+declares that decisions may have been lost, so that no process presumes an abort (`coordlib tx skip`).
+
+The checks, during the run or at its end:
+
+* All parts of a transaction have the same outcome, and no part ends before the decision.
+* Only the holder of its lock changes a vault. A lock in a decision is free exactly if the decision has committed.
+* An initiator that got "committed" or "aborted" got the truth.
+* A call runs once. Reserved money is not reserved twice. The total stays the same.
+* At the end nothing is in doubt and nothing is pending.
+
+The stores are in `stores`, the part of each process in `office`, and the model of the log in
+`coordlib.testing.simulation.decisions`.
+"""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import Final, NoReturn
+
+from coordlib.api.core.write_buffer import Overlay
+from coordlib.cbor import decode, encode
+from coordlib.errors import HeuristicOutcome, TransactionAborted, TransactionConflict
+from coordlib.machine import commands
+from coordlib.machine.maps import Maps
+from coordlib.ops.request import OpGen, Request
+from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.decisions import Decision, Decisions
+from coordlib.testing.simulation.processes import ClientProcess
+from coordlib.wire.messages import RequestKind
+from tests.simulation.campaign.workload.office import VAULT_NAMES, VAULTS, Deal, Office, Settings
+from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
+from tests.simulation.campaign.workload.stores import (
+    BALANCE,
+    Book,
+    FailingJournal,
+    LastBook,
+    Ledger,
+    Part,
+    State,
+)
+
+__all__ = ["Bank"]
+
+MAP: Final = b"bank"
+ACCOUNTS: Final = tuple(b"m%d" % place for place in range(3))
+SKEW: Final = b"skew"
+PAIR: Final = (b"x", b"y")
+
+
+class Bank(Service):
+    """Transfers between all kinds of stores, and a pair of accounts that must not both be emptied."""
+
+    name = "bank"
+    weight = 1.0
+
+    def __init__(self, site: Site) -> None:
+        super().__init__(site)
+        self.chance = chance = site.world.choices.stream("bank")
+        self.settings = Settings.draw(chance)
+        # How often operators skip. A separate stream, so that it does not affect the others.
+        self.operators = site.world.choices.stream("bank people")
+        self.journals = site.world.choices.stream("bank journals")
+        self.journal_share = self.journals.choice((0.0, 0.02, 0.15))  # share of writes that fail
+        self.vault_share = site.world.choices.stream("bank vaults").choice((0.0, 0.2, 0.5))
+        self._vaults: dict[bytes, int] = {}  # the last accepted token
+        self.skip_share = self.operators.choice((0.0,) * 5 + (0.01, 0.03))
+        self.databases = [Book(self, "db/a"), Book(self, "db/b")]
+        self.ledgers: dict[str, Ledger] = {}  # by machine
+        self.locals: dict[str, LastBook] = {}
+        self.offices: dict[Worker, Office] = {}
+        self.deals: dict[bytes, Deal] = {}
+        self.runs: dict[tuple[bytes, int], str] = {}  # call -> the process that ran it
+        self._is_used = site.load.weights.get(self.name, 0) > 0
+        self._total_of_maps = BALANCE * len(ACCOUNTS)
+        self._broken: tuple[str, str] | None = None
+        self._touched = {
+            key: [0, 0] for key in ACCOUNTS
+        }  # numbers of acknowledged commits and of unknown outcomes
+
+    # -- state -------------------------------------------------------------------------------------------------------
+
+    @property
+    def decisions(self) -> Decisions | None:
+        observer = self.site.world.observer
+        return None if observer is None else observer.decisions
+
+    def decision(self, gtid: bytes) -> Decision | None:
+        decisions = self.decisions
+        return None if decisions is None else decisions.all.get(gtid)
+
+    def broken(self, check: str, message: str) -> NoReturn:
+        """Report a violation. The caller may take it for an error of the store, so `check` raises it again."""
+        self._broken = self._broken or (check, f"{message} [seen at {self.now()} ms]")
+        self.site.broken(check, message)
+
+    def hit(self, mark: str) -> None:
+        self.site.marks.hit(mark)
+
+    def now(self) -> int:
+        return self.site.world.now
+
+    @property
+    def has_pending(self) -> bool:
+        """Whether the log has pending branches. Otherwise there is nothing to sweep."""
+        return bool(self._pending())
+
+    @property
+    def books(self) -> list[Book]:
+        return [*self.databases, *self.ledgers.values(), *self.locals.values()]
+
+    def parts_of(self, gtid: bytes) -> list[Part]:
+        """Return the parts that wrote or were prepared."""
+        return [part for book in self.books for key, part in book.parts.items() if key[0] == gtid]
+
+    # -- processes ---------------------------------------------------------------------------------------------------
+
+    def worker_started(self, worker: Worker) -> None:
+        if not self._is_used:
+            return
+        machine = self._machine(worker.process)
+        if machine not in self.ledgers:
+            journal = FailingJournal(self, self.journals, self.journal_share)
+            self.ledgers[machine] = Ledger(self, f"ledger/{machine}", journal)
+            self.locals[machine] = LastBook(self, f"local/{machine}")
+        self.offices[worker] = Office(self, worker, self.ledgers[machine], self.locals[machine])
+
+    def _machine(self, process: ClientProcess) -> str:
+        """Return the machine of a process: a member's host is one. A new client may take over that of an ended client."""
+        if process.host in self.site.world.members:
+            return process.host
+        used = {office.ledger.name for office in self.offices.values()}
+        return next(name for place in count(1) if f"ledger/{(name := f'desk{place}')}" not in used)
+
+    def worker_ended(self, worker: Worker) -> None:
+        office = self.offices.pop(worker, None)
+        if office is None:
+            return
+        office.end()
+        for deal in office.deals.values():
+            if self.decision(deal.gtid) is None and any(p.state == State.PREPARED for p in deal.parts):
+                self.hit("tx_initiator_died_undecided")
+        for part in office.ledger.parts.values():
+            if part.state == State.PREPARED:
+                self.hit("tx_participant_died_promised")
+                break
+
+    # -- operations --------------------------------------------------------------------------------------------------
+
+    def begin(self, worker: Worker) -> None:
+        stream = worker.stream(self.site, self.name)
+        office = self.offices[worker]
+        chance = stream.random()
+        if chance < 0.15:
+            self._withdraw(office, stream)
+        elif chance < 0.25:
+            self._read_at_one_revision(office, stream)
+        else:
+            self._transfer(office, stream)
+
+    def _transfer(self, office: Office, stream: Stream) -> None:
+        worker = office.worker
+        deal = office.draw(stream)
+        what = f"transfer {deal.plan}"
+
+        def ended(task: Task) -> None:
+            self._record_result(deal, task)
+
+        self.site.begin(worker, self.name, what, lambda task: office.transfer_gen(deal, task), ended)
+
+    def _record_result(self, deal: Deal, task: Task) -> None:
+        """Record the conclusion of the initiator."""
+        error = task.error
+        if task.outcome is Outcome.DONE:
+            deal.result = True
+        elif isinstance(error, HeuristicOutcome):
+            self.hit("tx_heuristic")
+        elif task.outcome is Outcome.REFUSED:
+            deal.result = False
+            if isinstance(error, TransactionConflict):
+                self.hit("tx_conflict")
+            elif isinstance(error, TransactionAborted):
+                self.hit(f"tx_told_{error.reason}")
+        for key in deal.keys:
+            self._touched[key][deal.result is None] += deal.result is not False
+        self._check_agreement(deal.gtid)
+
+    # -- checks of a transaction -------------------------------------------------------------------------------------
+
+    def ending(self, part: Part, commit: bool) -> None:
+        """Check the outcome of a prepared part before it ends: it must agree with the decision."""
+        deal = self.deals[part.gtid]
+        if self.decisions is None:
+            return  # this world has no observer of the log
+        if commit:
+            self.hit("tx_branch_committed")
+            if not deal.is_alone(part) and not self._is_committed(deal):
+                self.broken("early commit", f"result to commit before the decision: {part}")
+            decision = self.decision(part.gtid)
+            if decision is not None and decision.is_committed and part.bqual not in decision.pending:
+                self.broken(
+                    "forgotten", f"the log no longer waits for this branch, which has not ended: {part}"
+                )
+        else:
+            deal.rolled_back = part
+            if self._is_committed(deal):
+                self.broken(
+                    "atomic",
+                    f"rolled back, but the transaction is committed: {part}, {self.decision(part.gtid)}",
+                )
+
+    def _is_committed(self, deal: Deal) -> bool:
+        if deal.decider is not None:
+            return deal.gtid in deal.decider.decided
+        decision = self.decision(deal.gtid)
+        return decision is not None and decision.is_committed
+
+    def ending_of_marker(self, book: LastBook, gtid: bytes) -> None:
+        left = [part for part in self.parts_of(gtid) if part.state == State.PREPARED]
+        if left and gtid in book.markers:
+            self.broken(
+                "last resource",
+                f"the marker of {gtid.hex()} is removed, but a branch is still in doubt: {left[0]}",
+            )
+
+    def _check_agreement(self, gtid: bytes, *, is_over: bool = False) -> None:
+        """Check that all ended parts and the initiator agree on the outcome."""
+        deal = self.deals.get(gtid)
+        if deal is None:
+            return
+        ends: dict[bool, str] = {}
+        for part in deal.parts:
+            if part.is_by_hand or not any(part.changes.values()):
+                continue
+            if part.state == State.COMMITTED:
+                ends[True] = str(part)
+            elif part.was_prepared and part.state == State.ROLLED_BACK:
+                ends[False] = str(part)
+        decision = self.decision(gtid)
+        if decision is not None and deal.decider is None and (decision.is_committed or deal.keys):
+            ends[decision.is_committed] = str(decision)
+        if deal.result is not None and (is_over or not deal.result):
+            ends[deal.result] = f"{deal.plan} of {deal.who} got this result"
+        if len(ends) > 1:
+            self.broken("atomic", f"committed: {ends[True]}; aborted: {ends[False]}")
+
+    # -- replicated state only ---------------------------------------------------------------------------------------
+
+    def _withdraw(self, office: Office, stream: Stream) -> None:
+        """Withdraw money. One of the two accounts may be overdrawn, but not their sum, so the transaction must read both."""
+        amount = stream.randint(1, 9)
+        mine = stream.choice(PAIR)
+
+        def withdraw(task: Task) -> OpGen[None]:
+            overlay = Overlay(office, is_read_only=False, is_serializable=True)
+            values = {}
+            for key in PAIR:
+                value = yield from overlay.get_gen(SKEW, key)
+                values[key] = 0 if value is None else decode(value)
+            taken = -amount if sum(values.values()) >= amount else 20
+            overlay.put(SKEW, mine, encode(values[mine] + taken))
+            yield from office.state_only_gen(overlay.change(has_branches=False))
+
+        def ended(task: Task) -> None:
+            if isinstance(task.error, TransactionConflict):
+                self.hit("tx_conflict")
+
+        self.site.begin(office.worker, self.name, f"withdraw {amount} from {mine!r}", withdraw, ended, cost=2)
+
+    def _read_at_one_revision(self, office: Office, stream: Stream) -> None:
+        """Read some values. One revision must have had all of them."""
+        places = stream.sample([(SKEW, key) for key in PAIR] + [(MAP, key) for key in ACCOUNTS], 3)
+        since = self.site.revision_min
+
+        def look(task: Task) -> OpGen[dict[tuple[bytes, bytes], bytes | None]]:
+            overlay = Overlay(office, is_read_only=True, is_serializable=True)
+            found = {}
+            for name, key in places:
+                found[name, key] = yield from overlay.get_gen(name, key)
+            return found
+
+        def ended(task: Task) -> None:
+            if isinstance(task.error, TransactionConflict):
+                self.hit("tx_conflict_at_a_read")
+            contents = self.site.contents
+            if task.outcome is Outcome.DONE and contents is not None:
+                self.hit("tx_read_at_one_revision")
+                if not contents.were_together(task.result, since):
+                    self.broken("one revision", f"{task}: no revision had these values")
+
+        self.site.begin(office.worker, self.name, f"look at {places}", look, ended)
+
+    def check(self) -> None:
+        if self._broken is not None:
+            self.site.broken(*self._broken)
+        contents = self.site.contents
+        if contents is None:
+            return
+        pair = [decode(value) for key in PAIR if (value := contents.value(SKEW, key)) is not None]
+        for vault in VAULT_NAMES:
+            value = contents.value(VAULTS, vault)
+            token = 0 if value is None else decode(value)
+            if token < self._vaults.get(vault, 0):
+                self.broken(
+                    "guards", f"{vault!r} was changed with token {token}, after {self._vaults[vault]}"
+                )
+            self._vaults[vault] = token
+        if sum(pair) < 0:
+            self.broken("serialisable", f"the two accounts hold {pair}: two withdrawals used the same money")
+
+    # -- the end -----------------------------------------------------------------------------------------------------
+
+    @property
+    def is_quiet(self) -> bool:
+        decisions = self.decisions
+        return (
+            all(book.is_quiet for book in self.books)
+            and all(office.is_quiet for office in self.offices.values())
+            and (decisions is None or not any(d.pending for d in decisions.all.values()))
+        )
+
+    def describe(self) -> str:
+        """Return the unfinished work as text."""
+        lines = [
+            str(part) for book in self.books for part in book.parts.values() if part.state == State.PREPARED
+        ]
+        lines += [f"{d} pending {[b.hex() for b in d.pending]}" for d in self._pending()]
+        lines += [f"{o.worker.name}: {o.describe()}" for o in self.offices.values() if not o.is_quiet]
+        return "; ".join(lines)
+
+    def _pending(self) -> list[Decision]:
+        decisions = self.decisions
+        return [] if decisions is None else [d for d in decisions.all.values() if d.pending]
+
+    def read_back(self, worker: Worker, client: str) -> OpGen[None]:
+        if not self._is_used:
+            return
+        deadline_ms = worker.process.clock() + 5000
+        total = 0
+        for key in ACCOUNTS:
+            reply = yield Request(RequestKind.QUERY, Maps.get.encode(MAP, key), deadline_ms)
+            (value,) = commands.decode_reply(reply)
+            balance, touched = (BALANCE, 0) if value is None else decode(value)
+            total += balance
+            known, unknown = self._touched[key]
+            if not known <= touched <= known + unknown:
+                self.broken(
+                    "bank",
+                    f"{key!r} was changed {touched} times, but {known} transactions committed and {unknown} are unknown",
+                )
+        self._total_of_maps = total
+
+    def judge(self) -> None:
+        for gtid in self.deals:
+            self._check_agreement(gtid, is_over=True)
+        by_hand = sum(
+            sum(part.changes.values())
+            for book in self.books
+            for part in book.parts.values()
+            if part.is_by_hand and self._is_committed(self.deals[part.gtid])
+        )
+        total = self._total_of_maps + by_hand + sum(book.total for book in self.books)
+        expected = BALANCE * (len(ACCOUNTS) + sum(len(book.accounts) for book in self.books))
+        if total != expected:
+            self.broken("bank", f"the total is {total}, but {expected} was paid in")

@@ -1,0 +1,321 @@
+"""Event streams: processes append, read and subscribe. Old events are dropped now and then."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple, cast
+from uuid import UUID
+
+from coordlib.api.core.base import Runner
+from coordlib.api.streams.backends import ReplicatedStreams
+from coordlib.api.streams.stream import ANY, EXISTS, Event, ReadingAll, _Reading, _StreamBase, keep_events_gen
+from coordlib.api.streams.subscriptions import _SubscriptionBase
+from coordlib.errors import RevisionCompacted, VersionConflict
+from coordlib.ops.request import OpGen
+from coordlib.testing.simulation.choices import Stream
+from tests.simulation.campaign.workload.consumers import Consumers
+from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
+
+__all__ = ["Journals"]
+
+STREAMS: Final = ("order-0", "order-1", "order", "user-0")
+CATEGORIES: Final = (None, "order", "user")
+KEPT: Final = 15
+ATTEMPTS_MAX: Final = 3
+DROP_MS: Final = 20_000
+"""Before it all events are kept. In some seeds nobody asks for it later, either."""
+
+TYPE: Final = "Noted"
+
+
+class _Place(NamedTuple):
+    """What an event is, by its position."""
+
+    stream: str
+    version: int
+    value: int
+
+
+class _Follower:
+    """A subscription of one application. It outlives the processes in which the application runs."""
+
+    def __init__(self, category: str | None, position: int) -> None:
+        self.category = category
+        self.position = position
+        self.first = 1  # it may have missed those before, which were dropped before it began
+        self.seen: list[int] = []  # positions of events
+        self.skipped: list[range] = []  # positions that were dropped before it came to them
+
+
+def _subscribe(worker: Worker, after: int, category: str | None) -> _SubscriptionBase:
+    # It needs a `Runner` only when it is closed.
+    return _SubscriptionBase(cast(Runner, worker.process), after, (), category)
+
+
+def _read_gen(reading: _Reading) -> OpGen[list[Event]]:
+    found: list[Event] = []
+    while events := (yield from reading.next_gen()):
+        found += events
+    return found
+
+
+class Journals(Service):
+    """
+    Checked: an event has one position, version and content for ever, whoever reads it, and wherever. Positions and versions
+    have no gaps. Each event is appended once, even if its append was repeated. What was acknowledged is there at the end,
+    unless it was dropped. A subscription has returned every event of its category, in order.
+    """
+
+    name = "journals"
+    weight = 2.0
+
+    def __init__(self, site: Site) -> None:
+        super().__init__(site)
+        self._events: dict[int, _Place] = {}  # by position
+        self._positions: dict[int, int] = {}  # of values
+        self._acknowledged: dict[int, Task] = {}  # values
+        self._versions = dict.fromkeys(STREAMS, 0)  # at least
+        self._drafts: list[str] = []  # streams with one event, to be deleted
+        self._is_dropping = False  # perhaps: then a stream may begin anew
+        self._followers: dict[str, _Follower] = {}  # by the application
+        self._following: set[str] = set()
+        self._final: list[Event] = []
+        self._consumers = Consumers(
+            site, TYPE, lambda: ((at, place.stream) for at, place in self._events.items())
+        )
+
+    def begin(self, worker: Worker) -> None:
+        stream = worker.stream(self.site, self.name)
+        if stream.random() < 0.2:
+            self._consumers.begin(worker, stream)
+            return
+        chance = stream.random()
+        if chance < 0.5:
+            self._append(worker, stream)
+        elif chance < 0.55:
+            self._forget(worker, stream)
+        elif chance < 0.59:
+            self._scan(worker, stream)
+        elif chance < 0.7:
+            self._read(worker, stream)
+        elif chance < 0.95 or self.site.world.now < DROP_MS:
+            self._follow(worker, stream)
+        else:
+            self._is_dropping = True
+            operation = keep_events_gen(worker.process, KEPT, None)
+            self.site.begin(worker, self.name, f"keep {KEPT}", operation, lambda _: None)
+
+    # -- appending ---------------------------------------------------------------------------------------------------
+
+    def _append(self, worker: Worker, stream: Stream) -> None:
+        site = self.site
+        name = stream.choice(STREAMS)
+        values = [
+            site.new_value(name, f"an append by {worker.name}") for _ in range(stream.choice((1, 1, 2, 5)))
+        ]
+        expected = stream.choice((ANY, EXISTS, self._versions[name], self._versions[name]))
+        self._try_to_append(worker, name, values, expected, attempts=ATTEMPTS_MAX)
+
+    def _forget(self, worker: Worker, stream: Stream) -> None:
+        """Append an event to a stream of its own, or delete such a stream. Its event stays among those of all streams."""
+        site = self.site
+        if self._drafts and stream.random() < 0.5:
+            name = self._drafts.pop()
+            operation = _StreamBase(worker.process, name)._delete_gen(ANY)
+
+            def ended(task: Task) -> None:
+                if task.outcome is Outcome.DONE and task.result not in (0, 1):
+                    site.broken("events", f"{task} found version {task.result}, and one event was appended")
+
+            site.begin(worker, self.name, f"delete {name}", operation, ended)
+            return
+        name = f"draft-{len(self._versions)}"
+        self._versions[name] = 0
+        self._drafts.append(name)
+        value = site.new_value(name, f"an append by {worker.name}")
+        self._try_to_append(worker, name, [value], ANY, attempts=ATTEMPTS_MAX)
+
+    def _try_to_append(
+        self, worker: Worker, name: str, values: list[int], expected: int, attempts: int
+    ) -> None:
+        site = self.site
+        handle = _StreamBase(worker.process, name)
+        events = [(TYPE, {"value": value}) for value in values]
+        operation = handle._append_gen(events, expected, UUID(int=values[0] << 32), None, None)
+
+        def ended(task: Task) -> None:
+            if task.outcome is Outcome.DONE:
+                version, position = task.result
+                if expected >= 0 and version != expected + len(values):
+                    site.broken("events", f"{task} made version {version}, but expected {expected} before")
+                for place, value in enumerate(values, 1 - len(values)):
+                    self._saw(position + place, _Place(name, version + place, value), task)
+                    self._acknowledged[value] = task
+                self._versions[name] = version if self._is_dropping else max(self._versions[name], version)
+            elif isinstance(task.error, VersionConflict):
+                site.marks.hit("journal_conflict")
+                self._versions[name] = task.error.version
+            elif task.outcome is Outcome.UNKNOWN and expected >= 0 and attempts and not worker.is_ended:
+                site.marks.hit("journal_append_repeated")
+                self._try_to_append(worker, name, values, expected, attempts - 1)
+                return
+            # A refused repetition says nothing about the first attempt.
+            is_first = attempts == ATTEMPTS_MAX or task.outcome is Outcome.DONE
+            for value in values:
+                site.wrote(value, task.outcome if is_first else Outcome.UNKNOWN, task)
+
+        site.begin(worker, self.name, f"append {values} to {name}", operation, ended)
+
+    def _saw(self, position: int, place: _Place, who: object) -> None:
+        """Compare an event with what is known of its position."""
+        known = self._events.setdefault(position, place)
+        if known != place:
+            self.site.broken(
+                "events", f"{who} found {place} at position {position}, where {known} was before"
+            )
+        other = self._positions.setdefault(place.value, position)
+        if other != position:
+            self.site.broken(
+                "events", f"{who} found {place} at position {position}, and it is at {other}, too"
+            )
+        self.site.saw(place.value, place.stream, who)
+
+    def _saw_event(self, event: Event, who: object) -> None:
+        self._saw(event.position, _Place(event.stream, event.version, event.data["value"]), who)
+
+    # -- reading -----------------------------------------------------------------------------------------------------
+
+    def _read(self, worker: Worker, stream: Stream) -> None:
+        """Read the end of a stream in one direction."""
+        site = self.site
+        name, is_backward = stream.choice(STREAMS), stream.random() < 0.5
+        least = self._versions[name] if site.are_reads_current else 0
+        after = max(0, self._versions[name] - stream.choice((3, 20, 1000)))
+        reading = _StreamBase(worker.process, name)._reading(after, is_backward, None, [])
+
+        def ended(task: Task) -> None:
+            if task.outcome is not Outcome.DONE:
+                return
+            found: list[Event] = task.result[::-1] if is_backward else task.result
+            for event in found:
+                self._saw_event(event, task)
+            versions = [event.version for event in found]
+            if versions and versions != list(range(versions[0], versions[-1] + 1)):
+                site.broken("events", f"{task} has gaps: {versions}")
+            if self._is_dropping:
+                return
+            if least > after and (not versions or versions[0] != after + 1 or versions[-1] < least):
+                site.broken(
+                    "events", f"{task} found versions {versions} after {after}, but {least} was there"
+                )
+
+        site.begin(worker, self.name, f"read {name} after {after}", _read_gen(reading), ended)
+
+    def _scan(self, worker: Worker, stream: Stream) -> None:
+        """Read the newest events of all streams."""
+        site = self.site
+        least = max(self._events, default=0) if site.are_reads_current else 0
+        reading = ReadingAll(worker.process, None, 0, True, stream.choice((1, 30)), [])
+
+        def ended(task: Task) -> None:
+            if task.outcome is Outcome.DONE:
+                newest = task.result[0].position if task.result else 0
+                for place, event in enumerate(task.result):
+                    self._saw_event(event, task)
+                    if event.position != newest - place:
+                        site.broken("events", f"{task} has a gap before {event}")
+                if newest < least:
+                    site.broken("events", f"{task} ends at position {newest}, but {least} was there")
+
+        site.begin(worker, self.name, "read all streams", _read_gen(reading), ended)
+
+    # -- following ---------------------------------------------------------------------------------------------------
+
+    def _follow(self, worker: Worker, stream: Stream) -> None:
+        """Take what the subscription of this application has next."""
+        site, name = self.site, worker.name
+        follower = self._followers.get(name)
+        if follower is None:
+            follower = self._followers[name] = _Follower(stream.choice(CATEGORIES), 0)
+        if name in self._following:
+            return
+        self._following.add(name)
+        subscription = _subscribe(worker, follower.position, follower.category)
+
+        def follow_gen() -> OpGen[list[Event]]:
+            found = yield from subscription._feed.fetch_gen()
+            subscription._found.extend(found)
+            return [subscription._take() for _ in found]
+
+        def ended(task: Task) -> None:
+            self._following.discard(name)
+            if isinstance(task.error, RevisionCompacted):
+                site.marks.hit("journal_reader_too_slow")
+                follower.skipped.append(range(follower.position + 1, task.error.oldest))
+                follower.position = task.error.oldest - 1
+            elif task.outcome is Outcome.DONE:
+                if not follower.position and self._is_dropping:
+                    follower.first = task.result[0].position if task.result else subscription.position + 1
+                for event in task.result:
+                    if event.position <= follower.position:
+                        site.broken(
+                            "events", f"{task} goes back from {follower.position} to {event.position}"
+                        )
+                    self._saw_event(event, task)
+                    follower.seen.append(event.position)
+                    follower.position = event.position
+                follower.position = subscription.position
+
+        site.begin(worker, self.name, f"follow {follower.category}", follow_gen(), ended)
+
+    # -- the end -----------------------------------------------------------------------------------------------------
+
+    def read_back(self, worker: Worker, client: str) -> OpGen[None]:
+        newest = yield from ReplicatedStreams(worker.process).newest_gen()
+        subscription = _subscribe(worker, 0, None)
+        found: list[Event] = []
+        while subscription.position < newest:
+            yield from subscription._feed.fill_gen()
+            while subscription._found:
+                found.append(subscription._take())
+        self._final = found
+        for event in found:
+            self._saw_event(event, "the final read")
+        yield from self._consumers.finish_gen(worker, found[0].position if found else 1, newest)
+
+    def judge(self) -> None:
+        broken = self.site.broken
+        positions = [event.position for event in self._final]
+        first, newest = (positions[0], positions[-1]) if positions else (1, 0)
+        if positions != list(range(first, newest + 1)):
+            broken("events", f"the positions have gaps: {positions}")
+        if first != 1 and not (self._is_dropping and first == newest - KEPT + 1):
+            broken("events", f"the events before position {first} of {newest} are gone")
+        versions: dict[str, int] = {}
+        for event in self._final:
+            if event.version != versions.setdefault(event.stream, event.version):
+                broken("events", f"{event} has another version than the event before it lets expect")
+            versions[event.stream] += 1
+        lost = [value for value in self._acknowledged if self._positions[value] > newest]
+        if lost or max(self._events, default=0) > newest:
+            broken(
+                "events", f"events behind position {newest} are gone; acknowledged values among them: {lost}"
+            )
+        for name, follower in self._followers.items():
+            wanted = [
+                position
+                for position, place in sorted(self._events.items())
+                if follower.first <= position <= follower.position
+                and follower.category in (None, place.stream.partition("-")[0])
+                and not any(position in skipped for skipped in follower.skipped)
+            ]
+            if follower.seen != wanted:
+                missing = sorted(set(wanted) ^ set(follower.seen))
+                broken(
+                    "events",
+                    f"the subscription of {name} to {follower.category} has missed events: {missing}",
+                )
+            if follower.skipped and follower.skipped[-1].stop > first:
+                broken(
+                    "events",
+                    f"the subscription of {name} was told that events are gone which are still there",
+                )

@@ -1,0 +1,98 @@
+"""Keys that end by themselves: after some time, or with the process that has put them."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from coordlib.api.core.base import ABSENT
+from coordlib.api.core.codec import encode_key
+from coordlib.api.maps.backends import Ending
+from coordlib.ops.request import OpGen, Pause
+from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
+
+__all__ = ["Leases"]
+
+MAP: Final = "leases"
+TTLS_MS: Final = (100, 1000, 5000, 20_000)
+CHANGED_TTLS_MS: Final = (100, 5000)  # these keys are changed, and not looked at
+ATTEMPTS_MAX: Final = 60  # at the end, a second each
+
+
+class _Lease(NamedTuple):
+    key: str
+    worker: Worker
+    ending: Ending
+
+
+class Leases(Service):
+    """
+    Checked: no key ends before its time. In the end there is none whose time is over or whose process has ended.
+
+    The time between a write and the end of its key is that of the history of the key: the cluster's own.
+    """
+
+    name = "leases"
+    weight = 0.5
+
+    def __init__(self, site: Site) -> None:
+        super().__init__(site)
+        self._leases: list[_Lease] = []
+        self._left: dict[str, _Lease] = {}
+
+    def begin(self, worker: Worker) -> None:
+        stream = worker.stream(self.site, self.name)
+        if self._leases and stream.random() < 0.5:
+            lease = stream.choice(self._leases[-20:])
+            if lease.ending.ttl_ms in CHANGED_TTLS_MS:
+                self._change(worker, lease)
+            else:
+                self._look(worker, lease)
+            return
+        is_ephemeral = stream.random() < 0.5
+        ttl_ms = stream.choice(TTLS_MS) if not is_ephemeral or stream.random() < 0.3 else None
+        lease = _Lease(f"lease-{len(self._leases)}", worker, Ending(ttl_ms, is_ephemeral))
+        self._leases.append(lease)
+        operation = self.site.map(MAP, worker, stream)._put_gen(lease.key, 1, None, lease.ending)
+        self.site.begin(worker, self.name, f"put of {lease.key}", operation, lambda _: None)
+
+    def _change(self, worker: Worker, lease: _Lease) -> None:
+        """Do what a cache does. The key must still end, and must not come back if it has ended."""
+        leases, key = self.site.map(MAP, worker)._replicated, encode_key(lease.key)
+
+        def change_gen() -> OpGen[None]:
+            yield from leases.touch_gen(key, lease.ending.ttl_ms)
+            yield from leases.add_if_present_gen(key, 1)
+
+        self.site.begin(worker, self.name, f"change of {lease.key}", change_gen(), lambda _: None)
+
+    def _look(self, worker: Worker, lease: _Lease) -> None:
+        def ended(task: Task) -> None:
+            if task.outcome is not Outcome.DONE or len(task.result) != 2:
+                return
+            end, begin = task.result
+            if begin.time is None:
+                return  # the history does not have the write any more
+            self.site.marks.hit("lease_over")
+            lasted_ms = (end.time - begin.time).total_seconds() * 1000
+            if end.value is not ABSENT or (not lease.ending.with_session and lasted_ms < lease.ending.ttl_ms):
+                self.site.broken("leases", f"{lease.key} lasted {lasted_ms} ms, and it was {lease.ending}")
+
+        operation = self.site.map(MAP, worker)._history_gen(lease.key, None)
+        self.site.begin(worker, self.name, f"history of {lease.key}", operation, ended)
+
+    def read_back(self, worker: Worker, client: str) -> OpGen[None]:
+        leases = {lease.key: lease for lease in self._leases}
+        for _ in range(ATTEMPTS_MAX):
+            keys = yield from self.site.map(MAP, worker)._keys_gen()
+            self._left = {
+                key: lease
+                for key in keys
+                if (lease := leases[key]).ending.ttl_ms is not None or lease.worker.is_ended
+            }
+            if not self._left:
+                break
+            yield Pause(1.0)
+
+    def judge(self) -> None:
+        if self._left:
+            self.site.broken("leases", f"these keys do not end: {self._left}")

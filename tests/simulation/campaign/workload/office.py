@@ -1,0 +1,772 @@
+"""The bank in one process: its own transactions, a hosted service, and an agent for recovery.
+
+Everything here ends with its process. The stores survive it, and `bank` has the checks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple, NoReturn, Protocol
+
+from coordlib.api.core.write_buffer import Overlay
+from coordlib.api.locks.grants import Grant
+from coordlib.api.locks.lock import _LockBase
+from coordlib.cbor import decode, encode
+from coordlib.errors import (
+    CallLost,
+    CallTimeout,
+    CoordError,
+    NoQuorum,
+    RemoteProtocolError,
+    ServiceUnreachable,
+    StorageFailed,
+    TransactionAborted,
+)
+from coordlib.machine import commands
+from coordlib.machine.locks import Locks
+from coordlib.machine.services import Services
+from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.node.common.effects import InboundCall
+from coordlib.ops.request import FOREVER_MS, Do, OpGen, Pause, Request, Together
+from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.decisions import Decision, Decisions
+from coordlib.txn.branches import Branch, DecidingResource, Resource
+from coordlib.txn.commit import CommitContext, Unfinished, abort_gen, commit_gen, finish_gen
+from coordlib.txn.gtid import GtidMinter, node_tag
+from coordlib.txn.journal import JournalBranch, JournalResource
+from coordlib.txn.recovery import Recovered, complete_gen, recover_gen, sweep_gen
+from coordlib.txn.service import (
+    RemoteParticipant,
+    ServiceCall,
+    ServiceReply,
+    Status,
+    Verb,
+    decode_service_call,
+    decode_service_reply,
+)
+from coordlib.txn.service_branches import BranchState, ServiceBranch, ServiceBranches
+from coordlib.txn.transaction import State, StateChange, Transaction
+from coordlib.wire.messages import CallStatus, RequestKind
+from tests.simulation.campaign.workload.site import Site, Task, Worker
+from tests.simulation.campaign.workload.stores import (
+    BALANCE,
+    Book,
+    Connection,
+    LastBook,
+    LastConnection,
+    LastPart,
+    Ledger,
+    LedgerHandler,
+    Part,
+)
+
+__all__ = ["VAULTS", "VAULT_NAMES", "Deal", "Leg", "Office", "Settings"]
+
+MAP: Final = b"bank"
+MAP_KEYS: Final = tuple(b"m%d" % place for place in range(3))
+VAULTS: Final = b"vaults"
+VAULT_NAMES: Final = (b"vault-0", b"vault-1")
+VAULT_SECONDS: Final = 0.5
+SERVICE: Final = "desk"
+UNREGISTER_SHARE: Final = 0.03
+TIME_EVERY_MS: Final = 5000
+FORGET_AFTER_MS: Final = 300
+PAUSED_MS: Final = 50
+CALLS_MAX: Final = 8
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The settings of the bank in one run."""
+
+    flaky: float  # share of requests to stores whose request or reply is lost
+    io_ms_max: int  # usual time of a request to a store
+    slow_share: float  # share of requests to stores that take seconds
+    timeouts_ms: tuple[int, ...]
+    by_hand_share: float  # share of prepared branches that an administrator ends
+    agent_ms: int  # interval of the agent
+    refusals: float  # share of service operations that raise an error
+    ended_max: int  # number of ended branches that a service remembers
+
+    @classmethod
+    def draw(cls, chance: Stream) -> Settings:
+        return cls(
+            flaky=chance.choice((0.0, 0.0, 0.03, 0.15)),
+            io_ms_max=chance.choice((0, 10, 100, 400)),
+            slow_share=chance.choice((0.0, 0.02, 0.1)),
+            timeouts_ms=chance.choice(((2000,), (1000, 4000), (300, 3000, 10_000))),
+            by_hand_share=chance.choice((0.0, 0.0, 0.0, 0.02)),
+            agent_ms=chance.choice((500, 1500)),
+            refusals=chance.choice((0.0, 0.03)),
+            ended_max=chance.choice((100_000, 100_000, 1, 5)),
+        )
+
+
+class Leg(NamedTuple):
+    """One step of a transfer: a change of an account, or a read (amount 0)."""
+
+    kind: str  # "map", "book", "service", "last"
+    place: str
+    account: str
+    amount: int
+
+
+class Deal:
+    """A transaction, with the facts that the checks need."""
+
+    __slots__ = (
+        "decider",
+        "grant",
+        "gtid",
+        "is_releasing",
+        "keys",
+        "parts",
+        "plan",
+        "result",
+        "rolled_back",
+        "waits",
+        "who",
+    )
+
+    def __init__(self, plan: tuple[Leg, ...], who: str, waits: bool) -> None:
+        self.plan = plan
+        self.who = who
+        self.waits = waits
+        self.gtid = b""
+        self.parts: list[Part] = []
+        self.keys: tuple[bytes, ...] = ()  # keys of the map that its decision changes
+        self.decider: LastBook | None = None
+        self.grant: Grant | None = None  # of the lock of the vault that it changes
+        self.is_releasing = False  # whether its decision releases the lock
+        self.result: bool | None = None  # whether the initiator got "committed"; None: unknown
+        self.rolled_back: Part | None = None
+
+    def is_alone(self, part: Part) -> bool:
+        """Whether the transaction changes nothing but this part."""
+        return (
+            not self.keys
+            and self.grant is None
+            and not any(other is not part and any(other.changes.values()) for other in self.parts)
+        )
+
+
+class Bank(Protocol):
+    """The bank, as the offices see it."""
+
+    site: Site
+    settings: Settings
+    databases: list[Book]
+    offices: dict[Worker, Office]
+    deals: dict[bytes, Deal]
+    runs: dict[tuple[bytes, int], str]
+    operators: Stream
+    skip_share: float
+    vault_share: float
+
+    @property
+    def decisions(self) -> Decisions | None: ...
+    @property
+    def has_pending(self) -> bool: ...
+    def decision(self, gtid: bytes) -> Decision | None: ...
+    def broken(self, check: str, message: str) -> NoReturn: ...
+    def hit(self, mark: str) -> None: ...
+
+
+class Office:
+    """See the module's docstring. It is the `Recovery` of its process."""
+
+    def __init__(self, bank: Bank, worker: Worker, ledger: Ledger, local: LastBook) -> None:
+        self.bank = bank
+        self.worker = worker
+        self.process = worker.process
+        self.process_name = worker.name
+        self.request_timeout_ms = worker.process.timing.request_timeout_ms
+        self.stream = stream = worker.stream(bank.site, "bank office")
+        self._vault_stream = worker.stream(bank.site, "bank vaults")
+        settings = self.settings = bank.settings
+        self.is_ended = False
+        self.deals: dict[bytes, Deal] = {}  # unfinished transactions of this process
+        self.counters: dict[str, int] = {}
+        self._minter = GtidMinter()
+        self.node = ledger.name.partition("/")[2]  # the machine: a journal survives the processes that use it
+        self._node_tag = node_tag(self.node)
+        self._time: tuple[int, int, int] | None = None  # log_time, the clock at that time, the horizon
+        self._left: list[Unfinished] = []
+        self._forgets: list[tuple[bytes, bytes]] = []
+        self._is_forgetting = False
+        self._searching: dict[str, None] = {}
+        self._swept: frozenset[tuple[bytes, bytes]] = frozenset()
+        self._is_sweeping = False
+        self._calls = 0
+        self._registered = 0  # session with the registered service
+        self._is_registering = False
+        self.context = CommitContext(self.clock, self.finish_later, self.forget, self.counters)
+        self.connections = {book.name: Connection(book, stream, settings.flaky) for book in bank.databases}
+        self.local = LastConnection(local, stream, settings.flaky)
+        self.ledger = ledger
+        self.journal = JournalResource(ledger.name, ledger.journal, LedgerHandler(ledger))
+        share, ledger.journal.share = ledger.journal.share, 0.0
+        self.journal.start()  # the service would not start after an error
+        ledger.journal.share = share
+        self.service_branches = ServiceBranches(
+            self.node, self._node_tag, self, nullcontext(), ended_max=settings.ended_max
+        )
+        self.process.set_call_handler(self._called)
+        self._later(stream.randint(1, settings.agent_ms), self._run_agent)
+
+    def end(self) -> None:
+        """Handle the end of the process."""
+        self.is_ended = True
+        for name, count in self.counters.items():
+            if count:
+                self.bank.hit(f"tx_{name}")
+        self.counters.clear()
+
+    @property
+    def cluster_uuid(self) -> bytes:
+        return self.process.cluster_uuid
+
+    @property
+    def is_quiet(self) -> bool:
+        return not (self._forgets or self._is_forgetting or self.service_branches.live or self.deals)
+
+    def describe(self) -> str:
+        left = [unfinished.gtid.hex() for unfinished in self._left]
+        works = [f"{work.state.value} {work.gtid.hex()}" for work in self.service_branches.live.values()]
+        return f"unfinished {left}, to forget {len(self._forgets)}, works {works}, deals {len(self.deals)}"
+
+    # -- running operations ------------------------------------------------------------------------------------------
+
+    def clock(self) -> int:
+        return self.process.clock()
+
+    def _later(self, delay_ms: int, action: Callable[[], None]) -> None:
+        def act() -> None:
+            if self.is_ended or not self.process.is_up:
+                return
+            if self.process.is_paused:
+                self.bank.site.world.after(PAUSED_MS, act)
+            else:
+                action()
+
+        self.bank.site.world.after(delay_ms, act)
+
+    def slow(self, operation: OpGen[Any]) -> OpGen[Any]:
+        """Run the same operation, with delays before and after the requests to its stores."""
+        try:
+            step = next(operation)
+            while True:
+                takes_ms = self._draw_delay_ms() if isinstance(step, Do | Together) else 0
+                before_ms = self.stream.randint(0, takes_ms) if takes_ms else 0
+                try:
+                    if before_ms:
+                        yield Pause(before_ms / 1000)
+                    result = yield step
+                    if takes_ms > before_ms:
+                        yield Pause((takes_ms - before_ms) / 1000)
+                except GeneratorExit:
+                    operation.close()
+                    raise
+                except BaseException as error:
+                    step = operation.throw(error)
+                else:
+                    step = operation.send(result)
+        except StopIteration as stop:
+            return stop.value
+
+    def _draw_delay_ms(self) -> int:
+        settings = self.settings
+        is_slow = settings.slow_share and self.stream.random() < settings.slow_share
+        if is_slow and not self.bank.site.is_stopped:  # finish quickly at the end of the run
+            return self.stream.choice((500, 1500, 4000, 12_000))  # longer than most transactions may take
+        return self.stream.randint(0, settings.io_ms_max) if settings.io_ms_max else 0
+
+    def _start(self, operation: OpGen[Any], done: Callable[[Any], None] = lambda _: None) -> None:
+        """Run an operation in the background. `done` gets its result, or None after an expected error."""
+        if self.is_ended or not self.process.is_up:
+            return
+
+        def run() -> OpGen[None]:
+            result = None
+            try:
+                result = yield from self.slow(operation)
+            except (CoordError, ConnectionError):
+                pass  # nobody was reachable
+            done(result)
+
+        self.process.start_operation(run())
+
+    # -- recovery ----------------------------------------------------------------------------------------------------
+
+    def is_live(self, gtid: bytes) -> bool:
+        return gtid in self.deals or self.service_branches.is_live(gtid)
+
+    def decider(self, tag: bytes) -> DecidingResource | None:
+        return self.local if tag == self.local.tag else None
+
+    def ask_decider_gen(self, tag: bytes, gtid: bytes) -> OpGen[bool | None]:
+        office = next((o for o in self.bank.offices.values() if o.local.tag == tag), None)
+        if office is None or not office.session:
+            return None
+        call = ServiceCall(Verb.OUTCOME, "last", gtid, payload=tag)
+        deadline_ms = self.clock() + self.request_timeout_ms
+        try:
+            reply = yield Request(RequestKind.CALL, call.encode(), deadline_ms, target=office.session)
+        except CoordError:
+            return None
+        answer = decode_service_reply(reply)
+        self.bank.hit("tx_last_resource_asked")
+        return bool(answer.payload) if answer.status == Status.ENDED else None
+
+    def count(self, name: str, number: int = 1) -> None:
+        self.counters[name] = self.counters.get(name, 0) + number
+
+    def forget(self, branches: Sequence[tuple[bytes, bytes]]) -> None:
+        self._forgets += branches
+        if not self._is_forgetting:
+            self._is_forgetting = True
+            self._later(FORGET_AFTER_MS, self._forget_now)
+
+    def _forget_now(self) -> None:
+        batch, self._forgets = self._forgets, []
+
+        def done(reply: bytes | None) -> None:
+            self._is_forgetting = False
+            if reply is None:
+                self._forgets += batch
+            if self._forgets:
+                self._is_forgetting = True
+                self._later(FORGET_AFTER_MS, self._forget_now)
+
+        self._start(self._ask_gen(RequestKind.COMMAND, Transactions.forget.encode(batch)), done)
+
+    def _ask_gen(self, kind: RequestKind, body: bytes) -> OpGen[bytes]:
+        reply: bytes = yield Request(kind, body, self.clock() + self.request_timeout_ms)
+        return reply
+
+    def finish_later(self, unfinished: Unfinished) -> None:
+        if self.is_ended or not self.process.is_up:
+            return
+        self._left.append(unfinished)
+
+        def done(_: Any) -> None:
+            self._left.remove(unfinished)
+
+        self._later(1, lambda: self._start(complete_gen(unfinished, self), done))
+
+    def _run_agent(self) -> None:
+        """Run the agent once."""
+        self._later(self.settings.agent_ms + self.stream.randint(0, 200), self._run_agent)
+        for connection in self.connections.values():
+            if connection.book.prepared:
+                self._search(connection)
+                self._end_by_hand(connection)
+        if self.ledger.journal.records(self.ledger.name):
+            self._search(self.journal)
+        self._sweep()
+        self._skip()
+        self._register()
+        if self.bank.site.is_stopped:
+            self.ledger.journal.share = 0.0
+            for work in self.service_branches.live.values():
+                # If a last resource decides, the log does not know the outcome.
+                if work.state is BranchState.PREPARED and not work.is_busy and not work.decider_tag:
+                    self._start(self._resolve_branch_gen(work))
+        for work in self.service_branches.due():
+            self._start(self.service_branches.inquire_gen(work))
+
+    def _register(self) -> None:
+        """Register the service, again in each new session. Sometimes unregister it for a while."""
+        session = self.session
+        if self._is_registering or not session:
+            return
+        if session != self._registered:
+            body, registered = Services.register.encode(SERVICE, self.process_name), session
+        elif self._vault_stream.random() < UNREGISTER_SHARE and not self.bank.site.is_stopped:
+            body, registered = Services.unregister.encode(SERVICE), 0
+        else:
+            return
+        self._is_registering = True
+
+        def done(reply: bytes | None) -> None:
+            self._is_registering = False
+            if reply is not None:
+                self._registered = registered
+
+        self._start(self._ask_gen(RequestKind.COMMAND, body), done)
+
+    def _skip(self) -> None:
+        """Declare that decisions may have been lost, as after a restore from a backup. Then no process presumes an abort."""
+        bank = self.bank
+        if self._time is None or bank.site.is_stopped or bank.operators.random() >= bank.skip_share:
+            return
+        log_time_ms, at, _ = self._time
+        body = Transactions.skip.encode(log_time_ms + self.clock() - at)
+        self._start(self._ask_gen(RequestKind.COMMAND, body))
+
+    def _sweep(self) -> None:
+        """Sometimes look for branches that have ended but are still pending in the log."""
+        if self._is_sweeping or not self.bank.has_pending:
+            return
+        self._is_sweeping = True
+
+        def done(found: frozenset[tuple[bytes, bytes]] | None) -> None:
+            self._is_sweeping = False
+            self._swept = found if found is not None else self._swept
+
+        resources: dict[str, Resource] = {**self.connections, self.journal.name: self.journal}
+        self._start(sweep_gen(resources, self.node, self._swept, self), done)
+
+    def _search(self, resource: Connection | JournalResource) -> None:
+        if resource.name in self._searching:
+            return
+        self._searching[resource.name] = None
+
+        def done(recovered: Recovered | None) -> None:
+            del self._searching[resource.name]
+            for branch, why in recovered.in_doubt if recovered is not None else ():
+                if why.startswith("too old"):
+                    self._resolve_by_operator(resource, branch)
+
+        def search() -> OpGen[Recovered]:
+            if isinstance(resource, JournalResource):
+                yield Do(resource.deliver_outcomes)
+            return (yield from recover_gen(resource, self))
+
+        self._start(search(), done)
+
+    def _resolve_by_operator(self, resource: Connection | JournalResource, branch: Any) -> None:
+        """Resolve a branch that recovery must not decide, as an operator would do."""
+        self.bank.hit("tx_resolved_by_people")
+        decision = self.bank.decision(branch.gtid)
+        try:
+            resource.finish(branch, decision is not None and decision.is_committed)
+        except (ConnectionError, StorageFailed):
+            pass
+
+    def _resolve_branch_gen(self, work: ServiceBranch) -> OpGen[None]:
+        """Do the same for a running branch of the service."""
+        reply = yield from self._ask_gen(RequestKind.QUERY, Transactions.state.encode(work.gtid))
+        if commands.decode_reply(reply)[0] == TxStatus.UNKNOWN:
+            self.bank.hit("tx_resolved_by_people")
+            decision = self.bank.decision(work.gtid)
+            verb = Verb.COMMIT if decision is not None and decision.is_committed else Verb.ABORT
+            call = ServiceCall(verb, work.service, work.gtid, work.key[1])
+            yield from self.service_branches.handle_gen(call, self.request_timeout_ms, self._execute)
+
+    def _end_by_hand(self, connection: Connection) -> None:
+        share = self.settings.by_hand_share
+        if share and not self.bank.site.is_stopped and self.bank.decisions is not None:
+            for part in list(connection.book.prepared.values()):
+                if self.stream.random() < share:
+                    connection.book.end_by_hand(part)
+
+    # -- the service -------------------------------------------------------------------------------------------------
+
+    @property
+    def session(self) -> int:
+        session: int = self.process._kernel.session.view.session_id
+        return session
+
+    def _called(self, inbound: InboundCall) -> None:
+        def answer_gen() -> OpGen[None]:
+            try:
+                call = decode_service_call(inbound.body)
+            except RemoteProtocolError as error:
+                self.process.answer(inbound, CallStatus.ERROR, commands.encode_error(error))
+                return
+            if call.verb == Verb.OUTCOME:
+                answer = yield from self._outcome_gen(call.gtid)
+            else:
+                answer = yield from self.slow(
+                    self.service_branches.handle_gen(call, inbound.budget_ms, self._execute)
+                )
+            self.process.answer(inbound, CallStatus.OK, answer.encode())
+
+        self.process.start_operation(answer_gen())
+
+    def _outcome_gen(self, gtid: bytes) -> OpGen[ServiceReply]:
+        if self.is_live(gtid):
+            return ServiceReply(Status.BUSY)
+        try:
+            is_committed = yield Do(lambda: self.local.outcome(gtid))
+        except ConnectionError:
+            return ServiceReply(Status.BUSY)
+        return ServiceReply(Status.ENDED, is_committed)
+
+    def _execute(self, work: ServiceBranch, operation: str, payload: bytes) -> Do:
+        def run() -> bytes:
+            number, account, amount = decode(payload)
+            bank = self.bank
+            run_before = bank.runs.setdefault((work.gtid, number), self.process_name)
+            if run_before != self.process_name or number in work.notes:
+                bank.broken(
+                    "run once", f"call {number} of {work.gtid.hex()} runs again in {self.process_name}"
+                )
+            work.notes[number] = True
+            if self.settings.refusals and self.stream.random() < self.settings.refusals:
+                raise ValueError("the handler refuses")
+            part: Part | None = work.notes.get(operation)
+            if part is None:
+                part = self._join(work, operation)
+                work.notes[operation] = part
+                bank.deals[work.gtid].parts.append(part)
+            part.add(account, amount)
+            return b""
+
+        return Do(run)
+
+    def _join(self, work: ServiceBranch, operation: str) -> Part:
+        """Return the branch of this work in the service's journal, or in a database."""
+        branch: Branch
+        if operation == "ledger":
+            bqual = work.name_branch(self.journal.tag)
+            part = self.ledger.begin(work.gtid, bqual)
+            branch = JournalBranch(self.journal, work.gtid, bqual, work.deadline_ms, part)
+        else:
+            connection = self.connections[operation]
+            branch = connection.branch(work.gtid, work.name_branch(connection.tag))
+            part = branch.part
+        work.enlist(branch)
+        return part
+
+    # -- transfers ---------------------------------------------------------------------------------------------------
+
+    def draw(self, stream: Stream) -> Deal:
+        """Draw the accounts and amounts of a transfer."""
+        chance = stream.random()
+        places: list[tuple[str, str, str]] = []
+        if chance < 0.1:
+            places = [("map", "", key.decode()) for key in stream.sample(MAP_KEYS, 2)]
+        elif chance < 0.2:
+            book = stream.choice(self.bank.databases)
+            places = [("book", book.name, account) for account in book.accounts]
+        elif chance < 0.35:
+            places = [("last", self.local.name, stream.choice(list(self.local.book.accounts)))]
+            places += stream.sample(self._places(stream)[1:], stream.choice((1, 1, 2)))
+        else:
+            places = stream.sample(self._places(stream), stream.choice((1, 2, 2, 2, 3)))
+            if len(places) == 1 and places[0][0] == "service":
+                kind, place, account = places[0]
+                other = f"{account[:-1]}{1 - int(account[-1])}"
+                places.append((kind, place, other))
+            elif len(places) == 1:
+                places += [place for place in self._places(stream)[1:3] if place[1] != places[0][1]][:1]
+        amounts = [stream.randint(1, 9) for _ in places[1:]]
+        if len(places) == 3 and stream.random() < 0.4:
+            amounts[1] = 0  # only read
+        if len(places) == 2 and stream.random() < 0.1:
+            amounts[0] = 0
+        signed = [-sum(amounts), *amounts]
+        if stream.random() < 0.5:
+            signed = [-amount for amount in signed]
+        plan = tuple(Leg(*place, amount) for place, amount in zip(places, signed, strict=True))
+        return Deal(plan, self.process_name, stream.random() < 0.7)
+
+    def _places(self, stream: Stream) -> list[tuple[str, str, str]]:
+        bank = self.bank
+        places = [("map", "", stream.choice(MAP_KEYS).decode())]
+        places += [("book", book.name, stream.choice(list(book.accounts))) for book in bank.databases]
+        offices = list(bank.offices.values())
+        for office in stream.sample(offices, min(2, len(offices))):
+            places.append(("service", office.process_name, stream.choice(list(office.ledger.accounts))))
+        return places
+
+    def _estimate_gen(self) -> OpGen[tuple[int, int]]:
+        """Return an estimate of log_time, and the horizon."""
+        if self._time is None or self.clock() - self._time[1] > TIME_EVERY_MS:
+            at = self.clock()
+            reply = yield from self._ask_gen(RequestKind.QUERY, Transactions.clock.encode())
+            log_time_ms, _, horizon_ms = commands.decode_reply(reply)
+            self._time = (log_time_ms, at, horizon_ms)
+        log_time_ms, at, horizon_ms = self._time
+        return log_time_ms + self.clock() - at, horizon_ms
+
+    def _begin_gen(self, timeout_ms: int) -> OpGen[Transaction]:
+        log_time_ms, horizon_ms = yield from self._estimate_gen()
+        if not self.session:
+            raise NoQuorum("this process has no session")
+        gtid = self._minter.mint(max(log_time_ms, horizon_ms), self.session)
+        return Transaction(
+            gtid, self.node, self._node_tag, log_time_ms + timeout_ms, self.clock() + timeout_ms
+        )
+
+    @property
+    def deadline_ms(self) -> int:
+        """The deadline of a request that begins now."""
+        return self.clock() + self.request_timeout_ms
+
+    def state_only_gen(self, change: StateChange) -> OpGen[None]:
+        tx = yield from self._begin_gen(3000)
+        tx.change = change
+        yield from commit_gen(tx, self.context)
+
+    def transfer_gen(self, deal: Deal, task: Task) -> OpGen[None]:
+        """
+        Run a transfer.
+
+        Raises:
+            CoordError: As for `commit_gen`, or the transfer was given up earlier.
+        """
+        try:
+            yield from self._transfer_gen(deal)
+        except GeneratorExit:
+            raise
+        except BaseException:
+            yield from self._release_gen(deal)
+            raise
+        if not deal.is_releasing:
+            yield from self._release_gen(deal)
+        elif deal.grant is not None:
+            self.bank.hit("tx_lock_released")
+            deal.grant._released()
+
+    def _take_vault_gen(self, deal: Deal, overlay: Overlay) -> OpGen[None]:
+        """Change a vault under its lock. The token must stop a former holder, because the vault is not read first."""
+        stream = self._vault_stream
+        name = stream.choice(VAULT_NAMES)
+        lock = _LockBase(self.process, name.decode())
+        grant = deal.grant = yield from lock._acquire_gen(VAULT_SECONDS)
+        guard = (grant._lock_name, grant._token)
+        overlay.put(VAULTS, name, encode(grant._token), guard)
+        deal.is_releasing = stream.random() < 0.6
+        if deal.is_releasing:
+            overlay.release(grant._lock_name, grant._sequence)
+        if stream.random() < 0.15:
+            # Continue without noticing that the lock has another holder.
+            yield from self._release_gen(deal)
+            yield Pause(stream.randint(1, 400) / 1000)
+
+    def _release_gen(self, deal: Deal) -> OpGen[None]:
+        grant = deal.grant
+        if grant is not None and not grant._is_released:
+            grant._released()
+            body = Locks.release.encode(grant._lock_name, grant._sequence)
+            yield Request(RequestKind.COMMAND, body, FOREVER_MS, view=grant._view, is_detached=True)
+
+    def _transfer_gen(self, deal: Deal) -> OpGen[None]:
+        tx = yield from self._begin_gen(self.stream.choice(self.settings.timeouts_ms))
+        deal.gtid = tx.gtid
+        self.bank.deals[tx.gtid] = self.deals[tx.gtid] = deal
+        is_kept = False
+        try:
+            try:
+                yield from self._work_gen(tx, deal)
+            except CoordError as error:
+                yield from self.slow(abort_gen(tx, self.context))
+                if isinstance(error, TransactionAborted):
+                    raise
+                raise TransactionAborted(f"given up: {error}", reason="given-up", gtid=tx.gtid) from error
+            except BaseException:
+                self.finish_later(Unfinished(tx.gtid, False, tuple(tx.participants)))
+                raise
+            yield from self.slow(commit_gen(tx, self.context, until_applied=deal.waits))
+            if tx.state is State.COMMITTED and not deal.waits:
+                is_kept = True
+                self._start(self._finish_gen(tx))
+        finally:
+            if not is_kept and self.process.is_up:  # otherwise the end of the process handles it
+                self.deals.pop(tx.gtid, None)
+
+    def _finish_gen(self, tx: Transaction) -> OpGen[None]:
+        try:
+            yield from finish_gen(tx, self.context)
+        finally:
+            self.deals.pop(tx.gtid, None)
+
+    def _work_gen(self, tx: Transaction, deal: Deal) -> OpGen[None]:
+        if any(leg.kind == "last" for leg in deal.plan):
+            tx.set_decider(self.local.tag)
+            deal.decider = self.local.book
+        overlay = Overlay(self, is_read_only=False, is_serializable=True)
+        if deal.decider is None and self._vault_stream.random() < self.bank.vault_share:
+            yield from self._take_vault_gen(deal, overlay)
+        for number, leg in enumerate(deal.plan):
+            if leg.kind == "map":
+                yield from self._change_map_gen(deal, leg, overlay)
+            elif leg.kind == "service":
+                yield from self._call_gen(tx, leg, number)
+            else:
+                self._change_book(tx, deal, leg)
+        tx.change = overlay.change(has_branches=bool(tx.participants))
+        think_ms = self.stream.choice((0, 0, 5, 100))
+        if think_ms:
+            yield Pause(think_ms / 1000)
+        if self.stream.random() < 0.05:
+            raise TransactionAborted("the caller rolled back", reason="rollback", gtid=tx.gtid)
+
+    def _change_map_gen(self, deal: Deal, leg: Leg, overlay: Overlay) -> OpGen[None]:
+        key = leg.account.encode()
+        value = yield from overlay.get_gen(MAP, key)
+        balance, touched = (BALANCE, 0) if value is None else decode(value)
+        if balance + leg.amount < 0:
+            raise TransactionAborted("not enough money", reason="rollback", gtid=deal.gtid)
+        if leg.amount:
+            overlay.put(MAP, key, encode([balance + leg.amount, touched + 1]))
+            deal.keys += (key,)
+
+    def _change_book(self, tx: Transaction, deal: Deal, leg: Leg) -> None:
+        if leg.kind == "last":
+            last = LastPart(self.local.book, self.local, tx.gtid, tx.name_branch(self.local.tag))
+            part = last.part
+            tx.enlist(last)
+        else:
+            connection = self.connections[leg.place]
+            part = next((p for p in deal.parts if p.book is connection.book), None)  # type: ignore[assignment]
+            if part is None:
+                branch = connection.branch(tx.gtid, tx.name_branch(connection.tag))
+                part = branch.part
+                tx.enlist(branch).expects_read_only = not leg.amount or self.stream.random() < 0.1
+        part.add(leg.account, leg.amount)
+        if part not in deal.parts:
+            deal.parts.append(part)
+
+    def _call_gen(self, tx: Transaction, leg: Leg, number: int) -> OpGen[None]:
+        participant = next(
+            (p for p in tx.participants if isinstance(p, _Participant) and p.node == leg.place), None
+        )
+        if participant is None:
+            target = yield from self._session_of_gen(leg.place)
+            participant = _Participant(
+                leg.place, "ledger", target, tx.gtid, number, tx.deadline_ms, tx.decider_tag
+            )
+            tx.participants.append(participant)
+        operation = "ledger"
+        payload = encode((number, leg.account, leg.amount))
+        step = participant.call(operation, payload, tx.expires_ms)
+        for _ in range(CALLS_MAX):
+            try:
+                answer = decode_service_reply((yield step))
+            except (CallLost, CallTimeout):
+                self.bank.hit("tx_call_repeated")
+            else:
+                if answer.status == Status.RETURNED:
+                    return
+                if answer.status == Status.RAISED and self.stream.random() < 0.5:
+                    self.bank.hit("tx_error_swallowed")
+                    return
+                if answer.status != Status.BUSY:
+                    break
+            yield Pause(0.02)
+            step = participant.call_again(operation, payload, tx.expires_ms)
+        raise TransactionAborted("a service could not be called", reason="call", gtid=tx.gtid)
+
+    def _session_of_gen(self, place: str) -> OpGen[int]:
+        """Return the session of the replica on this machine."""
+        reply = yield from self._ask_gen(RequestKind.QUERY, Services.listing.encode(SERVICE))
+        rows, _ = commands.decode_reply(reply)
+        sessions = [session for _, session, _, instance, _ in rows if instance == place]
+        if not sessions:
+            raise ServiceUnreachable("no process hosts it", target=0)
+        if len(sessions) > 1:
+            self.bank.hit("tx_replica_in_two_sessions")
+        target: int = sessions[-1]
+        return target
+
+
+class _Participant(RemoteParticipant):
+    def __init__(self, node: str, service: str, *args: Any) -> None:
+        super().__init__(service, *args)
+        self.node = node

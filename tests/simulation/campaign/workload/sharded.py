@@ -1,0 +1,225 @@
+"""The applications of a seed with shards: ordinary code for threads. They check the promises that involve several shards.
+
+* A name is on one shard, whoever asks, and also if that process has only just started.
+* Names with one tag work together: a lock guards a map, and a transaction writes a map and a stream.
+* A subscription returns the events of all shards once and in order, and another one goes on after any of them.
+* An atomic step with two tags is refused.
+* A transaction has one outcome in its shard and in a database, although recovery does not know the shard.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import Counter
+from contextlib import suppress
+from typing import Any, Final, NoReturn
+from uuid import UUID
+
+from coordlib.api.cluster.cluster import Cluster
+from coordlib.errors import DefiniteError, IndeterminateError, UsageError
+from coordlib.testing.checkers import Verdict, check
+from coordlib.testing.history import HistoryWriter
+from coordlib.testing.simulation.processes import ClientProcess
+from coordlib.testing.simulation.world import World
+from coordlib.txn.branches import Vote
+from tests.simulation.campaign.workload import STEPS_MAX
+from tests.simulation.campaign.workload.load import Load
+from tests.simulation.campaign.workload.site import Marks, Site
+from tests.simulation.campaign.workload.stores import Book, BookBranch, Connection, LastBook, Part
+
+__all__ = ["Shop"]
+
+TAGS: Final = tuple(f"{{order-{number}}}" for number in range(6))
+THREADS: Final = 3
+PAUSE_SECONDS_MAX: Final = 2.0
+FLAKY_SHARE: Final = 0.1  # of the requests to the database
+CRASH_SHARE: Final = 0.2  # of the transactions
+
+
+class _Database(Connection):
+    def __init__(self, book: Book, process: ClientProcess) -> None:
+        super().__init__(book, process.chance, FLAKY_SHARE)
+        self.process = process
+
+    def begin(self, gtid: bytes, bqual: bytes, _: object) -> _Branch:
+        return _Branch(self, self.book.begin(gtid, bqual))
+
+
+class _Branch(BookBranch):
+    resource: _Database
+
+    @property
+    def connection(self) -> Part:
+        return self.part
+
+    def prepare(self) -> Vote:
+        """Often the process dies about when the transaction is decided."""
+        process = self.resource.process
+        if process.chance.random() < CRASH_SHARE:
+            process.world.after(process.chance.choice((0, 1, 2, 5, 10)), process.crash)
+        return super().prepare()
+
+
+class Shop:
+    """Run `work` in each application. At the end call `stop`, run `read_back` in one more, and call `judge`."""
+
+    def __init__(self, world: World, load: Load, history: HistoryWriter, marks: Marks) -> None:
+        self.operations = 0
+        self.is_read = False
+        self._site = Site(world, load, history=history, marks=marks)
+        self._chance = world.choices.stream("shop")
+        self._book = Book(self, "database", accounts=0)  # an account for each order
+        self._working: list[ClientProcess] = []  # once for each thread
+        self._counts: Counter[str] = Counter()  # the highest acknowledged one, by tag
+        self._told: dict[str, bool] = {}  # whether an order is committed, as its caller has heard
+        self._in_maps: list[Any] = []
+        self._in_streams: list[str] = []
+
+    # -- for the database, see `Judge`
+
+    def broken(self, check: str, message: str) -> NoReturn:
+        self._site.broken(check, message)
+
+    def hit(self, mark: str) -> None:
+        self._site.marks.hit(f"shards_{mark}")
+
+    def now(self) -> int:
+        return self._site.world.now
+
+    def ending(self, part: Part, commit: bool) -> None:
+        """`judge` compares all outcomes at the end."""
+
+    def ending_of_marker(self, book: LastBook, gtid: bytes) -> None:
+        """There is no last resource."""
+
+    # -- applications
+
+    def work(self, cluster: Cluster, process: ClientProcess) -> None:
+        database = cluster.resource(_Database(self._book, process))
+
+        def order(cluster: Cluster, tag: str) -> None:
+            self._order(cluster, tag, database)
+
+        def repeat() -> None:
+            actions = (self._put, self._put, self._get, self._get, self._count, self._mix, order, order)
+            while not self._site.is_stopped:
+                with suppress(IndeterminateError):
+                    with suppress(DefiniteError):
+                        self._chance.choice(actions)(cluster, self._chance.choice(TAGS))
+                    self.operations += 1
+                time.sleep(self._chance.uniform(0, PAUSE_SECONDS_MAX))
+            self._working.remove(process)
+
+        for _ in range(THREADS):
+            self._working.append(process)
+            threading.Thread(target=repeat).start()
+
+        threading.Thread(target=self._follow, args=(cluster,), daemon=True).start()
+
+    def _follow(self, cluster: Cluster, count: int = -1) -> None:
+        """Read so many events, or for ever."""
+        versions: Counter[str] = Counter()
+        events = cluster.subscribe(after=0)
+        while versions.total() != count:
+            event = next(events)
+            versions[event.stream] += 1
+            if event.version != versions[event.stream]:
+                self.broken("subscription", f"{event} came instead of version {versions[event.stream]}")
+            if event.version % 2:
+                events.close()
+                events = cluster.subscribe(after=event.position)
+
+    def _put(self, cluster: Cluster, tag: str) -> None:
+        site = self._site
+        value = site.new_value(tag, "a put")
+        token = site.history.invoke(f"put {value}", "put", tag, value, site.time_ns())
+        try:
+            cluster.map(tag).put("value", value)
+        except DefiniteError:
+            site.history.fail(token, site.time_ns())
+            raise
+        site.history.ok(token, None, site.time_ns())
+
+    def _get(self, cluster: Cluster, tag: str) -> None:
+        site, begin_ns = self._site, self._site.time_ns()
+        value = cluster.map(tag).get("value")
+        site.history.ok(
+            site.history.invoke(f"get {begin_ns}", "get", tag, None, begin_ns), value, site.time_ns()
+        )
+
+    def _count(self, cluster: Cluster, tag: str) -> None:
+        name = f"counts-{tag}"
+        with cluster.lock(f"lock-{tag}", timeout=1) as grant:
+            before = self._counts[tag]
+            count = cluster.map(name).get("count", 0) + 1
+            cluster.map(name, consistency="sequential").put("count", count, guard=grant)
+            self._counts[tag] = max(count, self._counts[tag])
+            seen = cluster.map(name, consistency="sequential").get("count", 0)
+            if not before < count <= seen:
+                self.broken("counters", f"{name} was {before}, then a holder wrote {count}, and read {seen}")
+
+    def _mix(self, cluster: Cluster, tag: str) -> None:
+        other = self._chance.choice([each for each in TAGS if each != tag])
+        with suppress(UsageError):
+            if self._chance.random() < 0.5:
+                with cluster.transaction():
+                    cluster.map(tag)["mixed"] = cluster.map(other)["mixed"] = True
+            else:
+                with cluster.multilock([tag, other], timeout=1):
+                    pass
+            self.broken("one tag", f"one atomic step has used {tag} and {other}")
+        self.hit("step_refused")
+
+    def _order(self, cluster: Cluster, tag: str, database: _Database) -> None:
+        number = len(self._book.accounts)
+        order = f"{tag}-{number}"
+        self._book.accounts[order] = 0
+        try:
+            with cluster.transaction(timeout=3) as transaction:
+                transaction.enlist(database).add(order, 1)
+                cluster.map(f"{tag}-orders")[order] = True
+                cluster.stream(f"{tag}-events").append(("Placed", {"order": order}), id=UUID(int=number))
+        except DefiniteError:
+            self._told[order] = False
+            raise
+        self._told[order] = True
+
+    # -- the end
+
+    def stop(self) -> None:
+        self._site.is_stopped = True
+
+    def describe(self) -> str:
+        """The unfinished work."""
+        texts = [f"{process.name} still works" for process in self._working if process.is_up]
+        return "; ".join([*texts, *map(str, self._book.prepared.values())])
+
+    def read_back(self, cluster: Cluster, _: ClientProcess) -> None:
+        while self.describe():
+            time.sleep(0.1)
+        while not self.is_read:
+            with suppress(DefiniteError, IndeterminateError):
+                for tag in TAGS:
+                    self._get(cluster, tag)
+                self._in_maps = [order for tag in TAGS for order in cluster.map(f"{tag}-orders")]
+                self._in_streams = [
+                    event.data["order"] for tag in TAGS for event in cluster.stream(f"{tag}-events").read()
+                ]
+                self._follow(cluster, len(self._in_streams))
+                self.is_read = True
+
+    def judge(self) -> Verdict:
+        for order, count in self._book.accounts.items():
+            found = (
+                count,
+                self._in_maps.count(order),
+                self._in_streams.count(order),
+                self._told.get(order, count),
+            )
+            if len(set(found)) > 1:
+                self.broken("one outcome", f"database, map, stream and caller have {order} so often: {found}")
+        verdict = check(self._site.history.operations, steps_max=STEPS_MAX)
+        if verdict.result != "legal":
+            self.broken("history", f"the history is {verdict.result}: {verdict.explanation}")
+        return verdict

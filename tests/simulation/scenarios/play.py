@@ -1,0 +1,717 @@
+"""Run a scenario command by command. The invariants are checked after every turn of a process."""
+
+from __future__ import annotations
+
+import random
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Final
+
+from coordlib.api.locks.grants import Grant
+from coordlib.api.locks.lock import _LockBase
+from coordlib.api.maps.map import ABSENT, _MapBase
+from coordlib.api.maps.sequential import _SequentialBase
+from coordlib.config import Timing
+from coordlib.errors import CoordError
+from coordlib.machine import commands
+from coordlib.machine.members import Members
+from coordlib.storage.records import SEGMENT_HEADER_SIZE
+from coordlib.testing.disk import SimulatedFileSystem
+from coordlib.testing.simulation.processes import ImpatientNode, Operation
+from tests.simulation.scenarios.claims import Claims, entries_text
+from tests.simulation.scenarios.script import Command, Scenario, ScenarioError
+from tests.simulation.scenarios.stage import Actor, Stage, StageDisk, StageMember
+from tests.simulation.scenarios.wires import KINDS, Envelope
+
+__all__ = ["Play", "run_scenario"]
+
+SETTLE_MS: Final = 20_000
+_DURATION = re.compile(r"(\d+)(ms|s|m)?\Z")
+_UNITS: Final = {None: 1, "ms": 1, "s": 1000, "m": 60_000}
+
+
+def run_scenario(scenario: Scenario) -> Play:
+    """
+    Run a whole scenario.
+
+    Raises:
+        ScenarioError: A command or an assertion failed, or an invariant was violated. The message has the file, the
+            line, and the state of all nodes.
+    """
+    play = Play()
+    try:
+        for command in scenario.commands:
+            try:
+                play.do(command)
+            except (AssertionError, CoordError, LookupError, TypeError, ValueError, OSError) as error:
+                kind = "" if isinstance(error, ScenarioError) else f"{type(error).__name__}: "
+                raise ScenarioError(
+                    f"{scenario.name}.txt:{command.line}: {command.text}\n  {kind}{error}\n{play.table()}"
+                ) from error
+    finally:
+        play.close()
+    return play
+
+
+def _milliseconds(text: str) -> int:
+    match = _DURATION.match(text)
+    if match is None:
+        raise ScenarioError(f"not a duration: {text!r}; write 50ms or 3s")
+    return int(match[1]) * _UNITS[match[2]]
+
+
+class Play(Claims):
+    """Runs the commands of one scenario: `do_*` are its methods for them."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._stored_messages: dict[str, list[Envelope]] = {}
+        self._backups: dict[str, StageDisk] = {}
+        self._serial = 0
+
+    def close(self) -> None:
+        if self._stage is not None:
+            self._stage.__exit__()
+
+    def do(self, command: Command) -> None:
+        method = getattr(self, f"do_{command.name.replace('-', '_')}", None)
+        if method is None:
+            raise ScenarioError(f"unknown command: {command.name}")
+        stage = self._stage
+        if stage is not None and stage.unexpected_errors and command.words[:1] != ("stopped",):
+            name, error = next(iter(stage.unexpected_errors.items()))
+            raise ScenarioError(f"{name} stopped unexpectedly ({error.code}): {error}")
+        words, name = list(command.words), ""
+        if len(words) > 2 and words[-2] == "as":
+            name = words[-1]
+            if name in self.operations or name in self._stored_messages:
+                raise ScenarioError(f"the name {name} is already used")
+            del words[-2:]
+        if command.name in _NAMED:
+            method(words, command.options, name)
+        else:
+            if name:
+                raise ScenarioError(f"`{command.name}` has no result that could have a name")
+            method(words, command.options)
+        self.stage.run_automatic()
+
+    # -- processes and messages
+
+    def _up(self, name: str) -> Actor:
+        process = self.actor(name)
+        if not process.is_up:
+            raise ScenarioError(f"{name} is down")
+        return process
+
+    def table(self) -> str:
+        """Return the state of all nodes and the messages in transit, as text."""
+        stage = self._stage
+        if stage is None:
+            return "  nothing was started"
+        rows = [("node", "role", "term", "vote", "follows", "commit", "applied", "log")]
+        for name in stage.members:
+            process = stage.processes.get(name)
+            if not isinstance(process, StageMember):
+                rows.append((name, "not started", "", "", "", "", "", ""))
+                continue
+            raft = process.raft
+            if raft is None:
+                rows.append((name, "not formed" if process.is_up else "down", "", "", "", "", "", ""))
+                continue
+            log = raft.log
+            role = raft.role.name.lower() if process.is_up else "down"
+            text = entries_text(log.slice(log.start_index, log.last_index))
+            if log.start_index:
+                text = f"({log.start_index}@{log.start_term}) {text}"
+            numbers = (str(raft.commit_index), str(process.machine.applied_index))
+            rows.append((name, role, str(raft.term), raft.vote or "-", raft.leader or "-", *numbers, text))
+        widths = [max(len(row[column]) for row in rows) for column in range(8)]
+        lines = [
+            "  " + "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True))
+            for row in rows
+        ]
+        lines += [
+            f"  {name} stopped: {error}"
+            for name, error in {**self.expected_errors, **stage.unexpected_errors}.items()
+        ]
+        lines += [f"  cut: {one} -> {other}" for one, other in sorted(stage.cut_pairs)]
+        lines += [f"  in transit: {envelope}" for envelope in stage.in_transit[:20]]
+        return "\n".join(line.rstrip() for line in lines)
+
+    # -- setup
+
+    def do_nodes(self, words: list[str], options: dict[str, str]) -> None:
+        flags = {"sessions", "lease", "sealed", "unstarted"}
+        names = [word for word in words if word not in flags]
+        timing = Timing(
+            session_ttl_ms=_milliseconds(options.get("ttl", "10s")),
+            request_timeout_ms=_milliseconds(options.get("timeout", "10s")),
+        )
+        stage = Stage(
+            names,
+            timing=timing,
+            is_sealed="sealed" in words,
+            reads_by_lease="lease" in words,
+            segment_size_bytes=int(options.get("segment", 64 * 1024)),
+            chunk_size_bytes=int(options.get("chunk", 256 * 1024)),
+            has_sessions="sessions" in words,
+        )
+        stage.__enter__()
+        self._stage = stage
+        if "unstarted" in words:
+            return
+        for name in names:
+            stage.start_member(name)
+        stage.run_automatic()
+        if not all(process.kernel.is_formed for process in stage.running_members):
+            raise ScenarioError("the cluster did not form")
+        leader = options.get("leader")
+        if leader is None:
+            return
+        self.do_elect([leader], {})
+        if stage.has_sessions:
+            self._wait(
+                "all processes have a session",
+                3000,
+                lambda: all(p.client.kernel.has_usable_leader for p in stage.actors),
+            )
+        self._quiet()
+
+    def _quiet(self) -> None:
+        """Deliver all messages, and let 30 ms pass."""
+        self.stage.run_until(30)
+
+    def _wait(self, condition: str, duration_ms: int, until: Callable[[], bool]) -> None:
+        if not self.stage.run_until(duration_ms, until):
+            raise ScenarioError(f"did not happen within {duration_ms} ms: {condition}")
+
+    def do_client(self, words: list[str], options: dict[str, str]) -> None:
+        name, *members = words
+        self.stage.start_client(name, [self.stage.members[member] for member in members])
+
+    def do_allow(self, words: list[str], options: dict[str, str]) -> None:
+        self.stage.allowed_counters.update(words)
+
+    def do_patience(self, words: list[str], options: dict[str, str]) -> None:
+        self.stage.election_timeouts[words[0]] = [_milliseconds(word) for word in words[1:]]
+
+    def do_secret(self, words: list[str], options: dict[str, str]) -> None:
+        """`secret n1 other`: n1 uses another secret from its next start on; `same`: the secret of the others."""
+        self.stage.secrets.pop(words[0], None)
+        if words[1] != "same":
+            self.stage.secrets[words[0]] = words[1]
+
+    # -- processes
+
+    def do_start(self, words: list[str], options: dict[str, str]) -> None:
+        name, *flags = words
+        process = self.stage.processes.get(name)
+        if process is not None and process.is_up:
+            raise ScenarioError(f"{name} is already running")
+        self.expected_errors.pop(name, None)
+        try:
+            self.stage.start_member(name, bootstrap="bootstrap" in flags)
+        except CoordError as error:
+            self.stage.unexpected_errors[name] = error
+
+    do_restart = do_start
+
+    def do_crash(self, words: list[str], options: dict[str, str]) -> None:
+        """`crash n1 n2 [lose|keep|tear]`, or `crash n1 before|after OPERATION [lose|keep|tear]`."""
+        stage = self.stage
+        if words[-1] in ("lose", "keep", "tear"):
+            stage.unsynced_data = words.pop()
+        else:
+            stage.unsynced_data = "lose"
+        if len(words) == 3 and words[1] in ("before", "after"):
+            disk = stage.disks[self._up(words[0]).name]
+            assert isinstance(disk, StageDisk)
+            disk.stop_at(words[1], words[2])
+            return
+        for name in words:
+            self._up(name).crash()
+
+    def do_kill(self, words: list[str], options: dict[str, str]) -> None:
+        for name in words:
+            process = self._up(name)
+            if isinstance(process, StageMember):
+                process.kill()
+            else:
+                process.crash()
+
+    def do_pause(self, words: list[str], options: dict[str, str]) -> None:
+        for name in words:
+            self._up(name).is_paused = True
+
+    def do_resume(self, words: list[str], options: dict[str, str]) -> None:
+        """The process continues late, with all messages that arrived during the pause."""
+        for name in words:
+            process = self._up(name)
+            process.is_paused = False
+            process.turn()
+
+    # -- disks
+
+    def do_wipe(self, words: list[str], options: dict[str, str]) -> None:
+        self._replace_disk(words[0], StageDisk())
+
+    def do_backup(self, words: list[str], options: dict[str, str]) -> None:
+        self._backups[words[1]] = self._copy_of(words[0])
+
+    def do_put_back(self, words: list[str], options: dict[str, str]) -> None:
+        self._replace_disk(words[0], self._backups[words[1]])
+
+    def do_swap(self, words: list[str], options: dict[str, str]) -> None:
+        one, other = self._copy_of(words[0]), self._copy_of(words[1])
+        self._replace_disk(words[0], other)
+        self._replace_disk(words[1], one)
+
+    def _copy_of(self, name: str) -> StageDisk:
+        copy = self.stage.disks[name].clone()
+        copy.__class__ = StageDisk  # its own attributes have defaults in the class
+        assert isinstance(copy, StageDisk)
+        return copy
+
+    def _replace_disk(self, name: str, disk: StageDisk) -> None:
+        process = self.stage.processes.get(name)
+        if process is not None and process.is_up:
+            raise ScenarioError(f"{name} is running: stop it first")
+        self.stage.disks[name] = disk
+        self.stage.damaged.add(name)
+
+    def do_damage(self, words: list[str], options: dict[str, str]) -> None:
+        """`damage n1 log|snapshot|identity first|middle|last`: flip a bit in this file."""
+        name, kind, place = words
+        disk = self.stage.disks[name]
+        endings = {"log": ".log", "snapshot": ".snap", "identity": "identity"}
+        paths = self._written_logs(disk) if kind == "log" else disk.paths()
+        paths = [path for path in paths if path.endswith(endings[kind])]
+        if not paths:
+            raise ScenarioError(f"{name} has no {kind}: {disk.paths()}")
+        content = disk.content(paths[-1]).rstrip(b"\0")
+        offset = {"first": len(content) // 4, "middle": len(content) // 2, "last": len(content) - 1}[place]
+        disk.flip_bit(paths[-1], offset, 2)
+        self.stage.damaged.add(name)
+
+    def do_lose(self, words: list[str], options: dict[str, str]) -> None:
+        """`lose n1`: all writes to the last file of its log are lost, although they were synced."""
+        disk = self._copy_of(words[0])
+        path = self._written_logs(disk)[-1]
+        disk.overwrite(path, SEGMENT_HEADER_SIZE, bytes(len(disk.content(path)) - SEGMENT_HEADER_SIZE))
+        self._replace_disk(words[0], disk)
+
+    @staticmethod
+    def _written_logs(disk: SimulatedFileSystem) -> list[str]:
+        """Return the files of the log without the last one, which is empty."""
+        return [path for path in disk.paths() if path.endswith(".log")][:-1]
+
+    def do_fail(self, words: list[str], options: dict[str, str]) -> None:
+        """`fail n1 OPERATION [always]`: the next such operation fails with an I/O error."""
+        name, operation, *rest = words
+        self.stage.fail_disk(name, operation, is_sticky=rest == ["always"])
+
+    def do_fill(self, words: list[str], options: dict[str, str]) -> None:
+        """`fill n1`: its disk is full."""
+        self.stage.fail_disk(words[0], "full", is_sticky=True)
+
+    def do_mend(self, words: list[str], options: dict[str, str]) -> None:
+        self.stage.disks[words[0]].heal()
+        self.stage.disks[words[0]].capacity = None
+
+    # -- the network
+
+    def do_deliver(self, words: list[str], options: dict[str, str]) -> None:
+        if words == ["all"]:
+            self.stage.deliver_all()
+            return
+        found = self.select(words, options)
+        passing = [envelope for envelope in found if self.stage.can_pass(envelope)]
+        if not passing:
+            raise ScenarioError(f"the connection is cut, or the receiver is down: {found[0]}")
+        self.stage.deliver(passing)
+
+    def do_burst(self, words: list[str], options: dict[str, str]) -> None:
+        """Deliver all messages to a process in one turn."""
+        passing = [envelope for envelope in self.select(["*", words[0]], {}) if self.stage.can_pass(envelope)]
+        self.stage.deliver(passing, is_together=True)
+
+    def do_drop(self, words: list[str], options: dict[str, str]) -> None:
+        for envelope in self.select(words, options, may_be_empty=words == ["all"]):
+            self.stage.in_transit.remove(envelope)
+
+    def do_duplicate(self, words: list[str], options: dict[str, str]) -> None:
+        for envelope in self.select(words, options):
+            self.stage.in_transit.append(
+                Envelope(envelope.sender, envelope.to, envelope.kind, envelope.message, envelope.event)
+            )
+
+    def do_keep(self, words: list[str], options: dict[str, str], name: str) -> None:
+        """`keep FROM TO KIND as x`: remove messages from the network and store them for `replay x`."""
+        found = self.select(words, options)
+        self._stored_messages[name] = found
+        for envelope in found:
+            self.stage.in_transit.remove(envelope)
+
+    def do_copy(self, words: list[str], options: dict[str, str], name: str) -> None:
+        """Like `keep`, but the messages also stay in transit."""
+        self._stored_messages[name] = self.select(words, options)
+
+    def do_replay(self, words: list[str], options: dict[str, str]) -> None:
+        for envelope in self._stored_messages[words[0]]:
+            if not envelope.to.process.is_up:
+                raise ScenarioError(f"its receiver has ended: {envelope}")
+            self.stage.deliver(
+                [Envelope(envelope.sender, envelope.to, envelope.kind, envelope.message, envelope.event)]
+            )
+
+    def do_garble(self, words: list[str], options: dict[str, str]) -> None:
+        """Flip a bit in each message."""
+        for envelope in self.select(words, options):
+            frame = bytearray(envelope.event.frame)
+            frame[-1] ^= 1
+            envelope.event = envelope.event._replace(frame=bytes(frame))
+
+    def do_reverse(self, words: list[str], options: dict[str, str]) -> None:
+        """Reverse the order of the messages in transit."""
+        self.stage.in_transit.reverse()
+
+    def do_shuffle(self, words: list[str], options: dict[str, str]) -> None:
+        random.Random(int(words[0])).shuffle(self.stage.in_transit)
+
+    def do_manual(self, words: list[str], options: dict[str, str]) -> None:
+        if not set(words) <= KINDS:
+            raise ScenarioError(f"unknown kind; known are {', '.join(sorted(KINDS))}")
+        self.stage.automatic.difference_update(words)
+
+    def do_automatic(self, words: list[str], options: dict[str, str]) -> None:
+        self.stage.automatic.update(words)
+
+    def do_cut(self, words: list[str], options: dict[str, str]) -> None:
+        """`cut a b`, `cut a b | c d`: in both directions; `cut a -> b`: in one."""
+        if "->" in words:
+            middle = words.index("->")
+            pairs = [(a, b) for a in words[:middle] for b in words[middle + 1 :]]
+        else:
+            middle = words.index("|") if "|" in words else 1
+            rest = words[middle + 1 :] if "|" in words else words[1:]
+            pairs = [pair for a in words[:middle] for b in rest for pair in ((a, b), (b, a))]
+        for one, other in pairs:
+            self._known(one, other)
+            self.stage.cut_pairs.add((one, other))
+
+    def _known(self, *names: str) -> None:
+        for name in names:
+            if name not in self.stage.clocks:
+                raise ScenarioError(f"no such process: {name}")
+
+    def do_isolate(self, words: list[str], options: dict[str, str]) -> None:
+        for name in words:
+            self._known(name)
+            self.do_cut([name, "|", *[other for other in self.stage.clocks if other != name]], {})
+
+    def do_heal(self, words: list[str], options: dict[str, str]) -> None:
+        """End all cuts, or those between two processes."""
+        if words:
+            one, other = words
+            self.stage.cut_pairs -= {(one, other), (other, one)}
+        else:
+            self.stage.cut_pairs.clear()
+
+    def do_reset(self, words: list[str], options: dict[str, str]) -> None:
+        """Close and reopen the connections between two processes. Messages in transit may still arrive."""
+        one, other = (self._up(name) for name in words[:2])
+        for here, there in ((one, other), (other, one)):
+            for wire in list(here.transport.wires.values()):  # type: ignore[attr-defined]  # a StageTransport
+                if wire.listener is there.transport:
+                    here.transport.lose(wire)  # type: ignore[attr-defined]  # the same
+
+    # -- time
+
+    def do_tick(self, words: list[str], options: dict[str, str]) -> None:
+        names = list(self.stage.clocks) if words[0] == "all" else [words[0]]
+        for name in names:
+            self._known(name)
+            self.stage.advance(name, _milliseconds(words[1]))
+
+    def do_sleep(self, words: list[str], options: dict[str, str]) -> None:
+        """Advance the clock without running the process, as on a suspended or overloaded machine."""
+        self._known(words[0])
+        self.stage.advance(words[0], _milliseconds(words[1]), is_asleep=True)
+
+    def do_wake(self, words: list[str], options: dict[str, str]) -> None:
+        """Run one turn, with all messages that have arrived."""
+        for name in words:
+            self._up(name).turn()
+
+    def do_run(self, words: list[str], options: dict[str, str]) -> None:
+        self.stage.run_until(_milliseconds(words[0]))
+
+    # -- elections
+
+    def do_elect(self, words: list[str], options: dict[str, str]) -> None:
+        """`elect n1 [by n2 n3]`: let n1 campaign, and deliver the votes of these members, or of all."""
+        process = self.member(words[0])
+        for _ in range(3):  # a first refusal may only tell it the current term
+            self.do_attempt(words, options)
+            if not process.is_up or process.is_leader:
+                break
+        if not process.is_up or not process.is_leader:
+            raise ScenarioError(f"{words[0]} was not elected")
+
+    def do_attempt(self, words: list[str], options: dict[str, str]) -> None:
+        """Like `elect`, but n1 may lose."""
+        stage = self.stage
+        name = words[0]
+        voters = words[2:] if words[1:2] == ["by"] else [n for n in stage.members if n != name]
+        self._known(*voters)
+        self.do_free([other for other in stage.members if other != name], {})
+        self.do_campaign([name], {})
+        while True:
+            envelopes = [
+                x
+                for x in stage.in_transit
+                if stage.can_pass(x)
+                and (
+                    (x.sender == name and x.receiver in voters and x.kind in ("prevote", "vote"))
+                    or (
+                        x.receiver == name
+                        and x.sender in voters
+                        and x.kind in ("prevote-reply", "vote-reply")
+                    )
+                )
+            ]
+            if not envelopes:
+                return
+            stage.deliver(envelopes[:1])
+
+    def do_free(self, words: list[str], options: dict[str, str]) -> None:
+        """`free n2 n3`: advance their clocks until they may vote again, but not until they campaign."""
+        stage = self.stage
+        for process in stage.running_members:
+            raft = process.raft
+            if process.name in words and raft is not None and not raft.is_leader:
+                process.turn()
+                left = raft.deadline - process.clock() - 1
+                stage.advance(process.name, max(0, min(stage.timing.election_ms_min, left)))
+
+    def do_campaign(self, words: list[str], options: dict[str, str]) -> None:
+        """Advance the clock until the member asks for votes. Deliver nothing."""
+        process = self.member(words[0])
+        raft = process.raft
+        if raft is None or raft.is_leader:
+            raise ScenarioError(f"{words[0]} cannot campaign")
+        before = raft.counters.get("pre_campaigns", 0)
+        for _ in range(100):
+            process.turn()
+            if raft.counters.get("pre_campaigns", 0) > before or not process.is_up:
+                return
+            self.stage.advance(process.name, max(1, raft.deadline - process.clock()))
+        raise ScenarioError(f"{words[0]} does not campaign")
+
+    def do_transfer(self, words: list[str], options: dict[str, str]) -> None:
+        leader = self.member(words[0])
+        if leader.raft is None or not leader.raft.transfer_leadership(words[1]):
+            raise ScenarioError(f"{words[0]} does not transfer its leadership")
+        leader.turn()
+
+    # -- writing and reading
+
+    def do_append(self, words: list[str], options: dict[str, str], name: str) -> None:
+        """`append n1 [count=N] [size=N] [as p1]`: propose entries without effect on the state."""
+        leader = self.member(words[0])
+        raft = leader.raft
+        if raft is None:
+            raise ScenarioError(f"{words[0]} has not formed a cluster")
+        for _ in range(int(options.get("count", 1))):
+            self._serial += 1
+            # The disk of an unknown member: the machine refuses it, and each entry is different.
+            body = Members.record_disk.encode(f"none-{self._serial}", bytes(int(options.get("size", 16))))
+            entry = raft.propose(commands.pack_entry(leader.machine.log_time_ms, 0, 0, 0, body))
+        if name:
+            self.operations[name] = (entry.term, entry.index)
+        if not options.get("later"):
+            leader.turn()
+
+    def _begin(self, process: Actor, generator: Any, name: str) -> None:
+        operation = process.client.start_operation(generator)
+        self._serial += 1
+        self.operations[name or f"({self._serial})"] = operation
+        process.turn()
+
+    def _map(self, node: str, options: dict[str, str]) -> _MapBase:
+        process = self._up(node)
+        if "timeout" in options:
+            return _MapBase(ImpatientNode(process.clock, _milliseconds(options["timeout"])), "m")
+        return _MapBase(process.client, "m")
+
+    def _guard(self, options: dict[str, str]) -> Any:
+        if "guard" not in options:
+            return None
+        grant = self.operations[options["guard"]].result
+        if not isinstance(grant, Grant):
+            raise ScenarioError(f"{options['guard']} has no grant")
+        return grant
+
+    def do_put(self, words: list[str], options: dict[str, str], name: str) -> None:
+        """`put n1 key value [guard=a1] [timeout=3s] [as p1]`."""
+        node, key, value = words
+        generator = self._map(node, options)._put_gen(key, value, self._guard(options))
+        self._begin(self._up(node), generator, name)
+
+    def do_insert(self, words: list[str], options: dict[str, str], name: str) -> None:
+        """`insert n1 key value`: fails if the key exists, which shows a double execution."""
+        node, key, value = words
+        self._begin(self._up(node), self._map(node, options)._insert_gen(key, value, None), name)
+
+    def do_swap_value(self, words: list[str], options: dict[str, str], name: str) -> None:
+        """`swap-value n1 key old new`: compare and set; `none` means no value."""
+        node, key, old, new = words
+        values = [ABSENT if value == "none" else value for value in (old, new)]
+        self._begin(
+            self._up(node),
+            self._map(node, options)._compare_and_set_gen(key, values[0], values[1], None),
+            name,
+        )
+
+    def do_delete(self, words: list[str], options: dict[str, str], name: str) -> None:
+        self._begin(self._up(words[0]), self._map(words[0], options)._delete_gen(words[1], None), name)
+
+    def do_read(self, words: list[str], options: dict[str, str], name: str) -> None:
+        """`read n1 key [sequential] [as r1]`."""
+        node, key, *rest = words
+        place = (
+            _SequentialBase(self._up(node).client, "m")
+            if rest == ["sequential"]
+            else self._map(node, options)
+        )
+        self._begin(self._up(node), place._get_gen(key, None), name)
+
+    def do_cancel(self, words: list[str], options: dict[str, str]) -> None:
+        operation = self.operations[words[0]]
+        if not isinstance(operation, Operation):
+            raise ScenarioError(f"{words[0]} cannot be cancelled")
+        operation.cancel()
+        self.actor(operation.process.name).turn()
+
+    # -- sessions and locks
+
+    def do_open(self, words: list[str], options: dict[str, str]) -> None:
+        for name in words:
+            process = self._up(name)
+            process.client.kernel.open_session(process.clock())
+            process.turn()
+
+    def do_close(self, words: list[str], options: dict[str, str]) -> None:
+        """Begin a clean shutdown: close the session, then hand over the leadership."""
+        process = self._up(words[0])
+        for kernel in (process.client.kernel, process.kernel):
+            kernel.begin_close(process.clock(), process.clock() + 5000)
+        process.turn()
+
+    def do_leave(self, words: list[str], options: dict[str, str]) -> None:
+        """Continue a clean shutdown, as the driver does before each stop."""
+        process = self._up(words[0])
+        has_left = all(kernel.has_left(process.clock()) for kernel in (process.client.kernel, process.kernel))
+        process.turn()
+        if has_left:
+            self.do_kill(words, {})
+
+    def do_acquire(self, words: list[str], options: dict[str, str], name: str) -> None:
+        """`acquire n1 lock [timeout=5s] [as a1]`; `timeout=0` does not wait."""
+        node, lock_name = words
+        process = self._up(node)
+        lock = _LockBase(process.client, lock_name)
+        timeout = _milliseconds(options["timeout"]) / 1000 if "timeout" in options else None
+        self._begin(process, lock._acquire_gen(timeout), name)
+
+    def do_release(self, words: list[str], options: dict[str, str], name: str) -> None:
+        """`release a1 [as p1]`: the process that acquired the lock releases it."""
+        operation = self.operations[words[0]]
+        grant = operation.result
+        if not isinstance(grant, Grant):
+            raise ScenarioError(f"{words[0]} has no grant")
+        process = self._up(operation.process.name)
+        lock = _LockBase(process.client, grant.name)
+        self._begin(process, lock._release_gen(grant), name)
+
+    # -- snapshots
+
+    def do_snapshot(self, words: list[str], options: dict[str, str]) -> None:
+        """`snapshot n1 [retain=N]`: take a snapshot, and compact the log except for its last N entries."""
+        process = self.member(words[0])
+        if not process.kernel.is_formed:
+            raise ScenarioError(f"{words[0]} has not formed a cluster")
+        group, log, usual = process.kernel.group, process.kernel.raft_log, process.stage.tuning
+
+        def count() -> int:
+            return sum(event.name == "snapshot.taken" for event in process.events)
+
+        before = count()
+        group.tuning = log.tuning = replace(
+            usual,
+            snapshot_entries=0,
+            snapshot_log_size_bytes=0,
+            entries_retained=int(options.get("retain", 0)),
+        )
+        while process.is_up and count() == before:
+            process._turn_once(0)
+        group.tuning = log.tuning = usual
+        process.turn()
+
+    # -- assertions and the end
+
+    def do_assert(self, words: list[str], options: dict[str, str]) -> None:
+        self.check(words, options)
+
+    def do_settle(self, words: list[str], options: dict[str, str]) -> None:
+        """`settle [without n3]`: repair all faults. All other members must agree and accept a new entry."""
+        stage = self.stage
+        gone = words[1:] if words[:1] == ["without"] else []
+        stage.heal()
+        for name in stage.members:
+            process = stage.processes.get(name)
+            if name in gone:
+                if process is not None and process.is_up:
+                    self.do_kill([name], {})
+            elif process is None or not process.is_up:
+                stage.start_member(name)
+        for actor in stage.actors:
+            actor.is_paused = False
+            actor.turn()
+        self._wait("all members follow one leader and have equal logs", SETTLE_MS, self._do_all_agree)
+        leader = stage.leader
+        assert isinstance(leader, StageMember)
+        self.do_append([leader.name], {}, "(last)")
+        self._wait(
+            "all members apply a new entry",
+            SETTLE_MS,
+            lambda: self.outcome("(last)")[0] == "ok" and self._do_all_agree(),
+        )
+        if stage.unexpected_errors:
+            name, error = next(iter(stage.unexpected_errors.items()))
+            raise ScenarioError(f"{name} stopped although there were no faults: {error}")
+        self.claim_equal("all")
+        stage.invariants.finish(stage.running_members)
+
+    def _do_all_agree(self) -> bool:
+        members = self.stage.running_members
+        rafts = [process.raft for process in members]
+        leaders = [raft for raft in rafts if raft is not None and raft.is_leader]
+        if len(leaders) != 1:
+            return False
+        leader = leaders[0]
+        last = leader.last_index
+        return all(
+            raft is not None
+            and raft.leader == leader.node_id
+            and raft.term == leader.term
+            and raft.last_index == raft.commit_index == process.machine.applied_index == last
+            and not raft.is_barred
+            for raft, process in zip(rafts, members, strict=True)
+        )
+
+
+_NAMED: Final = {
+    *("append", "put", "insert", "swap-value", "delete", "read", "acquire", "release", "keep", "copy"),
+}

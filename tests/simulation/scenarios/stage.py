@@ -1,0 +1,552 @@
+"""The processes of a scenario: production nodes that run only when the scenario says so.
+
+Each process has its own disk, and its own clock, which only `advance` moves. Election timeouts are fixed, so nothing
+depends on chance. After every turn of a process, the invariants of the random simulations are checked.
+
+Each member has a client beside it, for the operations "on" this member. It has the member's name, clock and faults. It is
+connected to this member alone, and their messages arrive at once. So the scenario decides what this client can learn.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+from collections.abc import Callable, Sequence
+from functools import lru_cache, partial
+from hashlib import sha256
+from typing import Any, Final
+
+from coordlib.config import Timing, Tuning
+from coordlib.errors import CoordError
+from coordlib.node.client.kernel import ClientKernel
+from coordlib.node.common.links import Links
+from coordlib.node.member.disk import DiskAgent
+from coordlib.node.member.kernel import MemberKernel
+from coordlib.storage.base import Persist
+from coordlib.storage.segments import SegmentStorage
+from coordlib.testing.disk import CrashNow, PendingChange, SimulatedFileSystem
+from coordlib.testing.simulation.invariants import Invariants, Violation
+from coordlib.testing.simulation.marks import Marks
+from coordlib.testing.simulation.network import Network
+from coordlib.testing.simulation.plain import CLUSTER
+from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, SimulatedProcess
+from coordlib.wire.channel import ChannelIdentity
+from coordlib.wire.keys import ClusterKeys, generate_secret
+from tests.simulation.scenarios.wires import (
+    AUTOMATIC,
+    Envelope,
+    MessageList,
+    PlainLinks,
+    SealedLinks,
+    StageTransport,
+)
+
+__all__ = ["Actor", "Stage", "StageClient", "StageDisk", "StageMember"]
+
+TURNS_MAX: Final = 60
+ROUNDS_MAX: Final = 400
+STEP_MS_MAX: Final = 10
+ELECTION_TIMEOUTS_MS: Final = (320, 360, 400, 440, 480, 520, 560)
+_WALL_MS: Final = 1_700_000_000_000
+_OPERATIONS: Final = {
+    "write": ("pwrite",),
+    "fsync": ("datasync",),
+    "rename": ("rename",),
+    "unlink": ("unlink",),
+    "create": ("create",),
+    "directory-sync": ("sync_directory",),
+}
+FORBIDDEN_COUNTERS: Final = (
+    "conflicts_with_committed",
+    "two_leaders",
+    "malformed",
+    "acknowledged_entries_lost",
+)
+"""Counters of the Raft core that only a defect or a loss of data on disk can raise."""
+
+
+@lru_cache(maxsize=8)
+def _keys(name: str) -> ClusterKeys:
+    """Return the keys of a secret that follows from its name."""
+    secret = generate_secret(lambda size: sha256(name.encode()).digest())
+    return ClusterKeys.from_secrets((secret,), CLUSTER)
+
+
+class StageDisk(SimulatedFileSystem):
+    """A disk that crashes its machine just before or after the next operation of a kind."""
+
+    _stop_before = ""
+    _stop_after = ""
+    is_stopping = False
+
+    def stop_at(self, when: str, operation: str) -> None:
+        self._stop_before = operation if when == "before" else ""
+        self._stop_after = operation if when == "after" else ""
+        self.is_stopping = False
+
+    def before_operation(self, operation: str) -> None:
+        """Called before each operation. Raise CrashNow if the machine must crash here."""
+        if self.is_stopping or operation == self._stop_before:
+            self.stop_at("", "")
+            raise CrashNow(f"before {operation}")
+        if operation == self._stop_after:
+            self.is_stopping = True
+
+    def _effect(self, operation: str, path: str) -> None:
+        if self._stop_before or self._stop_after or self.is_stopping:
+            name = next((word for word, names in _OPERATIONS.items() if operation in names), operation)
+            if name != "pread":
+                self.before_operation(name)
+        super()._effect(operation, path)
+
+
+class _Storage(SegmentStorage):
+    process: StageMember
+
+    def write(self, batch: Sequence[Persist]) -> None:
+        observer = self.process.stage.invariants
+        for item in batch:
+            observer.writing(self.process, item)
+        super().write(batch)
+        for item in batch:
+            observer.wrote(self.process, item)
+
+
+class _StageProcess(SimulatedProcess):
+    """Shared parts of members and clients."""
+
+    stage: Stage
+
+    def _begin(self, world: Network, name: str) -> None:
+        assert isinstance(world, Stage)
+        self.stage = world
+        super()._begin(world, name)
+        self._transport = self.transport = StageTransport(world, self)
+
+    def clock(self) -> int:
+        return self.stage.clocks[self.name]
+
+    def wall_clock(self) -> int:
+        return _WALL_MS + self.clock()
+
+    def wake(self) -> None:
+        """Do nothing: the scenario decides when the process runs."""
+
+    def count_effect(self) -> None:
+        """Do nothing; a member may crash here."""
+
+    def turn(self, late_ms: int = 0) -> None:
+        """Run turns until the process has nothing more to do at this time."""
+        if not self.is_up or self.is_paused:
+            return
+        for _ in range(TURNS_MAX):
+            self._turn_once(late_ms)
+            late_ms = 0
+            if not self.is_up:
+                return
+            if not self._has_work:
+                return
+
+    @property
+    def deadline(self) -> int:
+        """When the next timer is due."""
+        deadline: int = self._kernel.deadline
+        return deadline
+
+    @property
+    def _has_work(self) -> bool:
+        return bool(self.transport_events) or self.deadline <= self.clock()
+
+    @property
+    def transport_events(self) -> list[Any]:
+        transport = self.transport
+        assert isinstance(transport, StageTransport)
+        return transport.events
+
+    def _turn_once(self, late_ms: int) -> None:
+        kernel, links, stage = self._kernel, self._links, self.stage
+        now = self.clock()
+        try:
+            self._turn(kernel, links, self.transport.poll(0), now, late_ms)
+        except CrashNow:
+            self._observe()
+            self.crash()
+            return
+        except CoordError as error:
+            self.fatal = error
+            stage.unexpected_errors[self.name] = error
+            self.end()
+            return
+        self._observe()
+        self._check_after_turn()
+
+    def _observe(self) -> None:
+        """Show a turn to the invariants. Those of clients need one time for all processes, so only members do."""
+
+    def _check_after_turn(self) -> None:
+        """Check the process between two turns."""
+
+
+class StageMember(_StageProcess, MemberProcess):
+    """A member: the production kernel, driver, storage and links."""
+
+    def __init__(self, stage: Stage, name: str, disk: StageDisk, *, bootstrap: bool = False) -> None:
+        self._begin(stage, name)
+        self.fs = disk
+        chance = self.chance
+        storage = _Storage(
+            disk,
+            "/data",
+            node_id=name,
+            cluster_name=CLUSTER,
+            new_disk_id=chance.randbytes(16),
+            segment_size_bytes=stage.segment_size_bytes,
+            fill_size_bytes=1024,
+        )
+        storage.process = self
+        self._storage = storage
+        recovered = storage.open()
+        self._disk = DiskAgent(storage, 0)
+        default = ELECTION_TIMEOUTS_MS[list(stage.members).index(name)]
+
+        def election_timeout(low: int, high: int) -> int:
+            timeouts = stage.election_timeouts.get(name)
+            if not timeouts:
+                return default
+            return timeouts.pop(0) if len(timeouts) > 1 else timeouts[0]
+
+        self._kernel = MemberKernel(
+            node_id=name,
+            members=stage.members,
+            timing=stage.timing,
+            tuning=stage.tuning,
+            limits=stage.limits,
+            identity=recovered.identity,
+            recovered=recovered.groups.get(0),
+            snapshot=self._disk.read_snapshot(),
+            events=storage.events(0),
+            replica=self.replica,
+            random_bytes=chance.randbytes,
+            random_ticks=election_timeout,
+            watch_process=self._processes.watch,
+            now=self.clock(),
+            reads_by_lease=stage.reads_by_lease,
+            wants_bootstrap=bootstrap,
+            on_applied=self._applied,
+        )
+        self.kernel = self._kernel
+        self.transport.bind(stage.members[name])
+        self._links = _links(self, True, recovered.identity.disk_id)
+        self._redirect(self.kernel, self._links)
+        stage.invariants.started(self, recovered.groups.get(0), is_damaged=name in stage.damaged)
+        stage.damaged.discard(name)
+        self.client = StageClient(stage, name, [stage.members[name]], has_session=stage.has_sessions)
+
+    @property
+    def deadline(self) -> int:
+        return min(super().deadline, self.client.deadline)
+
+    @property
+    def _has_work(self) -> bool:
+        return super()._has_work or self.client._has_work
+
+    def _abandon(self) -> None:
+        self.client.end()
+
+    def count_effect(self) -> None:
+        disk = self.fs
+        assert isinstance(disk, StageDisk)
+        disk.before_operation("send")
+
+    def _turn_once(self, late_ms: int) -> None:
+        disk = self.fs
+        assert isinstance(disk, StageDisk)
+        super()._turn_once(late_ms)
+        if disk.is_stopping and self.is_up:
+            self.crash()  # after the last operation of this turn
+        if self.is_up:
+            transport = self.client.transport
+            assert isinstance(transport, StageTransport)
+            transport.dial()
+            self.client.turn(late_ms)
+
+    def _observe(self) -> None:
+        self.stage.invariants.turned(self, self.stage.now)
+
+    def _check_after_turn(self) -> None:
+        raft = self.raft
+        if raft is None:
+            return
+        raft.check_invariants()
+        for name in FORBIDDEN_COUNTERS:
+            if raft.counters.get(name) and name not in self.stage.allowed_counters:
+                raise Violation(name, f"{self.name} has counted {raft.counters[name]}")
+
+    def crash(self) -> None:
+        """Cut the power. The stage decides about unsynced data."""
+        self.end()
+        self.stage.lose_power(self)
+
+    def kill(self) -> None:
+        self.end()
+        self.fs.kill()
+
+
+class StageClient(_StageProcess, ClientProcess):
+    """A client without a vote."""
+
+    def __init__(
+        self, stage: Stage, name: str, endpoints: Sequence[str], *, has_session: bool = True
+    ) -> None:
+        self._begin(stage, name)
+        self._kernel = ClientKernel(
+            name=name,
+            timing=stage.timing,
+            tuning=stage.tuning,
+            replica=self.replica,
+            random_bytes=self.chance.randbytes,
+            now=self.clock(),
+        )
+        self.kernel = self._kernel
+        self._links = _links(self, False, b"")
+        for endpoint in endpoints:
+            self._links.connect(endpoint)
+        if has_session:
+            self._kernel.open_session(self.clock())
+
+    @property
+    def client(self) -> StageClient:
+        """Runs the operations of this process, like `StageMember.client`."""
+        return self
+
+    @property
+    def _has_work(self) -> bool:
+        return super()._has_work or bool(self._submitted)
+
+    def _follow_members(self, kernel: ClientKernel, links: Links) -> None:
+        if self.name not in self.stage.members:
+            super()._follow_members(kernel, links)
+
+
+Actor = StageMember | StageClient
+
+
+def _links(process: Actor, is_member: bool, disk_id: bytes) -> Any:
+    stage = process.stage
+    identity = ChannelIdentity(CLUSTER, process.name, process.incarnation, is_member, disk_id)
+    make = SealedLinks if stage.is_sealed else PlainLinks
+    transport = process.transport
+    assert isinstance(transport, StageTransport)
+    secret = stage.secrets.get(process.name, "same")
+    links = make(
+        transport,
+        _keys(secret),
+        identity,
+        process.kernel,
+        random_bytes=process.chance.randbytes,
+    )
+    if isinstance(process, StageMember):
+        links.on_send = partial(stage.invariants.sending, process)
+    return links
+
+
+class Stage(MessageList):
+    """The processes of a scenario, their clocks, and the messages in transit."""
+
+    def __init__(
+        self,
+        names: Sequence[str],
+        *,
+        timing: Timing,
+        is_sealed: bool = False,
+        reads_by_lease: bool = False,
+        segment_size_bytes: int = 64 * 1024,
+        chunk_size_bytes: int = 256 * 1024,
+        has_sessions: bool = False,
+    ) -> None:
+        super().__init__(
+            len(names),
+            timing=timing,
+            # Only the command `snapshot` takes snapshots and compacts the log.
+            tuning=Tuning(
+                snapshot_entries=1 << 40,
+                entries_retained=0,
+                spare_batch_ms=0,
+                chunk_size_bytes=chunk_size_bytes,
+            ),
+            is_sealed=is_sealed,
+            reads_by_lease=reads_by_lease,
+        )
+        self.segment_size_bytes = segment_size_bytes
+        self.members = {name: f"memory://{name}" for name in names}
+        self.disks = {name: StageDisk() for name in names}
+        self.clocks: dict[str, int] = dict.fromkeys(names, 1000)
+        self.invariants = self.observer = Invariants(list(names), Marks())
+        self.automatic = set(AUTOMATIC)
+        self.election_timeouts: dict[str, list[int]] = {}
+        self.secrets: dict[str, str] = {}
+        # Errors that stopped a process, until the scenario asserts them.
+        self.unexpected_errors: dict[str, CoordError] = {}
+        self.damaged: set[str] = set()  # disks that may have lost data at the next start
+        self.allowed_counters: set[str] = set()  # exceptions from FORBIDDEN_COUNTERS
+        self.unsynced_data = "lose"  # in a power cut: lose, keep or tear
+        self.has_sessions = has_sessions
+
+    def __enter__(self) -> Stage:
+        logger = logging.getLogger("coordlib")
+        self._was_logger_disabled, logger.disabled = logger.disabled, True
+        return self
+
+    def __exit__(self, *details: object) -> None:
+        super().__exit__(*details)
+        logging.getLogger("coordlib").disabled = self._was_logger_disabled
+
+    # -- processes
+
+    def start_member(
+        self, name: str, *, bootstrap: bool = False, is_damaged: bool = False, is_impostor: bool = False
+    ) -> StageMember:
+        assert not is_impostor, "scenarios have no impostors"
+        if is_damaged:
+            self.damaged.add(name)
+        disk = self.disks[name]
+        assert isinstance(disk, StageDisk)
+        if name in self.processes:
+            disk.kill()  # release locks and handles of the previous process
+        process = StageMember(self, name, disk, bootstrap=bootstrap)
+        self.processes[name] = process
+        process.turn()
+        return process
+
+    def start_client(self, name: str, endpoints: Sequence[str] = ()) -> StageClient:
+        self.clocks.setdefault(name, max(self.clocks.values()))
+        process = StageClient(self, name, list(endpoints) or list(self.members.values()))
+        self.processes[name] = process
+        process.turn()
+        return process
+
+    @property
+    def actors(self) -> list[Actor]:
+        return [p for p in self.processes.values() if isinstance(p, StageMember | StageClient) and p.is_up]
+
+    @property
+    def running_members(self) -> list[StageMember]:
+        return [p for p in self.processes.values() if isinstance(p, StageMember) and p.is_up]
+
+    def lose_power(self, member: StageMember) -> None:
+        """Lose, keep or tear the unsynced changes."""
+
+        def keep(change: PendingChange) -> list[PendingChange]:
+            if self.unsynced_data == "lose":
+                return []
+            if self.unsynced_data == "keep" or change.data is None:
+                return [change]
+            return [PendingChange(change.offset, change.data[: len(change.data) // 2])]
+
+        member.fs.crash_with(keep, lambda: self.unsynced_data != "lose")
+
+    # -- the network
+
+    def hand_over(self, envelope: Envelope) -> None:
+        """Queue a frame at its receiver, without running it."""
+        envelope.to.events.append(envelope.event)
+
+    def deliver(self, envelopes: Sequence[Envelope], *, is_together: bool = False) -> None:
+        """Deliver messages in this order, each in a turn of its own; `is_together`: one turn for each receiver."""
+        receivers: dict[str, Actor] = {}
+        for envelope in envelopes:
+            if envelope in self.in_transit:
+                self.in_transit.remove(envelope)
+            process = envelope.to.process
+            assert isinstance(process, StageMember | StageClient)
+            self.hand_over(envelope)
+            if is_together:
+                receivers[process.name] = process
+            else:
+                process.turn()
+        for process in receivers.values():
+            process.turn()
+        self.run_automatic()
+
+    def run_automatic(self) -> None:
+        """Make connections and deliver automatic messages until nothing is left to do."""
+        for _ in range(ROUNDS_MAX):
+            is_busy = False
+            for actor in self.actors:
+                transport = actor.transport
+                assert isinstance(transport, StageTransport)
+                is_dialling = "handshake" in self.automatic and not actor.is_paused and transport.dial()
+                if (is_dialling or transport.events) and not actor.is_paused:
+                    is_busy = True
+                    actor.turn()
+            envelopes = [x for x in self.in_transit if x.kind in self.automatic and self.can_pass(x)]
+            if envelopes:
+                is_busy = True
+                self.in_transit = [envelope for envelope in self.in_transit if envelope not in envelopes]
+                for envelope in envelopes:
+                    self.hand_over(envelope)
+            if not is_busy:
+                return
+        raise AssertionError("connections or automatic messages never come to an end")
+
+    def deliver_all(self) -> None:
+        """Deliver messages until none that can pass is in transit."""
+        for _ in range(ROUNDS_MAX):
+            envelopes = [envelope for envelope in self.in_transit if self.can_pass(envelope)]
+            if not envelopes:
+                return
+            self.deliver(envelopes, is_together=True)
+        raise AssertionError(f"the messages never come to an end: {self.in_transit[0]}")
+
+    # -- time
+
+    def advance(self, name: str, duration_ms: int, *, is_asleep: bool = False) -> None:
+        """Advance one clock. Timers fire when they are due; if `is_asleep`, the process does not run."""
+        process = self.processes.get(name)
+        end = self.clocks[name] + duration_ms
+        if is_asleep or not isinstance(process, StageMember | StageClient):
+            self.clocks[name] = end
+            return
+        while self.clocks[name] < end:
+            due = process.deadline if process.is_up and not process.is_paused else end
+            self.clocks[name] = min(end, max(due, self.clocks[name] + 1))
+            process.turn()
+        self.run_automatic()
+
+    def run_until(self, duration_ms: int, until: Callable[[], bool] | None = None) -> bool:
+        """Let time pass for all processes, and deliver all messages; stop early when `until` is true."""
+        left = duration_ms
+        while True:
+            self.deliver_all()
+            if until is not None and until():
+                return True
+            if left <= 0:
+                return until is None
+            step = min(STEP_MS_MAX, left)
+            for actor in self.actors:
+                if not actor.is_paused:
+                    step = min(step, max(1, actor.deadline - actor.clock()))
+            left -= step
+            self.now += step
+            for name in self.clocks:
+                self.clocks[name] += step
+            for actor in self.actors:
+                actor.turn()
+            self.run_automatic()
+
+    # -- faults
+
+    def fail_disk(self, name: str, operation: str, *, is_sticky: bool) -> None:
+        if operation == "full":
+            self.disks[name].capacity = self.disks[name].used() if is_sticky else None
+            return
+        for real in _OPERATIONS[operation]:
+            self.disks[name].fail(real, error=errno.EIO, is_sticky=is_sticky)
+
+    def heal(self) -> None:
+        self.cut_pairs.clear()
+        self.automatic = set(AUTOMATIC)
+        self.unsynced_data = "lose"
+        for disk in self.disks.values():
+            disk.heal()
+            disk.capacity = None

@@ -1,0 +1,120 @@
+"""Run every scenario file of this directory, and test the runner itself: it must report errors and broken invariants."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from tests.simulation.scenarios import ScenarioError, parse, parse_file, run_scenario, table
+
+FILES = sorted(Path(__file__).resolve().parent.glob("scripts/*.txt"))
+HEAD = "bug: example #1 - a defect\nwhy: Needed by the parser.\n"
+
+
+@pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
+def test_scenario(path: Path) -> None:
+    """All assertions and invariants hold, and the cluster works at the end."""
+    run_scenario(parse_file(path))
+
+
+def test_there_are_at_least_a_hundred_different_scenarios() -> None:
+    """No two have the same commands or the same title."""
+    found = table.scenarios()
+    assert len(found) >= 100
+    assert len({tuple(c.text for c in scenario.commands) for scenario in found}) == len(found)
+    assert len({scenario.title for scenario in found}) == len(found)
+
+
+def test_the_page_lists_all_scenarios() -> None:
+    """If this fails, run `python -m tests.simulation.scenarios.table`."""
+    assert table.PAGE.read_text(encoding="utf-8") == table.page()
+
+
+def test_the_page_explains_every_command_and_assertion() -> None:
+    """docs/scenarios.md names each method `do_*` and `claim_*`."""
+    from tests.simulation.scenarios.claims import Claims
+    from tests.simulation.scenarios.play import Play
+
+    text = table.PAGE.read_text(encoding="utf-8").partition("## All scenarios")[0]
+    words = [name[3:].replace("_", "-") for name in vars(Play) if name.startswith("do_")]
+    claims = [name[6:].replace("_", "-") for name in vars(Claims) if name.startswith("claim_")]
+    assert [word for word in words if f"`{word}" not in text] == []
+    assert [claim for claim in claims if f"`{claim} " not in text and f"{claim} " not in text] == []
+
+
+def _play(body: str) -> str:
+    """Run a scenario that must fail, and return the error message."""
+    with pytest.raises(ScenarioError) as caught:
+        run_scenario(parse("trial", HEAD + body))
+    return str(caught.value)
+
+
+def test_a_failed_assertion_shows_line_values_and_state() -> None:
+    """The message has the expected and the actual value, the members and the messages in transit."""
+    message = _play("nodes n1 n2 n3 leader=n1\nappend n1\nassert committed n1 2\nsettle")
+    assert message.startswith(
+        "trial.txt:5: assert committed n1 2\n  commit index of n1: expected = 2, seen 1\n"
+    )
+    assert "n1    leader    1     n1    n1       1       1        1@1 2@1" in message
+    assert "in transit: n1 -> n3  append term=1 prev=1@1 commit=1 [2@1]" in message
+
+
+@pytest.mark.parametrize(
+    ("body", "words"),
+    [
+        ("nodes n1 n2 n3\nsettle", "there is no `assert`"),
+        ("nodes n1 n2 n3\nassert no leader", "last command must be `settle`"),
+        ("elect n1\nsettle", "first command must be `nodes`"),
+    ],
+)
+def test_an_incomplete_scenario_is_refused(body: str, words: str) -> None:
+    """A scenario needs `nodes`, an assertion, and the liveness check `settle` at its end."""
+    with pytest.raises(ScenarioError, match=words):
+        parse("trial", HEAD + body)
+
+
+def test_a_scenario_without_its_bug_is_refused() -> None:
+    """The first lines name the bug and its source."""
+    with pytest.raises(ScenarioError, match="bug: SOURCE"):
+        parse("trial", "nodes n1\nassert no leader\nsettle")
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ("deliver n1 n2 vote", "no vote from n1 to n2 is in transit"),
+        ("drop n1 n2 heartbeat 3", "no heartbeat from n1"),
+        ("wobble n1", "unknown command: wobble"),
+        ("assert wobble n1", "no such claim or operation: wobble"),
+        ("restart n1", "n1 is already running"),
+        ("tick n1 soon", "not a duration"),
+        ("replay x", "x"),
+    ],
+)
+def test_a_command_without_effect_is_an_error(line: str, words: str) -> None:
+    """Otherwise the scenario would pass without reaching its situation."""
+    assert words in _play(f"nodes n1 n2 n3 leader=n1\n{line}\nassert leader n1\nsettle")
+
+
+def test_a_member_that_stops_unexpectedly_is_an_error() -> None:
+    """The next command must assert the error that stopped it."""
+    body = "nodes n1 n2 n3 leader=n1\nfail n2 fsync\nappend n1\ndeliver n1 n2 append\nrun 10ms\nassert leader n1\nsettle"
+    assert "n2 stopped unexpectedly (storage-failed)" in _play(body)
+
+
+def test_a_cluster_without_progress_is_an_error() -> None:
+    """`settle` is the liveness check: one of three members cannot elect a leader."""
+    body = "nodes n1 n2 n3 leader=n1\nassert leader n1\nsettle without n1 n2"
+    assert "did not happen within" in _play(body)
+
+
+@pytest.mark.patches_core
+def test_invariants_find_defects_that_no_assertion_covers() -> None:
+    """The two defects: a quorum with one copy too few, and a log that is not synced."""
+    body = "nodes n1 n2 n3 leader=n1\nappend n1\nassert leader n1\nsettle"
+    with patch("coordlib.raft.progress.value_reached", max):
+        assert "commit quorum" in _play(body)
+    with patch("coordlib.testing.disk.SimulatedFile.datasync", lambda self: None):
+        assert "synced write" in _play(body)

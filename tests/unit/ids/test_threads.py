@@ -1,0 +1,465 @@
+"""Threads, signals and forks: no id is minted twice, at whatever point they interrupt."""
+
+from __future__ import annotations
+
+import dis
+import os
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from itertools import count, pairwise
+from types import FrameType
+from typing import Any
+
+import pytest
+
+from coordlib.errors import ClusterClosed, ForkedError, IdOverflow, UsageError
+from coordlib.ids import DEFAULT, TWITTER, Layout, Minter, StandaloneIds, standalone
+from tests.forking import in_child
+from tests.unit.ids.support import MS, Clock, needs_fork, run_in_threads
+
+both_modes = pytest.mark.parametrize("locked", [False, True], ids=["unlocked", "locked"])
+THREADS = 8
+CHUNK = 4
+WINDOW = 100_000
+
+
+@pytest.fixture
+def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Use small chunks, so that few ids need many of them."""
+    monkeypatch.setattr("coordlib.ids.minter._CHUNK", CHUNK)
+
+
+class RacingClock:
+    """Advances by half a unit at each reading, and sometimes goes back by three. So units end while threads mint."""
+
+    def __init__(self) -> None:
+        self._readings = count()
+
+    def __call__(self) -> int:
+        reading = next(self._readings)
+        return (reading - 6 * (reading % 11 == 0)) * MS // 2
+
+
+@both_modes
+@pytest.mark.parametrize("layout", [DEFAULT, TWITTER], ids=["default", "twitter"])
+def test_eight_threads_mint_no_id_twice(locked: bool, layout: Layout) -> None:
+    """They are traced and switch every microsecond. Each thread sees its own ids rise."""
+    minter = Minter(layout, clock_ns=RacingClock(), max_ahead_ms=60_000, lock_every_call=locked)
+    minter.install(9, 1000, 10_000_000, 1000)
+
+    def work() -> list[int]:
+        ids: list[int] = []
+        for turn in range(100):
+            ids += [minter.mint() for _ in range(4)]
+            if turn % 5 == 0:
+                ids += minter.mint_many(7)
+        return ids
+
+    lists = run_in_threads(work, threads=THREADS)
+    assert all(a < b for ids in lists for a, b in pairwise(ids))
+    every = [number for ids in lists for number in ids]
+    assert len(set(every)) == len(every) == THREADS * (100 * 4 + 20 * 7)
+
+
+@both_modes
+def test_windows_may_change_while_threads_mint(locked: bool) -> None:
+    """With new workers and extensions in between, every id belongs to a granted window."""
+    minter = Minter(DEFAULT, clock_ns=RacingClock(), max_ahead_ms=60_000, lock_every_call=locked)
+    minter.install(0, 0, WINDOW // 2, 0)
+    mine = iter(range(THREADS))
+
+    def work() -> list[int]:
+        ids: list[int] = []
+        if next(mine) == 0:
+            for worker in range(1, 60):
+                minter.install(worker, worker * WINDOW, worker * WINDOW + WINDOW // 2, 1000)
+                ids.append(minter.mint())
+                minter.extend((worker + 1) * WINDOW, minter.info().now_unit)
+        ids += [minter.mint() for _ in range(150)]
+        return ids
+
+    lists = run_in_threads(work, threads=THREADS)
+    assert all(a < b for ids in lists for a, b in pairwise(ids))
+    every = [number for ids in lists for number in ids]
+    assert len(set(every)) == len(every) == THREADS * 150 + 59
+    for number in every:
+        unit, _, worker = DEFAULT.decompose(number)
+        assert worker * WINDOW <= unit < (worker + 1) * WINDOW
+
+
+def test_no_thread_mints_after_revoke() -> None:
+    """No thread has an id after the returned unit, and all threads stop."""
+    minter = Minter(DEFAULT, clock_ns=RacingClock(), max_ahead_ms=60_000)
+    minter.install(1, 1000, 10_000_000, 1000)
+    used: list[int] = []
+    mine = iter(range(THREADS))
+
+    def work() -> list[int]:
+        ids: list[int] = []
+        if next(mine) == 0:
+            for _ in range(300):
+                ids.append(minter.mint())
+            used.append(minter.revoke())
+        with pytest.raises(ClusterClosed):
+            while True:
+                ids.append(minter.mint())
+        return ids
+
+    lists = run_in_threads(work, threads=THREADS)
+    assert max(number for ids in lists for number in ids) < DEFAULT.compose(used[0], 0, 0)
+
+
+def _is_minting(frame: FrameType) -> bool:
+    return frame.f_globals.get("__name__") == "coordlib.ids.minter"
+
+
+class SwitchAt:
+    """A trace function that runs `action` in another thread at the n-th bytecode of minting."""
+
+    def __init__(self, nth: int, action: Callable[[], None]) -> None:
+        self._left = nth
+        self._action = action
+        self.reached = False
+
+    def __call__(self, frame: FrameType, event: str, argument: Any) -> Any:
+        if not _is_minting(frame):
+            return None
+        frame.f_trace_opcodes = True
+        if event == "opcode":
+            self._left -= 1
+            if self._left == 0:
+                self.reached = True
+                other = threading.Thread(target=self._action)
+                other.start()
+                other.join()
+        return self
+
+
+def _switched_at(nth: int, first: str, then: str, *, locked: bool) -> tuple[bool, bool]:
+    """
+    Stop a mint at its n-th bytecode while another thread mints.
+
+    Return whether there is an n-th bytecode, and whether the other thread could mint there.
+    """
+    clock = Clock()
+    minter = Minter(DEFAULT, clock_ns=clock, lock_every_call=locked)
+    minter.install(1, 1000, 9000, 1000)
+    ids = [minter.mint() for _ in range(CHUNK if first == "refill" else 1)]
+    others: list[int] = []
+
+    def other() -> None:
+        # If the lock is taken, a real thread would wait and not run at this point.
+        if minter._lock.acquire(blocking=False):
+            minter._lock.release()
+            if then == "later":
+                clock.advance_ms(1)
+            others.extend(minter.mint_many(6) if then == "many" else [minter.mint() for _ in range(6)])
+
+    trace = SwitchAt(nth, other)
+    before = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        mine: Sequence[int] = minter.mint_many(3) if first == "many" else [minter.mint()]
+    finally:
+        sys.settrace(before)
+    everything = [*ids, *mine, *others]
+    assert len(set(everything)) == len(everything)
+    assert minter.mint() > max(everything)
+    assert all(a < b for a, b in pairwise(others))
+    assert all(a > max(ids) for a in (*mine, *others))
+    return trace.reached, bool(others)
+
+
+@both_modes
+@pytest.mark.parametrize("first", ["mint", "refill", "many"])
+@pytest.mark.parametrize("then", ["mint", "many", "later"])
+def test_a_switch_at_any_bytecode_repeats_no_id(
+    locked: bool, first: str, then: str, small_chunks: None
+) -> None:
+    """
+    Stop one mint at each of its bytecodes in turn. Another thread mints, if the lock is free, and then the
+    first one continues. No id repeats, and later ids are larger.
+    """
+    switched = 0
+    for nth in count(1):
+        reached, minted = _switched_at(nth, first, then, locked=locked)
+        switched += minted
+        if not reached:
+            break
+    assert switched > 3
+
+
+@both_modes
+def test_the_lock_is_taken_for_each_id_only_if_needed(locked: bool) -> None:
+    could: list[bool] = []
+
+    def look() -> None:
+        could.append(minter._lock.acquire(blocking=False))
+        if could[-1]:
+            minter._lock.release()
+
+    def pace() -> int:
+        other = threading.Thread(target=look)
+        other.start()
+        other.join()
+        return 0
+
+    minter = Minter(DEFAULT, clock_ns=Clock(), fast_clock_ns=pace, lock_every_call=locked)
+    minter.install(1, 1000, 2000, 1000)
+    minter.mint()
+    could.clear()
+    minter.mint()
+    assert could == [not locked]
+
+
+@both_modes
+def test_a_mint_that_interrupts_another_one_is_refused(locked: bool) -> None:
+    """A signal handler or finalizer in the same thread must not wait forever. The interrupted mint gets its id."""
+    caught: list[UsageError] = []
+
+    def clock() -> int:
+        if armed and not caught:
+            with pytest.raises(UsageError) as error:
+                minter.mint()
+            caught.append(error.value)
+        return 0
+
+    armed = False
+    minter = Minter(DEFAULT, clock_ns=clock, fast_clock_ns=Clock(), lock_every_call=locked)
+    minter.install(1, 1000, 9000, 1000)
+    armed = True
+    assert DEFAULT.decompose(minter.mint()) == (1000, 0, 1)
+    assert "outside the handler" in str(caught[0])
+    assert minter.mint() > 0
+
+
+@pytest.mark.parametrize("call", ["mint", "many"])
+def test_a_revoke_that_interrupts_a_mint_returns_its_id(call: str) -> None:
+    """As when a SIGTERM handler closes the cluster: the interrupted mint raises, and its id counts as unused."""
+    used: list[int] = []
+
+    def clock() -> int:
+        if armed:
+            used.append(minter.revoke())
+        return 0
+
+    armed = False
+    minter = Minter(DEFAULT, clock_ns=clock, fast_clock_ns=Clock())
+    minter.install(1, 1000, 9000, 1000)
+    last = minter.mint()
+    for _ in range(255):
+        last = minter.mint()
+    armed = True
+    with pytest.raises(ClusterClosed):
+        minter.mint() if call == "mint" else minter.mint_many(10)
+    assert used[0] == DEFAULT.decompose(last)[0] + 1
+
+
+class InterruptAt:
+    """A trace function that raises KeyboardInterrupt at the n-th point where the interpreter checks for signals."""
+
+    def __init__(self, nth: int, is_meant: Callable[[FrameType], bool] = _is_minting) -> None:
+        self._is_meant = is_meant
+        self._left = nth
+        self._last: dict[FrameType, str] = {}
+        self.reached = False
+
+    def __call__(self, frame: FrameType, event: str, argument: Any) -> Any:
+        if event == "call" and frame.f_back in self._last:
+            self._last[frame.f_back] = ""  # after calls of Python code it does not check
+        if not self._is_meant(frame) or self.reached:
+            return None
+        frame.f_trace_opcodes = True
+        if event == "opcode":
+            last = self._last.get(frame, "RESUME")
+            self._last[frame] = dis.opname[frame.f_code.co_code[frame.f_lasti]]
+            # Not after JUMP_BACKWARD_NO_INTERRUPT, which is the loop of `yield from`.
+            if last.startswith(("RESUME", "CALL")) or last == "JUMP_BACKWARD":
+                self._left -= 1
+            if self._left == 0:
+                self.reached = True
+                self._last.clear()  # it keeps the frames alive
+                raise KeyboardInterrupt
+        return self
+
+
+@pytest.mark.parametrize("call", ["mint", "many"])
+def test_an_interrupted_mint_only_loses_ids(call: str, small_chunks: None) -> None:
+    """Wherever a signal raises KeyboardInterrupt, the next id is larger than all before."""
+    interrupted = 0
+    for nth in count(1):
+        minter = Minter(DEFAULT, clock_ns=Clock())
+        minter.install(1, 1000, 9000, 1000)
+        ids = [minter.mint() for _ in range(CHUNK if call == "mint" else 2)]
+        trace = InterruptAt(nth)
+        before = sys.gettrace()
+        sys.settrace(trace)
+        try:
+            ids += [minter.mint()] if call == "mint" else minter.mint_many(3)
+        except KeyboardInterrupt:
+            interrupted += 1
+        finally:
+            sys.settrace(before)
+        ids += [minter.mint() for _ in range(3)]
+        ids += minter.mint_many(3)
+        ids.append(minter.mint())
+        assert all(a < b for a, b in pairwise(ids))
+        if not trace.reached:
+            break
+    assert interrupted > 10
+
+
+# -- fork ----------------------------------------------------------------------------------------------------
+
+
+def granted(locked: bool) -> Minter:
+    minter = Minter(DEFAULT, clock_ns=Clock(), lock_every_call=locked)
+    minter.install(1, 1000, 9000, 1000)
+    return minter
+
+
+@needs_fork
+@both_modes
+def test_a_forked_child_mints_nothing(locked: bool) -> None:
+    """
+    Neither from an existing chunk nor from a new one, nor by a `mint` method whose minter has no other
+    reference. The parent continues.
+    """
+    minter = granted(locked)
+    begun = minter.mint()
+    bare = granted(locked).mint
+
+    def check() -> None:
+        for attempt in (minter.mint, lambda: minter.mint_many(1), bare):
+            with pytest.raises(ForkedError, match="standalone"):
+                attempt()
+        minter.install(2, 1000, 9000, 1000)
+        minter.extend(9999, 1000)
+        with pytest.raises(ForkedError):
+            minter.mint()
+
+    in_child(check)
+    assert minter.mint() == begun + 1024
+    bare()
+
+
+@needs_fork
+@both_modes
+def test_a_forked_child_is_refused_even_if_a_thread_held_the_lock(locked: bool) -> None:
+    """That thread does not exist in the child, so the child needs a new lock."""
+    minter = granted(locked)
+    minter.mint()
+    held, leave = threading.Event(), threading.Event()
+
+    def hold() -> None:
+        with minter._lock:
+            held.set()
+            leave.wait()
+
+    holder = threading.Thread(target=hold)
+    holder.start()
+    held.wait()
+
+    def check() -> None:
+        for attempt in (minter.mint, lambda: minter.mint_many(1)):
+            with pytest.raises(ForkedError):
+                attempt()
+        minter.revoke()
+        minter.info()
+
+    try:
+        in_child(check)
+    finally:
+        leave.set()
+        holder.join()
+    minter.mint()
+
+
+@needs_fork
+@pytest.mark.parametrize("call", ["mint", "many"])
+def test_after_a_fork_during_a_mint_only_the_parent_gets_the_id(call: str) -> None:
+    """A signal handler forks while a chunk or a block is made."""
+    children: list[int] = []
+
+    def clock() -> int:
+        if armed and not children:
+            children.append(os.fork())
+        return 0
+
+    armed = False
+    minter = Minter(DEFAULT, clock_ns=clock, fast_clock_ns=Clock())
+    minter.install(1, 1000, 9000, 1000)
+    armed = True
+    try:
+        minter.mint() if call == "mint" else minter.mint_many(10)
+    except ForkedError:
+        if not children[0]:
+            os._exit(7)
+        raise
+    finally:
+        if children and not children[0]:
+            os._exit(1)
+    _, status = os.waitpid(children[0], 0)
+    assert os.waitstatus_to_exitcode(status) == 7
+    minter.mint()
+
+
+# -- without a cluster ---------------------------------------------------------------------------------------
+
+
+def test_standalone_ids_read_the_wall_clock_only_at_the_start() -> None:
+    """
+    Later steps of the wall clock change nothing. The first unit is the next one, because an earlier run may
+    have used this one.
+    """
+    wall, elapsed = Clock(1_800_000_000_000 * MS), Clock(77)
+    ids = standalone(worker=5, clock=wall, elapsed=elapsed)
+    first = ids.mint()
+    assert ids.inspect(first).time.timestamp() == 1_800_000_000.001
+    wall.advance_ms(-3_600_000)
+    elapsed.advance_ms(2000)
+    second = ids.next()
+    assert ids.inspect(second).time.timestamp() == 1_800_000_002.001
+    assert (ids.worker, ids.inspect(second).worker, ids.layout) == (5, 5, DEFAULT)
+    third = next(ids)
+    assert [third, *ids.mint_many(2)] == [second + 1024 * n for n in (1, 2, 3)]
+    assert [number for number, _ in zip(ids, range(2), strict=False)] == [second + 1024 * n for n in (4, 5)]
+    assert ids.info().regressions == 0
+
+
+def test_standalone_ids_wait_after_a_second_of_ids() -> None:
+    """With real clocks, the next block is available after a while."""
+    ids = standalone(worker=1)
+    block = ids.mint_many(4_096_000)
+    assert ids.mint_many(8192)[0] > block[-1]
+    assert ids.info().waits > 0
+
+
+@pytest.mark.parametrize("worker", [-1, 1024, True, "3"])
+def test_an_unknown_worker_is_refused(worker: int) -> None:
+    """The error gives the valid ones."""
+    with pytest.raises(UsageError, match="0 to 1023"):
+        standalone(worker=worker)
+
+
+def test_a_wall_clock_outside_the_layout_is_refused() -> None:
+    with pytest.raises(UsageError, match="before 2025-01-01"):
+        standalone(worker=1, clock=lambda: 0)
+    with pytest.raises(IdOverflow, match="2094"):
+        standalone(worker=1, clock=lambda: 4_000_000_000_000 * MS)
+
+
+@needs_fork
+def test_a_forked_child_needs_standalone_ids_of_its_own() -> None:
+    """The inherited generator refuses."""
+    ids: StandaloneIds = standalone(worker=1)
+    ids.mint()
+
+    def check() -> None:
+        with pytest.raises(ForkedError, match="standalone"):
+            ids.mint()
+        assert standalone(worker=2).mint() > 0
+
+    in_child(check)
+    ids.mint()

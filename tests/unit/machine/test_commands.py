@@ -1,0 +1,369 @@
+"""The catalogue of commands and queries: numbers, shapes, limits and replies."""
+
+from __future__ import annotations
+
+import pickle
+import re
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from coordlib import errors
+from coordlib.cbor import encode
+from coordlib.errors import (
+    CoordError,
+    IndeterminateError,
+    KeyExists,
+    QuotaExceeded,
+    RemoteProtocolError,
+    UsageError,
+)
+from coordlib.machine import Limits, Machine, StaleRequest, UnknownCommand, commands
+from coordlib.machine.counters import Counters
+from coordlib.machine.ids import IdWindows
+from coordlib.machine.locks import Locks
+from coordlib.machine.machine import KINDS
+from coordlib.machine.maps import Maps
+from coordlib.machine.members import Members
+from coordlib.machine.services import Services
+from coordlib.machine.sessions import Sessions
+from coordlib.machine.snapshots import Block
+from coordlib.machine.streams import EXISTS, Streams
+from coordlib.machine.transactions import Transactions
+
+NONCE = bytes(range(16))
+LAYOUT = (41, 12, 10, 1, 0, 1)
+COMMANDS: dict[commands.Command[...], bytes] = {
+    Sessions.open: Sessions.open.encode(NONCE, 10_000, "worker-1"),
+    Sessions.close: Sessions.close.encode(),
+    Sessions.expire: Sessions.expire.encode([3, 4]),
+    Sessions.checkpoint: Sessions.checkpoint.encode([(3, 500), (4, -1)]),
+    Members.request: Members.request.encode([("c", "tcp://c:1", True)], ["a"], [("b", "")], ["c"]),
+    Members.settle: Members.settle.encode(["a", "b"], []),
+    Members.record_disk: Members.record_disk.encode("a", NONCE),
+    Locks.begin_epoch: Locks.begin_epoch.encode(7),
+    Locks.acquire: Locks.acquire.encode(b"lock"),
+    Locks.release: Locks.release.encode(b"lock", 1),
+    Locks.claim: Locks.claim.encode([b"lock", b"other"], permits=3, delay_ms=1000),
+    Locks.seize: Locks.seize.encode(b"lock"),
+    Locks.revoke: Locks.revoke.encode(b"lock"),
+    Locks.tidy: Locks.tidy.encode(),
+    Locks.break_: Locks.break_.encode(b"lock"),
+    Maps.put: Maps.put.encode_guarded((b"lock", 1), b"m", b"k", b"v"),
+    Maps.insert: Maps.insert.encode(b"m", b"k", b"v"),
+    Maps.setdefault: Maps.setdefault.encode(b"m", b"k", b"v"),
+    Maps.delete: Maps.delete.encode(b"m", b"k"),
+    Maps.pop: Maps.pop.encode(b"m", b"k"),
+    Maps.popitem: Maps.popitem.encode(b"m"),
+    Maps.update: Maps.update.encode(b"m", {b"k": b"v", b"l": b"w"}),
+    Maps.clear: Maps.clear.encode(b"m"),
+    Maps.compare_and_set: Maps.compare_and_set.encode(b"m", b"k", None, b"v"),
+    Maps.keep_history: Maps.keep_history.encode(b"m", 10, None),
+    Maps.tidy: Maps.tidy.encode(),
+    Maps.put_ending: Maps.put_ending.encode(b"m", b"k", b"v", 5, False),
+    Maps.add_if_present: Maps.add_if_present.encode(b"m", b"k", -5),
+    Maps.touch: Maps.touch.encode(b"m", b"k", 5),
+    Maps.add: Maps.add.encode(b"m", b"k", -5),
+    IdWindows.lease: IdWindows.lease.encode(b"orders", LAYOUT, 10_000),
+    IdWindows.renew: IdWindows.renew.encode(b"orders", 0, 1, 10_000),
+    IdWindows.return_: IdWindows.return_.encode(b"orders", 0, 1, 5),
+    IdWindows.skip: IdWindows.skip.encode(1_800_000_000_000),
+    Transactions.decide: Transactions.decide.encode(
+        NONCE,
+        5000,
+        participants=[("db", "a", b"branch")],
+        guards=[(b"lock", 1)],
+        conditions=[
+            Maps.key_is_at.part(b"m", b"k", 3),
+            Maps.range_is_at.part(b"m", 3),
+            Maps.key_equals.part(b"m", b"k", None),
+        ],
+        writes=[
+            Maps.put_key.part(b"m", b"k", b"v"),
+            Maps.delete_key.part(b"m", b"l"),
+            Locks.give_back.part(b"lock", 1),
+        ],
+        otherwise=[Maps.put_key.part(b"m", b"k", b"w")],
+    ),
+    Transactions.resolve: Transactions.resolve.encode(NONCE),
+    Transactions.forget: Transactions.forget.encode([(NONCE, b"branch")]),
+    Transactions.heuristic: Transactions.heuristic.encode(NONCE, b"branch", "rolled back", "a"),
+    Transactions.skip: Transactions.skip.encode(1000),
+    Services.register: Services.register.encode("inventory", "a:1"),
+    Services.unregister: Services.unregister.encode("inventory"),
+    Counters.add: Counters.add.encode(b"hits", 3),
+    Counters.set: Counters.set.encode(b"hits", -3),
+    Streams.append: Streams.append.encode(b"order-1", EXISTS, [(NONCE, "Placed", b"data", b"")]),
+    Streams.delete: Streams.delete.encode(b"order-1", 3),
+    Streams.retain: Streams.retain.encode(1000, 0),
+}
+QUERIES: dict[commands.Query[...], bytes] = {
+    Maps.get: Maps.get.encode(b"m", b"k"),
+    Maps.get_versioned: Maps.get_versioned.encode(b"m", b"k"),
+    Maps.contains: Maps.contains.encode(b"m", b"k"),
+    Maps.size: Maps.size.encode(b"m"),
+    Maps.scan: Maps.scan.encode(b"m", b"k", b"l", 10, 1000, 5),
+    Maps.listing: Maps.listing.encode(),
+    Maps.changes: Maps.changes.encode([(b"m", 3, b"k", b"l"), (b"n", 0, b"", None)]),
+    Maps.past_size: Maps.past_size.encode(b"m", 5),
+    Maps.versions: Maps.versions.encode(b"m", b"k", 5),
+    Locks.info: Locks.info.encode(b"lock"),
+    Locks.contenders: Locks.contenders.encode(b"lock"),
+    Locks.doubts: Locks.doubts.encode([b"lock"], 2),
+    Locks.is_taken: Locks.is_taken.encode([b"lock"], 2),
+    Locks.listing: Locks.listing.encode(),
+    Locks.acquisition: Locks.acquisition.encode(b"lock", 1, 2),
+    Members.roster: Members.roster.encode(),
+    Members.listing: Members.listing.encode(),
+    IdWindows.info: IdWindows.info.encode(b"orders"),
+    IdWindows.owner: IdWindows.owner.encode(b"orders", 0, 5),
+    IdWindows.listing: IdWindows.listing.encode(),
+    Transactions.state: Transactions.state.encode(NONCE),
+    Transactions.listing: Transactions.listing.encode(NONCE, 10, True),
+    Transactions.heuristics_listing: Transactions.heuristics_listing.encode((NONCE, b"branch"), 10),
+    Transactions.read: Transactions.read.encode(
+        [Maps.key_is_at.part(b"map", b"key", 3)], Maps.get_versioned.part(b"map", b"key")
+    ),
+    Transactions.clock: Transactions.clock.encode(),
+    Services.listing: Services.listing.encode("inventory", ("inventory", 3), 10),
+    Counters.value: Counters.value.encode(b"hits"),
+    Streams.read: Streams.read.encode(b"order-1", 3, is_backward=True),
+    Streams.feed: Streams.feed.encode(3, b"order", ["Placed"]),
+    Streams.listing: Streams.listing.encode(b"order-1", 10),
+    Streams.scan: Streams.scan.encode(3, 9, True, b"order", ["Placed"], 5),
+    Streams.span: Streams.span.encode(),
+}
+LIMITS = Limits()
+
+
+def test_there_is_an_example_of_every_command_and_query() -> None:
+    """Each example is decoded to the command or query that encoded it."""
+    assert set(commands.COMMANDS.values()) == set(COMMANDS)
+    assert set(commands.QUERIES.values()) == set(QUERIES)
+    for declared, data in COMMANDS.items():
+        assert commands.decode_command(data, LIMITS)[0] is declared
+    for asked, data in QUERIES.items():
+        assert commands.decode_query(data, LIMITS)[0] is asked
+
+
+def test_the_document_has_every_number_and_every_argument() -> None:
+    """docs/formats-machine.md lists every number. Disk: a number never gets another meaning."""
+    text = (Path(__file__).parents[3] / "docs" / "formats-machine.md").read_text()
+    for known in (commands.COMMANDS, commands.QUERIES, commands.CONDITIONS, commands.WRITES):
+        for number, declared in known.items():
+            assert f"\n| {number} | {declared.name} | {', '.join(declared._names)} |" in text
+    for block in Block:
+        assert f"\n| {block.value} | {block.name} |" in text
+    for kind in KINDS:
+        for name in (*kind.FIELDS, *kind.TABLES):
+            assert re.search(rf"\n\| {kind.__name__} \|.*\b{name}\b", text), name
+
+
+def test_defaults_and_names_of_arguments_are_those_of_the_function() -> None:
+    """Positional, keyword and default arguments encode to the same bytes."""
+    expected = encode([Maps.scan.number, b"m", b"", None, None, 5, None, False, False])
+    assert expected == Maps.scan.encode(b"m", limit_bytes=5)
+    assert expected == Maps.scan.encode(b"m", b"", None, None, 5, None, False)
+
+
+def test_entry_header_is_thirty_three_bytes() -> None:
+    """Disk: this is the layout of an entry, byte by byte."""
+    data = commands.pack_entry(1, 2, 3, 4, b"operation")
+    assert data == bytes.fromhex(
+        "01" + "0000000000000001 0000000000000002 0000000000000003 0000000000000004"
+    ) + (b"operation")
+    assert commands.unpack_entry(data) == (1, 2, 3, 4, b"operation")
+
+
+@pytest.mark.parametrize("data", [b"", b"\x01" * 32, b"\x02" + bytes(40), bytes(40)])
+def test_entry_of_another_format_stops_the_node(data: bytes) -> None:
+    """A member stops before an entry that it cannot read."""
+    with pytest.raises(UnknownCommand):
+        commands.unpack_entry(data)
+
+
+def test_command_of_an_unknown_number_stops_the_node() -> None:
+    """A member stops before a command that it does not know, also if it is part of a transaction."""
+    transaction = [Transactions.decide.number, b"", 0, [], [], [], [[999, b"x"]], None]
+    for data in (encode([999, b"x"]), encode(transaction)):
+        with pytest.raises(UnknownCommand) as caught:
+            commands.decode_command(data, LIMITS)
+        assert caught.value.number == 999
+
+
+def test_query_of_an_unknown_number_is_refused() -> None:
+    """A query is not in the log, so the node can refuse it and go on."""
+    with pytest.raises(RemoteProtocolError):
+        commands.decode_query(encode([999, b"x"]), LIMITS)
+
+
+def test_only_the_leaders_own_commands_are_internal() -> None:
+    """A client may neither expire sessions nor record disks nor begin a token epoch."""
+    internal = {declared for declared in COMMANDS if declared.is_internal}
+    assert {
+        Sessions.expire,
+        Sessions.checkpoint,
+        Members.record_disk,
+        Members.settle,
+        Locks.begin_epoch,
+        Locks.tidy,
+        Maps.tidy,
+    } == internal
+    machine = Machine()
+    for declared in internal:
+        with pytest.raises(UsageError, match="own"):
+            machine.check(0, 0, 0, COMMANDS[declared])
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        b"",
+        b"\xff",
+        encode([]),
+        encode([True, b"x"]),
+        encode({}),
+        encode(7),
+        encode([Maps.put.number]),
+        encode([Maps.put.number, b"m", b"k", b"v", None]),
+        encode([Maps.put.number, "m", b"k", b"v"]),
+        encode([Maps.put.number, b"m", 1, b"v"]),
+        encode([Maps.put.number, b"m", b"k", None]),
+        encode([[b"lock"], Maps.put.number, b"m", b"k", b"v"]),
+        encode([[b"lock", -1], Maps.put.number, b"m", b"k", b"v"]),
+        encode([[b"lock", True], Maps.put.number, b"m", b"k", b"v"]),
+        encode([[b"lock", 1]]),
+        encode([Maps.update.number, b"m", [b"k", b"v"]]),
+        encode([Maps.update.number, b"m", {b"k": "v"}]),
+        encode([Maps.update.number, b"m", {1: b"v"}]),
+        encode([Locks.acquire.number, b"lock", 1]),
+        encode([Locks.release.number, b"lock", 1 << 63]),
+        encode([Sessions.open.number, b"short", 1000, "x"]),
+        encode([Sessions.open.number, NONCE, 1000, b"x"]),
+        b"\x84\x01\x50" + NONCE + b"\x19\x03\xe8\x63\xed\xa0\x80",
+        encode([Sessions.expire.number, [1, "2"]]),
+        encode([Sessions.expire.number, 1]),
+        encode([Sessions.checkpoint.number, [[1, -2]]]),
+        encode([Sessions.checkpoint.number, [[1]]]),
+        encode([Sessions.checkpoint.number, {}]),
+        encode([Locks.begin_epoch.number, 1 << 15]),
+        encode([IdWindows.lease.number, b"n", [41, 12, 10, 1, 0], 1000]),
+        encode([IdWindows.lease.number, b"n", [41, 12, 10, 1, 0, True], 1000]),
+        encode([IdWindows.lease.number, b"n", "layout", 1000]),
+        encode([IdWindows.renew.number, b"n", -1, 1, 1000]),
+    ],
+)
+def test_malformed_commands_are_a_protocol_error(operation: bytes) -> None:
+    """No encoder produces these shapes, and the decoder refuses them."""
+    with pytest.raises(RemoteProtocolError):
+        commands.decode_command(operation, LIMITS)
+
+
+@pytest.mark.parametrize(
+    ("limit", "make"),
+    [
+        ("name_size_bytes_max", lambda size: Sessions.open.encode(NONCE, 1000, "n" * size)),
+        ("name_size_bytes_max", lambda size: Maps.delete.encode_guarded((b"n" * size, 1), b"m", b"k")),
+        ("ids_window_ms_max", lambda size: IdWindows.renew.encode(b"n", 0, 1, size)),
+    ],
+)
+def test_limit_itself_is_allowed_and_one_more_is_refused_by_name(
+    limit: str, make: Callable[[int], bytes]
+) -> None:
+    """A limit allows its own value, and the error names the limit."""
+    limits = Limits()._replace(**{limit: 150})
+    commands.decode_command(make(150), limits)
+    with pytest.raises(QuotaExceeded) as caught:
+        commands.decode_command(make(151), limits)
+    assert (limit, 150, 151) == (caught.value.limit, caught.value.maximum, caught.value.wanted)
+
+
+def test_an_owner_is_measured_in_bytes() -> None:
+    """The name of an owner is measured by the size of its UTF-8 form."""
+    limits = Limits(name_size_bytes_max=10)
+    commands.decode_command(Sessions.open.encode(NONCE, 1000, "éé" * 2 + "ab"), limits)
+    with pytest.raises(QuotaExceeded):
+        commands.decode_command(Sessions.open.encode(NONCE, 1000, "éé" * 3), limits)
+
+
+def test_an_entry_too_large_is_refused_before_it_is_decoded() -> None:
+    """The size of an entry is checked before its content is decoded."""
+    with pytest.raises(QuotaExceeded) as caught:
+        commands.decode_command(b"\xff" * 101, Limits(entry_size_bytes_max=100))
+    assert caught.value.limit == "entry_size_bytes_max"
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        Locks.acquire.encode(b""),
+        Maps.clear.encode(b""),
+        Sessions.open.encode(NONCE, 1, "x"),
+        IdWindows.lease.encode(b"n", (0, 12, 10, 1, 0, 1), 1000),
+        IdWindows.lease.encode(b"n", (64, 12, 10, 1, 0, 1), 1000),
+        IdWindows.lease.encode(b"n", (1, 53, 10, 1, 0, 1), 1000),
+        IdWindows.lease.encode(b"n", (41, 12, 10, 0, 0, 1), 1000),
+        IdWindows.lease.encode(b"n", (41, 12, 10, 10_001, 0, 1), 1000),
+        IdWindows.lease.encode(b"n", (41, 12, 10, 1, 1 << 48, 1), 1000),
+        IdWindows.lease.encode(b"n", (41, 12, 10, 1, 0, 2), 1000),
+        IdWindows.lease.encode(b"n", LAYOUT, 0),
+        IdWindows.renew.encode(b"n", 0, 1, 0),
+        IdWindows.skip.encode(1 << 48),
+    ],
+)
+def test_values_out_of_range_are_the_callers_mistake(operation: bytes) -> None:
+    """An empty name, a TTL that is too short or ids without time raise `UsageError`."""
+    with pytest.raises(UsageError):
+        commands.decode_command(operation, LIMITS)
+
+
+def test_every_error_comes_back_in_its_own_class() -> None:
+    """The error that a reply raises has the class, message and numbers of the machine's error."""
+    classes = [getattr(errors, name) for name in errors.__all__]
+    for kind in [item for item in classes if isinstance(item, type)] + [StaleRequest, UnknownCommand]:
+        error = commands.error_reply(commands.encode_error(kind("what to do", limit="x", maximum=3)))
+        assert error is not None
+        assert type(error) is kind
+        assert (error.message, error.maximum) == ("what to do", 3)
+        assert type(pickle.loads(pickle.dumps(error))) is kind
+
+
+def test_error_of_a_newer_version_allows_no_conclusion() -> None:
+    """An unknown error code becomes an `IndeterminateError`, because no other conclusion is safe."""
+    with pytest.raises(IndeterminateError) as caught:
+        commands.decode_reply(encode(["novel", "something new", {"x": 1}]))
+    assert caught.value.unknown_code == "novel"
+
+
+def test_details_without_a_cbor_form_become_text() -> None:
+    """The reply of every error can be encoded, whatever details the error carries."""
+    error = commands.error_reply(commands.encode_error(KeyExists("there", keys=[1, 2])))
+    assert error is not None and error.keys == "[1, 2]"
+
+
+@pytest.mark.parametrize(
+    "reply",
+    [
+        b"",
+        encode([]),
+        encode([1]),
+        encode([False]),
+        encode(["quota", "x"]),
+        encode(["quota", b"x", {}]),
+        encode(["quota", "x", {"message": 1}]),
+        encode(["quota", "x", {"self": 1}]),
+        encode(["quota", "x", {1: 1}]),
+        encode(["quota", "x", []]),
+    ],
+)
+def test_what_is_no_reply_is_a_protocol_error(reply: bytes) -> None:
+    """Malformed replies of a peer raise nothing but `RemoteProtocolError`."""
+    with pytest.raises(RemoteProtocolError):
+        commands.decode_reply(reply)
+
+
+def test_success_replies_are_no_errors() -> None:
+    """`error_reply` returns None for the reply of a success."""
+    assert commands.error_reply(encode([0, 7])) is None
+    assert isinstance(commands.error_reply(encode(["quota", "x", {}])), CoordError)

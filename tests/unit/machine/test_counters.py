@@ -1,0 +1,112 @@
+"""Counters: each request counts once, values fit 64 bits, and transactions that only add do not conflict."""
+
+from __future__ import annotations
+
+import pytest
+
+from coordlib.errors import LockLost, QuotaExceeded, RemoteProtocolError
+from coordlib.machine import Limits
+from coordlib.machine.counters import Counters
+from coordlib.machine.locks import Locks
+from coordlib.machine.transactions import Transactions, TxStatus
+from tests.unit.machine.driver import Driver, restore, snapshot
+
+HITS = b"hits"
+MAX = (1 << 63) - 1
+
+
+def ready(limits: Limits | None = None) -> tuple[Driver, int]:
+    driver = Driver(limits)
+    return driver, driver.open()
+
+
+def value(driver: Driver, name: bytes = HITS) -> int:
+    (found,) = driver.ask(Counters.value.encode(name))
+    assert isinstance(found, int)
+    return found
+
+
+def test_a_counter_begins_at_0_and_counts_in_both_directions() -> None:
+    """Each `add` returns the value that it made."""
+    driver, session = ready()
+    assert value(driver) == 0
+    assert driver.run(session, Counters.add.encode(HITS)) == [1]
+    assert driver.run(session, Counters.add.encode(HITS, -5)) == [-4]
+    assert driver.run(session, Counters.set.encode(HITS, MAX)) == []
+    assert value(driver) == MAX
+    assert value(driver, b"other") == 0
+
+
+def test_a_repeated_request_counts_once() -> None:
+    """A repeated request gets the reply of the first one and adds nothing."""
+    driver, session = ready()
+    first = driver.apply(session, Counters.add.encode(HITS))
+    again = driver.apply(session, Counters.add.encode(HITS), sequence=driver.last(session))
+    assert (first.reply, value(driver)) == (again.reply, 1)
+
+
+def test_a_counter_that_is_0_takes_no_room() -> None:
+    """A counter that returns to 0 frees its place under `counters_max`."""
+    driver, session = ready(Limits(counters_max=1))
+    driver.run(session, Counters.add.encode(HITS))
+    with pytest.raises(QuotaExceeded) as caught:
+        driver.machine.check(session, 9, 0, Counters.add.encode(b"other"))
+    assert caught.value.limit == "counters_max"
+    driver.run(session, Counters.add.encode(HITS, -1))
+    assert driver.machine.counters["state_bytes"] == 0
+    assert driver.run(session, Counters.add.encode(b"other")) == [1]
+
+
+@pytest.mark.parametrize(("start", "amount"), [(MAX, 1), (-MAX - 1, -1), (MAX - 5, MAX)])
+def test_a_value_beyond_64_bits_is_refused(start: int, amount: int) -> None:
+    """A sum beyond 64 bits is refused before append, when applied and in a transaction."""
+    driver, session = ready()
+    driver.run(session, Counters.set.encode(HITS, start))
+    command = Counters.add.encode(HITS, amount)
+    with pytest.raises(QuotaExceeded, match="64 bits"):
+        driver.machine.check(session, 9, 0, command)
+    with pytest.raises(QuotaExceeded, match="64 bits"):
+        driver.run(session, command)
+    writes = [Counters.increase.part(HITS, amount)]
+    assert driver.run(session, Transactions.decide.encode(b"", writes=writes))[:2] == [
+        TxStatus.ABORTED,
+        "quota",
+    ]
+    assert value(driver) == start
+    with pytest.raises(RemoteProtocolError):
+        driver.run(session, Counters.add.encode(HITS, MAX + 1))
+
+
+def test_a_guard_protects_a_counter() -> None:
+    """A write to a counter with a stale fencing token is refused."""
+    driver, session = ready()
+    _, token, _ = driver.run(session, Locks.acquire.encode(b"lock"))
+    assert driver.run(session, Counters.add.encode_guarded((b"lock", token), HITS)) == [1]
+    with pytest.raises(LockLost):
+        driver.run(session, Counters.set.encode_guarded((b"lock", token + 1), HITS, 7))
+    assert value(driver) == 1
+
+
+def test_transactions_that_add_do_not_conflict_and_those_that_read_do() -> None:
+    """A transaction applies its writes in their order: `add` after `set` adds to the new value."""
+    driver, session = ready()
+    add = Counters.increase.part(HITS, 1)
+    read = Counters.equals.part(HITS, 0)
+    assert driver.run(session, Transactions.decide.encode(b"", writes=[add, add]))[0] == TxStatus.COMMITTED
+    assert driver.run(session, Transactions.decide.encode(b"", writes=[add]))[0] == TxStatus.COMMITTED
+    assert value(driver) == 3
+    late = driver.run(session, Transactions.decide.encode(b"", conditions=[read], writes=[add]))
+    assert late[:2] == [TxStatus.ABORTED, "conflict"]
+    driver.run(session, Transactions.decide.encode(b"", writes=[Counters.replace.part(HITS, 10), add]))
+    assert driver.ask(Transactions.read.encode((), Counters.value.part(HITS)))[2:] == [11]
+
+
+def test_counters_are_in_snapshots() -> None:
+    """Counters are part of the digest and are restored with their values."""
+    driver, session = ready()
+    before = driver.machine.digest()
+    driver.run(session, Counters.set.encode(HITS, -7))
+    assert before != driver.machine.digest()
+    driver.machine = restore(snapshot(driver.machine))
+    assert value(driver) == -7
+    driver.machine.check_invariants()

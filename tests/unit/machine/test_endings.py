@@ -1,0 +1,191 @@
+"""Keys that end by themselves, and numbers that are added to."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+
+from coordlib.cbor import encode
+from coordlib.errors import QuotaExceeded, UsageError
+from coordlib.machine import Limits
+from coordlib.machine.maps import ENDED_MAX, Maps
+from coordlib.machine.sessions import Sessions
+from coordlib.machine.transactions import Transactions
+from tests.unit.machine.driver import Driver, restore, snapshot
+
+M = b"m"
+FOREVER_MS = 1 << 40
+
+
+def put(key: bytes, ttl_ms: int | None = None, ends_with_session: bool = False) -> bytes:
+    return Maps.put_ending.encode(M, key, b"v", ttl_ms, ends_with_session)
+
+
+def keys(driver: Driver) -> list[Any]:
+    return driver.ask(Maps.scan.encode(M, is_keys_only=True))[2]  # type: ignore[no-any-return]
+
+
+def tidy(driver: Driver) -> int:
+    """Do what the leader does: apply `tidy` while something is due. Returns how often."""
+    count = 0
+    while (due_ms := driver.machine.kind(Maps).due_ms()) is not None and due_ms <= driver.now_ms:
+        driver.run(0, Maps.tidy.encode())
+        driver.machine.check_invariants()
+        count += 1
+    return count
+
+
+def test_a_key_ends_when_its_time_is_over_and_not_before() -> None:
+    """The time begins anew with each put. The end is an ordinary change."""
+    driver = Driver()
+    session = driver.open()
+    driver.run(session, put(b"k", 100))
+    driver.now_ms += 60
+    driver.run(session, put(b"k", 100))
+    driver.now_ms += 99
+    assert tidy(driver) == 0
+    driver.run(0, Maps.tidy.encode())
+    assert keys(driver) == [b"k"]
+    driver.now_ms += 1
+    assert tidy(driver) == 1
+    assert keys(driver) == []
+    assert driver.machine.counters["keys_ending"] == 0
+    _, found = driver.ask(Maps.changes.encode([(M, 3, b"", None)]))
+    assert [(change[1], change[3], change[4]) for change in found] == [(driver.index, b"k", None)]
+
+
+def test_a_key_ends_with_its_session() -> None:
+    """Whether it is closed or expires. Keys of others stay."""
+    driver = Driver()
+    one, two, three = driver.open(), driver.open(), driver.open()
+    for session, key in ((one, b"1"), (two, b"2"), (three, b"3")):
+        driver.run(session, put(key, FOREVER_MS, True))
+    driver.run(two, put(b"taken over", None, True))
+    driver.run(three, put(b"taken over", None, True))
+    driver.run(one, Sessions.close.encode())
+    assert keys(driver) == [b"2", b"3", b"taken over"]
+    driver.machine = restore(snapshot(driver.machine))
+    driver.run(0, Sessions.expire.encode([two]))
+    assert keys(driver) == [b"3", b"taken over"]
+    driver.run(0, Sessions.expire.encode([three]))
+    assert (keys(driver), driver.machine.counters["keys_ending"]) == ([], 0)
+    driver.machine.check_invariants()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        Maps.put.encode(M, b"k", b"v"),
+        put(b"k"),
+        Maps.update.encode(M, {b"k": b"w"}),
+        Maps.compare_and_set.encode(M, b"k", b"v", b"w"),
+        Transactions.decide.encode(b"", 10_000, writes=[Maps.put_key.part(M, b"k", b"w")]),
+    ],
+)
+def test_a_key_that_is_set_in_any_other_way_lasts(change: bytes) -> None:
+    """Neither its time nor its session ends it any more."""
+    driver = Driver()
+    owner, other = driver.open(), driver.open()
+    driver.run(owner, put(b"k", 100, True))
+    driver.run(other, change)
+    assert driver.machine.counters["keys_ending"] == 0
+    driver.now_ms += 1000
+    driver.run(0, Maps.tidy.encode())
+    driver.run(owner, Sessions.close.encode())
+    assert keys(driver) == [b"k"]
+
+
+def test_what_changes_nothing_leaves_the_end_as_it_is() -> None:
+    """`setdefault` of a key that is there, and a failed `compare_and_set`."""
+    driver = Driver()
+    session = driver.open()
+    driver.run(session, put(b"k", 100))
+    driver.run(session, Maps.setdefault.encode(M, b"k", b"w"))
+    driver.run(session, Maps.compare_and_set.encode(M, b"k", b"other", b"w"))
+    driver.now_ms += 100
+    assert (tidy(driver), keys(driver)) == (1, [])
+
+
+def test_the_end_of_a_key_does_not_hit_a_later_one_of_the_same_name() -> None:
+    """Also if a large map was cleared meanwhile, which does not look at its keys."""
+    driver = Driver(Limits(update_pairs_max=2))
+    session = driver.open()
+    for number in range(5):
+        driver.run(session, put(b"%d" % number, 100, True))
+    driver.run(session, Maps.delete.encode(M, b"3"))
+    driver.run(session, Maps.clear.encode(M))
+    driver.run(session, Maps.put.encode(M, b"0", b"v"))
+    driver.run(session, put(b"1", 200))
+    driver.run(session, Maps.add.encode(M, b"2", 1))
+    driver.machine = restore(snapshot(driver.machine))
+    driver.now_ms += 100
+    assert (tidy(driver), keys(driver)) == (1, [b"0", b"1", b"2"])
+    driver.now_ms += 100
+    assert (tidy(driver), keys(driver)) == (1, [b"0", b"2"])
+    driver.run(session, Sessions.close.encode())
+    assert (keys(driver), driver.machine.counters["keys_ending"]) == ([b"0", b"2"], 0)
+
+
+def test_many_keys_end_in_small_steps() -> None:
+    """The earliest come first, without a look at the others."""
+    driver = Driver()
+    session = driver.open()
+    order = list(range(3 * ENDED_MAX))
+    random.Random(1).shuffle(order)
+    for number in order:
+        driver.run(
+            session, put(b"%04d" % number, 1000 + number), acknowledged=driver.sequences.get(session, 0)
+        )
+    driver.now_ms += 2000
+    driver.run(0, Maps.tidy.encode())
+    assert keys(driver) == [b"%04d" % number for number in range(ENDED_MAX, 3 * ENDED_MAX)]
+    assert tidy(driver) == 2
+
+
+def test_a_full_state_takes_a_renewal() -> None:
+    """The end of a key needs room, but only once."""
+    driver = Driver(Limits(state_size_bytes_max=450))
+    session = driver.open()
+    driver.run(session, put(b"k", 100))
+    with pytest.raises(QuotaExceeded):
+        driver.machine.check(session, 2, 0, put(b"j", 100))
+    driver.run(session, put(b"k", 100))
+
+
+def test_add_counts_what_is_not_there_as_0() -> None:
+    """The value is what the codec of maps makes of an int. The key ends when it would have ended."""
+    driver = Driver()
+    session = driver.open()
+    assert driver.run(session, Maps.add.encode(M, b"k", 5)) == [5, 2]
+    assert driver.run(session, Maps.add.encode(M, b"k", -7)) == [-2, 3]
+    assert driver.ask(Maps.get.encode(M, b"k")) == [encode(-2)]
+    driver.run(session, Maps.put_ending.encode(M, b"brief", encode(1 << 40), 100, True))
+    driver.now_ms += 50
+    assert driver.run(session, Maps.add.encode(M, b"brief", 1))[0] == (1 << 40) + 1
+    driver.now_ms += 50
+    assert (tidy(driver), keys(driver)) == (1, [b"k"])
+
+
+@pytest.mark.parametrize("value", [encode("1"), encode(1.0), encode(True), encode(None), b"", b"\xff"])
+def test_nothing_is_added_to_what_is_not_an_int(value: bytes) -> None:
+    """Neither before append nor when applied."""
+    driver = Driver()
+    session = driver.open()
+    driver.run(session, Maps.put.encode(M, b"k", value))
+    add = Maps.add.encode(M, b"k", 1)
+    with pytest.raises(UsageError, match="not an int"):
+        driver.machine.check(session, 2, 0, add)
+    with pytest.raises(UsageError, match="not an int"):
+        driver.run(session, add)
+    assert driver.ask(Maps.get.encode(M, b"k")) == [value]
+
+
+def test_a_sum_has_64_bits() -> None:
+    """As every int in a map."""
+    driver = Driver()
+    session = driver.open()
+    driver.run(session, Maps.add.encode(M, b"k", (1 << 63) - 1))
+    with pytest.raises(QuotaExceeded, match="64 bits"):
+        driver.run(session, Maps.add.encode(M, b"k", 1))

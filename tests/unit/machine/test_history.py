@@ -1,0 +1,421 @@
+"""The history of maps: what `Maps.changes` tells those who follow a map, and when old changes are dropped."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+
+from coordlib.errors import QuotaExceeded, RevisionCompacted, UsageError
+from coordlib.machine import Limits, commands, history
+from coordlib.machine.history import CHANGE_OVERHEAD_BYTES, DROPS_MAX
+from coordlib.machine.maps import Maps
+from coordlib.machine.transactions import Transactions
+from tests.unit.machine.driver import Driver, restore, snapshot
+
+M = b"rates"
+
+
+def ready(**limits: int) -> tuple[Driver, int]:
+    driver = Driver(Limits()._replace(**limits))
+    return driver, driver.open()
+
+
+def changes(
+    driver: Driver, since: int, start: bytes = b"", stop: bytes | None = None, name: bytes = M, **how: int
+) -> tuple[int, list[Any]]:
+    """The reply of `Maps.changes` with values instead of records: up_to, [(revision, key, new, old), ...]."""
+    up_to, found = driver.ask(Maps.changes.encode([(name, since, start, stop)], **how))
+    return up_to, [(revision, key, value(new), value(old)) for _, revision, _, key, new, old in found]
+
+
+def content(driver: Driver, name: bytes, revision: int) -> dict[bytes, bytes]:
+    """The map as it was at a revision, read in small pages."""
+    found: dict[bytes, bytes] = {}
+    start, is_more = b"", True
+    while is_more:
+        _, is_more, flat = driver.ask(Maps.scan.encode(name, start, limit_bytes=200, revision=revision))
+        found.update(zip(flat[::2], flat[1::2], strict=True))
+        start = flat[-2] + b"\0" if flat else start
+    assert driver.ask(Maps.past_size.encode(name, revision)) in ([len(found)], [None])
+    return found
+
+
+def value(record: bytes | None) -> bytes | None:
+    return None if record is None else record[24:]
+
+
+def is_waiting(driver: Driver, *wants: tuple[bytes, int, bytes, bytes | None]) -> bool:
+    return driver.machine.wait_condition(Maps.changes.encode(wants)) is None
+
+
+def test_each_change_is_told_with_the_records_before_and_after_it() -> None:
+    """Records are those of the map: revisions of the key, then the value. The time is the log_time."""
+    driver, session = ready()
+    driver.run(session, Maps.put.encode(M, b"k", b"1"))
+    driver.now_ms += 5
+    driver.run(session, Maps.put.encode(M, b"k", b"2"))
+    driver.run(session, Maps.delete.encode(M, b"k"))
+    first = bytes(7) + b"\2" + bytes(7) + b"\2" + bytes(7) + b"\1" + b"1"
+    second = bytes(7) + b"\2" + bytes(7) + b"\3" + bytes(7) + b"\2" + b"2"
+    expected = [
+        [0, 2, 1000, b"k", first, None],
+        [0, 3, 1005, b"k", second, first],
+        [0, 4, 1005, b"k", None, second],
+    ]
+    assert driver.ask(Maps.changes.encode([(M, 0, b"", None)])) == [4, expected]
+    assert driver.ask(Maps.changes.encode([(M, 3, b"", None)])) == [4, expected[2:]]
+
+
+def test_every_way_to_change_a_map_is_a_change() -> None:
+    """What changes nothing is none. A transaction is one revision."""
+    driver, session = ready()
+    for operation in (
+        Maps.insert.encode(M, b"a", b"1"),
+        Maps.setdefault.encode(M, b"b", b"2"),
+        Maps.setdefault.encode(M, b"b", b"3"),
+        Maps.compare_and_set.encode(M, b"b", b"2", b"4"),
+        Maps.compare_and_set.encode(M, b"b", b"2", b"5"),
+        Maps.compare_and_set.encode(M, b"c", None, None),
+        Maps.pop.encode(M, b"a"),
+        Maps.delete.encode(M, b"a"),
+        Maps.popitem.encode(M),
+        Maps.update.encode(M, {b"a": b"6", b"b": b"7"}),
+        Transactions.decide.encode(
+            b"", 10_000, writes=[Maps.delete_key.part(M, b"a"), Maps.put_key.part(M, b"b", b"8")]
+        ),
+        Maps.clear.encode(M),
+    ):
+        driver.run(session, operation)
+    assert changes(driver, 0) == (
+        13,
+        [
+            (2, b"a", b"1", None),
+            (3, b"b", b"2", None),
+            (5, b"b", b"4", b"2"),
+            (8, b"a", None, b"1"),
+            (10, b"b", None, b"4"),
+            (11, b"a", b"6", None),
+            (11, b"b", b"7", None),
+            (12, b"a", None, b"6"),
+            (12, b"b", b"8", b"7"),
+            (13, b"b", None, b"8"),
+        ],
+    )
+
+
+def test_changes_of_a_range_of_keys_and_of_several_maps() -> None:
+    """The range has its start, but not its end. Maps come in the order of the log."""
+    driver, session = ready()
+    for key in (b"a", b"b", b"b\0", b"c"):
+        driver.run(session, Maps.put.encode(M, key, b""))
+        driver.run(session, Maps.put.encode(b"other", key, b""))
+    assert [change[1] for change in changes(driver, 0, b"b", b"c")[1]] == [b"b", b"b\0"]
+    assert [change[1] for change in changes(driver, 0, b"b", b"b\0")[1]] == [b"b"]
+    assert [change[1] for change in changes(driver, 0, b"b")[1]] == [b"b", b"b\0", b"c"]
+    _, found = driver.ask(
+        Maps.changes.encode([(b"other", 4, b"b", None), (M, 0, b"", b"c"), (b"none", 0, b"", None)])
+    )
+    assert [tuple(change[:2]) for change in found] == [(1, 2), (1, 4), (0, 5), (1, 6), (0, 7), (0, 9)]
+
+
+def test_a_page_has_whole_log_entries() -> None:
+    """The first entry comes whatever its size. The next page begins where the last one ended."""
+    driver, session = ready()
+    for _ in range(3):
+        driver.run(session, Maps.update.encode(M, {b"%d" % number: b"v" * 100 for number in range(5)}))
+    for limit, pages in ((0, [5, 5, 5]), (785, [5, 5, 5]), (786, [10, 5]), (1 << 40, [15])):
+        since, found = 0, []
+        while since < driver.index:
+            since, page = changes(driver, since, limit_bytes=limit)
+            found.append(len(page))
+        assert found == pages
+
+
+def test_who_waits_is_answered_when_something_happens_to_what_he_wants() -> None:
+    """A revision that is not applied yet is no error."""
+    driver, session = ready()
+    one, some = (M, 2, b"k", b"k\0"), (M, 2, b"k", b"l")
+    driver.run(session, Maps.put.encode(M, b"k", b"1"))
+    assert all(is_waiting(driver, want) for want in (one, some, (b"none", 0, b"", None), (M, 100, b"", None)))
+    driver.run(session, Maps.put.encode(M, b"other", b"1"))
+    driver.run(session, Maps.put.encode(M, b"k2", b"1"))
+    assert is_waiting(driver, one) and not is_waiting(driver, some) and not is_waiting(driver, one, some)
+    driver.run(session, Maps.delete.encode(M, b"k"))
+    assert not is_waiting(driver, one)
+    assert changes(driver, 100) == (driver.index, [])
+
+
+def test_so_many_changes_are_kept() -> None:
+    """
+    At least as many as the limit says, and at most a quarter more. An older revision is refused, with the oldest one that
+    can be asked for.
+    """
+    driver, session = ready(history_changes_max=8)
+    for number in range(100):
+        driver.run(session, Maps.put.encode(M, b"%d" % (number % 3), b"%d" % number))
+        assert min(8, number + 1) <= driver.machine.counters["history_changes"] <= 10
+        driver.machine.check_invariants()
+    with pytest.raises(RevisionCompacted) as caught:
+        changes(driver, 1)
+    assert caught.value.revision == 1
+    oldest = caught.value.oldest
+    assert len(changes(driver, oldest)[1]) == driver.index - oldest >= 8
+    assert not is_waiting(driver, (M, oldest - 1, b"", None)), "who waits must hear of it, too"
+
+
+def test_a_deleted_map_has_its_history() -> None:
+    """Also after it was cleared. If it had very many keys, its history begins anew."""
+    driver, session = ready(update_pairs_max=3)
+    driver.run(session, Maps.update.encode(M, {b"a": b"1", b"b": b"2", b"c": b"3"}))
+    driver.run(session, Maps.clear.encode(M))
+    assert len(changes(driver, 0)[1]) == 6
+    driver.run(session, Maps.update.encode(M, {b"a": b"1", b"b": b"2", b"c": b"3"}))
+    driver.run(session, Maps.put.encode(M, b"d", b"4"))
+    driver.run(session, Maps.clear.encode(M))
+    with pytest.raises(RevisionCompacted) as caught:
+        changes(driver, driver.index - 1)
+    assert caught.value.oldest == driver.index
+    assert driver.machine.counters["history_bytes"] == 0
+    driver.run(session, Maps.put.encode(M, b"a", b"5"))
+    assert changes(driver, driver.index - 1)[1] == [(driver.index, b"a", b"5", None)]
+
+
+def test_histories_together_have_a_size_and_the_largest_gives_way() -> None:
+    """Old records never make the state full: there is always room for new ones."""
+    size = 100 * (CHANGE_OVERHEAD_BYTES + 1 + 24 + 100)
+    driver, session = ready(history_size_bytes_max=size, state_size_bytes_max=2000)
+    driver.run(session, Maps.put.encode(b"small", b"k", b"1"))
+    for _ in range(300):
+        driver.run(session, Maps.put.encode(M, b"k", b"v" * 100))
+        assert driver.machine.counters["history_bytes"] <= size
+    driver.machine.check_invariants()
+    assert changes(driver, 0, name=b"small")[1] == [(2, b"k", b"1", None)]
+    with pytest.raises(RevisionCompacted):
+        changes(driver, 0)
+    assert len(changes(driver, driver.index - 90)[1]) == 90
+    with pytest.raises(QuotaExceeded):
+        driver.run(session, Maps.put.encode(M, b"j", b"v" * 2000))
+
+
+def test_maps_that_come_and_go_leave_a_limited_number_of_histories() -> None:
+    """The oldest histories of deleted maps are forgotten. A revision before that is refused for every map without one."""
+    driver, session = ready(maps_max=20)
+    driver.run(session, Maps.put.encode(M, b"k", b"1"))
+    for number in range(100):
+        driver.run(session, Maps.put.encode(b"%d" % number, b"k", b"1"))
+        driver.run(session, Maps.delete.encode(b"%d" % number, b"k"))
+        assert len(driver.machine.kind(Maps).histories) <= 60
+    driver.machine.check_invariants()
+    assert len(changes(driver, 0)[1]) == 1
+    assert len(changes(driver, driver.index - 2, name=b"99")[1]) == 2
+    for name in (b"1", b"never there"):
+        with pytest.raises(RevisionCompacted) as caught:
+            changes(driver, 1, name=name)
+        assert changes(driver, caught.value.oldest, name=name) == (driver.index, [])
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_changes_lead_from_every_revision_that_is_kept_to_the_present(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """
+    And back to it. Each member has the same history, also one that was restored from a snapshot, whatever is dropped
+    meanwhile.
+    """
+    rng = random.Random(seed)
+    driver, session = ready(
+        history_changes_max=40, history_size_bytes_max=20_000, maps_max=3, update_pairs_max=6
+    )
+    monkeypatch.setattr("coordlib.machine.history.REWOUND_MAX", 3)
+    names = [b"a", b"b", b"c"]
+    past: dict[int, dict[bytes, dict[bytes, bytes]]] = {}
+    refused = told = 0
+    for _ in range(300):
+        name, key = rng.choice(names), b"%d" % rng.randrange(12)
+        operation = rng.choice(
+            [
+                Maps.put.encode(name, key, rng.randbytes(rng.randrange(200))),
+                Maps.put.encode(name, key, b"v"),
+                Maps.delete.encode(name, key),
+                Maps.update.encode(name, {b"%d" % rng.randrange(12): rng.randbytes(2) for _ in range(5)}),
+                Maps.clear.encode(name) if rng.random() < 0.2 else Maps.popitem.encode(name),
+            ]
+        )
+        driver.apply(session, operation, acknowledged=driver.sequences.get(session, 0))
+        tables = driver.machine.kind(Maps).maps
+        past[driver.index] = {name: dict(tables[name].items()) if name in tables else {} for name in names}
+        if rng.random() < 0.1:
+            driver.machine = restore(snapshot(driver.machine))
+        since = rng.choice(list(past))
+        state = {name: dict(table) for name, table in past[since].items()}
+        try:
+            for name in names:
+                assert {key: value(record) for key, record in state[name].items()} == content(
+                    driver, name, since
+                )
+            while since < driver.index:
+                wants = [(name, since, b"", None) for name in names]
+                since, found = driver.ask(Maps.changes.encode(wants, rng.randrange(3000)))
+                for place, _, _, key, new, old in found:
+                    assert state[names[place]].pop(key, None) == old
+                    if new is not None:
+                        state[names[place]][key] = new
+                assert state == past[since]
+                told += len(found)
+        except RevisionCompacted as error:
+            assert error.oldest > since
+            refused += 1
+    driver.machine.check_invariants()
+    assert refused > 10 and told > 100
+    assert driver.machine.digest() == driver.replay(driver.machine.limits).digest()
+
+
+def test_a_change_that_was_told_is_not_told_again_by_a_new_query() -> None:
+    """`up_to` of one reply is `since` of the next question."""
+    driver, session = ready()
+    driver.run(session, Maps.put.encode(M, b"k", b"1"))
+    up_to, _ = changes(driver, 0)
+    driver.run(session, Maps.put.encode(b"elsewhere", b"k", b"1"))
+    reply = commands.decode_reply(driver.machine.query(Maps.changes.encode([(M, up_to, b"", None)])))
+    assert reply == [driver.index, []]
+
+
+# --- old versions -----------------------------------------------------------------------------------------
+
+
+def versions(driver: Driver, key: bytes, **how: int) -> list[Any]:
+    rows, is_more = driver.ask(Maps.versions.encode(M, key, **how))
+    assert not is_more
+    return [tuple(row) for row in rows]
+
+
+@pytest.mark.parametrize("lookahead", [0, history.LOOKAHEAD])
+def test_versions_of_a_key_newest_first(monkeypatch: pytest.MonkeyPatch, lookahead: int) -> None:
+    """Also removals. The value at a revision is the first one that is not newer."""
+    monkeypatch.setattr(history, "LOOKAHEAD", lookahead)
+    driver, session = ready()
+    for operation in (
+        Maps.put.encode(M, b"k", b"1"),
+        Maps.put.encode(M, b"other", b"x"),
+        Maps.delete.encode(M, b"k"),
+        Maps.put.encode(M, b"k", b"2"),
+    ):
+        driver.run(session, operation)
+        driver.now_ms += 10
+    expected = [(5, 1030, b"2"), (4, 1020, None), (2, 1000, b"1")]
+    assert versions(driver, b"k") == expected
+    for at, count in ((5, 3), (4, 2), (3, 1), (2, 1), (1, 0)):
+        assert versions(driver, b"k", at=at) == expected[3 - count :]
+    assert versions(driver, b"none") == []
+    assert driver.ask(Maps.versions.encode(M, b"k", None, 2)) == [[list(row) for row in expected[:2]], True]
+    with pytest.raises(UsageError, match="revision 6 is in the future: the present one is 5"):
+        versions(driver, b"k", at=6)
+
+
+def test_the_oldest_version_may_be_older_than_the_history() -> None:
+    """Then its time is not known."""
+    driver, session = ready(history_changes_max=2)
+    for number in range(5):
+        driver.run(session, Maps.put.encode(M, b"k", b"%d" % number))
+    driver.run(session, Maps.put.encode(M, b"j", b"j"))
+    assert versions(driver, b"k") == [(6, 1000, b"4"), (5, None, b"3")]
+    assert versions(driver, b"k", at=5) == [(5, None, b"3")]
+    with pytest.raises(RevisionCompacted) as caught:
+        versions(driver, b"k", at=4)
+    assert (caught.value.revision, caught.value.oldest) == (4, 5)
+
+
+def test_a_map_that_was_deleted_can_be_read_as_it_was() -> None:
+    """Reading goes on at its revision while the map changes. What is not known any more is refused, and the future as well."""
+    driver, session = ready(history_changes_max=4)
+    pairs = {b"%d" % number: b"v" * 100 for number in range(4)}
+    driver.run(session, Maps.update.encode(M, pairs))
+    driver.run(session, Maps.clear.encode(M))
+    _, is_more, first = driver.ask(Maps.scan.encode(M, limit_bytes=250, revision=2))
+    assert is_more
+    driver.run(session, Maps.update.encode(M, pairs))
+    _, _, second = driver.ask(Maps.scan.encode(M, first[-2] + b"\0", revision=2))
+    assert first + second == [item for pair in pairs.items() for item in pair]
+    assert driver.ask(Maps.past_size.encode(M, 2)) == [4]
+    assert driver.ask(Maps.past_size.encode(M, 3)) == [0]
+    driver.machine.close_cursors()
+    for query in (Maps.past_size.encode(M, 2), Maps.scan.encode(M, revision=2)):
+        with pytest.raises(RevisionCompacted, match="begins at revision 3"):
+            driver.ask(query)
+    with pytest.raises(UsageError):
+        driver.ask(Maps.past_size.encode(M, 5))
+
+
+# --- how much is kept -------------------------------------------------------------------------------------
+
+
+def tidy(driver: Driver) -> int:
+    """Apply `tidy` while something is due, as the leader does. Returns how often."""
+    count = 0
+    while (due_ms := driver.machine.kind(Maps).due_ms()) is not None and due_ms <= driver.now_ms:
+        before = driver.machine.counters["history_changes"]
+        driver.run(0, Maps.tidy.encode())
+        assert 0 < before - driver.machine.counters["history_changes"] <= 2 * DROPS_MAX
+        driver.machine.check_invariants()
+        count += 1
+    return count
+
+
+def test_changes_are_dropped_when_they_are_too_old() -> None:
+    """Also of a map that nobody changes any more. A deleted map leaves nothing in the end."""
+    driver, session = ready(history_age_ms_max=1600)
+    driver.run(session, Maps.put.encode(b"lasting", b"k", b"1"))
+    driver.run(session, Maps.update.encode(M, {b"%d" % number: b"" for number in range(1000)}))
+    driver.now_ms += 50
+    driver.run(session, Maps.clear.encode(M))
+    driver.now_ms = 1000 + 1700
+    assert tidy(driver) == 0
+    driver.now_ms += 51
+    assert tidy(driver) == 4
+    assert driver.machine.counters["history_changes"] == 0
+    assert driver.machine.kind(Maps).histories.keys() == {b"lasting"}
+    assert versions(driver, b"k") == []
+    assert changes(driver, 4, name=M) == (driver.index, [])
+    with pytest.raises(RevisionCompacted):
+        changes(driver, 3, name=M)
+
+
+def test_a_map_has_settings_of_its_own() -> None:
+    """They last while it has no keys. A history that is too long now is dropped in small steps."""
+    driver, session = ready()
+    for _ in range(3):
+        driver.run(session, Maps.update.encode(M, {b"%d" % number: b"" for number in range(1000)}))
+    assert driver.run(session, Maps.keep_history.encode(M, 10, None)) == [driver.index]
+    assert driver.machine.counters["history_changes"] == 3000
+    assert tidy(driver) == 6
+    driver.run(session, Maps.clear.encode(M))
+    driver.machine = restore(snapshot(driver.machine))
+    assert tidy(driver) == 0
+    assert 10 <= driver.machine.counters["history_changes"] <= 12
+    driver.run(session, Maps.keep_history.encode(M, 0, None))
+    assert (tidy(driver), driver.machine.counters["history_changes"]) == (1, 0)
+    driver.run(session, Maps.put.encode(M, b"k", b"1"))
+    assert driver.machine.counters["history_changes"] == 0
+    with pytest.raises(RevisionCompacted):
+        changes(driver, driver.index - 1)
+    driver.run(session, Maps.keep_history.encode(M, None, 5))
+    driver.run(session, Maps.delete.encode(M, b"k"))
+    driver.run(session, Maps.keep_history.encode(M, None, None))
+    driver.now_ms += 100_000_000
+    tidy(driver)
+    assert not driver.machine.kind(Maps).histories
+
+
+def test_settings_of_maps_without_keys_are_limited() -> None:
+    """Twice as many maps as may exist."""
+    driver, session = ready(maps_max=3)
+    for number in range(6):
+        driver.run(session, Maps.keep_history.encode(b"%d" % number, number, None))
+    with pytest.raises(QuotaExceeded) as caught:
+        driver.machine.check(session, 100, 0, Maps.keep_history.encode(b"6", 1, None))
+    assert caught.value.limit == "maps_max"
+    driver.run(session, Maps.keep_history.encode(b"5", 1, None))
+    driver.run(session, Maps.keep_history.encode(b"5", None, None))
+    driver.run(session, Maps.keep_history.encode(b"6", 1, None))

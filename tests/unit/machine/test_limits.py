@@ -1,0 +1,212 @@
+"""Every replicated limit allows its own value and refuses one more by the name of the limit."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeAlias
+
+import pytest
+
+from coordlib.config import Tuning
+from coordlib.errors import Overloaded, QuotaExceeded, SessionExpired, UsageError
+from coordlib.machine import Limits
+from coordlib.machine.counters import Counters
+from coordlib.machine.ids import IdWindows
+from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES
+from coordlib.machine.locks import Locks
+from coordlib.machine.maps import PAGE_BYTES_MAX, Maps
+from coordlib.machine.services import Services
+from coordlib.machine.sessions import OVERLOAD_FACTOR
+from coordlib.machine.streams import ANY, Streams
+from coordlib.machine.transactions import Transactions
+from tests.unit.machine import test_history, test_ids, test_sessions, test_transactions
+from tests.unit.machine.driver import Driver
+
+PAGE_ITEMS_MAX = Tuning().scan_items_max
+IDS = (41, 12, 10, 1, 0, 1)
+MAP_IS_EMPTY = Maps.range_is_at.part(b"m", 0)
+EVENT = (bytes(16), "Placed", b"", b"")
+NO_WRITE = Maps.delete_key.part(b"m", b"k")
+PUT_OVERHEAD_BYTES = len(Maps.put.encode(b"m", b"k", b"v" * 100)) - 100
+KEY_OVERHEAD_BYTES = ENTRY_OVERHEAD_BYTES + 24 + 1  # 24: its revisions; 1: the key `k`
+
+Needs: TypeAlias = Callable[[int], list[bytes]]
+"""Commands of one session that need so much of a limit together. The last one needs the last of it."""
+
+REFUSED: list[tuple[str, int, Needs]] = [
+    ("name_size_bytes_max", 50, lambda n: [Maps.clear.encode(b"n" * n)]),
+    ("name_size_bytes_max", 50, lambda n: [Locks.acquire.encode(b"n" * n)]),
+    ("name_size_bytes_max", 50, lambda n: [Services.register.encode("n" * n, "host")]),
+    ("name_size_bytes_max", 51, lambda n: [Services.register.encode("é" * 25 + "n" * (n - 50), "host")]),
+    ("key_size_bytes_max", 50, lambda n: [Maps.delete.encode(b"m", b"k" * n)]),
+    ("key_size_bytes_max", 50, lambda n: [Maps.update.encode(b"m", {b"k" * n: b"v"})]),
+    ("value_size_bytes_max", 50, lambda n: [Maps.put.encode(b"m", b"k", b"v" * n)]),
+    ("value_size_bytes_max", 50, lambda n: [Maps.compare_and_set.encode(b"m", b"k", None, b"v" * n)]),
+    (
+        "entry_size_bytes_max",
+        200,
+        lambda n: [Maps.put.encode(b"m", b"k", b"v" * (n - PUT_OVERHEAD_BYTES))],
+    ),
+    (
+        "state_size_bytes_max",
+        1000,
+        lambda n: [Maps.put.encode(b"m", b"k", b"v" * (n - KEY_OVERHEAD_BYTES))],
+    ),
+    ("maps_max", 3, lambda n: [Maps.put.encode(b"%d" % i, b"k", b"v") for i in range(n)]),
+    ("update_pairs_max", 3, lambda n: [Maps.update.encode(b"m", {b"%d" % i: b"" for i in range(n)})]),
+    ("acquisitions_max", 3, lambda n: [Locks.acquire.encode(b"%d" % i) for i in range(n)]),
+    ("session_acquisitions_max", 3, lambda n: [Locks.acquire.encode(b"%d" % i) for i in range(n)]),
+    ("lock_waiters_max", 3, lambda n: [Locks.acquire.encode(b"lock") for _ in range(1 + n)]),
+    ("ids_window_ms_max", 50, lambda n: [IdWindows.lease.encode(b"n", IDS, n)]),
+    ("id_generators_max", 3, lambda n: [IdWindows.lease.encode(b"%d" % i, IDS, 9) for i in range(n)]),
+    (
+        "tx_participants_max",
+        3,
+        lambda n: [
+            Transactions.decide.encode(bytes(16), participants=[("db", "a", b"%d" % i) for i in range(n)])
+        ],
+    ),
+    ("tx_conditions_max", 3, lambda n: [Transactions.decide.encode(b"", conditions=[MAP_IS_EMPTY] * n)]),
+    ("tx_conditions_max", 3, lambda n: [Transactions.decide.encode(b"", guards=[(b"lock", 1)] * n)]),
+    ("tx_writes_max", 3, lambda n: [Transactions.decide.encode(b"", writes=[NO_WRITE] * n)]),
+    ("tx_writes_max", 3, lambda n: [Transactions.decide.encode(b"", otherwise=[NO_WRITE] * n)]),
+    ("tx_writes_max", 3, lambda n: [Transactions.forget.encode([(bytes(16), b"x")] * n)]),
+    (
+        "session_keys_max",
+        3,
+        lambda n: [Maps.put_ending.encode(b"m", b"%d" % i, b"", None, True) for i in range(n)],
+    ),
+    ("counters_max", 3, lambda n: [Counters.add.encode(b"%d" % i) for i in range(n)]),
+    ("append_events_max", 3, lambda n: [Streams.append.encode(b"s", ANY, [EVENT] * n)]),
+    (
+        "append_events_max",
+        3,
+        lambda n: [Transactions.decide.encode(b"", writes=[Streams.append_events.part(b"s", [EVENT] * n)])],
+    ),
+    ("services_max", 3, lambda n: [Services.register.encode(f"{i}", "") for i in range(n)]),
+    ("session_services_max", 3, lambda n: [Services.register.encode(f"{i}", "") for i in range(n)]),
+]
+
+
+def ready(limit: str, value: int) -> tuple[Driver, int]:
+    driver = Driver(Limits()._replace(**{limit: value}))
+    return driver, driver.open()
+
+
+@pytest.mark.parametrize(("limit", "value", "needs"), REFUSED)
+def test_a_limit_itself_is_allowed_and_one_more_is_refused(limit: str, value: int, needs: Needs) -> None:
+    """A request over a limit is refused before append and when applied, by the limit's name and numbers."""
+    driver, session = ready(limit, value)
+    for number, command in enumerate(needs(value), 1):
+        driver.machine.check(session, number, 0, command)
+        driver.run(session, command)
+    driver, session = ready(limit, value)
+    *allowed, refused = needs(value + 1)
+    for command in allowed:
+        driver.run(session, command)
+    for refuse in (
+        lambda: driver.machine.check(session, len(allowed) + 1, 0, refused),
+        lambda: driver.run(session, refused),
+    ):
+        with pytest.raises(QuotaExceeded) as caught:
+            refuse()
+        assert (caught.value.limit, caught.value.maximum, caught.value.wanted) == (limit, value, value + 1)
+    driver.machine.check_invariants()
+
+
+def test_a_time_to_live_is_within_its_limits() -> None:
+    """The shortest and the longest allowed TTL are accepted."""
+    driver = Driver(Limits(session_ttl_ms_min=200, session_ttl_ms_max=300))
+    for ttl_ms in (200, 300):
+        driver.open(ttl_ms=ttl_ms)
+    for ttl_ms in (199, 301):
+        with pytest.raises(UsageError, match="200 to 300 ms"):
+            driver.open(ttl_ms=ttl_ms)
+
+
+def put(number: int) -> bytes:
+    return Maps.put.encode(b"m", b"%d" % number, b"v")
+
+
+def test_as_many_replies_are_kept_as_the_limit_says() -> None:
+    """One request more is refused and not executed. A session that sends many more is ended."""
+    driver, session = ready("replies_max", 3)
+    for number in range(3):
+        driver.machine.check(session, number + 1, 0, put(number))
+        driver.run(session, put(number))
+    with pytest.raises(Overloaded, match="replies_max"):
+        driver.machine.check(session, 4, 0, put(3))
+    for number in range(3, OVERLOAD_FACTOR * 3):
+        with pytest.raises(Overloaded, match="replies_max"):
+            driver.run(session, put(number))
+    assert driver.machine.sessions.is_alive(session)
+    with pytest.raises(SessionExpired):
+        driver.run(session, put(4))
+    assert not driver.machine.sessions.is_alive(session)
+    assert driver.ask(Maps.size.encode(b"m")) == [3]
+
+
+def test_replies_are_kept_up_to_a_size() -> None:
+    """A request is executed while the replies are below the limit, however large its own reply becomes."""
+    for maximum, is_allowed in ((501, True), (500, False)):
+        driver, session = ready("replies_size_bytes_max", maximum)
+        assert len(driver.apply(session, Maps.setdefault.encode(b"m", b"0", b"v" * 493)).reply) == 500
+        if is_allowed:
+            driver.machine.check(session, 2, 0, put(1))
+            driver.run(session, put(1))
+        with pytest.raises(Overloaded, match="replies_size_bytes_max"):
+            driver.machine.check(session, 3, 0, put(2))
+        with pytest.raises(Overloaded):
+            driver.run(session, put(2))
+        assert driver.ask(Maps.size.encode(b"m")) == [1 + is_allowed]
+
+
+ELSEWHERE: dict[str, object] = {
+    "session_ttl_ms_min": test_a_time_to_live_is_within_its_limits,
+    "session_ttl_ms_max": test_a_time_to_live_is_within_its_limits,
+    "replies_max": test_as_many_replies_are_kept_as_the_limit_says,
+    "replies_size_bytes_max": test_replies_are_kept_up_to_a_size,
+    "sessions_max": test_sessions.test_sessions_are_limited,
+    "id_workers_max": test_ids.test_workers_ever_used_are_limited_and_those_used_go_on,
+    "tx_lifetime_ms": test_transactions.test_no_transaction_is_committed_beyond_the_longest_life_whatever_its_deadline_says,
+    "tx_retention_ms": test_transactions.test_a_commit_is_remembered_for_the_retention_and_nothing_is_presumed_after_it,
+    "tx_outcomes_max": test_transactions.test_too_many_with_participants_pending_are_refused,
+    "history_size_bytes_max": test_history.test_histories_together_have_a_size_and_the_largest_gives_way,
+    "history_changes_max": test_history.test_so_many_changes_are_kept,
+    "history_age_ms_max": test_history.test_so_many_changes_are_kept,
+    "tx_finished_max": test_transactions.test_of_too_many_commits_the_oldest_are_forgotten_first,
+}
+"""The tests of the limits that are reached in ways of their own."""
+
+
+def test_every_limit_is_reached_and_exceeded() -> None:
+    """A new limit needs an entry in `REFUSED` or in `ELSEWHERE`."""
+    assert set(Limits._fields) == {limit for limit, _, _ in REFUSED} | set(ELSEWHERE)
+
+
+# --- pages of replies, which no request can make larger ---------------------------------------------------
+
+
+def page(driver: Driver, **how: Any) -> tuple[int, bool]:
+    """Return the number of keys on the largest possible first page, and whether there are more."""
+    _, is_more, keys = driver.ask(Maps.scan.encode(b"m", limit_bytes=1 << 40, **how))
+    return len(keys), is_more
+
+
+def test_a_page_has_so_many_items_and_no_more() -> None:
+    """A request for more items gets no larger page."""
+    driver, session = ready("update_pairs_max", PAGE_ITEMS_MAX)
+    driver.run(session, Maps.update.encode(b"m", {b"%d" % i: b"" for i in range(PAGE_ITEMS_MAX)}))
+    assert page(driver, is_keys_only=True) == (PAGE_ITEMS_MAX, False)
+    driver.run(session, put(PAGE_ITEMS_MAX))
+    assert page(driver, is_keys_only=True) == (PAGE_ITEMS_MAX, True)
+
+
+def test_a_page_has_so_many_bytes_and_no_more() -> None:
+    """Keys and values both count towards the size of a page."""
+    driver, session = ready("name_size_bytes_max", 256)
+    half = b"v" * (PAGE_BYTES_MAX // 2 - 1)
+    driver.run(session, Maps.update.encode(b"m", {b"a": half, b"b": half}))
+    assert page(driver) == (4, False)
+    driver.run(session, Maps.put.encode(b"m", b"a", half + b"v"))
+    assert page(driver) == (2, True)

@@ -1,0 +1,171 @@
+"""Readers, semaphores, multilocks, breaks, delays and kept locks in the replicated state."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+
+from coordlib.cbor import decode
+from coordlib.errors import LockLost, UpgradeConflict, UsageError
+from coordlib.machine.effects import Applied, LockDemanded, LockGranted
+from coordlib.machine.locks import SHARED, TOKENS_MAX, Demand, Lock, Locks, _freeze, _LockTable
+from coordlib.machine.sessions import Sessions
+from coordlib.raft.messages import Entry, EntryKind
+from coordlib.testing.simulation.marks import Marks
+from coordlib.testing.simulation.model import LogModel
+from tests.unit.machine.driver import Driver, restore, snapshot
+
+
+def states(driver: Driver) -> list[str]:
+    return [row[1] for row in driver.ask(Locks.contenders.encode(b"a"))[0]]
+
+
+class Modelled(Driver):
+    """The naive model checks each grant, and that no grant is missing."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.model = LogModel(Marks())
+
+    def entry(self, data: bytes) -> Applied:
+        applied = super().entry(data)
+        self.model.apply(Entry(term=1, index=self.index, kind=EntryKind.COMMAND, data=data), applied)
+        assert all(each.token or self.model.locks.obstacles(each) for each in self.model.locks.claims)
+        self.machine.kind(Locks).check_invariants()
+        return applied
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_random_commands_agree_with_the_model_and_with_snapshots(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An open snapshot stays as it was. A machine that is restored from it comes to the same state."""
+    monkeypatch.setattr(_LockTable, "KEYS_MAX", 2)  # so that the locks of a multilock are in different leaves
+    chance, driver, names = random.Random(seed), Modelled(), [b"a", b"b", b"c", b"d"]
+    sessions = [driver.open() for _ in range(4)]
+
+    def step() -> None:
+        driver.now_ms += 1
+        session, what, claims = chance.choice(sessions), chance.randrange(20), driver.model.locks.claims
+        if what < 6 or not claims:
+            permits, tokens = chance.choice([(1, 1), (1, 16), (2, 1), (3, 1), (SHARED, 1), (SHARED, 1)])
+            some = chance.sample(names, chance.choice((1, 1, 2)))
+            driver.run(session, Locks.claim.encode(some, what > 0, permits, chance.choice((0, 9)), 0, tokens))
+            return
+        claim = chance.choice(claims)
+        name, other = min(claim.names), SHARED if claim.terms.permits == 1 else 1
+        if what < 8:
+            driver.run(session, Locks.acquire.encode(name))
+        elif what < 15:
+            driver.apply(claim.session, Locks.release.encode(name, claim.sequence))
+        elif what < 17:
+            driver.apply(claim.session, Locks.claim.encode([name], permits=other, beside=claim.sequence))
+        elif what == 17:
+            driver.run(session, chance.choice((Locks.revoke, Locks.break_, Locks.seize)).encode(name))
+        elif what == 18:
+            driver.run(0, Locks.tidy.encode())
+        else:
+            driver.run(0, Sessions.expire.encode([session]))
+            sessions[sessions.index(session)] = driver.open()
+
+    for _ in range(60):
+        expected, source = snapshot(driver.machine), driver.machine.begin_snapshot()
+        driver.log.clear()
+        for _ in range(4):
+            step()
+        assert expected == source.next(1 << 20)
+        source.close()
+        restored = restore(expected)
+        for index, data in driver.log:
+            restored.apply(index, data)
+        assert driver.machine.digest() == restored.digest()
+
+
+def test_a_plain_lock_keeps_the_record_that_every_version_reads() -> None:
+    driver = Driver()
+    session = driver.open()
+    for _ in range(2):
+        driver.run(session, Locks.acquire.encode(b"a"))
+    lock = driver.machine.kind(Locks).table.get(b"a")
+    assert isinstance(lock, Lock)
+    assert decode(_freeze(lock)) == [session, 1, 1, 1000, [session, 2]]
+
+
+def test_an_upgrade_goes_before_writers_and_a_second_one_is_refused() -> None:
+    driver = Driver()
+    first, second, writer = driver.open(), driver.open(), driver.open()
+    for reader in (first, second):
+        driver.run(reader, Locks.claim.encode([b"a"], permits=SHARED))
+    driver.run(writer, Locks.acquire.encode(b"a"))
+    upgrade = Locks.claim.encode([b"a"], beside=1)
+    assert driver.run(first, upgrade) == [False, 0, 1]
+    with pytest.raises(UpgradeConflict):
+        driver.run(second, upgrade)
+    with pytest.raises(LockLost):
+        driver.run(writer, upgrade)
+    assert driver.effects(second, Locks.release.encode(b"a", 1)) == [LockGranted(first, 2, b"a", 3)]
+
+
+def test_a_dead_holder_blocks_for_its_delay_and_guards_nothing() -> None:
+    """A session that is closed has no delay."""
+    driver = Driver()
+    closing, dying, waiter = driver.open(), driver.open(), driver.open()
+    for session in (closing, dying, waiter):
+        driver.run(session, Locks.claim.encode([b"a"], delay_ms=500))
+    driver.run(closing, Sessions.close.encode())
+    driver.run(0, Sessions.expire.encode([dying]))
+    with pytest.raises(LockLost):
+        driver.machine.kind(Locks).check_guard(b"a", 2)
+    for driver.now_ms, expected in ((1499, ["delayed", "waiting"]), (1500, ["holding"])):
+        driver.run(0, Locks.tidy.encode())
+        assert expected == states(driver)
+
+
+def test_a_kept_lock_has_a_block_of_tokens_and_is_recalled_once() -> None:
+    driver = Driver()
+    keeper, other, locks = driver.open(), driver.open(), driver.machine.kind(Locks)
+    driver.run(keeper, Locks.claim.encode([b"a"], tokens=16))
+    locks.check_guard(b"a", 16)
+    with pytest.raises(LockLost):
+        locks.check_guard(b"a", 17)
+    assert [driver.run(other, Locks.acquire.encode(b"a", False))[2] for _ in range(2)] == [1, 0]
+    assert locks.demands(keeper) == [LockDemanded(keeper, 1, 1, Demand.RECALL)]
+    assert driver.run(other, Locks.acquire.encode(b"b")) == [True, 17, 0]
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"locks": []},
+        {"locks": [b"a", b"a"]},
+        {"locks": [b"a", b"b"], "beside": 1},
+        {"permits": 0},
+        {"tokens": 0},
+        {"tokens": TOKENS_MAX + 1},
+        {"tokens": 2, "permits": 2},
+        {"delay_ms": 1 << 40},
+    ],
+    ids=str,
+)
+def test_impossible_terms_are_refused_before_append_and_when_applied(wrong: dict[str, Any]) -> None:
+    driver = Driver()
+    arguments: dict[str, Any] = {"locks": [b"a"], **wrong}
+    session, command = driver.open(), Locks.claim.encode(**arguments)
+    with pytest.raises(UsageError):
+        driver.machine.check(session, 1, 0, command)
+    with pytest.raises(UsageError):
+        driver.run(session, command)
+
+
+def test_a_snapshot_has_a_forced_break_until_the_holder_confirms() -> None:
+    driver = Driver()
+    holder = driver.open()
+    driver.run(holder, Locks.acquire.encode(b"a"))
+    sequence = driver.last(holder)
+    driver.run(driver.open(), Locks.seize.encode(b"a"))
+    restored = restore(snapshot(driver.machine)).kind(Locks)
+    assert restored.demands(holder) == [LockDemanded(holder, sequence, 1, Demand.BREAK)]
+    driver.run(holder, Locks.release.encode(b"a", sequence))
+    assert b"seized" not in snapshot(driver.machine)

@@ -1,0 +1,356 @@
+"""Locks: one holder at a time, waiters in order, and fencing tokens that only rise."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from coordlib.cbor import encode
+from coordlib.errors import LockLost, QuotaExceeded
+from coordlib.machine import Limits, Machine, StaleRequest, commands
+from coordlib.machine.effects import LockDemanded, LockGranted, LockWithdrawn, SessionEnded
+from coordlib.machine.locks import Demand, Locks
+from coordlib.machine.maps import Maps
+from coordlib.machine.sessions import Sessions
+from tests.unit.machine.driver import Driver, restore, snapshot
+
+LOCK = b"invoice-42"
+ACQUIRE = Locks.acquire.encode(LOCK)
+
+
+def acquire(driver: Driver, session: int, lock: bytes = LOCK) -> tuple[int, int]:
+    """Acquire a lock; return the sequence of the acquisition and its token, which is 0 while it waits."""
+    _, token, _ = driver.run(session, Locks.acquire.encode(lock))
+    return driver.last(session), token
+
+
+def state(driver: Driver, session: int, sequence: int, lock: bytes = LOCK) -> list[object]:
+    return driver.ask(Locks.acquisition.encode(lock, session, sequence))
+
+
+def test_a_free_lock_is_granted_at_once() -> None:
+    """The reply has the fencing token, so there is no effect."""
+    driver = Driver()
+    session = driver.open()
+    applied = driver.apply(session, ACQUIRE)
+    assert commands.decode_reply(applied.reply) == [True, 1, 0]
+    assert applied.effects == ()
+    assert state(driver, session, 1) == ["held", 1, 0]
+
+
+def test_waiters_are_granted_in_the_order_of_the_log() -> None:
+    """Locks are granted first come, first served, and an effect tells each waiter."""
+    driver = Driver()
+    sessions = [driver.open() for _ in range(4)]
+    replies = [driver.run(session, ACQUIRE) for session in sessions]
+    assert replies == [[True, 1, 0], [False, 0, 1], [False, 0, 2], [False, 0, 3]]
+    for number, session in enumerate(sessions[:-1]):
+        effects = driver.effects(session, Locks.release.encode(LOCK, 1))
+        assert [LockGranted(sessions[number + 1], 1, LOCK, number + 2)] == effects
+    assert state(driver, sessions[3], 1) == ["held", 4, 0]
+
+
+def test_acquiring_without_waiting_leaves_nothing_behind() -> None:
+    """An acquisition with `wait=False` that fails takes no place in the queue."""
+    driver = Driver()
+    first, second = driver.open(), driver.open()
+    driver.run(first, ACQUIRE)
+    assert driver.run(second, Locks.acquire.encode(LOCK, wait=False)) == [False, 0, 0]
+    assert state(driver, second, 1) == ["none", 0, 0]
+    assert driver.effects(first, Locks.release.encode(LOCK, 1)) == []
+    assert driver.run(second, Locks.acquire.encode(LOCK, wait=False)) == [True, 2, 0]
+
+
+def test_locks_are_not_reentrant() -> None:
+    """A second acquisition by the same session waits for the first one."""
+    driver = Driver()
+    session = driver.open()
+    first, _ = acquire(driver, session)
+    second, token = acquire(driver, session)
+    assert token == 0
+    assert [LockGranted(session, second, LOCK, 2)] == driver.effects(
+        session, Locks.release.encode(LOCK, first)
+    )
+    assert state(driver, session, first) == ["none", 0, 0]
+
+
+def test_a_repeated_acquire_is_the_same_acquisition() -> None:
+    """A repeated request neither queues twice nor waits for itself."""
+    driver = Driver()
+    session = driver.open()
+    first = driver.apply(session, ACQUIRE)
+    again = driver.apply(session, ACQUIRE, sequence=1)
+    assert first == again
+    assert [[session, "worker", 1, 1000], [], 0] == driver.ask(Locks.info.encode(LOCK))
+
+
+def test_a_late_release_does_not_free_a_later_acquisition() -> None:
+    """A release names the acquisition that it ends (etcd #22082)."""
+    driver = Driver()
+    session, other = driver.open(), driver.open()
+    first, _ = acquire(driver, session)
+    assert driver.run(session, Locks.release.encode(LOCK, first)) == ["held"]
+    second, token = acquire(driver, session)
+    assert driver.run(session, Locks.release.encode(LOCK, first)) == ["none"]
+    assert driver.run(other, Locks.release.encode(LOCK, second)) == ["none"]
+    assert ["held", token, 0] == state(driver, session, second)
+
+
+def test_a_release_withdraws_a_waiting_acquisition() -> None:
+    """A release removes a waiter from the queue, and those behind it move up."""
+    driver = Driver()
+    sessions = [driver.open() for _ in range(3)]
+    for session in sessions:
+        driver.run(session, ACQUIRE)
+    assert state(driver, sessions[2], 1) == ["queued", 0, 2]
+    assert driver.run(sessions[1], Locks.release.encode(LOCK, 1)) == ["queued"]
+    assert state(driver, sessions[2], 1) == ["queued", 0, 1]
+    assert [LockGranted(sessions[2], 1, LOCK, 2)] == driver.effects(
+        sessions[0], Locks.release.encode(LOCK, 1)
+    )
+
+
+def test_an_acquisition_released_before_it_arrived_is_refused_when_it_does() -> None:
+    """An acquisition that was released before it arrived would be held by nobody, also after a restore."""
+    driver = Driver()
+    session, other = driver.open(), driver.open()
+    assert driver.run(session, Locks.release.encode(LOCK, 1), sequence=2) == ["none"]
+    after = Driver(machine=restore(snapshot(driver.machine)))
+    for each in (driver, after):
+        with pytest.raises(StaleRequest):
+            each.run(session, ACQUIRE, sequence=1)
+        assert state(each, session, 1) == ["none", 0, 0]
+        each.machine.sessions.check_invariants()
+        assert each.run(other, ACQUIRE, sequence=1)[0] is True
+
+
+@pytest.mark.parametrize("released", [2, 3])
+def test_a_release_forbids_nothing_that_was_asked_after_it(released: int) -> None:
+    """A release keeps its own reply, and does not use up the sequence of a later request."""
+    driver = Driver()
+    session = driver.open()
+    first = driver.apply(session, Locks.release.encode(LOCK, released), sequence=2)
+    assert commands.decode_reply(first.reply) == ["none"]
+    assert driver.apply(session, Locks.release.encode(LOCK, released), sequence=2) == first
+    assert driver.run(session, ACQUIRE, sequence=3)[0] is True
+
+
+def test_a_release_leaves_the_reply_of_what_it_released() -> None:
+    """A late copy of the acquisition gets its first reply again, after the release."""
+    driver = Driver()
+    session = driver.open()
+    first = driver.apply(session, ACQUIRE)
+    driver.run(session, Locks.release.encode(LOCK, 1))
+    assert driver.apply(session, ACQUIRE, sequence=1).reply == first.reply
+
+
+def test_a_lock_that_nobody_wants_leaves_no_memory() -> None:
+    """A lock without holder and waiters is deleted, so many locks in turn cost no memory."""
+    driver = Driver()
+    session = driver.open()
+    for number in range(50):
+        sequence, _ = acquire(driver, session, b"lock-%d" % number)
+        driver.run(session, Locks.release.encode(b"lock-%d" % number, sequence))
+    assert driver.machine.counters["locks"] == 0
+    assert driver.machine.kind(Locks)._by_session == {}
+
+
+def test_tokens_rise_over_all_locks_and_their_deletion() -> None:
+    """All locks share one token counter, so a deleted lock never repeats a token."""
+    driver = Driver()
+    session = driver.open()
+    tokens = []
+    for number in range(20):
+        sequence, token = acquire(driver, session, b"lock-%d" % (number % 3))
+        tokens.append(token)
+        driver.run(session, Locks.release.encode(b"lock-%d" % (number % 3), sequence))
+        if number == 10:
+            driver = Driver(machine=restore(snapshot(driver.machine)))
+            driver.sequences[session] = 1000
+    assert sorted(set(tokens)) == tokens
+
+
+def test_a_new_restore_epoch_lifts_all_tokens() -> None:
+    """
+    After a restore from a backup no token of the lost history is granted again. An epoch never goes back.
+    """
+    driver = Driver()
+    session = driver.open()
+    _, before = acquire(driver, session)
+    driver.run(0, Locks.begin_epoch.encode(3))
+    driver.run(0, Locks.begin_epoch.encode(2))
+    _, after = acquire(driver, session, b"other")
+    assert (before, after, driver.machine.kind(Locks).epoch) == (1, 3 << 48 | 2, 3)
+
+
+def test_the_end_of_a_session_frees_all_it_held() -> None:
+    """
+    All acquisitions of the session are withdrawn first; then its locks pass on in the order of their names.
+    """
+    driver = Driver()
+    dying, other = driver.open(), driver.open()
+    for lock in (b"b", b"a", b"c"):
+        driver.run(dying, Locks.acquire.encode(lock))
+    for lock in (b"c", b"b", b"a"):
+        driver.run(other, Locks.acquire.encode(lock))
+    assert [
+        LockWithdrawn(dying, 1),
+        LockWithdrawn(dying, 2),
+        LockWithdrawn(dying, 3),
+        LockGranted(other, 3, b"a", 4),
+        LockGranted(other, 2, b"b", 5),
+        LockGranted(other, 1, b"c", 6),
+        SessionEnded(dying, "expired"),
+    ] == driver.effects(0, Sessions.expire.encode([dying]))
+
+
+def test_nothing_is_granted_to_a_session_that_ends_at_the_same_time() -> None:
+    """
+    A lock goes neither to another acquisition of the ended session nor to a session that the same entry
+    expires (etcd #11456).
+    """
+    driver = Driver()
+    first, second, alive = driver.open(), driver.open(), driver.open()
+    for session in (first, first, second, alive):
+        driver.run(session, ACQUIRE)
+    assert [
+        LockWithdrawn(first, 1),
+        LockWithdrawn(first, 2),
+        LockWithdrawn(second, 1),
+        LockGranted(alive, 1, LOCK, 2),
+        SessionEnded(first, "expired"),
+        SessionEnded(second, "expired"),
+    ] == driver.effects(0, Sessions.expire.encode([second, first]))
+
+
+def test_a_dead_waiter_is_never_granted_even_if_it_was_left_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    """
+    A release checks that the next waiter is alive, in case it was not removed from the queue (etcd #11456).
+    """
+    driver = Driver()
+    holder, dead, alive = driver.open(), driver.open(), driver.open()
+    for session in (holder, dead, alive):
+        driver.run(session, ACQUIRE)
+    with monkeypatch.context() as patch:
+        patch.setattr(Locks, "end_sessions", lambda *_: None)
+        driver.machine.sessions.end([dead], "expired")
+    assert [LockWithdrawn(dead, 1), LockGranted(alive, 1, LOCK, 2)] == driver.effects(
+        holder, Locks.release.encode(LOCK, 1)
+    )
+    driver.machine.check_invariants()
+
+
+def test_breaking_a_lock_takes_it_from_its_holder() -> None:
+    """The next waiter gets the lock, and a release by the old holder does nothing."""
+    driver = Driver()
+    holder, waiter, operator = driver.open(), driver.open(), driver.open()
+    driver.run(holder, ACQUIRE)
+    driver.run(waiter, ACQUIRE)
+    applied = driver.apply(operator, Locks.break_.encode(LOCK))
+    assert commands.decode_reply(applied.reply) == [True, 1]
+    assert (
+        LockDemanded(holder, 1, 1, Demand.BREAK),
+        LockWithdrawn(holder, 1),
+        LockGranted(waiter, 1, LOCK, 2),
+    ) == applied.effects
+    assert driver.run(holder, Locks.release.encode(LOCK, 1)) == ["none"]
+    assert driver.run(operator, Locks.break_.encode(b"free")) == [False, 0]
+    driver.machine.check_invariants()
+
+
+def test_waiting_ends_when_the_lock_is_granted_or_gone() -> None:
+    """`wait_condition` answers as soon as the acquisition no longer queues: granted, released or expired."""
+    driver = Driver()
+    holder, waiter = driver.open(), driver.open()
+    driver.run(holder, ACQUIRE)
+    driver.run(waiter, ACQUIRE)
+    query = Locks.acquisition.encode(LOCK, waiter, 1)
+    assert driver.machine.wait_condition(query) is None
+    driver.run(holder, Locks.release.encode(LOCK, 1))
+    assert driver.machine.query(query) == driver.machine.wait_condition(query)
+    assert state(driver, waiter, 1) == ["held", 2, 0]
+    driver.run(0, Sessions.expire.encode([waiter]))
+    reply = driver.machine.wait_condition(query)
+    assert reply is not None
+    assert commands.decode_reply(reply) == ["none", 0, 0]
+
+
+@pytest.mark.parametrize("query", [Maps.size.encode(b"m"), b"\xff", encode([999])])
+def test_nobody_waits_for_other_queries(query: bytes) -> None:
+    """`wait_condition` answers them at once, also with an error."""
+    machine = Machine()
+    assert machine.wait_condition(query) == machine.query(query)
+
+
+def test_a_guard_holds_while_its_grant_is_the_locks() -> None:
+    """The cluster itself refuses a write with the fencing token of a lost grant."""
+    driver = Driver()
+    holder, next_holder = driver.open(), driver.open()
+    _, token = acquire(driver, holder)
+    driver.run(next_holder, ACQUIRE)
+    driver.run(holder, Maps.put.encode_guarded((LOCK, token), b"m", b"k", b"1"))
+    driver.run(holder, Locks.release.encode(LOCK, 1))
+    stale = (LOCK, token)
+    for operation in (
+        Maps.put.encode_guarded(stale, b"m", b"k", b"2"),
+        Maps.insert.encode_guarded(stale, b"m", b"j", b"2"),
+        Maps.setdefault.encode_guarded(stale, b"m", b"j", b"2"),
+        Maps.delete.encode_guarded(stale, b"m", b"k"),
+        Maps.pop.encode_guarded(stale, b"m", b"k"),
+        Maps.popitem.encode_guarded(stale, b"m"),
+        Maps.update.encode_guarded(stale, b"m", {b"k": b"2"}),
+        Maps.clear.encode_guarded(stale, b"m"),
+        Maps.compare_and_set.encode_guarded(stale, b"m", b"k", b"1", b"2"),
+        Maps.put.encode_guarded((b"never held", token), b"m", b"k", b"2"),
+    ):
+        with pytest.raises(LockLost) as caught:
+            driver.run(holder, operation)
+        assert token == caught.value.token
+    assert driver.ask(Maps.size.encode(b"m")) == [1]
+    driver.run(next_holder, Maps.put.encode_guarded((LOCK, token + 1), b"m", b"k", b"3"))
+    assert driver.ask(Maps.get.encode(b"m", b"k")) == [b"3"]
+
+
+@pytest.mark.parametrize(
+    "limits",
+    [Limits(acquisitions_max=2), Limits(session_acquisitions_max=1), Limits(lock_waiters_max=1)],
+    ids=["acquisitions_max", "session_acquisitions_max", "lock_waiters_max"],
+)
+def test_acquisitions_are_limited_and_releases_are_not(limits: Limits) -> None:
+    """An acquisition past a limit is refused before append and when applied; a release makes room."""
+    driver = Driver(limits)
+    sessions = [driver.open() for _ in range(3)]
+    driver.run(sessions[0], ACQUIRE)
+    driver.run(sessions[1], ACQUIRE)
+    greedy = sessions[1] if limits.session_acquisitions_max == 1 else sessions[2]
+    with pytest.raises(QuotaExceeded) as caught:
+        driver.machine.check(greedy, 2, 0, ACQUIRE)
+    assert getattr(limits, caught.value.limit) < getattr(Limits(), caught.value.limit)
+    with pytest.raises(QuotaExceeded):
+        driver.run(greedy, ACQUIRE)
+    driver.run(greedy, Locks.acquire.encode(LOCK, wait=False))
+    driver.machine.check(sessions[0], 2, 0, Locks.release.encode(LOCK, 1))
+    driver.run(sessions[0], Locks.release.encode(LOCK, 1))
+    driver.run(sessions[1], Locks.release.encode(LOCK, 1))
+    driver.run(greedy, ACQUIRE)
+    driver.machine.check_invariants()
+
+
+def test_locks_are_listed_page_by_page() -> None:
+    """A listing shows the holder, token, time and queue length of each lock."""
+    driver = Driver()
+    first, second = driver.open("one"), driver.open("two")
+    names = [b"lock-%d" % number for number in range(25)]
+    for name in names:
+        driver.run(first, Locks.acquire.encode(name))
+    driver.run(second, Locks.acquire.encode(names[3]))
+    rows: list[list[Any]] = []
+    after, more = None, True
+    while more:
+        page, more = driver.ask(Locks.listing.encode(after, 10))
+        rows += page
+        after = page[-1][0]
+    assert sorted(names) == sorted(row[0] for row in rows)
+    assert [[names[3], first, "one", 4, 1000, 1]] == [row for row in rows if row[0] == names[3]]
+    assert [[first, "one", 4, 1000], [[second, "two"]], 1] == driver.ask(Locks.info.encode(names[3]))

@@ -1,0 +1,405 @@
+"""Maps: each method of a mapping is one command, which is carried out completely or refused."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from coordlib.cbor import encode
+from coordlib.errors import CoordError, KeyExists, QuotaExceeded, RevisionCompacted
+from coordlib.machine import Limits, commands
+from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES
+from coordlib.machine.locks import Locks
+from coordlib.machine.machine import CURSOR_IDLE_MS_MAX
+from coordlib.machine.maps import Maps
+from tests.unit.machine.driver import Driver
+
+M = b"rates"
+
+
+def ready(limits: Limits | None = None) -> tuple[Driver, int]:
+    driver = Driver(limits)
+    return driver, driver.open()
+
+
+def content(driver: Driver, name: bytes = M, page_bytes: int = 1 << 20) -> dict[bytes, bytes]:
+    """Return all pairs of a map, read in pages."""
+    found: dict[bytes, bytes] = {}
+    revision, start = None, b""
+    more = True
+    while more:
+        revision, more, flat = driver.ask(
+            Maps.scan.encode(name, start, limit_bytes=page_bytes, revision=revision)
+        )
+        found.update(zip(flat[::2], flat[1::2], strict=True))
+        start = flat[-2] + b"\0" if flat else b""
+    assert sorted(found) == list(found)
+    return found
+
+
+def test_put_overwrites_and_gives_its_revision() -> None:
+    """
+    A revision is the index of the log entry. Each key has its create revision, mod revision and version.
+    """
+    driver, session = ready()
+    assert driver.run(session, Maps.put.encode(M, b"k", b"1")) == [2]
+    assert driver.run(session, Maps.put.encode(M, b"other", b"1")) == [3]
+    assert driver.run(session, Maps.put.encode(M, b"k", b"2")) == [4]
+    assert driver.ask(Maps.get_versioned.encode(M, b"k")) == [b"2", 2, 4, 2, 4]
+    assert driver.ask(Maps.get.encode(M, b"k")) == [b"2"]
+    assert driver.ask(Maps.contains.encode(M, b"k")) == [True]
+    assert driver.ask(Maps.size.encode(M)) == [2]
+
+
+def test_what_is_not_there_is_none() -> None:
+    """A query for a missing key or map is answered with None, 0 or an empty page, not with an error."""
+    driver, _ = ready()
+    assert driver.ask(Maps.get.encode(M, b"k")) == [None]
+    assert driver.ask(Maps.get_versioned.encode(M, b"k")) == [None, 0, 0, 0, 0]
+    assert driver.ask(Maps.contains.encode(M, b"k")) == [False]
+    assert driver.ask(Maps.size.encode(M)) == [0]
+    assert driver.ask(Maps.scan.encode(M)) == [0, False, []]
+
+
+def test_an_empty_value_is_a_value() -> None:
+    """An empty key is a key, too."""
+    driver, session = ready()
+    driver.run(session, Maps.put.encode(M, b"", b""))
+    assert driver.ask(Maps.get.encode(M, b"")) == [b""]
+    assert driver.run(session, Maps.pop.encode(M, b"")) == [b"", 3]
+
+
+def test_insert_refuses_an_existing_key() -> None:
+    """`KeyExists` has the revision at which the key was created."""
+    driver, session = ready()
+    assert driver.run(session, Maps.insert.encode(M, b"k", b"1")) == [2]
+    with pytest.raises(KeyExists) as caught:
+        driver.run(session, Maps.insert.encode(M, b"k", b"2"))
+    assert caught.value.revision == 2
+
+
+def test_setdefault_gives_what_is_there_or_puts_it() -> None:
+    """`setdefault` is one command, so there is no race between reading and writing."""
+    driver, session = ready()
+    assert driver.run(session, Maps.setdefault.encode(M, b"k", b"1")) == [b"1", True, 2]
+    assert driver.run(session, Maps.setdefault.encode(M, b"k", b"2")) == [b"1", False, 3]
+
+
+def test_delete_and_pop_say_what_was_there() -> None:
+    """`delete` returns whether the key existed, `pop` its value or None."""
+    driver, session = ready()
+    driver.run(session, Maps.put.encode(M, b"k", b"1"))
+    driver.run(session, Maps.put.encode(M, b"j", b"2"))
+    assert driver.run(session, Maps.delete.encode(M, b"k")) == [True, 4]
+    assert driver.run(session, Maps.delete.encode(M, b"k")) == [False, 5]
+    assert driver.run(session, Maps.pop.encode(M, b"j")) == [b"2", 6]
+    assert driver.run(session, Maps.pop.encode(M, b"j")) == [None, 7]
+    assert driver.run(session, Maps.delete.encode(b"no map", b"j")) == [False, 8]
+
+
+def test_popitem_takes_each_item_once_and_then_nothing() -> None:
+    """`popitem` on an empty map returns None for key and value."""
+    driver, session = ready()
+    expected = {b"key-%d" % number: b"%d" % number for number in range(30)}
+    driver.run(session, Maps.update.encode(M, expected))
+    taken = [tuple(driver.run(session, Maps.popitem.encode(M))[:2]) for _ in expected]
+    assert expected == dict(taken)
+    assert driver.run(session, Maps.popitem.encode(M)) == [None, None, 33]
+
+
+def test_update_is_all_or_nothing() -> None:
+    """An update that exceeds the size of the state stores none of its pairs."""
+    room = 3 * (ENTRY_OVERHEAD_BYTES + 24 + 20)
+    driver, session = ready(Limits(state_size_bytes_max=room))
+    pairs = [(b"key-%d" % number, b"v" * 10) for number in range(4)]
+    with pytest.raises(QuotaExceeded) as caught:
+        driver.run(session, Maps.update.encode(M, dict(pairs)))
+    assert ("state_size_bytes_max", room) == (caught.value.limit, caught.value.maximum)
+    assert content(driver) == {}
+    driver.run(session, Maps.update.encode(M, dict(pairs[:3])))
+    assert dict(pairs[:3]) == content(driver)
+
+
+def test_an_empty_update_changes_nothing() -> None:
+    """An empty update does not create the map."""
+    driver, session = ready()
+    assert driver.run(session, Maps.update.encode(M, {})) == [2]
+    assert driver.machine.counters["maps"] == 0
+    driver.machine.check_invariants()
+
+
+def test_clear_says_how_many_there_were() -> None:
+    """A map that was cleared no longer exists."""
+    driver, session = ready()
+    driver.run(session, Maps.update.encode(M, {b"%d" % number: b"" for number in range(7)}))
+    assert driver.run(session, Maps.clear.encode(M)) == [7, 3]
+    assert driver.run(session, Maps.clear.encode(M)) == [0, 4]
+    assert tuple(driver.machine.counters[name] for name in ("maps", "keys", "state_bytes")) == (0, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("present", "expected", "new", "reply", "after"),
+    [
+        (None, None, b"1", [True, None, 3], b"1"),
+        (None, None, None, [True, None, 3], None),
+        (None, b"0", b"1", [False, None, 3], None),
+        (b"0", b"0", b"1", [True, None, 3], b"1"),
+        (b"0", b"0", None, [True, None, 3], None),
+        (b"0", None, b"1", [False, b"0", 3], b"0"),
+        (b"0", b"9", b"1", [False, b"0", 3], b"0"),
+    ],
+)
+def test_compare_and_set(
+    present: bytes | None, expected: bytes | None, new: bytes | None, reply: list[Any], after: bytes | None
+) -> None:
+    """
+    `compare_and_set` compares bytes; None stands for an absent key; the reply of a failure has the present
+    value.
+    """
+    driver, session = ready()
+    driver.run(session, Maps.put.encode(M if present is not None else b"other", b"k", present or b""))
+    assert reply == driver.run(session, Maps.compare_and_set.encode(M, b"k", expected, new))
+    assert [after] == driver.ask(Maps.get.encode(M, b"k"))
+
+
+def test_maps_come_and_go_with_their_keys() -> None:
+    """
+    A map exists while it has keys. Maps are listed by name with size and revision, and their number is
+    limited.
+    """
+    driver, session = ready(Limits(maps_max=3))
+    for name in (b"c", b"a", b"b"):
+        driver.run(session, Maps.put.encode(name, b"k", b"v"))
+    size = ENTRY_OVERHEAD_BYTES + 24 + 2
+    assert [[[b"a", 1, size, 3], [b"b", 1, size, 4]], True] == driver.ask(Maps.listing.encode(None, 2))
+    assert [[[b"c", 1, size, 2]], False] == driver.ask(Maps.listing.encode(b"b", 2))
+    further = Maps.put.encode(b"d", b"k", b"v")
+    with pytest.raises(QuotaExceeded) as caught:
+        driver.machine.check(session, 4, 0, further)
+    assert caught.value.limit == "maps_max"
+    with pytest.raises(QuotaExceeded):
+        driver.run(session, further)
+    driver.run(session, Maps.delete.encode(b"a", b"k"))
+    driver.run(session, further)
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        Maps.put.encode(M, b"new", b"v" * 50),
+        Maps.put.encode(M, b"k", b"v" * 51),
+        Maps.insert.encode(M, b"new", b"v" * 50),
+        Maps.setdefault.encode(M, b"new", b"v" * 50),
+        Maps.update.encode(M, {b"k": b"", b"new": b"v" * 50}),
+        Maps.compare_and_set.encode(M, b"new", None, b"v" * 50),
+    ],
+)
+def test_a_full_state_refuses_what_grows(operation: bytes) -> None:
+    """A write that exceeds the size of the state is refused before append and when applied."""
+    driver, session = ready(Limits(state_size_bytes_max=ENTRY_OVERHEAD_BYTES + 24 + 1 + 50))
+    driver.run(session, Maps.put.encode(M, b"k", b"v" * 50))
+    before = content(driver)
+    with pytest.raises(QuotaExceeded) as caught:
+        driver.machine.check(session, 2, 0, operation)
+    assert caught.value.limit == "state_size_bytes_max"
+    with pytest.raises(QuotaExceeded):
+        driver.run(session, operation)
+    assert before == content(driver)
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        Maps.put.encode(M, b"k", b"w" * 50),
+        Maps.put.encode(M, b"k", b""),
+        Maps.setdefault.encode(M, b"k", b"v" * 500),
+        Maps.compare_and_set.encode(M, b"k", b"other", b"v" * 500),
+        Maps.compare_and_set.encode(M, b"k", b"v" * 50, None),
+        Maps.delete.encode(M, b"k"),
+        Maps.pop.encode(M, b"k"),
+        Maps.popitem.encode(M),
+        Maps.clear.encode(M),
+        Locks.acquire.encode(b"lock"),
+    ],
+)
+def test_a_full_state_takes_what_does_not_grow(operation: bytes) -> None:
+    """Deleting, overwriting with no more bytes and locking still work when the state is full."""
+    driver, session = ready(Limits(state_size_bytes_max=ENTRY_OVERHEAD_BYTES + 24 + 1 + 50))
+    driver.run(session, Maps.put.encode(M, b"k", b"v" * 50))
+    driver.machine.check(session, 2, 0, operation)
+    driver.run(session, operation)
+    driver.machine.check_invariants()
+
+
+def test_what_is_on_its_way_counts_before_append() -> None:
+    """The check before append adds the bytes of the entries that are not applied yet."""
+    driver, session = ready(Limits(state_size_bytes_max=1000))
+    put = Maps.put.encode(M, b"k", b"v" * 100)
+    driver.machine.check(session, 1, 0, put, 0, 500)
+    with pytest.raises(QuotaExceeded):
+        driver.machine.check(session, 1, 0, put, 0, 800)
+
+
+# --- iteration --------------------------------------------------------------------------------------------
+
+
+def numbered(count: int) -> list[tuple[bytes, bytes]]:
+    return [(b"key-%d" % number, b"%d" % number) for number in range(count)]
+
+
+@pytest.mark.parametrize("page_bytes", [1, 70, 1000, 50_000])
+def test_iteration_in_pages_of_any_size_finds_everything(page_bytes: int) -> None:
+    """Pages of any size show each key once."""
+    driver, session = ready()
+    driver.run(session, Maps.update.encode(M, dict(numbered(100))))
+    assert dict(numbered(100)) == content(driver, page_bytes=page_bytes)
+
+
+@pytest.mark.parametrize("change", ["put", "delete", "clear", "replace"])
+def test_iteration_is_at_one_revision_whatever_happens_meanwhile(change: str) -> None:
+    """All pages show the map at the revision of the first page, even if the map is cleared meanwhile."""
+    driver, session = ready()
+    driver.run(session, Maps.update.encode(M, dict(numbered(100))))
+    revision, more, flat = driver.ask(Maps.scan.encode(M, limit_bytes=70))
+    for number in range(100):
+        if change == "put":
+            driver.run(session, Maps.put.encode(M, b"key-%d" % number, b"new"))
+            driver.run(session, Maps.put.encode(M, b"extra-%d" % number, b"new"))
+        elif change == "delete":
+            driver.run(session, Maps.delete.encode(M, b"key-%d" % number))
+    if change in ("clear", "replace"):
+        driver.run(session, Maps.clear.encode(M))
+    if change == "replace":
+        driver.run(session, Maps.update.encode(M, {b"key-%d" % number: b"new" for number in range(50)}))
+    while driver.machine.free_slice():
+        pass
+    while more:
+        again, more, page = driver.ask(
+            Maps.scan.encode(M, flat[-2] + b"\0", limit_bytes=70, revision=revision)
+        )
+        assert revision == again
+        flat += page
+    assert dict(numbered(100)) == dict(zip(flat[::2], flat[1::2], strict=True))
+    assert len(flat) == 200
+
+
+def test_a_page_asked_for_twice_is_the_same() -> None:
+    """A repeated request for a page gets the same page, as others iterate at the same revision."""
+    driver, session = ready()
+    driver.run(session, Maps.update.encode(M, dict(numbered(50))))
+    first = driver.machine.query(Maps.scan.encode(M, limit_bytes=70))
+    revision, _, flat = commands.decode_reply(first)
+    driver.run(session, Maps.put.encode(M, b"key-1", b"new"))
+    second = Maps.scan.encode(M, flat[-2] + b"\0", limit_bytes=70, revision=revision)
+    assert driver.machine.query(second) == driver.machine.query(second)
+
+
+def test_iteration_over_a_forgotten_revision_is_refused() -> None:
+    """A page at a revision that neither a cursor nor the history keeps is an error, never a mixture of two revisions."""
+    driver, session = ready(Limits(history_changes_max=0))
+    driver.run(session, Maps.update.encode(M, dict(numbered(50))))
+    revision, _, flat = driver.ask(Maps.scan.encode(M, limit_bytes=70))
+    further = Maps.scan.encode(M, flat[-2] + b"\0", limit_bytes=70, revision=revision)
+    elsewhere = driver.replay(driver.machine.limits)
+    # The map has not changed yet, so any node can answer.
+    assert driver.machine.query(further) == elsewhere.query(further)
+    elsewhere.close_cursors()
+    driver.run(session, Maps.put.encode(M, b"key-1", b"new"))
+    index, data = driver.log[-1]
+    elsewhere.apply(index, data)
+    with pytest.raises(RevisionCompacted):
+        commands.decode_reply(elsewhere.query(further))
+    driver.ask(further)
+    driver.now_ms += CURSOR_IDLE_MS_MAX + 1
+    driver.run(session, Maps.put.encode(M, b"key-1", b"newer"))
+    driver.machine.free_slice()
+    with pytest.raises(RevisionCompacted) as caught:
+        driver.ask(further)
+    assert caught.value.oldest == driver.index
+
+
+def test_cursors_are_bounded_and_the_longest_unused_goes_first() -> None:
+    """`close_cursors` closes all of them at once."""
+    driver, session = ready(Limits(history_changes_max=0))
+    scans_max = driver.machine._context.scans_max
+    driver.run(session, Maps.update.encode(M, dict(numbered(50))))
+    opened = []
+    for number in range(scans_max + 1):
+        opened.append(driver.ask(Maps.scan.encode(M, limit_bytes=70)))
+        driver.run(session, Maps.put.encode(M, b"key-1", b"%d" % number))
+    assert driver.machine.counters["cursors"] == scans_max
+    results = []
+    for revision, _, flat in (opened[0], opened[1], opened[-1]):
+        try:
+            driver.ask(Maps.scan.encode(M, flat[-2] + b"\0", limit_bytes=70, revision=revision))
+            results.append("found")
+        except RevisionCompacted:
+            results.append("compacted")
+    assert results == ["compacted", "found", "found"]
+    driver.machine.close_cursors()
+    assert driver.machine.counters["cursors"] == 0
+    assert not any(table.views for table in driver.machine.kind(Maps).maps.values())
+
+
+def test_cursors_that_hold_too_much_are_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Cursors share a limit on memory, and the longest unused go first. Their iterations must begin again."""
+    driver, session = ready(Limits(history_changes_max=0))
+    driver.run(session, Maps.update.encode(M, dict(numbered(50))))
+    pages = []
+    for _ in range(3):
+        pages.append(driver.ask(Maps.scan.encode(M, limit_bytes=70)))
+        driver.run(session, Maps.put.encode(M, b"key-1", bytes(5000)))
+    # Each cursor holds a leaf, and the last two a value of 5,000 bytes.
+    monkeypatch.setattr("coordlib.machine.maps.CURSORS_BYTES_MAX", 12_000)
+    driver.machine.free_slice()
+    assert driver.machine.counters["cursors"] == 1
+    for revision, _, flat in pages[:2]:
+        with pytest.raises(RevisionCompacted):
+            driver.ask(Maps.scan.encode(M, flat[-2] + b"\0", limit_bytes=70, revision=revision))
+    revision, _, flat = pages[2]
+    driver.ask(Maps.scan.encode(M, flat[-2] + b"\0", limit_bytes=70, revision=revision))
+
+
+def test_a_range_is_read_in_order_and_up_to_its_limit() -> None:
+    """The start is in the range, the stop is not. A read that is complete leaves no cursor."""
+    driver, session = ready()
+    driver.run(session, Maps.update.encode(M, {b"%02d" % number: b"" for number in range(50)}))
+    for start, stop, limit, expected in (
+        (b"10", b"13", None, [b"10", b"11", b"12"]),
+        (b"105", b"13", 1, [b"11"]),
+        (b"48", None, 9, [b"48", b"49"]),
+        (b"", b"01", None, [b"00"]),
+        (b"", None, 0, []),
+        (b"3", b"2", None, []),
+        (b"5", None, None, []),
+    ):
+        query = Maps.scan.encode(M, start, stop, limit, is_keys_only=True)
+        assert driver.ask(query)[1:] == [False, expected]
+    assert driver.machine.counters["cursors"] == 0
+
+
+def test_pages_are_limited_in_bytes_but_never_empty() -> None:
+    """A page has at least one item, even if that item is larger than the page."""
+    driver, session = ready()
+    driver.run(session, Maps.update.encode(M, {b"%d" % number: b"v" * 100 for number in range(10)}))
+    _, more, flat = driver.ask(Maps.scan.encode(M, limit_bytes=310))
+    assert (more, len(flat)) == (True, 6)
+    _, more, flat = driver.ask(Maps.scan.encode(M, limit_bytes=0))
+    assert (more, len(flat)) == (True, 2)
+
+
+def test_keys_can_be_had_without_values() -> None:
+    """A scan of keys alone does not transfer large values."""
+    driver, session = ready()
+    driver.run(session, Maps.update.encode(M, dict(numbered(30))))
+    _, more, keys = driver.ask(Maps.scan.encode(M, is_keys_only=True))
+    assert (False, sorted(key for key, _ in numbered(30))) == (more, sorted(keys))
+
+
+@pytest.mark.parametrize("query", [b"", b"\xff", encode([999]), encode([1, b"m"])])
+def test_a_bad_query_is_answered_with_an_error(query: bytes) -> None:
+    """A query is not in the log, so even an unknown one stops no node."""
+    driver, _ = ready()
+    with pytest.raises(CoordError):
+        driver.ask(query)

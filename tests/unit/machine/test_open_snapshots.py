@@ -1,0 +1,234 @@
+"""Each command is applied while snapshots are open that still have to read the records that it changes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeAlias
+
+import pytest
+
+from coordlib.cbor import decode
+from coordlib.machine import Limits, Machine, decode_reply
+from coordlib.machine.commands import COMMANDS
+from coordlib.machine.counters import Counters
+from coordlib.machine.ids import IdWindows
+from coordlib.machine.locks import Locks
+from coordlib.machine.maps import Maps
+from coordlib.machine.members import Members
+from coordlib.machine.services import Services
+from coordlib.machine.sessions import Sessions
+from coordlib.machine.streams import ANY, Streams
+from coordlib.machine.transactions import Transactions
+from tests.unit.machine.driver import Driver, restore, snapshot
+
+TTL_MS = 10_000
+IDS = (41, 12, 1, 1, 1, 1)  # two workers
+X, Y = ("db", "a", b"x"), ("files", "b", b"y")
+
+
+EVENTS = [(b"%016d" % number, "Placed", b"data", b"") for number in range(3)]
+
+
+class Stage(Driver):
+    """A machine with a record for every command to change. Its log is always the same."""
+
+    def __init__(self) -> None:
+        # The limits leave room for one more transaction of each sort; the next one drops the oldest. Changes are old at once.
+        super().__init__(Limits(tx_outcomes_max=3, tx_finished_max=1, history_age_ms_max=0))
+        self.now_ms = 1_000_000
+        self.holder, self.waiter, self.last_waiter, self.quiet = [self.open(name, TTL_MS) for name in "hwlq"]
+        self.run(0, Sessions.checkpoint.encode([(self.quiet, 500)]))
+        for session in (self.holder, self.waiter, self.last_waiter):
+            self.run(session, Locks.acquire.encode(b"door"))
+        for session in (self.waiter, self.holder, self.last_waiter):
+            self.run(session, Locks.acquire.encode(b"desk"))
+        self.run(self.holder, Locks.acquire.encode(b"gate"))
+        self.run(self.holder, Locks.claim.encode([b"kept"], tokens=16, delay_ms=50))
+        self.run(dead := self.open(), Locks.claim.encode([b"late", b"later"], delay_ms=5))
+        self.run(0, Sessions.expire.encode([dead]))
+        for service in ("stock", "billing"):
+            self.run(self.holder, Services.register.encode(service, "host-1"))
+        self.run(self.holder, Maps.update.encode(b"many", {b"%d" % number: b"v" for number in range(5)}))
+        self.run(self.holder, Maps.put.encode(b"single", b"k", b"v"))
+        self.run(self.holder, Maps.add.encode(b"many", b"number", 1))
+        self.run(self.holder, Maps.put_ending.encode(b"many", b"brief", b"v", 1, True))
+        self.run(self.holder, Maps.put_ending.encode(b"single", b"lease", b"v", 1 << 40, True))
+        self.run(self.holder, Counters.add.encode(b"hits"))
+        self.run(self.holder, Streams.append.encode(b"order-1", ANY, EVENTS))
+        self.run(self.holder, IdWindows.lease.encode(b"orders", IDS, 5))
+        self.now_ms += 10
+        self.run(self.holder, IdWindows.lease.encode(b"orders", IDS, 1000))
+        for number, participants in enumerate([[X, Y], [X], []]):
+            self.run(self.holder, Transactions.decide.encode(self.gtid(number), participants=participants))
+        for number in (3, 4, 5):
+            self.run(self.holder, Transactions.resolve.encode(self.gtid(number)))
+        self.run(self.holder, Transactions.heuristic.encode(self.gtid(3), b"x", "committed", "dba"))
+
+    def gtid(self, number: int) -> bytes:
+        return (1_000_000 + number).to_bytes(6) + bytes(10)
+
+    def play(self, situation: str) -> None:
+        """Apply the situation's command, with which the session acknowledges its earlier replies."""
+        session, command = SITUATIONS[situation](self)
+        sequence = self.sequences.get(session, 0) + 1 if session else 0
+        self.now_ms += 1
+        self.apply(session, command, acknowledged=sequence)
+
+
+Situation: TypeAlias = Callable[[Stage], tuple[int, bytes]]
+
+SITUATIONS: dict[str, Situation] = {
+    "a session opens": lambda s: (0, Sessions.open.encode(b"n" * 16, TTL_MS, "new")),
+    "a session closes that holds, waits and hosts": lambda s: (s.holder, Sessions.close.encode()),
+    "a session expires that holds, waits and hosts": lambda s: (0, Sessions.expire.encode([s.holder])),
+    "a session expires that waits in the middle": lambda s: (0, Sessions.expire.encode([s.waiter])),
+    "a session expires with all that wait": lambda s: (
+        0,
+        Sessions.expire.encode([s.holder, s.waiter, s.last_waiter]),
+    ),
+    "the time left of a session is logged": lambda s: (0, Sessions.checkpoint.encode([(s.waiter, 700)])),
+    "the time left of a session is cleared": lambda s: (0, Sessions.checkpoint.encode([(s.quiet, -1)])),
+    "a member is to leave": lambda s: (s.quiet, Members.request.encode((), ["b"], (), ())),
+    "a member has lost its vote": lambda s: (0, Members.settle.encode(["a"], ["b"])),
+    "a disk is recorded": lambda s: (0, Members.record_disk.encode("b", bytes(range(16)))),
+    "tokens begin a new epoch": lambda s: (0, Locks.begin_epoch.encode(2)),
+    "a free lock is acquired": lambda s: (s.quiet, Locks.acquire.encode(b"free")),
+    "the first waiter queues": lambda s: (s.quiet, Locks.acquire.encode(b"gate")),
+    "another waiter queues": lambda s: (s.quiet, Locks.acquire.encode(b"door")),
+    "a lock passes on": lambda s: (s.holder, Locks.release.encode(b"door", 1)),
+    "a lock is free again": lambda s: (s.holder, Locks.release.encode(b"gate", 3)),
+    "a waiter gives up": lambda s: (s.waiter, Locks.release.encode(b"door", 1)),
+    "a lock is broken": lambda s: (s.quiet, Locks.break_.encode(b"desk")),
+    "a lock is seized": lambda s: (s.quiet, Locks.seize.encode(b"desk")),
+    "a lock is demanded back": lambda s: (s.quiet, Locks.revoke.encode(b"desk")),
+    "a multilock queues": lambda s: (s.quiet, Locks.claim.encode([b"door", b"free"])),
+    "a kept lock is recalled": lambda s: (s.quiet, Locks.acquire.encode(b"kept", False)),
+    "a delay ends": lambda s: (0, Locks.tidy.encode()),
+    "a key is put": lambda s: (s.quiet, Maps.put.encode(b"many", b"new", b"v")),
+    "a key is put again": lambda s: (s.quiet, Maps.put.encode(b"many", b"0", b"new")),
+    "the first key of a map is put": lambda s: (s.quiet, Maps.put.encode(b"new", b"0", b"v")),
+    "a key is inserted": lambda s: (s.quiet, Maps.insert.encode(b"single", b"new", b"v")),
+    "a default is set": lambda s: (s.quiet, Maps.setdefault.encode(b"single", b"new", b"v")),
+    "a key is deleted": lambda s: (s.quiet, Maps.delete.encode(b"many", b"1")),
+    "the last key of a map is deleted": lambda s: (s.quiet, Maps.delete.encode(b"single", b"k")),
+    "the last key of a map is popped": lambda s: (s.quiet, Maps.pop.encode(b"single", b"k")),
+    "any key is popped": lambda s: (s.quiet, Maps.popitem.encode(b"many")),
+    "the last key, whichever it is, is popped": lambda s: (s.quiet, Maps.popitem.encode(b"single")),
+    "many keys are updated": lambda s: (
+        s.quiet,
+        Maps.update.encode(b"many", {b"%d" % n: b"u" for n in range(3, 9)}),
+    ),
+    "a map is cleared": lambda s: (s.quiet, Maps.clear.encode(b"many")),
+    "a key is swapped": lambda s: (s.quiet, Maps.compare_and_set.encode(b"many", b"2", b"v", b"w")),
+    "the last key of a map is swapped for none": lambda s: (
+        s.quiet,
+        Maps.compare_and_set.encode(b"single", b"k", b"v", None),
+    ),
+    "a map keeps less history": lambda s: (s.quiet, Maps.keep_history.encode(b"many", 1, None)),
+    "a key gets an end": lambda s: (s.quiet, Maps.put_ending.encode(b"many", b"0", b"v", 1000, True)),
+    "a key that ends is put": lambda s: (s.quiet, Maps.put.encode(b"many", b"brief", b"v")),
+    "a key is touched": lambda s: (s.quiet, Maps.touch.encode(b"many", b"0", 1000)),
+    "a number grows": lambda s: (s.quiet, Maps.add_if_present.encode(b"many", b"number", 5)),
+    "a number is added": lambda s: (s.quiet, Maps.add.encode(b"many", b"hits", 5)),
+    "old changes and keys are dropped": lambda s: (0, Maps.tidy.encode()),
+    "ids begin": lambda s: (s.quiet, IdWindows.lease.encode(b"new", IDS, 100)),
+    "a worker is leased again": lambda s: (s.quiet, IdWindows.lease.encode(b"orders", IDS, 100)),
+    "a lease is renewed": lambda s: (s.holder, IdWindows.renew.encode(b"orders", 1, 2, 5000)),
+    "a lease is returned": lambda s: (s.holder, IdWindows.return_.encode(b"orders", 1, 2, 1_000_012)),
+    "ids skip time": lambda s: (s.quiet, IdWindows.skip.encode(1_100_000)),
+    "a transaction moves the last key, and gives a lock back": lambda s: (
+        s.holder,
+        Transactions.decide.encode(
+            s.gtid(9),
+            participants=[X],
+            writes=[
+                Maps.delete_key.part(b"single", b"k"),
+                Maps.put_key.part(b"many", b"k", b"v"),
+                Locks.give_back.part(b"door", 1),
+            ],
+        ),
+    ),
+    "a commit makes the log forget the oldest": lambda s: (s.quiet, Transactions.decide.encode(s.gtid(9))),
+    "an abort makes the log forget the oldest": lambda s: (s.quiet, Transactions.resolve.encode(s.gtid(9))),
+    "one of two participants has obeyed": lambda s: (
+        s.quiet,
+        Transactions.forget.encode([(s.gtid(0), b"x")]),
+    ),
+    "all participants have obeyed": lambda s: (
+        s.quiet,
+        Transactions.forget.encode([(s.gtid(0), b"x"), (s.gtid(0), b"y"), (s.gtid(1), b"x")]),
+    ),
+    "a participant ended otherwise": lambda s: (
+        s.quiet,
+        Transactions.heuristic.encode(s.gtid(1), b"x", "rolled back", "dba"),
+    ),
+    "somebody has seen to that": lambda s: (
+        s.quiet,
+        Transactions.heuristic.encode(s.gtid(3), b"x", "", "dba"),
+    ),
+    "the horizon is moved": lambda s: (s.quiet, Transactions.skip.encode(1_000_002)),
+    "a service is registered": lambda s: (s.quiet, Services.register.encode("stock", "host-2")),
+    "a host of a service restarts": lambda s: (s.holder, Services.register.encode("stock", "host-3")),
+    "a service is unregistered": lambda s: (s.holder, Services.unregister.encode("stock")),
+    "a counter is increased": lambda s: (s.quiet, Counters.add.encode(b"hits")),
+    "a counter is set to 0": lambda s: (s.quiet, Counters.set.encode(b"hits", 0)),
+    "a stream begins": lambda s: (s.quiet, Streams.append.encode(b"order-2", ANY, EVENTS)),
+    "a stream gets more events": lambda s: (s.quiet, Streams.append.encode(b"order-1", 3, EVENTS[:1])),
+    "a stream is deleted": lambda s: (s.quiet, Streams.delete.encode(b"order-1")),
+    "old events are dropped": lambda s: (s.quiet, Streams.retain.encode(2, 0)),
+}
+
+
+class OpenSnapshot:
+    """A snapshot that has been read up to `share` of its size, with the bytes that all of it must have."""
+
+    def __init__(self, machine: Machine, share: float) -> None:
+        self.expected = snapshot(machine)
+        self.source = machine.begin_snapshot()
+        self.data = self.source.next(max(1, int(share * len(self.expected))))
+
+    def read(self) -> bytes:
+        parts = [self.data]
+        while parts[-1] is not None:
+            parts.append(self.source.next(400))
+        self.source.close()
+        return b"".join(part for part in parts if part is not None)
+
+
+def test_every_command_has_a_situation() -> None:
+    """
+    Each command must succeed in its situation, because a refused one changes nothing that a snapshot reads.
+    """
+    seen = set()
+    for name, situation in SITUATIONS.items():
+        stage = Stage()
+        session, command = situation(stage)
+        seen.add(decode(command)[0])
+        assert decode_reply(stage.apply(session, command).reply) is not None, name
+    assert seen == set(COMMANDS)
+
+
+@pytest.mark.parametrize("share", [0, 0.3, 0.6])
+@pytest.mark.parametrize("situation", SITUATIONS)
+def test_a_snapshot_is_of_its_moment_whatever_is_applied(situation: str, share: float) -> None:
+    """
+    Two open snapshots keep their content, restored machines catch up with the live one, and snapshots do not
+    change it.
+    """
+    stage, other = Stage(), Stage()
+    names = list(SITUATIONS)
+    snapshots = []
+    for name in (situation, names[(names.index(situation) + 1) % len(names)]):
+        snapshots.append(OpenSnapshot(stage.machine, share))
+        for each in (stage, other):
+            each.play(name)
+    for taken in snapshots:
+        data = taken.read()
+        assert taken.expected == data
+        restored = restore(data)
+        for index, entry in stage.log:
+            if index > restored.applied_index:
+                restored.apply(index, entry)
+        restored.check_invariants()
+        assert stage.machine.digest() == restored.digest()
+    assert stage.machine.digest() == other.machine.digest()

@@ -1,0 +1,334 @@
+"""
+Snapshots are taken while commands go on, have the same bytes on every member, and are restored completely or
+not at all.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import random
+from pathlib import Path
+
+import pytest
+
+from coordlib.cbor import encode
+from coordlib.errors import LocalProtocolError, ProtocolError, RemoteProtocolError
+from coordlib.machine import Limits, Machine
+from coordlib.machine.counters import Counters
+from coordlib.machine.ids import IdWindows
+from coordlib.machine.locks import Locks
+from coordlib.machine.machine import KINDS
+from coordlib.machine.maps import Maps
+from coordlib.machine.members import Members
+from coordlib.machine.services import Services
+from coordlib.machine.sessions import Sessions
+from coordlib.machine.snapshots import PREAMBLE, SNAPSHOT_VERSION, Block, UnknownSnapshot, pack_block
+from coordlib.machine.streams import ANY, Streams
+from coordlib.machine.table import Table
+from coordlib.machine.transactions import Transactions
+from tests.unit.machine.driver import Driver, restore, snapshot
+
+FIXTURES = Path(__file__).parent / "fixtures"
+
+
+def populated(seed: int = 1, limits: Limits | None = None) -> Driver:
+    """Return a machine that has records of every kind."""
+    rng = random.Random(seed)
+    driver = Driver(limits)
+    sessions = [driver.open(f"worker-{number}", 5000 + number) for number in range(5)]
+    driver.run(0, Members.record_disk.encode("a", bytes(range(16))))
+    driver.run(0, Sessions.checkpoint.encode([(sessions[1], 1234)]))
+    driver.run(0, Locks.begin_epoch.encode(2))
+    for _ in range(400):
+        disturb(driver, rng, sessions)
+        driver.now_ms += rng.randrange(10)
+    return driver
+
+
+def disturb(driver: Driver, rng: random.Random, sessions: list[int]) -> None:
+    """Apply one more random command."""
+    session = rng.choice(sessions)
+    name = b"map-%d" % rng.randrange(3)
+    key = b"key-%d" % rng.randrange(200)
+    lock = b"lock-%d" % rng.randrange(10)
+    ids = b"ids-%d" % rng.randrange(2)
+    mint_ms = driver.now_ms - rng.randrange(20)
+    gtid = mint_ms.to_bytes(6) + session.to_bytes(8) + rng.randrange(2).to_bytes(2)
+    branches = [("db", "a", b"%d" % number) for number in range(rng.randrange(3))]
+    known = [row[0] for row in driver.ask(Transactions.listing.encode(None, 50, True))[0]]
+    operation = rng.choice(
+        [
+            IdWindows.lease.encode(ids, (41, 12, 3, 1, 1, 1), rng.randrange(1, 200)),
+            IdWindows.renew.encode(ids, rng.randrange(8), rng.randrange(1, 50), 100),
+            IdWindows.return_.encode(ids, rng.randrange(8), rng.randrange(1, 50), rng.randrange(4000)),
+            IdWindows.skip.encode(driver.now_ms + 10)
+            if rng.random() < 0.05
+            else Maps.put.encode(name, key, b"x"),
+            Transactions.decide.encode(
+                gtid,
+                driver.now_ms + rng.randrange(-1, 9),
+                participants=branches,
+                conditions=[Maps.range_is_at.part(name, 0)] if rng.random() < 0.5 else [],
+                writes=[
+                    Maps.put_key.part(name, key, b"t"),
+                    Maps.delete_key.part(b"map-0", key),
+                    Locks.give_back.part(lock, rng.randrange(1, 100)),
+                ],
+            ),
+            Streams.append.encode(name, ANY, [(rng.randbytes(16), "Placed", key, b"")] * rng.randrange(1, 9)),
+            Streams.retain.encode(rng.randrange(50), rng.randrange(50)),
+            Transactions.resolve.encode(gtid),
+            Transactions.forget.encode([(item, b"%d" % rng.randrange(3)) for item in known]),
+            Transactions.heuristic.encode(gtid, b"0", rng.choice(["", "rolled back"]), "somebody"),
+            Services.register.encode(f"service-{rng.randrange(3)}", f"{rng.randrange(2)}"),
+            Services.unregister.encode(f"service-{rng.randrange(3)}"),
+            Counters.add.encode(name, rng.randrange(-3, 4)),
+            Maps.put.encode(name, key, rng.randbytes(rng.randrange(50))),
+            Maps.delete.encode(name, key),
+            Maps.update.encode(name, {b"key-%d" % rng.randrange(200): b"u" for _ in range(5)}),
+            Locks.acquire.encode(lock),
+            Locks.release.encode(lock, rng.randrange(1, 100)),
+            Maps.popitem.encode(name),
+            Maps.clear.encode(name) if rng.random() < 0.05 else Maps.insert.encode(name, key, b"i"),
+        ]
+    )
+    acknowledged = max(0, driver.sequences.get(session, 0) - rng.randrange(1, 60))
+    driver.apply(session, operation, acknowledged=acknowledged)
+
+
+def test_a_restored_machine_is_the_machine() -> None:
+    """A restored machine has the same sessions, replies, locks, tokens, maps, members, time and limits."""
+    limits = Limits(maps_max=17)
+    driver = populated(limits=limits)
+    other = restore(snapshot(driver.machine))
+    other.check_invariants()
+    assert driver.machine.digest() == other.digest()
+    assert limits == other.limits
+    assert driver.machine.members() == other.members()
+    assert list(driver.machine.sessions.live()) == list(other.sessions.live())
+    names = (
+        "applied_index",
+        "sessions",
+        "replies_bytes",
+        "locks",
+        "acquisitions",
+        "grants",
+        "keys",
+        "state_bytes",
+        "id_generators",
+        "id_workers",
+        "tx_committed",
+        "tx_pending",
+        "tx_aborted",
+        "tx_heuristics",
+        "tx_horizon_ms",
+        "services",
+        "streams",
+        "events",
+    )
+    for name in names:
+        assert driver.machine.counters[name] == other.counters[name]
+    assert (driver.machine.log_time_ms, 2) == (other.log_time_ms, other.kind(Locks).epoch)
+
+
+def test_the_bytes_do_not_depend_on_how_they_are_asked_for() -> None:
+    """The bytes of a snapshot depend neither on the size of its slices nor on the member that took it."""
+    driver = populated()
+    expected = snapshot(driver.machine, 1 << 20)
+    assert expected == snapshot(driver.machine, 7)
+    assert expected == snapshot(driver.replay(), 1000)
+    assert expected == snapshot(restore(expected), 4096)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_snapshot_is_of_the_moment_it_was_begun(seed: int) -> None:
+    """Commands of every kind and other snapshots between two slices do not change the snapshot."""
+    driver = populated(seed)
+    rng = random.Random(seed)
+    expected = snapshot(driver.machine)
+    source = driver.machine.begin_snapshot()
+    sessions = [item.session for item in driver.machine.sessions.live()]
+    parts = []
+    while (data := source.next(rng.randrange(1, 600))) is not None:
+        parts.append(data)
+        for _ in range(rng.randrange(20)):
+            disturb(driver, rng, sessions)
+        if rng.random() < 0.05:
+            driver.run(0, Sessions.expire.encode([rng.choice(sessions)]))
+            sessions.append(driver.open())
+            snapshot(driver.machine)
+        driver.machine.free_slice()
+    source.close()
+    assert expected == b"".join(parts)
+    tables = [table for kind in map(driver.machine.kind, KINDS) for table in kind.tables().values()]
+    assert not any(table.views for table in tables if isinstance(table, Table))
+    # A member that is restored from it and given the rest of the log agrees with all others.
+    other = restore(expected)
+    for index, data in driver.log:
+        if index > other.applied_index:
+            other.apply(index, data)
+    assert driver.machine.digest() == other.digest() == driver.replay().digest()
+
+
+def test_a_snapshot_survives_a_restore_of_its_own_machine() -> None:
+    """An open snapshot keeps reading the state that the restore has replaced."""
+    driver = populated()
+    expected = snapshot(driver.machine)
+    source = driver.machine.begin_snapshot()
+    first = source.next(1000)
+    assert first is not None
+    restore(snapshot(populated(7).machine), driver.machine)
+    while driver.machine.free_slice():
+        pass
+    rest = []
+    while (data := source.next(1000)) is not None:
+        rest.append(data)
+    source.close()
+    assert expected == first + b"".join(rest)
+
+
+def test_a_restore_replaces_the_state_in_one_step() -> None:
+    """The old state answers until `finish`. After that it is garbage, which is freed in slices."""
+    data = snapshot(populated(1).machine)
+    driver = populated(2)
+    before = driver.machine.digest()
+    sink = driver.machine.begin_restore()
+    for begin in range(0, len(data), 100):
+        sink.feed(data[begin : begin + 100])
+        if begin % 5000 == 0:
+            assert before == driver.machine.digest()
+    sink.finish()
+    assert data == snapshot(driver.machine)
+    assert driver.machine.counters["garbage_leaves"] > 0
+    while driver.machine.free_slice():
+        pass
+    assert driver.machine.counters["garbage_leaves"] == 0
+
+
+def test_a_damaged_snapshot_leaves_the_state_as_it_was() -> None:
+    """A snapshot that was cut or has a changed bit is refused."""
+    data = snapshot(populated(1).machine)[:3000] + snapshot(Driver().machine)[-20:]
+    good = snapshot(Driver().machine)
+    machine = populated(2).machine
+    before = machine.digest()
+    for cut in range(len(good)):
+        sink = machine.begin_restore()
+        with pytest.raises(RemoteProtocolError):
+            sink.feed(good[:cut])
+            sink.finish()
+    rng = random.Random(3)
+    for _ in range(400):
+        damaged = bytearray(data)
+        damaged[rng.randrange(len(damaged))] ^= 1 << rng.randrange(8)
+        sink = machine.begin_restore()
+        with pytest.raises((ProtocolError, UnknownSnapshot)):
+            sink.feed(bytes(damaged))
+            sink.finish()
+    assert before == machine.digest()
+
+
+def test_a_snapshot_of_a_newer_format_is_refused_with_the_remedy() -> None:
+    """`UnknownSnapshot` tells the operator to upgrade."""
+    with pytest.raises(UnknownSnapshot) as caught:
+        Machine().begin_restore().feed(b"CLSN\x00\x04")
+    assert ("upgrade" in str(caught.value), 4) == (True, caught.value.version)
+    blocks = pack_block(Block.HEADER, 1, 2, []) + pack_block(Block.KIND, "Tapes", {})
+    with pytest.raises(UnknownSnapshot, match="upgrade"):
+        Machine().begin_restore().feed(PREAMBLE + blocks)
+
+
+@pytest.mark.parametrize(
+    "blocks",
+    [
+        [pack_block(Block.KIND, "Locks", {})],
+        [pack_block(Block.END, 0)],
+        [pack_block(Block.HEADER, 1, 2, []), pack_block(Block.TABLE, "table", []), pack_block(Block.END, 2)],
+        [snapshot(Machine())[len(PREAMBLE) :], pack_block(Block.END, 0)],
+        [b"\xff\xff\xff\xff"],
+        [b"\x00\x00\x00\x02" + encode([99])],
+        [b"\x00\x00\x00\x01\x80"],
+    ],
+)
+def test_blocks_out_of_place_are_refused(blocks: list[bytes]) -> None:
+    """A snapshot without header or end, with two ends, an unknown kind or an absurd length is refused."""
+    sink = Machine().begin_restore()
+    with pytest.raises(RemoteProtocolError):
+        sink.feed(PREAMBLE + b"".join(blocks))
+        sink.finish()
+
+
+def test_sources_and_sinks_are_used_once() -> None:
+    """A source cannot be read after `close`, and a sink cannot be fed after `finish`."""
+    machine = populated().machine
+    source = machine.begin_snapshot()
+    assert machine.counters["snapshots_open"] == 1
+    source.close()
+    source.close()
+    assert machine.counters["snapshots_open"] == 0
+    with pytest.raises(LocalProtocolError):
+        source.next(1)
+    sink = machine.begin_restore()
+    sink.feed(snapshot(machine))
+    sink.finish()
+    with pytest.raises(LocalProtocolError):
+        sink.finish()
+    with pytest.raises(LocalProtocolError):
+        sink.feed(b"")
+
+
+def write_fixture() -> None:
+    """Write the fixture again, for a new format or before the first release."""
+    driver = Driver()
+    sessions = [driver.open(f"worker-{number}") for number in range(3)]
+    driver.run(0, Members.record_disk.encode("a", bytes(range(16))))
+    rng = random.Random(1)
+    for _ in range(120):
+        disturb(driver, rng, sessions)
+        driver.now_ms += rng.randrange(10)
+    lines = [f"{index} {data.hex()}\n" for index, data in driver.log]
+    lines.append(f"snapshot {snapshot(driver.machine).hex()}\n")
+    (FIXTURES / f"format-{SNAPSHOT_VERSION}.txt").write_text("".join(lines))
+
+
+def test_the_format_is_still_read() -> None:
+    """
+    Disk: a log and its snapshot, as they are on disks.
+
+    The texts of errors are part of the replies and so of the state. A changed text makes members of two
+    versions differ, and so does a changed default of a limit that the snapshot does not have.
+    """
+    lines = [line.split() for line in (FIXTURES / f"format-{SNAPSHOT_VERSION}.txt").read_text().splitlines()]
+    driver = Driver()
+    for index, data in lines[:-1]:
+        driver.machine.apply(int(index), bytes.fromhex(data))
+    stored = bytes.fromhex(lines[-1][1])
+    restored = restore(stored)
+    restored.check_invariants()
+    assert driver.machine.limits == restored.limits == Limits()
+    assert driver.machine.digest() == restored.digest()
+
+
+def test_two_hundred_thousand_keys_are_taken_in_small_steps() -> None:
+    """Commands are applied between two slices, and the snapshot keeps its content."""
+    driver = Driver()
+    session = driver.open()
+    count = 200_000
+    maps = driver.machine.kind(Maps)
+    maps.revisions[b"big"] = 1
+    for number in range(count):
+        maps.load(b"big", b"key-%06d" % number, bytes(24) + b"v")
+    expected = hashlib.sha256(snapshot(driver.machine, 1 << 20)).digest()
+    source = driver.machine.begin_snapshot()
+    rng = random.Random(5)
+    found = hashlib.sha256()
+    while (data := source.next(64 * 1024)) is not None:
+        found.update(data)
+        for _ in range(20):
+            number = rng.randrange(count)
+            driver.run(
+                session,
+                Maps.put.encode(b"big", b"key-%06d" % number, b"new"),
+                acknowledged=max(0, driver.sequences.get(session, 0) - 5),
+            )
+    source.close()
+    assert expected == found.digest()

@@ -1,0 +1,355 @@
+"""Streams: dense versions and positions, expected versions, repeated appends, pages in both directions, retention."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+
+from coordlib.errors import QuotaExceeded, RemoteProtocolError, RevisionCompacted, VersionConflict
+from coordlib.machine import Limits
+from coordlib.machine.streams import ANY, EXISTS, NO_STREAM, PAGE_EVENTS_MAX, STRIDE, StoredEvent, Streams
+from coordlib.machine.transactions import Transactions, TxStatus
+from tests.unit.machine.driver import Driver, restore, snapshot
+
+ORDER = b"order-17"
+
+
+class Shop(Driver):
+    """A machine with one session, which appends events with ids of their own."""
+
+    def __init__(self, limits: Limits | None = None) -> None:
+        super().__init__(limits)
+        self.session = self.open()
+        self.sequences[self.session] = 0
+        self.events_made = 0
+
+    def make(
+        self, count: int = 1, type: str = "Placed", size: int = 5
+    ) -> list[tuple[bytes, str, bytes, bytes]]:
+        self.events_made += count
+        return [
+            (b"%016d" % number, type, b"%d" % number + b"x" * size, b"")
+            for number in range(self.events_made - count, self.events_made)
+        ]
+
+    def add(self, stream: bytes = ORDER, count: int = 1, expected: int = ANY, **how: Any) -> list[int]:
+        """Append events. Returns version and position of the last one."""
+        command = Streams.append.encode(stream, expected, self.make(count, **how))
+        return self.run(self.session, command, acknowledged=self.last(self.session) + 1)[:2]
+
+    def read(self, stream: bytes = ORDER, *args: Any, **how: Any) -> tuple[list[int], bool]:
+        """The versions on a page, and whether there are more."""
+        _, _, is_more, events = self.ask(Streams.read.encode(stream, *args, **how))
+        stored = [StoredEvent.unpack(event) for event in events]
+        assert {event.stream for event in stored} <= {stream}
+        return [event.version for event in stored], is_more
+
+    def feed(self, *args: Any, **how: Any) -> tuple[int, list[int]]:
+        """The position to go on after, and the positions of the events."""
+        after, events = self.ask(Streams.feed.encode(*args, **how))
+        return after, [StoredEvent.unpack(event).position for event in events]
+
+
+def test_versions_count_a_stream_and_positions_count_all() -> None:
+    """Both begin with 1. A reply has those of the last event, and the revision."""
+    shop = Shop()
+    assert shop.run(shop.session, Streams.append.encode(ORDER, NO_STREAM, shop.make(2))) == [2, 2, shop.index]
+    assert shop.add(b"order-18") == [1, 3]
+    assert shop.add() == [3, 4]
+    assert shop.feed() == (4, [1, 2, 3, 4])
+    _, _, _, (event,) = shop.ask(Streams.read.encode(ORDER, 2))
+    assert StoredEvent.unpack(event) == (4, 3, 1000, b"%016d" % 3, ORDER, "Placed", b"", b"3xxxxx")
+
+
+@pytest.mark.parametrize(
+    ("expected", "is_empty_right", "is_full_right"),
+    [(NO_STREAM, True, False), (EXISTS, False, True), (ANY, True, True), (3, False, True), (2, False, False)],
+)
+def test_an_append_has_its_expected_version_or_changes_nothing(
+    expected: int, is_empty_right: bool, is_full_right: bool
+) -> None:
+    """The error has the present version."""
+    for version, is_right in ((0, is_empty_right), (3, is_full_right)):
+        shop = Shop()
+        if version:
+            shop.add(count=version)
+        if is_right:
+            assert shop.add(expected=expected)[0] == version + 1
+        else:
+            with pytest.raises(VersionConflict) as caught:
+                shop.add(expected=expected)
+            assert caught.value.version == version
+            assert shop.feed()[0] == version
+
+
+@pytest.mark.parametrize("expected", [ANY, EXISTS, 3])
+def test_a_repeated_append_has_the_first_result_and_adds_nothing(expected: int) -> None:
+    """A new process repeats what it does not know the outcome of. The ids of the events tell."""
+    shop = Shop()
+    shop.add(count=3)
+    events = shop.make(2)
+    command = Streams.append.encode(ORDER, expected, events)
+    first = shop.run(shop.session, command)
+    other = shop.open()
+    assert first[:2] == shop.run(other, command)[:2] == [5, 5]
+    assert shop.feed()[0] == 5
+    shop.add()
+    if expected == 3:
+        with pytest.raises(VersionConflict):  # its caller looks for the events
+            shop.run(other, command)
+
+
+def test_an_append_needs_an_event() -> None:
+    """No correct node sends an append without one."""
+    shop = Shop()
+    for refuse in (
+        lambda: shop.machine.check(shop.session, 1, 0, Streams.append.encode(ORDER, ANY, [])),
+        lambda: shop.run(shop.session, Streams.append.encode(ORDER, ANY, [])),
+    ):
+        with pytest.raises(RemoteProtocolError, match="no event"):
+            refuse()
+
+
+def test_new_streams_need_room() -> None:
+    """Events take no room in the state, but the end of each stream does."""
+    shop = Shop(Limits(state_size_bytes_max=400))
+    for _ in range(50):
+        shop.add(size=1000)
+    shop.add(b"b")
+    command = Streams.append.encode(b"c", ANY, shop.make())
+    with pytest.raises(QuotaExceeded, match="state_size_bytes_max"):
+        shop.machine.check(shop.session, 60, 0, command)
+    with pytest.raises(QuotaExceeded):
+        shop.run(shop.session, command)
+    shop.run(shop.session, Streams.delete.encode(b"b"))
+    shop.run(shop.session, command)
+
+
+def test_a_deleted_stream_begins_anew() -> None:
+    """Its events remain among those of all streams."""
+    shop = Shop()
+    shop.add(count=3)
+    with pytest.raises(VersionConflict):
+        shop.run(shop.session, Streams.delete.encode(ORDER, 2))
+    assert shop.run(shop.session, Streams.delete.encode(ORDER, 3)) == [3, shop.index]
+    assert shop.read() == ([], False)
+    assert shop.add(expected=NO_STREAM) == [1, 4]
+    assert shop.read() == ([1], False)
+    assert shop.feed() == (4, [1, 2, 3, 4])
+
+
+# --- reading ----------------------------------------------------------------------------------------------
+
+
+def test_any_page_of_a_long_stream_is_found() -> None:
+    """Compare random pages with a list. Events of another stream lie between, and the oldest events are dropped."""
+    rng = random.Random(3)
+    shop = Shop()
+    last = 0
+    while last < 2 * STRIDE**2:
+        last, _ = shop.add(count=rng.randrange(1, 100))
+        shop.add(b"other", count=rng.randrange(1, 20))
+    for kept in (shop.feed()[0], 900, 5):
+        shop.run(shop.session, Streams.retain.encode(kept, 0))
+        positions = [StoredEvent.unpack(event) for event in _all(shop)]
+        versions = [event.version for event in positions if event.stream == ORDER]
+        for _ in range(60):
+            after, before = sorted(rng.choices(range(last + 5), k=2))
+            limit = rng.randrange(1, 40)
+            wanted = [version for version in versions if after < version < before]
+            page, is_more = shop.read(ORDER, after, before, False, limit)
+            assert (wanted[: len(page)], len(wanted) > len(page)) == (page, is_more)
+            assert page or not wanted
+            newest = wanted[::-1]
+            assert shop.read(ORDER, after, before, True, limit) == (newest[:limit], len(wanted) > limit)
+
+
+def _all(shop: Shop) -> list[bytes]:
+    """Every event that is kept, page by page."""
+    found: list[bytes] = []
+    after = 0
+    while True:
+        after, events = shop.ask(Streams.feed.encode(after))
+        if not events:
+            return found
+        found += events
+
+
+def test_an_old_version_is_found_with_few_reads() -> None:
+    """The trail of each event leads back over many others."""
+    shop = Shop()
+    for _ in range(10):
+        shop.add(count=1000)
+    reads = 0
+
+    class Counting:
+        first = 1
+
+        def read(self, position: int, count_max: int, size_bytes_max: int) -> list[bytes]:
+            nonlocal reads
+            reads += 1
+            return shop.events.read(position, count_max, size_bytes_max)
+
+    shop.machine._context.events = Counting()
+    for version in (1, 500, 5000, 9999):
+        reads = 0
+        assert shop.read(ORDER, version - 1, limit_events=1) == ([version], True)
+        assert reads < 3 * STRIDE + 5
+
+
+def test_pages_end_at_a_number_of_events_and_of_bytes() -> None:
+    """Large events come alone. No page has more than `PAGE_EVENTS_MAX`, whatever was asked for."""
+    shop = Shop()
+    shop.add(count=PAGE_EVENTS_MAX + 1)
+    assert len(shop.read(limit_events=1 << 40)[0]) == PAGE_EVENTS_MAX
+    shop.add(b"large", count=20, size=1000)
+    assert shop.read(b"large", limit_bytes=5000) == ([1, 2, 3, 4], True)
+    assert shop.read(b"large", limit_bytes=0) == ([1], True)
+    assert shop.read(b"large", is_backward=True, limit_bytes=5000) == ([20, 19, 18, 17], True)
+    assert shop.feed(PAGE_EVENTS_MAX + 1, limit_bytes=5000)[1] == [
+        PAGE_EVENTS_MAX + place for place in (2, 3, 4, 5)
+    ]
+
+
+def test_a_feed_has_a_category_and_types() -> None:
+    """The position moves on over the events that are not wanted."""
+    shop = Shop()
+    for stream in (b"order-1", b"order", b"orders-1", b"user-1", b"order-2-x"):
+        shop.add(stream)
+        shop.add(stream, type="Paid")
+    assert shop.feed(category=b"order") == (10, [1, 2, 3, 4, 9, 10])
+    assert shop.feed(types=["Paid", "Sent"]) == (10, [2, 4, 6, 8, 10])
+    assert shop.feed(3, b"user", ["Paid"]) == (10, [8])
+    assert shop.feed(types=["Sent"]) == (10, [])
+
+
+@pytest.mark.parametrize(
+    ("query", "is_woken"),
+    [
+        (Streams.feed.encode(1), True),
+        (Streams.feed.encode(1, b"order"), True),
+        (Streams.feed.encode(1, b"user"), False),
+        (Streams.feed.encode(1, types=["Paid", "Placed"]), True),
+        (Streams.feed.encode(1, types=["Paid"]), False),
+        (Streams.read.encode(ORDER, 1), True),
+        (Streams.read.encode(b"order-18"), False),
+    ],
+)
+def test_readers_are_woken_by_what_they_wait_for(query: bytes, is_woken: bool) -> None:
+    """A member has thousands of them."""
+    shop = Shop()
+    shop.add()
+    machine = shop.machine
+    machine.news = {}
+    shop.add()
+    assert bool(machine.news.keys() & set(machine.topics(query))) == is_woken
+
+
+def test_readers_can_wait_for_the_next_event() -> None:
+    """A query of what is yet to come has no answer, until it is there."""
+    shop = Shop()
+    shop.add(count=2)
+    for query in (Streams.feed.encode(2), Streams.read.encode(ORDER, 2)):
+        assert shop.machine.wait_condition(query) is None
+    shop.add(b"other")
+    assert shop.machine.wait_condition(Streams.feed.encode(2)) is not None
+    assert shop.machine.wait_condition(Streams.read.encode(ORDER, 2)) is None
+    assert shop.feed(99) == (99, [])
+
+
+# --- retention --------------------------------------------------------------------------------------------
+
+
+def test_the_newest_events_are_kept() -> None:
+    """A reader that wants dropped events gets an error, and the position of the oldest one that is left."""
+    shop = Shop()
+    shop.add(count=10)
+    assert shop.run(shop.session, Streams.retain.encode(4, 0)) == [7]
+    assert shop.feed() == (10, [7, 8, 9, 10])
+    assert shop.feed(6) == (10, [7, 8, 9, 10])
+    with pytest.raises(RevisionCompacted) as caught:
+        shop.feed(5)
+    assert caught.value.oldest == 7
+    shop.add()
+    assert shop.read() == ([8, 9, 10, 11], False)
+    assert shop.ask(Streams.span.encode()) == [8, 11, 4, 0]
+
+
+def test_a_stream_without_events_is_gone() -> None:
+    """A member needs no memory for it, and its versions begin with 1 again."""
+    shop = Shop()
+    shop.run(shop.session, Streams.retain.encode(20, 0))
+    for number in range(1000):
+        shop.add(b"order-%d" % number, count=2)
+        shop.machine.check_invariants()
+    assert shop.machine.counters["streams"] < 20
+    assert len(shop.ask(Streams.listing.encode())[0]) == 10
+    assert shop.read(b"order-980") == ([], False)
+    assert shop.add(b"order-980", expected=NO_STREAM)[0] == 1
+    assert shop.add(b"order-999")[0] == 3
+
+
+def test_events_are_kept_for_their_time() -> None:
+    """Never less, and little more, however long the history is."""
+    shop = Shop()
+    times = [0]
+    for _ in range(5000):
+        shop.now_ms += 777
+        times.append(shop.now_ms)
+        shop.add()
+    for keep_ms in (2_000_000, 500_000, 100_000):
+        shop.run(shop.session, Streams.retain.encode(0, keep_ms))
+        first, *_ = shop.ask(Streams.span.encode())
+        age_ms = shop.now_ms - times[first]
+        assert keep_ms - 777 <= age_ms <= keep_ms + 5000 * 777 // 400
+    shop.machine.check_invariants()
+
+
+# --- transactions and snapshots ---------------------------------------------------------------------------
+
+
+def test_a_transaction_appends_to_several_streams_or_to_none() -> None:
+    """An expected version is a condition."""
+    shop = Shop()
+    shop.add()
+    writes = [
+        Streams.append_events.part(ORDER, shop.make(2)),
+        Streams.append_events.part(b"user-1", shop.make(1)),
+        Streams.append_events.part(ORDER, shop.make(1)),
+    ]
+    for expected, status in ((7, TxStatus.ABORTED), (1, TxStatus.COMMITTED), (1, TxStatus.ABORTED)):
+        conditions = [Streams.is_at.part(ORDER, expected), Streams.is_at.part(b"user-1", NO_STREAM)]
+        found = shop.run(shop.session, Transactions.decide.encode(b"", conditions=conditions, writes=writes))
+        assert found[0] == status
+    assert shop.read() == ([1, 2, 3, 4], False)
+    assert shop.read(b"user-1") == ([1], False)
+    assert shop.feed() == (5, [1, 2, 3, 4, 5])
+
+
+def test_streams_go_on_after_a_restored_snapshot() -> None:
+    """The snapshot has no events, but the same next position and versions."""
+    shop = Shop()
+    shop.add(count=100)
+    before = snapshot(shop.machine)
+    assert b"Placed" not in before
+    restored = restore(before)
+    restored.check_invariants()
+    events = shop.make()
+    shop.run(shop.session, Streams.append.encode(ORDER, 100, events))
+    restored.apply(*shop.log[-1])
+    assert shop.machine.digest() == restored.digest()
+
+
+def test_streams_are_listed() -> None:
+    """Page by page: names, versions and last positions."""
+    shop = Shop()
+    for number in range(5):
+        shop.add(b"%d" % number, count=2)
+    rows: list[Any] = []
+    is_more = True
+    while is_more:
+        page, is_more = shop.ask(Streams.listing.encode(rows[-1][0] if rows else None, 2))
+        rows += page
+    assert rows == [[b"%d" % number, 2, 2 * number + 2] for number in range(5)]

@@ -1,0 +1,717 @@
+"""Each transaction has one outcome for ever, and is carried out completely or not at all."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+import pytest
+
+from coordlib.cbor import encode
+from coordlib.errors import ConditionFailed, QuotaExceeded, RemoteProtocolError, UsageError
+from coordlib.machine import Limits, UnknownCommand, commands
+from coordlib.machine.effects import LockGranted
+from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES
+from coordlib.machine.locks import Locks
+from coordlib.machine.maps import Maps
+from coordlib.machine.sessions import Sessions
+from coordlib.machine.transactions import HEURISTICS_MAX, Transactions, TxStatus
+from tests.unit.machine.driver import Driver, restore, snapshot
+
+NONE, COMMITTED, ABORTED, UNKNOWN = TxStatus
+LIFETIME_MS = Limits().tx_lifetime_ms
+RETENTION_MS = Limits().tx_retention_ms
+START_MS = 10_000_000
+X = ("db", "a", b"x")
+Y = ("files", "b", b"y")
+
+
+def ready(limits: Limits | None = None) -> tuple[Driver, int]:
+    driver = Driver(limits)
+    driver.now_ms = START_MS
+    return driver, driver.open("initiator")
+
+
+def minted(mint_ms: int = START_MS, session: int = 1, counter: int = 0) -> bytes:
+    return mint_ms.to_bytes(6) + session.to_bytes(8) + counter.to_bytes(2)
+
+
+def decide(driver: Driver, session: int, *args: Any, **how: Any) -> list[Any]:
+    """Decide a transaction; return status, reason, revision, branch and failed condition."""
+    return driver.run(session, Transactions.decide.encode(*args, **how))
+
+
+def state(driver: Driver, gtid: bytes) -> list[Any]:
+    return driver.ask(Transactions.state.encode(gtid))
+
+
+def content(driver: Driver, name: bytes = b"m") -> dict[bytes, bytes]:
+    _, _, flat = driver.ask(Maps.scan.encode(name))
+    return dict(zip(flat[::2], flat[1::2], strict=True))
+
+
+# --- deciding ---------------------------------------------------------------------------------------------
+
+
+def test_a_transaction_is_committed_with_all_its_writes_at_one_revision() -> None:
+    """The last write to a key wins, all maps get the same revision, and the participants are pending."""
+    driver, session = ready()
+    driver.run(session, Maps.put.encode(b"m", b"old", b"1"))
+    gtid = minted()
+    writes = [
+        Maps.put_key.part(b"m", b"k", b"v"),
+        Maps.delete_key.part(b"m", b"old"),
+        Maps.put_key.part(b"n", b"k", b"first"),
+        Maps.put_key.part(b"n", b"k", b"last"),
+        Maps.put_key.part(b"n", b"gone", b""),
+        Maps.delete_key.part(b"n", b"gone"),
+    ]
+    assert decide(driver, session, gtid, participants=[X, Y], writes=writes) == [
+        COMMITTED,
+        "",
+        driver.index,
+        0,
+        -1,
+    ]
+    assert (content(driver), content(driver, b"n")) == ({b"k": b"v"}, {b"k": b"last"})
+    for name in (b"m", b"n"):
+        value = driver.ask(Maps.get_versioned.encode(name, b"k"))
+        assert value[1:] == [driver.index, driver.index, 1, driver.index]
+    assert state(driver, gtid) == [
+        COMMITTED,
+        "",
+        driver.index,
+        True,
+        START_MS,
+        [list(X), list(Y)],
+        [],
+    ]
+    driver.machine.check_invariants()
+
+
+def test_the_first_decision_is_the_last_whoever_asks_again() -> None:
+    """A second `decide`, from another session or with other contents, gets the answer of the first."""
+    driver, session = ready()
+    other = driver.open("recoverer")
+    gtid, late = minted(counter=1), minted(counter=2)
+    first = decide(driver, session, gtid, participants=[X], writes=[Maps.put_key.part(b"m", b"k", b"v")])
+    again = decide(driver, other, gtid, 0, conditions=[Maps.range_is_at.part(b"m", 0)])
+    assert first == again
+    assert driver.run(other, Transactions.resolve.encode(gtid)) == first[:3]
+    resolved = driver.run(other, Transactions.resolve.encode(late))
+    assert resolved == [ABORTED, "resolved", driver.index]
+    assert decide(driver, session, late, writes=[Maps.delete_key.part(b"m", b"k")]) == [*resolved, 0, -1]
+    assert content(driver) == {b"k": b"v"}
+
+
+def test_an_abort_is_remembered_with_its_reason() -> None:
+    """An initiator that lost the answer and asks again gets the same abort."""
+    driver, session = ready()
+    gtid = minted()
+    conflict = decide(driver, session, gtid, conditions=[Maps.key_is_at.part(b"m", b"k", 7)])
+    assert conflict == [ABORTED, "conflict", driver.index, 0, 0]
+    assert decide(driver, session, gtid) == conflict
+    assert state(driver, gtid)[:3] == conflict[:3]
+
+
+@pytest.mark.parametrize("deadline_ms", [START_MS - 1, 0])
+def test_after_its_deadline_nothing_is_committed(deadline_ms: int) -> None:
+    """The log time of the entry itself is compared with the deadline."""
+    driver, session = ready()
+    writes = [Maps.put_key.part(b"m", b"k", b"v")]
+    assert decide(driver, session, minted(counter=1), START_MS, writes=writes)[0] == COMMITTED
+    assert decide(driver, session, minted(counter=2), deadline_ms, writes=writes)[:2] == [ABORTED, "deadline"]
+    assert decide(driver, session, b"", deadline_ms, writes=writes)[:2] == [ABORTED, "deadline"]
+
+
+def test_no_transaction_is_committed_beyond_the_longest_life_whatever_its_deadline_says() -> None:
+    """After its longest life a transaction cannot be committed, so an abort needs no record any longer."""
+    driver, session = ready()
+    first, second = minted(counter=1), minted(counter=2)
+    driver.now_ms += LIFETIME_MS
+    assert decide(driver, session, first)[0] == COMMITTED
+    driver.now_ms += 1
+    assert decide(driver, session, second) == [ABORTED, "deadline", 0, 0, -1]
+    assert driver.run(session, Transactions.resolve.encode(second)) == [ABORTED, "deadline", 0]
+    assert state(driver, second)[:3] == [ABORTED, "deadline", 0]
+    assert driver.machine.counters["tx_aborted"] == 0
+
+
+def test_what_is_minted_far_ahead_of_log_time_is_not_decided_yet() -> None:
+    """A gtid far ahead of log time is decided as soon as log time is near enough."""
+    driver, session = ready()
+    gtid = minted(START_MS + LIFETIME_MS + 1)
+    for operation in (Transactions.decide.encode(gtid), Transactions.resolve.encode(gtid)):
+        with pytest.raises(ConditionFailed):
+            driver.run(session, operation)
+    assert state(driver, gtid)[0] == NONE
+    assert driver.machine.counters["tx_aborted"] == 0
+    driver.now_ms += 1
+    assert driver.run(session, Transactions.resolve.encode(gtid))[0] == ABORTED
+    assert decide(driver, session, gtid)[0] == ABORTED
+
+
+def test_a_guard_that_does_not_hold_aborts() -> None:
+    """A guard fails if another session or nobody holds the lock, and then nothing is written."""
+    driver, session = ready()
+    _, token, _ = driver.run(session, Locks.acquire.encode(b"lock"))
+    writes = [Maps.put_key.part(b"m", b"k", b"v")]
+    assert decide(driver, session, minted(), guards=[(b"lock", token + 1)], writes=writes)[:2] == [
+        ABORTED,
+        "lock-lost",
+    ]
+    assert (
+        decide(driver, session, b"", guards=[(b"lock", token), (b"none", 1)], writes=writes)[1] == "lock-lost"
+    )
+    assert content(driver) == {}
+    assert decide(driver, session, b"", guards=[(b"lock", token)], writes=writes)[0] == COMMITTED
+
+
+def test_locks_are_released_by_the_decision_itself() -> None:
+    """The next waiter gets the lock at once. Locks of other sessions and free locks do not change."""
+    driver, session = ready()
+    other = driver.open("waiter")
+    _, token, _ = driver.run(session, Locks.acquire.encode(b"mine"))
+    mine = driver.last(session)
+    driver.run(other, Locks.acquire.encode(b"mine"))
+    driver.run(other, Locks.acquire.encode(b"theirs"))
+    acquisitions = [(b"mine", mine), (b"theirs", driver.last(other)), (b"none", 1)]
+    releases = [Locks.give_back.part(*acquisition) for acquisition in acquisitions]
+    applied = driver.apply(
+        session, Transactions.decide.encode(minted(), guards=[(b"mine", token)], writes=releases)
+    )
+    assert list(applied.effects) == [LockGranted(other, 1, b"mine", token + 2)]
+    assert driver.ask(Locks.info.encode(b"theirs"))[0][0] == other
+    again = driver.apply(
+        session, Transactions.decide.encode(minted(), writes=[Locks.give_back.part(b"theirs", 2)])
+    )
+    assert again.effects == ()
+
+
+def test_an_aborted_transaction_releases_nothing() -> None:
+    """A session keeps its locks when its transaction is aborted."""
+    driver, session = ready()
+    driver.run(session, Locks.acquire.encode(b"lock"))
+    release = [Locks.give_back.part(b"lock", driver.last(session))]
+    applied = driver.apply(session, Transactions.decide.encode(minted(), START_MS - 1, writes=release))
+    assert applied.effects == ()
+    assert driver.ask(Locks.info.encode(b"lock"))[0][0] == session
+
+
+def test_an_acquisition_that_comes_after_its_release_is_refused() -> None:
+    """A late acquisition that was released before would be held by nobody."""
+    driver, session = ready()
+    decide(driver, session, b"", writes=[Locks.give_back.part(b"lock", 1)])
+    driver.sequences[session] = 5
+    decide(driver, session, b"", writes=[Locks.give_back.part(b"lock", 3)])
+    late = driver.apply(session, Locks.acquire.encode(b"lock"), sequence=3)
+    error = commands.error_reply(late.reply)
+    assert error is not None and error.code == "stale-request"
+    assert driver.ask(Locks.info.encode(b"lock"))[0] is None
+
+
+# --- conditions -------------------------------------------------------------------------------------------
+
+
+def test_every_kind_of_condition_holds_and_fails() -> None:
+    """
+    Conditions test a key's revision, a map's revision or a value, also of absent ones. The reply names the
+    failed one.
+    """
+    driver, session = ready()
+    (created,) = driver.run(session, Maps.put.encode(b"m", b"k", b"v"))
+    (changed,) = driver.run(session, Maps.put.encode(b"m", b"other", b"w"))
+    true = [
+        Maps.key_is_at.part(b"m", b"k", created),
+        Maps.key_is_at.part(b"m", b"none", 0),
+        Maps.key_is_at.part(b"none", b"k", 0),
+        Maps.range_is_at.part(b"m", changed),
+        Maps.range_is_at.part(b"none", 0),
+        Maps.range_is_at.part(b"m", created, b"", b"other"),
+        Maps.key_equals.part(b"m", b"k", b"v"),
+        Maps.key_equals.part(b"m", b"none", None),
+        Maps.key_equals.part(b"none", b"k", None),
+    ]
+    false = [
+        Maps.key_is_at.part(b"m", b"k", 0),
+        Maps.key_is_at.part(b"m", b"k", changed),
+        Maps.key_is_at.part(b"m", b"none", created),
+        Maps.range_is_at.part(b"m", created),
+        Maps.range_is_at.part(b"m", 0),
+        Maps.range_is_at.part(b"m", created, b"other"),
+        Maps.key_equals.part(b"m", b"k", b""),
+        Maps.key_equals.part(b"m", b"k", None),
+        Maps.key_equals.part(b"m", b"none", b""),
+    ]
+    assert decide(driver, session, b"", conditions=true)[0] == COMMITTED
+    for condition in false:
+        expected = [ABORTED, "conflict", driver.index + 1, 0, len(true)]
+        assert expected == decide(driver, session, b"", conditions=[*true, condition])
+
+
+def test_a_map_that_was_emptied_and_filled_again_has_changed() -> None:
+    """The map has a new revision although it holds the same pairs."""
+    driver, session = ready()
+    (revision,) = driver.run(session, Maps.put.encode(b"m", b"k", b"v"))
+    driver.run(session, Maps.clear.encode(b"m"))
+    driver.run(session, Maps.put.encode(b"m", b"k", b"v"))
+    assert decide(driver, session, b"", conditions=[Maps.range_is_at.part(b"m", revision)])[0] == ABORTED
+    assert decide(driver, session, b"", conditions=[Maps.key_is_at.part(b"m", b"k", revision)])[0] == ABORTED
+
+
+def test_otherwise_is_carried_out_when_a_condition_fails() -> None:
+    """A transaction whose condition fails is committed with the writes of its other branch."""
+    driver, session = ready()
+    gtid = minted()
+    decided = decide(
+        driver,
+        session,
+        gtid,
+        participants=[X],
+        conditions=[Maps.range_is_at.part(b"m", 0), Maps.key_equals.part(b"m", b"k", b"v")],
+        writes=[Maps.put_key.part(b"m", b"then", b"")],
+        otherwise=[Maps.put_key.part(b"m", b"else", b"")],
+    )
+    assert decided == [COMMITTED, "", driver.index, 1, 1]
+    assert decide(driver, session, gtid) == decided
+    driver.run(session, Transactions.forget.encode([(gtid, b"x")]))
+    assert decide(driver, session, gtid) == decided
+    assert content(driver) == {b"else": b""}
+    assert decide(driver, session, b"", conditions=[Maps.key_is_at.part(b"n", b"", 1)], otherwise=[])[3] == 1
+
+
+def test_a_batch_without_a_gtid_leaves_no_record() -> None:
+    """The kept reply of the request makes the batch exactly once."""
+    driver, session = ready()
+    operation = Transactions.decide.encode(b"", writes=[Maps.put_key.part(b"m", b"k", b"v")])
+    first = driver.apply(session, operation)
+    assert first.reply == driver.apply(session, operation, sequence=driver.last(session)).reply
+    decide(driver, session, b"", 0)
+    assert driver.ask(Transactions.listing.encode()) == [[], False]
+
+
+# --- what is refused --------------------------------------------------------------------------------------
+
+
+def fill(driver: Driver, session: int, count: int) -> None:
+    for number in range(count):
+        assert decide(driver, session, minted(counter=100 + number), participants=[X])[0] == COMMITTED
+
+
+def test_more_than_fits_is_refused_before_append_and_aborted_when_applied() -> None:
+    """The sizes of all writes are added up, so deletions make room for insertions."""
+    size = 24 + 1 + 1 + ENTRY_OVERHEAD_BYTES
+    driver, session = ready(Limits(state_size_bytes_max=3 * size, maps_max=2))
+    puts = [Maps.put_key.part(b"m", b"%d" % number, b"v") for number in range(4)]
+    assert decide(driver, session, b"", writes=puts[:3])[0] == COMMITTED
+    too_much = {
+        "state_size_bytes_max": [puts[3]],
+        "maps_max": [
+            *[Maps.delete_key.part(b"m", b"%d" % number) for number in range(2)],
+            Maps.put_key.part(b"n", b"k", b""),
+            Maps.put_key.part(b"o", b"k", b""),
+        ],
+    }
+    for number, (limit, writes) in enumerate(too_much.items()):
+        before = content(driver)
+        operation = Transactions.decide.encode(minted(counter=number), writes=writes)
+        with pytest.raises(QuotaExceeded) as caught:
+            driver.machine.check(session, 99, 0, operation)
+        assert caught.value.limit == limit
+        assert driver.run(session, operation)[:2] == [ABORTED, "quota"]
+        assert before == content(driver)
+    moved = [Maps.delete_key.part(b"m", b"0"), puts[3]]
+    assert decide(driver, session, b"", writes=moved)[0] == COMMITTED
+    exchanged = [Maps.put_key.part(b"n", b"k", b""), Maps.put_key.part(b"o", b"k", b"")]
+    exchanged += [Maps.delete_key.part(b"m", b"%d" % number) for number in range(1, 4)]
+    assert decide(driver, session, b"", writes=exchanged)[0] == COMMITTED
+    assert driver.machine.counters["maps"] == 2
+    driver.machine.check_invariants()
+
+
+def test_what_is_to_be_appended_counts_what_is_pending() -> None:
+    """The check before append leaves room for entries that are appended and not applied."""
+    driver, session = ready(Limits(state_size_bytes_max=1000))
+    operation = Transactions.decide.encode(b"", writes=[Maps.put_key.part(b"m", b"k", b"v")])
+    driver.machine.check(session, 1, 0, operation, 0, 800)
+    with pytest.raises(QuotaExceeded):
+        driver.machine.check(session, 1, 0, operation, 0, 900)
+
+
+def test_too_many_with_participants_pending_are_refused() -> None:
+    """No pending transaction is dropped, and transactions without participants are still committed."""
+    driver, session = ready(Limits(tx_outcomes_max=3, tx_finished_max=3))
+    fill(driver, session, 3)
+    operation = Transactions.decide.encode(minted(counter=1), participants=[X])
+    with pytest.raises(QuotaExceeded) as caught:
+        driver.machine.check(session, 99, 0, operation)
+    assert caught.value.limit == "tx_outcomes_max"
+    assert driver.run(session, operation)[:2] == [ABORTED, "quota"]
+    assert decide(driver, session, minted(counter=2))[0] == COMMITTED
+    driver.run(session, Transactions.forget.encode([(minted(counter=101), b"x")]))
+    assert decide(driver, session, minted(counter=3), participants=[X])[0] == COMMITTED
+    assert driver.machine.counters["tx_pending"] == 3
+    driver.machine.check_invariants()
+
+
+def test_names_of_participants_count_as_well() -> None:
+    """The names of participants count towards the size of the state."""
+    driver, session = ready(Limits(state_size_bytes_max=1000))
+    long = [("r" * 200, "n" * 200, b"%d" % number) for number in range(2)]
+    assert decide(driver, session, minted(counter=1), participants=long)[0] == COMMITTED
+    operation = Transactions.decide.encode(minted(counter=2), participants=long)
+    with pytest.raises(QuotaExceeded) as caught:
+        driver.machine.check(session, 99, 0, operation)
+    assert caught.value.limit == "state_size_bytes_max"
+    assert driver.run(session, operation)[:2] == [ABORTED, "quota"]
+
+
+@pytest.mark.parametrize("how", [(b"", [X]), (minted(), [X, ("other", "b", X[2])])])
+def test_participants_need_a_transaction_and_branches_names_of_their_own(
+    how: tuple[bytes, list[Any]],
+) -> None:
+    """Participants without a gtid or with equal branch names are refused before append and when applied."""
+    driver, session = ready()
+    operation = Transactions.decide.encode(how[0], participants=how[1])
+    with pytest.raises(UsageError):
+        driver.machine.check(session, 1, 0, operation)
+    with pytest.raises(UsageError):
+        driver.run(session, operation)
+    assert driver.ask(Transactions.listing.encode()) == [[], False]
+
+
+def parts(**changed: Any) -> bytes:
+    """Return a `decide` command with some of its arguments replaced."""
+    values: dict[str, Any] = {"gtid": b"", "deadline": 1, "participants": [], "guards": [], "conditions": []}
+    values |= {"writes": [], "otherwise": None}
+    return encode([Transactions.decide.number, *(values | changed).values()])
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        parts(conditions=[[999, b"m", b"k", 1]]),
+        parts(writes=[[999, b"m", b"k"]]),
+        parts(otherwise=[[999]]),
+    ],
+)
+def test_parts_of_a_newer_version_stop_the_node(operation: bytes) -> None:
+    """A member that skipped an unknown condition or write would differ from members that know it."""
+    driver, session = ready()
+    before = driver.machine.digest()
+    with pytest.raises(UnknownCommand):
+        driver.apply(session, operation)
+    assert before == driver.machine.digest()
+    with pytest.raises(RemoteProtocolError):
+        driver.machine.check(session, 1, 0, operation)
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        parts(gtid=b"short"),
+        parts(gtid=None),
+        parts(gtid=""),
+        parts(deadline=-1),
+        parts(participants=[["db", "a"]]),
+        parts(participants=[["db", b"a", b"x"]]),
+        parts(participants=[["db", "a", b""]]),
+        parts(participants=[["db", "a", b"x" * 65]]),
+        parts(guards=[[b"lock"]]),
+        parts(conditions=[[]]),
+        parts(conditions=[[0, b"m", b"k", None]]),
+        parts(conditions=[[1, b"m", b"k", 1]]),
+        parts(conditions=[[True, b"m", 1]]),
+        parts(writes=[[0, b"m", b"k", None]]),
+        parts(writes=[[1, b"m", b"k", b"v"]]),
+        parts(writes=[None]),
+        parts(writes=None),
+        encode([Transactions.resolve.number, b""]),
+        encode([Transactions.forget.number, [[minted()]]]),
+        encode([Transactions.heuristic.number, minted(), b"", "committed", "me"]),
+    ],
+)
+def test_malformed_transactions_are_a_protocol_error(operation: bytes) -> None:
+    """Malformed transactions are refused when decoded, before the state is read."""
+    with pytest.raises(RemoteProtocolError):
+        commands.decode_command(operation, Limits())
+
+
+# --- what is remembered, and for how long -----------------------------------------------------------------
+
+
+def test_participants_are_forgotten_one_by_one() -> None:
+    """A participant that is repeated or unknown is ignored."""
+    driver, session = ready()
+    gtid = minted()
+    decide(driver, session, gtid, participants=[X, Y])
+    assert driver.run(
+        session, Transactions.forget.encode([(gtid, b"x"), (gtid, b"none"), (minted(5), b"x")])
+    ) == [1]
+    assert state(driver, gtid)[5] == [list(Y)]
+    assert driver.run(session, Transactions.forget.encode([(gtid, b"x"), (gtid, b"y"), (gtid, b"y")])) == [1]
+    assert state(driver, gtid)[:2] == [COMMITTED, ""]
+    assert driver.machine.counters["tx_pending"] == 0
+    assert driver.machine.counters["tx_committed"] == 1
+
+
+def test_an_abort_is_forgotten_when_its_transaction_could_not_be_committed_any_more() -> None:
+    """A transaction whose abort has no record any longer is still reported as aborted."""
+    driver, session = ready()
+    gtid = minted()
+    driver.run(session, Transactions.resolve.encode(gtid))
+    driver.now_ms += LIFETIME_MS
+    driver.run(session, Transactions.forget.encode([]))
+    assert driver.machine.counters["tx_aborted"] == 1
+    driver.now_ms += 1
+    driver.run(session, Transactions.forget.encode([]))
+    assert driver.machine.counters["tx_aborted"] == 0
+    assert decide(driver, session, gtid)[0] == ABORTED
+    assert driver.run(session, Transactions.resolve.encode(gtid))[0] == ABORTED
+    assert driver.machine.counters["tx_horizon_ms"] == 0
+
+
+def test_a_commit_is_remembered_for_the_retention_and_nothing_is_presumed_after_it() -> None:
+    """A database that was restored from an old backup gets "unknown" if it asks later."""
+    driver, session = ready()
+    gtid, same, later = minted(counter=1), minted(counter=2), minted(START_MS + 1)
+    decide(driver, session, gtid, participants=[X])
+    driver.run(session, Transactions.forget.encode([(gtid, b"x")]))
+    driver.now_ms += LIFETIME_MS + RETENTION_MS
+    driver.run(session, Transactions.forget.encode([]))
+    assert state(driver, gtid)[0] == COMMITTED
+    driver.now_ms += 1
+    driver.run(session, Transactions.forget.encode([]))
+    assert driver.machine.counters["tx_horizon_ms"] == START_MS + 1
+    for unknown in (gtid, same):
+        assert state(driver, unknown)[:3] == [UNKNOWN, "horizon", 0]
+        assert driver.run(session, Transactions.resolve.encode(unknown)) == [UNKNOWN, "horizon", 0]
+        assert decide(driver, session, unknown) == [UNKNOWN, "horizon", 0, 0, -1]
+    assert driver.run(session, Transactions.resolve.encode(later))[0] == ABORTED
+
+
+def test_a_commit_that_was_not_obeyed_by_all_is_never_forgotten() -> None:
+    """
+    A commit is recorded until its last participant has finished, for any time and number of later commits.
+    """
+    driver, session = ready(Limits(tx_outcomes_max=3, tx_finished_max=3))
+    gtid = minted()
+    decide(driver, session, gtid, participants=[X, Y])
+    driver.run(session, Transactions.forget.encode([(gtid, b"y")]))
+    for number in range(20):
+        decide(driver, session, minted(driver.now_ms, counter=number))
+        driver.now_ms += RETENTION_MS
+    assert driver.machine.counters["tx_committed"] == 3
+    assert state(driver, gtid)[:2] == [COMMITTED, ""]
+    assert state(driver, gtid)[5] == [list(X)]
+    driver.run(session, Transactions.forget.encode([(gtid, b"x")]))
+    assert state(driver, gtid)[:2] == [UNKNOWN, "horizon"]
+
+
+def test_of_too_many_commits_the_oldest_are_forgotten_first() -> None:
+    """A transaction from before the horizon is reported as unknown, and cannot be committed."""
+    driver, session = ready(Limits(tx_outcomes_max=3, tx_finished_max=3))
+    for number in range(4):
+        decide(driver, session, minted(START_MS + number))
+    assert driver.machine.counters["tx_committed"] == 3
+    assert [state(driver, minted(START_MS + number))[0] for number in range(4)] == [UNKNOWN, *[COMMITTED] * 3]
+    late = minted(START_MS - 50)
+    assert decide(driver, session, late, writes=[Maps.put_key.part(b"m", b"k", b"v")])[0] == UNKNOWN
+    assert content(driver) == {}
+
+
+def test_of_too_many_aborts_the_oldest_are_forgotten_first() -> None:
+    """No transaction from before the forgotten aborts can be committed, so their outcome stays the same."""
+    driver, session = ready(Limits(tx_outcomes_max=3, tx_finished_max=3))
+    for number in range(4):
+        driver.run(session, Transactions.resolve.encode(minted(START_MS + number)))
+    assert driver.machine.counters["tx_aborted"] == 3
+    assert decide(driver, session, minted(START_MS))[:2] == [ABORTED, "deadline"]
+    assert decide(driver, session, minted(START_MS, counter=9))[:2] == [ABORTED, "deadline"]
+    assert decide(driver, session, minted(START_MS + 1, counter=9))[0] == COMMITTED
+    assert driver.machine.counters["tx_horizon_ms"] == 0
+
+
+def test_forgetting_takes_a_little_of_each_command() -> None:
+    """A thousand records that are due at once are dropped a few with each command."""
+    driver, session = ready()
+    for number in range(1000):
+        driver.run(session, Transactions.resolve.encode(minted(counter=number)), acknowledged=number)
+    driver.now_ms += LIFETIME_MS + 1
+    left = [driver.machine.counters["tx_aborted"]]
+    while left[-1]:
+        driver.run(session, Transactions.forget.encode([]), acknowledged=driver.last(session))
+        left.append(driver.machine.counters["tx_aborted"])
+    assert {1, 8} >= {before - after for before, after in itertools.pairwise(left)}
+
+
+# --- after a restore from a backup -------------------------------------------------------------------------
+
+
+def test_after_a_skip_nothing_is_presumed_of_what_has_no_record() -> None:
+    """
+    A transaction without a record may have been committed after the backup, so its outcome is unknown.
+    Records stay.
+    """
+    driver, session = ready()
+    kept, aborted, lost = minted(counter=1), minted(counter=2), minted(counter=3)
+    decide(driver, session, kept, participants=[X])
+    driver.run(session, Transactions.resolve.encode(aborted))
+    assert driver.run(session, Transactions.skip.encode(START_MS + 1)) == [START_MS + 1, True]
+    for machine in (driver.machine, restore(snapshot(driver.machine))):
+        driver.machine = machine
+        assert state(driver, kept)[0] == COMMITTED
+        assert state(driver, aborted)[0] == ABORTED
+        assert state(driver, lost)[:3] == [TxStatus.UNKNOWN, "horizon", 0]
+        assert driver.ask(Transactions.clock.encode()) == [START_MS, LIFETIME_MS, START_MS + 1]
+    assert driver.run(session, Transactions.resolve.encode(lost))[:2] == [TxStatus.UNKNOWN, "horizon"]
+    writes = [Maps.put_key.part(b"m", b"k", b"v")]
+    assert decide(driver, session, lost, writes=writes)[:2] == [TxStatus.UNKNOWN, "horizon"]
+    assert content(driver) == {}
+    driver.run(session, Transactions.forget.encode([(kept, b"x")]))
+    assert state(driver, kept)[0] == COMMITTED
+    assert decide(driver, session, minted(START_MS + 1))[0] == COMMITTED
+
+
+def test_a_skip_never_goes_back_nor_far_ahead() -> None:
+    """
+    A repeated skip changes nothing. A horizon in the wrong unit would end all transactions, and is refused.
+    """
+    driver, session = ready()
+    driver.run(session, Transactions.skip.encode(START_MS))
+    assert driver.run(session, Transactions.skip.encode(START_MS - 5)) == [START_MS, False]
+    with pytest.raises(UsageError, match="clocks"):
+        driver.run(session, Transactions.skip.encode(START_MS + 2 * LIFETIME_MS + 1))
+    assert driver.run(session, Transactions.skip.encode(START_MS + 2 * LIFETIME_MS))[1]
+
+
+# --- heuristics -------------------------------------------------------------------------------------------
+
+
+def test_a_heuristic_is_kept_for_people_and_no_longer_pending() -> None:
+    """A heuristic outcome stays until a person removes it, with or without a record of the transaction."""
+    driver, session = ready()
+    gtid = minted()
+    decide(driver, session, gtid, participants=[X, Y])
+    assert driver.run(session, Transactions.heuristic.encode(gtid, b"x", "rolled back", "dba")) == [True]
+    assert driver.run(session, Transactions.heuristic.encode(gtid, b"x", "hazard", "dba")) == [False]
+    assert driver.run(session, Transactions.heuristic.encode(minted(7), b"z", "committed", "dba")) == [False]
+    assert state(driver, gtid)[5:] == [[list(Y)], [[b"x", "hazard", "dba", START_MS]]]
+    rows = [
+        [minted(7), b"z", "committed", "dba", START_MS],
+        [gtid, b"x", "hazard", "dba", START_MS],
+    ]
+    assert driver.ask(Transactions.heuristics_listing.encode()) == [rows, False]
+    assert driver.ask(Transactions.heuristics_listing.encode(limit=1)) == [rows[:1], True]
+    assert driver.ask(Transactions.heuristics_listing.encode((minted(7), b"z"))) == [rows[1:], False]
+    driver.run(session, Transactions.heuristic.encode(gtid, b"x", "", "dba"))
+    driver.run(session, Transactions.heuristic.encode(gtid, b"none", "", "dba"))
+    assert driver.ask(Transactions.heuristics_listing.encode()) == [rows[:1], False]
+    assert state(driver, gtid)[5] == [list(Y)]
+
+
+def test_only_the_newest_heuristics_are_kept() -> None:
+    """A restored machine keeps the same ones."""
+    driver, session = ready()
+    for number in range(HEURISTICS_MAX):
+        gtid = minted(counter=number * 7919 % HEURISTICS_MAX)
+        driver.run(session, Transactions.heuristic.encode(gtid, b"x", "hazard", "a"), acknowledged=number)
+    machines = [driver.machine, restore(snapshot(driver.machine))]
+    for machine in machines:
+        driver.machine = machine
+        driver.index = machine.applied_index
+        driver.sequences[session] = HEURISTICS_MAX
+        driver.run(session, Transactions.heuristic.encode(minted(5), b"x", "hazard", "a"))
+        assert driver.machine.counters["tx_heuristics"] == HEURISTICS_MAX
+        assert state(driver, minted(counter=0))[6] == []
+        assert len(state(driver, minted(counter=7919 % HEURISTICS_MAX))[6]) == 1
+        machine.check_invariants()
+    assert machines[0].digest() == machines[1].digest()
+
+
+# --- looking ----------------------------------------------------------------------------------------------
+
+
+def test_whoever_is_in_doubt_learns_whether_the_initiator_lives() -> None:
+    """`state` returns whether the initiator's session is alive, and the log time for the deadline."""
+    driver, session = ready()
+    gtid = minted(session=session)
+    assert state(driver, gtid) == [NONE, "", 0, True, START_MS, [], []]
+    driver.now_ms += 5
+    driver.run(0, Sessions.expire.encode([session]))
+    assert state(driver, gtid) == [NONE, "", 0, False, START_MS + 5, [], []]
+    assert driver.ask(Transactions.clock.encode())[0] == START_MS + 5
+
+
+def test_outcomes_are_listed_page_by_page() -> None:
+    """All outcomes are listed in table order, the pending ones by age."""
+    driver, session = ready()
+    for number in range(30):
+        participants = [X] if number % 3 == 0 else []
+        decide(driver, session, minted(START_MS - number), participants=participants)
+    everything = driver.ask(Transactions.listing.encode())
+    assert (len(everything[0]), everything[1]) == (30, False)
+    for only_pending, count in ((False, 30), (True, 10)):
+        rows: list[Any] = []
+        more = True
+        while more:
+            after = rows[-1][0] if rows else None
+            page, more = driver.ask(Transactions.listing.encode(after, 7, only_pending))
+            assert len(page) <= 7
+            rows += page
+        assert len({row[0] for row in rows}) == len(rows) == count
+        assert only_pending <= all(row[4] == [list(X)] for row in rows)
+    assert [row[0] for row in rows] == sorted(row[0] for row in rows)
+
+
+def test_a_page_is_bounded_in_bytes() -> None:
+    """Participants with long names cannot make a page too large for a message."""
+    driver, session = ready()
+    names = [("r" * 250, "n" * 250, b"%d" % number) for number in range(60)]
+    for number in range(20):
+        decide(driver, session, minted(counter=number), participants=names)
+    page, more = driver.ask(Transactions.listing.encode(is_only_pending=True))
+    assert more and 1 < len(page) < 20
+    assert len(encode(page)) < 300_000
+
+
+def test_a_restored_machine_remembers_and_forgets_as_the_others_do() -> None:
+    """
+    A restored machine has the same outcomes, heuristics, horizon and close time, and goes on like the others.
+    """
+    driver, session = ready(Limits(tx_outcomes_max=4, tx_finished_max=4))
+    for number in range(30):
+        gtid = minted(START_MS - number % 7, counter=number)
+        if number % 3:
+            decide(driver, session, gtid, participants=[X] if number % 5 == 0 else [])
+        else:
+            driver.run(session, Transactions.resolve.encode(gtid))
+        driver.run(session, Transactions.heuristic.encode(gtid, b"x", "hazard", "a"))
+    copy = Driver(machine=restore(snapshot(driver.machine)))
+    copy.now_ms, copy.sequences = driver.now_ms, dict(driver.sequences)
+    assert driver.machine.counters["tx_horizon_ms"] > 0
+    assert driver.machine.kind(Transactions).close_ms > 0
+    for number in range(20):
+        for each in (driver, copy):
+            each.run(session, Transactions.resolve.encode(minted(START_MS + number)))
+            decide(each, session, minted(START_MS + number, counter=9))
+            each.now_ms += 60_000
+            each.machine.check_invariants()
+        assert driver.machine.digest() == copy.machine.digest()
+    assert driver.replay(driver.machine.limits).digest() == driver.machine.digest()
+
+
+def test_a_transaction_reads_at_one_moment() -> None:
+    """`read` returns the query's result, the log index and the first condition that no longer holds."""
+    driver = Driver()
+    session = driver.open()
+    (first,) = driver.run(session, Maps.put.encode(b"m", b"a", b"1"))
+    (second,) = driver.run(session, Maps.put.encode(b"m", b"b", b"2"))
+    read = Maps.key_is_at.part(b"m", b"a", first)
+    question = Maps.get_versioned.part(b"m", b"b")
+    found = [b"2", second, second, 1, second]
+    assert driver.ask(Transactions.read.encode([read], question)) == [-1, second, *found]
+    (third,) = driver.run(session, Maps.put.encode(b"m", b"a", b"3"))
+    assert driver.ask(Transactions.read.encode([read], question)) == [0, third, *found[:4], third]
+    assert driver.ask(Transactions.read.encode([read])) == [0, third]
+    assert driver.ask(Transactions.read.encode((), Locks.info.part(b"lock"))) == [-1, third, None, [], 0]

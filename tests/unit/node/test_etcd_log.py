@@ -1,0 +1,402 @@
+"""What only a log in etcd has to withstand, on the simulated etcd. test_ordered_log.py has the contract of all logs."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from coordlib.api.admin.operating import transfer_gen
+from coordlib.api.core.base import ask_gen
+from coordlib.api.locks.lock import _LockBase
+from coordlib.api.maps.map import _MapBase
+from coordlib.config import Tuning
+from coordlib.errors import StorageCorrupt, UpgradeNeeded, UsageError
+from coordlib.machine.locks import Locks
+from coordlib.machine.members import Members
+from coordlib.machine.streams import Streams
+from coordlib.machine.transactions import Transactions
+from coordlib.machine.versions import FIRST_FEATURES
+from coordlib.node.etcd.keyring import Keyring
+from coordlib.node.etcd.layout import CLOSED, CLUSTER, LEADER, RECORDS, TAIL, record_key
+from coordlib.node.etcd.records import Backlog, Records
+from coordlib.node.etcd.requests import Delete, Put, Txn
+from coordlib.testing.disk import SimulatedFileSystem
+from coordlib.testing.simulation import plain
+from coordlib.testing.simulation.etcd import EtcdProcess, SimulatedEtcd
+from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
+from coordlib.testing.simulation.world import World
+from coordlib.wire.keys import ClusterKeys, generate_secret
+from coordlib.wire.messages import RequestKind
+from tests.simulation.campaign.workload.replicas import _Map, _Node
+
+
+def client_on(process: Process) -> ClientProcess:
+    """A client itself, or the application beside a member."""
+    return process.application if isinstance(process, MemberProcess) else process
+
+
+class Fleet(World):
+    """Each member has a new name and a new endpoint."""
+
+    etcd: SimulatedEtcd
+
+    def __init__(self) -> None:
+        super().__init__(1, members=0)
+        self.etcd = SimulatedEtcd(self)
+
+    def launch(self, *secrets: str, endpoint: str = "") -> MemberProcess:
+        if secrets:
+            self.etcd.keys = ClusterKeys.from_secrets(secrets, plain.CLUSTER)
+        name = f"n{len(self.members) + 1}"
+        self.members[name], self.disks[name] = endpoint or f"memory://{name}", SimulatedFileSystem()
+        member = self.start_member(name)
+        self.until(lambda: member.kernel.has_usable_leader or not member.is_up)
+        return member
+
+    def until(self, condition: Callable[[], bool]) -> None:
+        assert self.run(20_000, condition)
+
+    def do(self, process: Process, generator: Any) -> Any:
+        operation = client_on(process).start_operation(generator)
+        self.until(lambda: operation.is_done)
+        if operation.error is not None:
+            raise operation.error
+        return operation.result
+
+    def put(self, process: Process, value: Any, key: str = "key") -> None:
+        self.do(process, _MapBase(client_on(process), "map")._put_gen(key, value, None))
+
+    def get(self, process: Process) -> Any:
+        return self.do(process, _MapBase(client_on(process), "map")._get_gen("key", None))
+
+    def close(self, member: MemberProcess) -> None:
+        member.leave()
+        assert self.run(1000, lambda: not member.is_up)
+
+    def stored(self, prefix: bytes) -> list[bytes]:
+        return sorted(key for key in self.etcd.values if key.startswith(prefix))
+
+    def restore(self, values: dict[bytes, bytes]) -> None:
+        """Replace all keys behind the back of the watches."""
+        self.etcd.compact()
+        self.etcd.carry_out(Txn((), (Delete(b"a", b"z"),)))
+        self.etcd.carry_out(Txn((), tuple(map(Put, values, values.values()))))
+
+
+@pytest.fixture
+def fleet() -> Iterator[Fleet]:
+    with Fleet() as fleet:
+        yield fleet
+
+
+def eventual(process: Any) -> _Map:
+    """The map in the replica of this very process."""
+    node: Any = _Node(process)
+    return _Map(node, "presence", "last-writer-wins")
+
+
+def flush(fleet: Fleet, client: ClientProcess, **values: int) -> None:
+    eventual(client).update(values)
+    fleet.do(client, eventual(client)._flush_gen(None))
+
+
+# -- members
+
+
+def test_new_members_go_on_where_the_dead_ones_stopped(fleet: Fleet) -> None:
+    """A client that knows one address, as that of a Service, even keeps its lock."""
+    first = fleet.launch(endpoint="memory://service")
+    client = fleet.start_client("c1", ["memory://service"])
+    grant = fleet.do(client, _LockBase(client, "lock")._acquire_gen(5))
+    fleet.put(client, 1)
+    flush(fleet, first.application, ann=7)
+    first.crash()
+    second = fleet.launch()
+    assert eventual(second)["ann"] == 7
+    fleet.launch(endpoint="memory://service")
+    assert fleet.get(client) == 1
+    assert not grant.lost
+    assert fleet.do(second, _LockBase(second.application, "other")._acquire_gen(5)).token > grant.token
+
+
+def test_members_that_close_leave_their_data_and_nothing_else(fleet: Fleet) -> None:
+    members = [fleet.launch() for _ in range(3)]
+    for member in members:
+        eventual(member)[member.name] = 1
+        member.leave()
+    assert fleet.run(1500, lambda: not fleet.up_members)
+    assert fleet.stored(b"members/") == fleet.stored(LEADER) == []
+    assert dict(eventual(fleet.launch())) == {"n1": 1, "n2": 1, "n3": 1}
+
+
+@pytest.mark.parametrize("is_client", [False, True])
+def test_the_last_member_saves_the_flushed_writes_of_others(fleet: Fleet, is_client: bool) -> None:
+    leader, follower = fleet.launch(), fleet.launch()
+    writer = fleet.start_client("c1", ["memory://n2"]) if is_client else leader.application
+    for value in range(3):  # the leader saves the first one at once
+        flush(fleet, writer, ann=value)
+    leader.crash()
+    writer.crash()
+    follower.leave(5000)
+    fleet.until(lambda: not follower.is_up)
+    assert eventual(fleet.launch())["ann"] == 2
+
+
+def test_a_client_of_a_lone_member_flushes_to_etcd(fleet: Fleet) -> None:
+    member, client = fleet.launch(), fleet.start_client("c1")
+    for value in range(3):  # the member saves the first one at once
+        flush(fleet, client, ann=value)
+    client.crash()
+    member.crash()
+    assert eventual(fleet.launch())["ann"] == 2
+
+
+def test_there_may_be_more_members_than_raft_allows(fleet: Fleet) -> None:
+    members = [fleet.launch() for _ in range(17)]
+    fleet.close(members[0])
+    seats, _ = fleet.do(
+        members[-1], ask_gen(members[-1].application, RequestKind.QUERY, Members.roster.encode())
+    )
+    assert {seat[0] for seat in seats} == {member.name for member in members[1:]}
+
+
+def test_a_member_waits_while_another_one_has_its_name(fleet: Fleet) -> None:
+    first = fleet.launch()
+    client = fleet.start_client("c1", ["memory://n1", "memory://elsewhere"])
+    fleet.members["n1"] = "memory://elsewhere"
+    second = EtcdProcess(fleet, "n1", fleet.etcd)
+    assert not fleet.run(5000, lambda: second.kernel.has_usable_leader)
+    assert "memory://n1 has the name 'n1'" in second.kernel.log.problems()[0]
+    fleet.put(client, 1)
+    first.kill()
+    assert fleet.get(client) == 1
+    assert second.is_leader
+
+
+def test_transfers_and_priorities_choose_the_leader(fleet: Fleet) -> None:
+    first, _, third = (fleet.launch() for _ in range(3))
+    fleet.do(first, transfer_gen(first.application, third.name))
+    assert fleet.leader is third
+    fleet.tuning = Tuning(priority=2)
+    best = fleet.launch()
+    fleet.until(lambda: best.is_leader)
+
+
+def test_a_leader_that_reaches_only_etcd_hands_over(fleet: Fleet) -> None:
+    first, second, _ = (fleet.launch() for _ in range(3))
+    fleet.isolate(first.name)
+    fleet.put(second, 1)
+
+
+def test_streams_and_changes_of_members_are_refused_in_words(fleet: Fleet) -> None:
+    member = fleet.launch()
+    for kind, body, words in (
+        (RequestKind.COMMAND, Streams.delete.encode(b"orders"), "streams need members with disks"),
+        (
+            RequestKind.COMMAND,
+            Transactions.decide.encode(b"", conditions=[Streams.is_at.part(b"orders", 1)]),
+            "streams need members with disks",
+        ),
+        (RequestKind.QUERY, Streams.span.encode(), "streams need members with disks"),
+        (RequestKind.LOCAL_QUERY, Streams.feed.encode(0), "streams need members with disks"),
+        (RequestKind.COMMAND, Members.request.encode((), ["n1"], (), ()), "Start or stop a process"),
+    ):
+        with pytest.raises(UsageError, match=words):
+            fleet.do(member, ask_gen(member.application, kind, body))
+
+
+def test_a_command_is_refused_while_an_older_member_runs(fleet: Fleet) -> None:
+    leader, older = fleet.launch(), fleet.launch()
+    profiles = older.kernel.profiles
+    profiles.own = profiles.own._replace(features=FIRST_FEATURES)
+    profiles.set_fit(False)  # so that it tells the leader
+    fleet.run(1000)
+    with pytest.raises(UpgradeNeeded, match=older.name):
+        leader.service.check_known(Locks.tidy.encode())
+    fleet.close(older)
+    fleet.run(1000)
+    leader.service.check_known(Locks.tidy.encode())
+
+
+# -- sizes
+
+
+def test_writes_that_come_together_are_one_transaction(fleet: Fleet) -> None:
+    member = fleet.launch()
+    fleet.put(member, 0)  # the session is open
+    revision = fleet.etcd.revision
+    puts = [
+        member.application.start_operation(_MapBase(member.application, "map")._put_gen(str(n), n, None))
+        for n in range(64)
+    ]
+    fleet.until(lambda: all(put.is_done for put in puts))
+    assert fleet.etcd.revision == revision + 1
+    member.application.start_operation(
+        _MapBase(member.application, "map")._put_gen("first of the next batch", 1, None)
+    )
+    fleet.run(0)
+    fleet.put(member, 1)
+    assert fleet.etcd.revision == revision + 2
+
+
+def test_a_large_entry_is_written_in_pieces_and_counts_only_when_complete(fleet: Fleet) -> None:
+    first, second = fleet.launch(), fleet.launch()
+    fleet.put(first, b"1" * 1_000_000)
+    assert max(map(len, fleet.etcd.values.values())) < 300_000
+    tail = fleet.etcd.values[TAIL]
+    first.application.start_operation(
+        _MapBase(first.application, "map")._put_gen("key", b"2" * 1_000_000, None)
+    )
+    fleet.until(lambda: fleet.etcd.values[TAIL] != tail)
+    first.kill()
+    assert fleet.get(second) == b"1" * 1_000_000
+
+
+def test_etcd_keeps_two_snapshots_and_the_records_since_the_older_one(fleet: Fleet) -> None:
+    fleet.tuning = Tuning(snapshot_entries=20)
+    member = fleet.launch()
+    for number in range(110):
+        fleet.put(member, number)
+    assert len(fleet.stored(b"state/")) == 2
+    assert 20 <= len(fleet.stored(RECORDS)) <= 40
+    assert fleet.get(fleet.launch()) == 109
+
+
+def test_a_snapshot_may_end_in_the_middle_of_a_batch(fleet: Fleet) -> None:
+    keyring = Keyring(fleet.etcd.keys, os.urandom)
+    keyring.read(keyring.first(b"id"))
+    writer, reader, backlog = Records(keyring), Records(keyring), Backlog(0, 1000)
+    for batch in ([b"1"], [b"2", b"3", b"4"]):
+        for data in batch:
+            backlog.add(data)
+        record = writer.seal(1, *backlog.next_piece())
+        assert writer.take(record)
+        backlog.written()
+    reader.restart(3, *writer.end_before(3))
+    assert reader.take(record)
+    assert [(entry.index, entry.data) for entry in reader.committed] == [(4, b"4")]
+
+
+def test_a_large_state_is_not_saved_for_a_few_small_writes(fleet: Fleet) -> None:
+    fleet.tuning = Tuning(snapshot_entries=20)
+    member = fleet.launch()
+    fleet.put(member, bytes(100_000), "large")
+    for number in range(70):
+        fleet.put(member, number)
+    assert len(fleet.stored(b"state/")) == 1
+
+
+def test_the_stored_changes_of_an_eventual_map_do_not_pile_up(fleet: Fleet) -> None:
+    member = fleet.launch()
+    for number in range(330):
+        flush(fleet, member.application, ann=number)
+    assert len(fleet.stored(b"replica/")) < 210
+    member.crash()
+    assert eventual(fleet.launch())["ann"] == 329
+
+
+def test_deletions_are_forgotten_although_no_member_lives_that_long(fleet: Fleet) -> None:
+    fleet.tuning = Tuning(eventual_memory_ms=80_000)
+    member = fleet.launch()
+    eventual(member).update(ann=1, bob=1)
+    fleet.run(100)  # a deletion from the very moment of a checkpoint is remembered twice as long
+    del eventual(member)["ann"]
+    sizes = []
+    for _ in range(15):
+        fleet.close(member)
+        member = fleet.launch()
+        fleet.run(8000)
+        sizes.append(member.replica.size_bytes)
+    assert sizes[0] == sizes[8] > sizes[-1]
+    assert dict(eventual(member)) == {"bob": 1}
+
+
+def test_a_client_that_outlives_all_members_hears_of_later_changes(fleet: Fleet) -> None:
+    fleet.tuning = Tuning(eventual_memory_ms=4000)
+    first, client = fleet.launch(), fleet.start_client("c1")
+    eventual(client)["ann"] = 1
+    fleet.until(lambda: client.replica.horizon_ms > 0)
+    fleet.etcd.full_until_ms = fleet.now + 5000
+    fleet.run(5000)
+    first.kill()
+    fleet.tuning = Tuning()
+    eventual(fleet.launch(endpoint="memory://n1"))["bob"] = 1
+    fleet.until(lambda: "bob" in eventual(client))
+
+
+# -- secrets, and other writers
+
+
+def test_the_secret_changes_while_members_run(fleet: Fleet) -> None:
+    old, new = generate_secret(os.urandom), generate_secret(os.urandom)
+    running = fleet.launch(old)
+    thief = Keyring(fleet.etcd.keys, bytes)
+    thief.read(fleet.etcd.values[CLUSTER])
+    fleet.put(running, "confidential")
+    assert not any(b"confidential" in value for value in fleet.etcd.values.values())
+    assert "another secret" in str(fleet.launch(new).fatal)
+    for secrets in ((new, old), (new,)):
+        before, running = running, fleet.launch(*secrets)
+        fleet.do(before, transfer_gen(before.application, running.name))
+        assert fleet.get(before) == "confidential"
+        fleet.close(before)
+    fleet.run(1000)
+    assert "another secret" in str(fleet.launch(old).fatal)
+    assert fleet.get(fleet.launch(new)) == "confidential"
+    last = fleet.stored(RECORDS)[-1]
+    with pytest.raises(StorageCorrupt):
+        thief.open(last, fleet.etcd.values[last])
+
+
+@pytest.mark.parametrize("key", [CLUSTER, TAIL, record_key(2), b"replica"])
+@pytest.mark.parametrize("damage", ["changed", "copied", "deleted"])
+def test_no_member_starts_on_damaged_data(fleet: Fleet, key: bytes, damage: str) -> None:
+    member = fleet.launch()
+    fleet.put(member, 1)
+    flush(fleet, member.application, ann=1)
+    fleet.close(member)
+    values, key = dict(fleet.etcd.values), fleet.stored(key)[-1]
+    value = values.pop(key)
+    if damage != "deleted":
+        values[key] = value[:-1] + bytes([value[-1] ^ 1]) if damage == "changed" else values[record_key(1)]
+    fleet.restore(values)
+    assert "etcd" in str(fleet.launch().fatal)
+
+
+@pytest.mark.parametrize("is_wiped", [True, False])
+def test_members_stop_for_good_if_etcd_loses_writes(fleet: Fleet, is_wiped: bool) -> None:
+    members = [fleet.launch(), fleet.launch()]
+    backup = {} if is_wiped else dict(fleet.etcd.values)
+    fleet.put(members[0], 1)
+    fleet.restore(backup)
+    fleet.until(lambda: not fleet.up_members)
+    for member in (*members, fleet.launch()):
+        assert "etcd has lost acknowledged writes" in str(member.fatal)
+
+
+def test_a_member_notices_a_restore_after_the_log_has_grown_again(fleet: Fleet) -> None:
+    fleet.close(fleet.launch())
+    backup, witness = dict(fleet.etcd.values), fleet.launch()
+    witness.pause()
+    fleet.run(100)  # its last requests arrive
+    fleet.restore(backup)
+    fleet.put(fleet.launch(), 1)
+    witness.resume()
+    fleet.until(lambda: not fleet.up_members)
+    assert "backup of etcd was restored" in str(witness.fatal)
+
+
+def test_a_member_of_a_deleted_cluster_does_not_harm_the_next_one(fleet: Fleet) -> None:
+    former = fleet.launch()
+    former.pause()
+    fleet.run(100)  # its last requests arrive
+    fleet.restore({})
+    fresh = fleet.launch()
+    former.resume()
+    fleet.until(lambda: not former.is_up)
+    assert "another one has its prefix" in str(former.fatal)
+    assert CLOSED not in fleet.etcd.values
+    fleet.put(fresh, 1)

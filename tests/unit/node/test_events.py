@@ -1,0 +1,194 @@
+"""Events of streams in a cluster: every member has them, whatever it missed. In the simulated world."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from coordlib.api.core.base import ask_gen
+from coordlib.config import Tuning
+from coordlib.machine.streams import ANY, StoredEvent, Streams
+from coordlib.node.common.effects import SendEvents
+from coordlib.storage.base import EventStorage
+from coordlib.testing.simulation.processes import MemberProcess
+from coordlib.testing.simulation.world import World
+from coordlib.wire.messages import EventsChunk, RequestKind
+from tests.unit.node.test_transfer import PATIENCE_MS, follower_of, installed, is_level, leader_of
+
+
+@pytest.fixture
+def world() -> Iterator[World]:
+    """Return three members that compact their logs early, and send events in many pieces."""
+    with World(5, tuning=Tuning(snapshot_entries=30, entries_retained=5, chunk_size_bytes=2000)) as world:
+        world.start_all()
+        assert world.run(PATIENCE_MS, lambda: all(p.kernel.has_usable_leader for p in world.up_members))
+        yield world
+
+
+def run(world: World, member: MemberProcess, *commands: bytes) -> None:
+    """Let the application beside a member run commands, one after the other."""
+    process = member.application
+
+    def asking() -> Any:
+        for command in commands:
+            yield from ask_gen(process, RequestKind.COMMAND, command)
+
+    operation = process.start_operation(asking())
+    assert world.run(60_000, lambda: operation.is_done)
+    assert operation.error is None
+
+
+def append(world: World, process: MemberProcess, count: int, first: int = 1) -> None:
+    """Append events one after the other. Each has its position as data."""
+    run(
+        world,
+        process,
+        *[
+            Streams.append.encode(
+                b"order-%d" % (position % 7),
+                ANY,
+                [(position.to_bytes(16), "Placed", b"%0300d" % position, b"")],
+            )
+            for position in range(first, first + count)
+        ],
+    )
+
+
+def events_of(process: MemberProcess) -> EventStorage:
+    assert process._storage is not None
+    return process._storage.events(0)
+
+
+def positions(process: MemberProcess) -> list[int]:
+    """Read all events of a member from its own files. Check that each is where it belongs."""
+    streams, events = process.machine.kind(Streams), events_of(process)
+    found: list[int] = []
+    position = max(streams.first, events.first)
+    while position < streams.next:
+        for stored in events.read(position, 100, 5000):
+            event = StoredEvent.unpack(stored)
+            assert int(event.data) == event.position == position
+            found.append(position)
+            position += 1
+    return found
+
+
+def test_every_member_keeps_all_events(world: World) -> None:
+    append(world, follower_of(world), 100)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    for process in world.up_members:
+        assert positions(process) == list(range(1, 101))
+
+
+@pytest.mark.parametrize("is_power_cut", [True, False])
+def test_all_events_are_there_after_a_restart(world: World, is_power_cut: bool) -> None:
+    """Those behind the last snapshot come from the log again."""
+    append(world, leader_of(world), 100)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    for process in world.up_members:
+        if is_power_cut:
+            process.crash()
+        else:
+            process.kill()
+    world.start_all()
+    assert world.run(PATIENCE_MS, lambda: all(p.kernel.has_usable_leader for p in world.up_members))
+    append(world, leader_of(world), 10, 101)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    for process in world.up_members:
+        assert positions(process) == list(range(1, 111))
+
+
+def test_a_member_fetches_the_events_that_it_lacks(world: World) -> None:
+    """It has them before it acknowledges the snapshot."""
+    append(world, leader_of(world), 20)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    away = follower_of(world)
+    away.kill()
+    append(world, leader_of(world), 150, 21)
+    back = world.start_member(away.name)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert installed(back) == 1
+    assert positions(back) == list(range(1, 171))
+    back.crash()
+    back = world.start_member(away.name)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert positions(back) == list(range(1, 171))
+
+
+def test_a_member_that_was_away_for_long_gets_what_the_others_still_have(world: World) -> None:
+    """All that it had was dropped meanwhile. It stops at every point of the transfer, and begins again."""
+    append(world, leader_of(world), 20)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    away = follower_of(world)
+    away.kill()
+    run(world, leader_of(world), Streams.retain.encode(50, 0))
+    append(world, leader_of(world), 150, 21)
+    for effects in range(300):
+        back = world.start_member(away.name)
+        back.fs.crash_at = back.fs.effects + effects
+        assert world.run(PATIENCE_MS, lambda back=back: not back.is_up or is_level(world))  # type: ignore[misc]
+        if back.is_up:
+            break
+    assert back.is_up
+    assert effects > 10
+    back.fs.crash_at = None
+    assert positions(back) == list(range(121, 171))
+    append(world, back, 10, 171)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert positions(back) == list(range(131, 181))
+    assert world.fatal == []
+
+
+@pytest.mark.patches_core
+def test_lost_events_are_sent_again(world: World) -> None:
+    """A message of the bulk connection may be dropped."""
+    away = follower_of(world)
+    away.kill()
+    append(world, leader_of(world), 100)
+    back = world.start_member(away.name)
+    log = back.kernel.raft_log
+    receive = log.receive
+    lost = [3, 7, 8]
+    count = 0
+
+    def lossy(name: str, message: Any, now: int) -> bool:
+        nonlocal count
+        if isinstance(message, EventsChunk):
+            count += 1
+            if count in lost:
+                return True
+        return receive(name, message, now)
+
+    log.receive = lossy  # type: ignore[method-assign]
+    assert world.run(3 * PATIENCE_MS, lambda: is_level(world))
+    assert count > 10
+    assert positions(back) == list(range(1, 101))
+
+
+def test_a_transfer_begins_anew_when_its_events_were_dropped(world: World) -> None:
+    """The newest snapshot does not need them."""
+    away = follower_of(world)
+    away.kill()
+    leader = leader_of(world)
+    append(world, leader, 100)
+    back = world.start_member(away.name)
+    disk = leader._disk
+    assert disk is not None
+    send = disk._send_events
+    events = events_of(leader)
+    asked: list[int] = []
+
+    def sending(effect: SendEvents, *more: Any) -> None:
+        asked.append(effect.position)
+        if len(asked) == 5:
+            events.__class__ = type("Dropped", (type(events),), {"first": 50})
+        send(effect, *more)
+        if len(asked) == 5:
+            events.__class__ = type(events).__mro__[1]
+
+    disk._send_events = sending  # type: ignore[assignment,method-assign]  # looked at, not changed
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert sum(event.name == "snapshot.send" for event in leader.events) == 2
+    assert positions(back) == list(range(1, 101))

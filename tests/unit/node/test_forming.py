@@ -1,0 +1,370 @@
+"""
+At most one cluster forms, whatever messages are lost or late, and one forms when all members hear each other.
+
+Only `Formation` is tested: messages stay under way for a random time, and disks keep what was written.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
+
+from coordlib.node.common.effects import Effects
+from coordlib.node.common.membership import Membership
+from coordlib.node.log.formation import Formation
+from coordlib.node.log.own_disk import OwnDisk
+from coordlib.node.log.peers import Peers
+from coordlib.storage.base import FORMAT_VERSION, DiskIdentity
+from coordlib.wire.messages import Announce, Form
+
+SCHEDULES = 200
+STEPS = 150
+
+
+class Founder:
+    """A member that tries to form a cluster."""
+
+    def __init__(
+        self, names: Iterable[str], identity: DiskIdentity, chance: random.Random, *, bootstrap: bool
+    ) -> None:
+        self.out = Effects(0)
+        self.disk = OwnDisk(identity, self.out)
+        self.peers = Peers(Membership(identity.node_id, dict.fromkeys(names, "")), self.disk, self.out)
+        self.known = self.peers.known
+        self.formation = Formation(self.peers, self.out, chance.randbytes, wants_bootstrap=bootstrap)
+        self.announcement = self.peers.announcement
+        if identity.cluster_uuid:
+            self.peers.enter_cluster()
+
+    def hear(self, name: str, message: Announce | Form) -> None:
+        self.formation.receive(name, message, 0)
+
+
+class Founders:
+    """Members that try to form a cluster, and the messages between them."""
+
+    def __init__(self, chance: random.Random, count: int) -> None:
+        self.chance = chance
+        self.names = [f"n{number}" for number in range(1, count + 1)]
+        self.disks = {
+            name: DiskIdentity(FORMAT_VERSION, name, name.encode() * 8, "shop", b"", ())
+            for name in self.names
+        }
+        self.runs = dict.fromkeys(self.names, 0)
+        self.running: dict[str, Founder] = {}
+        self.under_way: list[tuple[str, int, str, int, Announce | Form]] = []
+        self.clusters: set[bytes] = set()
+        self.are_mortal = True  # whether their power may fail around a write
+
+    def start(self, name: str, *, bootstrap: bool) -> None:
+        self.runs[name] += 1
+        self.running[name] = Founder(self.names, self.disks[name], self.chance, bootstrap=bootstrap)
+        self.write(name)
+
+    def stop(self, name: str) -> None:
+        self.running.pop(name, None)
+        for founder in self.running.values():
+            founder.known[name].is_up = False
+
+    def go_on(self, name: str, *, has_waited: bool = False) -> None:
+        """
+        Let the member decide, store the decision and announce it; its power may fail before or after the
+        write.
+        """
+        self.running[name].formation.try_to_form(has_waited=has_waited)
+        self.write(name)
+
+    def write(self, name: str) -> None:
+        founder = self.running[name]
+        identity, founder.out.identity = founder.out.identity, None
+        if identity is None:
+            return None
+        dies_at = self.chance.randrange(40) if self.are_mortal else -1
+        if dies_at == 0:
+            return self.stop(name)
+        assert not self.disks[name].cluster_uuid
+        self.disks[name] = identity
+        if identity.cluster_uuid:
+            self.clusters.add(identity.cluster_uuid)
+        if dies_at == 1:
+            return self.stop(name)
+        if identity.cluster_uuid:
+            founder.peers.enter_cluster()
+            self.answer(name, founder.known)
+        return self.announce(name, self.names)
+
+    def answer(self, name: str, askers: Iterable[str]) -> None:
+        """Answer these members as a member of a cluster, if they have announced themselves."""
+        founder = self.running[name]
+        for asker in askers:
+            if founder.known[asker].announce is not None:
+                answer = founder.peers.judge(asker)
+                if answer is not None:
+                    self.send(name, asker, answer)
+
+    def announce(self, name: str, receivers: Iterable[str]) -> None:
+        for receiver in receivers:
+            if receiver != name:
+                self.send(name, receiver, self.running[name].announcement(receiver))
+
+    def send(self, name: str, receiver: str, message: Any) -> None:
+        self.under_way.append((name, self.runs[name], receiver, self.runs[receiver], message))
+
+    def deliver(self, place: int) -> None:
+        sender, sender_run, receiver, receiver_run, message = self.under_way.pop(place)
+        if receiver not in self.running or receiver_run != self.runs[receiver]:
+            return
+        founder = self.running[receiver]
+        peer = founder.known[sender]
+        peer.is_up = sender in self.running
+        if sender_run < peer.incarnation:
+            return  # the links drop messages of earlier runs
+        if sender_run > peer.incarnation:
+            peer.incarnation, peer.announce = sender_run, None
+        if founder.peers.is_formed:
+            if isinstance(message, Announce):
+                founder.peers.heard(sender, message)
+                self.answer(receiver, (sender,))
+            return
+        founder.hear(sender, message)
+        self.write(receiver)
+
+    def deliver_all(self) -> None:
+        while self.under_way:
+            self.deliver(0)
+
+
+@pytest.mark.parametrize("count", [2, 3, 4, 5])
+@pytest.mark.parametrize("bootstrap_share", [0.0, 0.5, 1.0])
+def test_one_cluster_forms_whatever_is_lost_or_late(count: int, bootstrap_share: float) -> None:
+    """Messages come in any order, late or never, and members restart with and without `bootstrap=True`."""
+    formed_early = 0
+    for seed in range(SCHEDULES):
+        chance = random.Random(f"{count} {bootstrap_share} {seed}")
+        founders = Founders(chance, count)
+        for _ in range(STEPS):
+            name = chance.choice(founders.names)
+            if name not in founders.running:
+                founders.start(name, bootstrap=chance.random() < bootstrap_share)
+            elif chance.random() < 0.03:
+                founders.stop(name)
+            elif chance.random() < 0.2:
+                founders.go_on(name, has_waited=True)
+            elif chance.random() < 0.2:
+                founders.announce(name, [chance.choice(founders.names)])
+            elif founders.under_way:
+                place = chance.randrange(len(founders.under_way))
+                if chance.random() < 0.8:
+                    founders.deliver(place)
+                else:
+                    del founders.under_way[place]
+            assert len(founders.clusters) <= 1, f"schedule {seed}: two clusters"
+        formed_early += len(founders.clusters)
+        founders.are_mortal = False
+        for name in founders.names:
+            if name not in founders.running:
+                founders.start(name, bootstrap=False)
+        for _ in range(12):
+            for name in founders.names:
+                founders.announce(name, founders.names)
+            founders.deliver_all()
+        assert len({identity.cluster_uuid for identity in founders.disks.values()}) == 1, f"schedule {seed}"
+        assert founders.clusters == {founders.disks["n1"].cluster_uuid}, f"schedule {seed}"
+    assert formed_early or bootstrap_share == 0.0
+
+
+def settle(founders: Founders) -> None:
+    """Run all members until they have heard each other several times."""
+    for _ in range(4):
+        for name in founders.names:
+            if name not in founders.running:
+                founders.start(name, bootstrap=False)
+            founders.announce(name, founders.names)
+        founders.deliver_all()
+
+
+def left_to(candidate: str) -> Founders:
+    """Return three members, of which one backs the candidate. The candidate stops before it hears of it."""
+    founders = Founders(random.Random(1), 3)
+    founders.are_mortal = False
+    other = "n2" if candidate == "n1" else "n1"
+    for name in (other, candidate):
+        founders.start(name, bootstrap=name == candidate)
+    founders.announce(other, [candidate])
+    founders.deliver_all()
+    founders.go_on(candidate, has_waited=True)
+    assert founders.disks[candidate].backs == candidate
+    while founders.disks[other].backs != candidate:
+        founders.deliver(0)
+    founders.stop(candidate)
+    founders.under_way.clear()
+    return founders
+
+
+@pytest.mark.parametrize("candidate", ["n1", "n2"])
+def test_whom_a_member_left_it_to_is_waited_for_and_named(candidate: str) -> None:
+    """
+    A member that backs a missing candidate names it, also after a restart, and no cluster forms without it.
+    """
+    founders = left_to(candidate)
+    other = "n2" if candidate == "n1" else "n1"
+    (line,) = founders.running[other].formation.awaited()
+    words = f"member {candidate!r} cannot be reached from here. It may have formed the cluster, backed by {other!r}: start it"
+    assert line.startswith(words)
+    founders.stop(other)
+    for name in (other, "n3"):
+        founders.start(name, bootstrap=True)
+    for name in (other, "n3"):
+        founders.announce(name, founders.names)
+    founders.deliver_all()
+    for name in (other, "n3", other, "n3"):
+        founders.go_on(name, has_waited=True)
+        founders.deliver_all()
+    assert not founders.clusters
+    assert [founders.running[name].formation.awaited() for name in (other, "n3")] == [[line], [line]]
+    assert line in founders.running["n3"].formation.problems()
+
+
+@pytest.mark.parametrize("candidate", ["n1", "n2"])
+def test_whom_a_member_left_it_to_may_come_back_on_an_empty_disk(candidate: str) -> None:
+    """The cluster forms with a candidate on an empty disk, if all members run."""
+    founders = left_to(candidate)
+    founders.disks[candidate] = founders.disks[candidate]._replace(disk_id=b"new", backs="")
+    settle(founders)
+    assert len(founders.clusters) == 1
+    assert {identity.cluster_uuid for identity in founders.disks.values()} == founders.clusters
+
+
+def test_what_a_member_said_before_it_went_away_is_not_enough() -> None:
+    """
+    A member must be connected to count as empty, because it may have joined a cluster since its last message.
+    """
+    founders = Founders(random.Random(1), 3)
+    founders.are_mortal = False
+    for name in founders.names:
+        founders.start(name, bootstrap=name == "n2")
+    founders.announce("n3", ["n1"])
+    founders.deliver_all()
+    founders.announce("n3", ["n2"])
+    founders.deliver_all()
+    founders.go_on("n2", has_waited=True)
+    while founders.under_way:
+        if "n1" in (founders.under_way[0][0], founders.under_way[0][2]):
+            del founders.under_way[0]  # n1 is cut off
+        else:
+            founders.deliver(0)
+    assert founders.disks["n1"].cluster_uuid == b""
+    assert founders.disks["n2"].cluster_uuid == founders.disks["n3"].cluster_uuid != b""
+    founders.stop("n2")
+    founders.stop("n3")
+    founders.disks["n2"] = DiskIdentity(FORMAT_VERSION, "n2", b"new", "shop", b"", ())
+    founders.start("n2", bootstrap=False)
+    for _ in range(3):
+        founders.announce("n1", ["n2"])
+        founders.announce("n2", ["n1"])
+        founders.deliver_all()
+    assert len(founders.clusters) == 1
+    assert founders.running["n1"].formation.problems() == [
+        "member 'n3' is away, or cannot be reached from here"
+    ]
+
+
+def test_only_who_may_have_formed_the_cluster_is_named() -> None:
+    """A member that backs another one is not awaited, and no member is once a cluster is known."""
+    founders = Founders(random.Random(1), 4)
+    for name in founders.names:
+        founders.start(name, bootstrap=False)
+    n3 = founders.running["n3"]
+    empty = founders.running["n2"].announcement("n3")
+    n3.hear("n2", empty._replace(backs="n1"))
+    n3.hear("n4", empty._replace(backs="n2"))
+    n3.known["n4"].is_up = True
+    (line,) = n3.formation.awaited()
+    assert line.startswith(
+        "member 'n1' cannot be reached from here. It may have formed the cluster, backed by 'n4'"
+    )
+    n3.hear("n1", empty._replace(cluster_uuid=b"u" * 16))
+    assert n3.formation.awaited() == []
+
+
+def test_an_emptied_member_does_not_bootstrap_for_those_who_left_it_to_it() -> None:
+    """The lost disk may have formed a cluster with a missing member, so all members must be heard."""
+    founders = left_to("n2")
+    founders.stop("n1")
+    founders.disks["n2"] = founders.disks["n2"]._replace(disk_id=b"new", backs="")
+    founders.start("n2", bootstrap=False)
+    founders.start("n1", bootstrap=True)
+    for _ in range(3):
+        for name in ("n1", "n2"):
+            founders.announce(name, founders.names)
+        founders.deliver_all()
+        for name in ("n1", "n2"):
+            founders.go_on(name, has_waited=True)
+    assert not founders.clusters
+
+
+@pytest.mark.parametrize("seed", range(150))
+def test_a_lost_disk_or_a_shorter_list_does_not_keep_all_from_forming(seed: int) -> None:
+    """
+    Before a cluster has formed, one disk is emptied or one member removed from all lists. The others form
+    one.
+    """
+    chance = random.Random(f"lost {seed}")
+    founders = Founders(chance, chance.choice((3, 4, 5)))
+    for _ in range(40):
+        name = chance.choice(founders.names)
+        if name not in founders.running:
+            founders.start(name, bootstrap=chance.random() < 0.5)
+        elif chance.random() < 0.05:
+            founders.stop(name)
+        elif chance.random() < 0.3:
+            founders.go_on(name, has_waited=True)
+        elif founders.under_way and chance.random() < 0.7:
+            founders.deliver(chance.randrange(len(founders.under_way)))
+        else:
+            founders.announce(name, founders.names)
+        if founders.clusters:
+            return
+    gone = chance.choice(founders.names)
+    for name in list(founders.running):
+        founders.stop(name)
+    founders.under_way.clear()
+    if seed % 2:
+        founders.names.remove(gone)
+        del founders.disks[gone]
+    else:
+        founders.disks[gone] = founders.disks[gone]._replace(disk_id=b"new", backs="")
+    founders.are_mortal = False
+    settle(founders)
+    assert len(founders.clusters) == 1
+    assert {identity.cluster_uuid for identity in founders.disks.values()} == founders.clusters
+
+
+def test_what_a_candidate_said_before_it_was_one_frees_nobody() -> None:
+    """A member keeps backing a candidate when a message from before its candidacy arrives late."""
+    founders = Founders(random.Random(1), 3)
+    for name in founders.names:
+        founders.start(name, bootstrap=name != "n2")
+    early = {name: founders.running[name].announcement("n2") for name in ("n1", "n3")}
+    n2 = founders.running["n2"]
+    for peer in n2.known.values():
+        peer.is_up = True
+    n2.hear("n3", early["n3"]._replace(backs="n3"))
+    founders.go_on("n2")
+    n2.hear("n3", early["n3"])
+    n2.hear("n1", early["n1"]._replace(backs="n1"))
+    founders.go_on("n2")
+    assert founders.disks["n2"].backs == "n3"
+    n2.hear("n3", early["n3"]._replace(backs="n1"))
+    founders.go_on("n2")
+    assert founders.disks["n2"].backs == "n1"
+
+
+def test_who_was_backed_under_another_list_of_members_is_not_waited_for() -> None:
+    """A backed member that was removed from the list cannot form a cluster with this node."""
+    identity = DiskIdentity(FORMAT_VERSION, "n1", b"1" * 16, "shop", b"", (), "n9")
+    founder = Founder(("n1",), identity, random.Random(1), bootstrap=False)
+    assert founder.out.identity is not None and founder.out.identity.cluster_uuid

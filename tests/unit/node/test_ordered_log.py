@@ -1,0 +1,250 @@
+"""One suite for every `OrderedLog`: Raft, the simulated etcd, real etcd servers, and the scripted log of other tests."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import ExitStack, closing
+from typing import Any
+
+import pytest
+
+from coordlib.config import EtcdAddress, Tuning
+from coordlib.errors import NotLeader
+from coordlib.machine.commands import pack_entry
+from coordlib.machine.maps import Maps
+from coordlib.node.common.ordered_log import OrderedLog
+from coordlib.node.etcd.client import EtcdClient
+from coordlib.node.etcd.requests import EtcdReply, EtcdRequest, GrantLease, Lease, RevokeLease, Watch
+from coordlib.raft.messages import Entry
+from coordlib.testing.simulation.etcd import EtcdProcess, SimulatedEtcd
+from coordlib.testing.simulation.processes import WALL_MS
+from coordlib.testing.simulation.world import World
+from tests.unit.node.scripted_log import Log
+
+
+class RealEtcd(SimulatedEtcd):
+    """Real servers for simulated members. Leases end in simulated time, so a slow machine changes nothing."""
+
+    def __init__(self, world: World, connect: Callable[[], EtcdClient]) -> None:
+        super().__init__(world)
+        self._connect = connect
+        self._client = connect()
+        self._watchers: dict[str, EtcdClient] = {}
+        self._changes: deque[tuple[EtcdProcess, int, EtcdReply]] = deque()
+
+    def carry_out(self, request: EtcdRequest) -> Any:
+        assert not isinstance(request, Watch)
+        while self._changes:
+            EtcdProcess.replied(*self._changes.popleft())
+        future: Future[EtcdReply] = Future()
+        self._client.send(GrantLease(600) if isinstance(request, GrantLease) else request, future.set_result)
+        reply = future.result()
+        if isinstance(reply, Lease) and reply.ttl_seconds:
+            self._leases[reply.lease] = (2, self._world.now)
+            self._expire(reply.lease)
+            return Lease(reply.lease, 2)
+        return reply
+
+    def _revoke(self, lease: int) -> None:
+        del self._leases[lease]
+        self._client.ask(RevokeLease(lease))
+
+    def _watch(self, process: EtcdProcess, number: int, watch: Watch) -> None:
+        client = self._watchers[process.name] = self._watchers.get(process.name) or self._connect()
+        client.send(watch, lambda reply: self._changes.append((process, number, reply)))
+
+
+class Tap:
+    """Stands between a group and its log, and takes out the reads of the test."""
+
+    def __init__(self, log: OrderedLog, reads: dict[str, int | None]) -> None:
+        vars(self).update(log=log, reads=reads)
+
+    def __getattr__(self, name: str) -> Any:
+        take_reads(self.log, self.reads)
+        return getattr(self.log, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self.log, name, value)
+
+
+def take_reads(log: OrderedLog, reads: dict[str, int | None]) -> None:
+    """Note the index of each confirmed read, and None for each failed one."""
+    ended = [*log.confirmed, *((read, None) for read in log.failed)]
+    reads.update((read, index) for read, index in ended if isinstance(read, str))
+    log.confirmed = [item for item in log.confirmed if not isinstance(item[0], str)]
+    log.failed = [read for read in log.failed if not isinstance(read, str)]
+
+
+class Members:
+    """Three members, and the entries that each has read."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.entries: dict[str, list[Entry]] = {}
+        self.reads: dict[str, int | None] = {}
+        world.on_applied = lambda name, entry, _: self.entries[name].append(entry)
+        self.start(*world.members)
+
+    def start(self, *names: str) -> None:
+        self.entries.update((name, []) for name in names)
+        kernels = [self.world.start_member(name).kernel for name in names]
+        others = len(self.world.up_members) - 1
+        self.until(lambda: all(k.has_usable_leader and len(k.reachable_members()) == others for k in kernels))
+        for kernel in kernels:
+            kernel.group.log = Tap(kernel.log, self.reads)
+
+    @property
+    def log(self) -> OrderedLog:
+        """Of the newest leader."""
+        assert self.world.leader is not None
+        return self.world.leader.kernel.log
+
+    def until(self, condition: Callable[[], bool]) -> None:
+        for member in self.world.up_members:
+            member.wake()
+        assert self.world.run(20_000, condition)
+
+    def depose(self) -> None:
+        """Pause the leader until another one has committed an entry. It has not heard of that when this returns."""
+        old = self.world.leader
+        assert old is not None
+        old.pause()
+        self.until(lambda: self.world.leader not in (old, None))
+        (entry,) = propose(self.log, 1)
+        self.until(lambda: any(entry in entries for entries in self.entries.values()))
+        old.resume()
+
+
+class Scripted(Members):
+    def __init__(self) -> None:
+        self.entries, self.reads, self._log = {"n1": []}, {}, Log()
+        self._log.elect("n1")
+
+    @property
+    def log(self) -> OrderedLog:
+        return self._log
+
+    def until(self, condition: Callable[[], bool]) -> None:
+        self._log.commit()
+        self.entries["n1"] = list(self._log.committed)
+        take_reads(self._log, self.reads)
+        assert condition()
+
+    def depose(self) -> None:
+        self._log.elect("n2")
+
+
+REPLICATED = ["raft", "simulated etcd", pytest.param("etcd", marks=pytest.mark.slow)]
+for_all = pytest.mark.parametrize("members", ["scripted", *REPLICATED], indirect=True)
+for_replicated = pytest.mark.parametrize("members", REPLICATED, indirect=True)
+
+
+@pytest.fixture
+def members(request: pytest.FixtureRequest) -> Iterator[Members]:
+    tuning = Tuning(snapshot_entries=40, entries_retained=0, chunk_size_bytes=500)
+    with ExitStack() as stack, World(1, tuning=tuning) as world:
+        if request.param == "simulated etcd":
+            world.etcd = SimulatedEtcd(world)
+        elif request.param == "etcd":
+            address = EtcdAddress.parse(request.getfixturevalue("etcd_url"), "contract")
+            world.etcd = RealEtcd(
+                world, lambda: stack.enter_context(closing(EtcdClient(address, timeout_seconds=30)))
+            )
+        yield Scripted() if request.param == "scripted" else Members(world)
+        assert world.fatal == []
+
+
+def propose(log: OrderedLog, count: int) -> list[Entry]:
+    return [log.propose(pack_entry(WALL_MS + number, 0, 0, 0, Maps.tidy.encode())) for number in range(count)]
+
+
+def commit(members: Members, count: int) -> list[Entry]:
+    proposed = propose(members.log, count)
+    members.until(lambda: all(proposed[-1] in entries for entries in members.entries.values()))
+    return proposed
+
+
+@for_all
+def test_all_members_read_the_proposed_entries_in_order(members: Members) -> None:
+    log, first = members.log, members.log.last_index + 1
+    proposed = commit(members, 30)
+    assert [entry[:2] for entry in proposed] == [(log.term, index) for index in range(first, first + 30)]
+    for entries in members.entries.values():
+        assert [entry for entry in entries if entry.index >= first] == proposed
+
+
+@for_all
+def test_a_confirmed_read_covers_all_that_was_committed(members: Members) -> None:
+    (entry,) = commit(members, 1)
+    members.log.confirm_read("read")
+    members.until(lambda: "read" in members.reads)
+    assert members.reads == {"read": entry.index}
+
+
+@for_all
+def test_a_deposed_leader_fails_its_reads_and_names_its_successor(members: Members) -> None:
+    log, term, name = members.log, members.log.term, members.log.leader
+    log.confirm_read("read", by_quorum=True)
+    members.depose()
+    members.until(lambda: log.leader not in ("", name) and "read" in members.reads)
+    assert members.reads == {"read": None}
+    assert log.term > term
+    assert not log.hand_over()
+    for refused in (log.propose, log.confirm_read):
+        with pytest.raises(NotLeader) as caught:
+            refused(b"x")
+        assert caught.value.leader_hint == log.leader
+
+
+@for_replicated
+def test_a_paused_leader_neither_writes_nor_reads(members: Members) -> None:
+    old = members.log
+    members.depose()
+    (lost,) = propose(old, 1)
+    old.confirm_read("read")
+    commit(members, 1)
+    assert members.reads == {"read": None}
+    assert not any(lost in entries for entries in members.entries.values())
+
+
+@for_replicated
+def test_a_successor_has_all_entries_of_the_leader_that_handed_over(members: Members) -> None:
+    old, name = members.log, members.log.leader
+    proposed = propose(old, 20)
+    assert old.hand_over()
+    assert old.is_handing_over
+    members.until(lambda: old.leader not in ("", name) and members.world.leader is not None)
+    assert members.log.last_index > proposed[-1].index
+    commit(members, 1)
+    assert set(proposed) < set(members.entries[old.leader])
+
+
+@for_replicated
+def test_committed_entries_outlive_all_members(members: Members) -> None:
+    proposed = commit(members, 5)
+    for member in members.world.up_members:
+        member.crash()
+    members.start(*members.world.members)
+    assert commit(members, 1)[0].term > proposed[0].term
+    assert all(set(proposed) < set(entries) for entries in members.entries.values())
+
+
+@for_replicated
+def test_a_snapshot_takes_the_place_of_dropped_entries(members: Members) -> None:
+    world, log = members.world, members.log
+    behind = next(member for member in world.up_members if not member.is_leader)
+    behind.pause()
+    world.isolate(behind.name)
+    world.run(1000)
+    dropped = propose(log, 1)[0]
+    for _ in range(3):
+        propose(log, 40)
+        members.until(lambda: log.snapshot_index > log.last_index - 40)
+    world.heal()
+    behind.resume()
+    members.until(lambda: all(member.machine.applied_index == log.last_index for member in world.up_members))
+    assert dropped not in members.entries[behind.name]
+    assert len({member.machine.digest() for member in world.up_members}) == 1

@@ -1,0 +1,645 @@
+"""The client's part of a session: sequences, retries, timeouts and the meaning of each error."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+import pytest
+
+from coordlib.cbor import encode
+from coordlib.config import Timing, Tuning
+from coordlib.errors import (
+    ClusterClosed,
+    CommitTimeout,
+    ConditionFailed,
+    CoordError,
+    LeadershipLost,
+    NoQuorum,
+    Overloaded,
+    QuotaExceeded,
+    SessionExpired,
+)
+from coordlib.machine import commands
+from coordlib.machine.locks import Locks
+from coordlib.machine.maps import Maps
+from coordlib.machine.sessions import Sessions
+from coordlib.node.client import session as module
+from coordlib.node.client.session import SessionClient
+from coordlib.ops.request import FOREVER_MS, Expiry, Request, SessionState, SessionView, Withdrawal
+from coordlib.wire.messages import Reply, ReplyStatus, RequestKind, WireRequest
+
+TIMING = Timing(session_ttl_ms=8000)
+DEFAULTS = Tuning()
+
+
+def ok(*values: object) -> bytes:
+    """Encode a successful reply of the machine."""
+    return encode([0, *values])
+
+
+def body() -> bytes:
+    return Maps.put.encode(b"m", b"k", b"v")
+
+
+class Client:
+    """A session client with a clock and a leader that the test controls."""
+
+    def __init__(self, tuning: Tuning = DEFAULTS) -> None:
+        self.session = SessionClient(TIMING, tuning, "me", lambda size: b"\1" * size)
+        self.now = 1000
+        self.session.open(self.now)
+
+    def lead(self, leader: str = "n1") -> list[WireRequest]:
+        self.session.leader_changed(leader, self.now)
+        return self.session.flush(self.now)
+
+    def answer(self, request: WireRequest, status: int = ReplyStatus.OK, body: bytes | None = None) -> None:
+        """By default successfully, as a keep-alive is answered: with the log index that the leader has applied."""
+        if body is None:
+            body = ok(77) if status == ReplyStatus.OK else b""
+        self.session.receive([Reply(request.request_id, status, body)], self.now)
+
+    def refuse(self, request: WireRequest, error: CoordError) -> None:
+        self.answer(request, ReplyStatus.ERROR, commands.encode_error(error))
+
+    def connect(self) -> None:
+        (opening,) = self.lead()
+        self.answer(opening, body=ok(77))
+
+    def call(self, *, kind: int = RequestKind.COMMAND, timeout_ms: int = 5000) -> Request:
+        call = Request(kind, body(), self.now + timeout_ms)
+        self.session.submit(call, self.now)
+        return call
+
+    def flush(self) -> list[WireRequest]:
+        return self.session.flush(self.now)
+
+    def tick(self, elapsed_ms: int) -> list[WireRequest]:
+        self.now += elapsed_ms
+        self.session.tick(self.now)
+        return self.flush() if self.session.has_outgoing else []
+
+
+@pytest.fixture
+def client() -> Client:
+    return ready_client()
+
+
+def ready_client(tuning: Tuning = DEFAULTS) -> Client:
+    client = Client(tuning)
+    client.connect()
+    return client
+
+
+def test_commands_wait_for_the_session_and_queries_do_not() -> None:
+    client = Client()
+    command, query = client.call(), client.call(kind=RequestKind.QUERY)
+    sent = client.lead()
+    assert [request.kind for request in sent] == [RequestKind.COMMAND, RequestKind.QUERY]
+    assert sent[0].session == 0
+    client.answer(sent[1], body=ok())
+    assert query.reply is not None
+    client.answer(sent[0], body=ok(77))
+    (request,) = client.flush()
+    assert (request.session, request.sequence) == (77, 1)
+    client.answer(request, body=ok())
+    assert command.reply == ok()
+
+
+def test_a_retry_keeps_session_and_sequence(client: Client) -> None:
+    """A retry has the same session and sequence, so the machine recognises it. It acknowledges no missing reply."""
+    client.call()
+    client.call()
+    sent = client.flush()
+    assert client.lead("n2") == sent
+    for request in sent:
+        client.answer(request, ReplyStatus.UNKNOWN)
+    assert client.tick(module.BACK_OFF_MS) == sent
+
+
+def test_an_unanswered_request_is_sent_again_after_a_while(client: Client) -> None:
+    """A request is sent again, because its reply may be lost."""
+    client.call()
+    (first,) = client.flush()
+    assert first not in client.tick(module.RESEND_MS - 1)
+    found = []
+    for _ in range(5):
+        found += client.tick(module.RESEND_MS)
+    assert first in found
+
+
+def test_requests_carry_the_lowest_unanswered_sequence(client: Client) -> None:
+    """The machine drops all replies below that sequence. A cancelled request counts as answered."""
+    calls = [client.call() for _ in range(3)]
+    first, second, third = client.flush()
+    client.answer(second, body=ok())
+    client.call()
+    assert client.flush()[0].acknowledged == first.sequence
+    client.answer(first, body=ok())
+    client.call()
+    assert client.flush()[0].acknowledged == third.sequence
+    client.session.cancel(calls[2])
+    client.call()
+    assert client.flush()[0].acknowledged == third.sequence + 1
+
+
+def test_unanswered_commands_are_limited(client: Client) -> None:
+    """No more commands are under way than the machine keeps replies for."""
+    for _ in range(DEFAULTS.requests_unanswered_max + 100):
+        client.call()
+    sent: list[WireRequest] = []
+    for _ in range(10):
+        sent += client.flush()
+    assert len(sent) == DEFAULTS.requests_unanswered_max
+    client.answer(sent[0], body=ok())
+    assert len(client.flush()) == 1
+
+
+def test_too_many_requests_are_refused() -> None:
+    """A request beyond `requests_pending_max` fails at once and is not sent."""
+    client = ready_client(Tuning(requests_pending_max=3))
+    calls = [client.call() for _ in range(4)]
+    assert isinstance(calls[3].error, Overloaded)
+    assert client.session.completed == [calls[3]]
+
+
+def test_a_command_that_was_not_sent_has_a_definite_timeout() -> None:
+    """A command that was never sent had no effect, so it raises `NoQuorum`."""
+    client = Client()
+    call = client.call(timeout_ms=100)
+    client.tick(100)
+    assert isinstance(call.error, NoQuorum)
+
+
+def test_a_command_that_was_sent_has_an_indeterminate_timeout(client: Client) -> None:
+    """A command that was sent may take effect, so it raises `CommitTimeout`."""
+    call = client.call(timeout_ms=100)
+    client.flush()
+    client.tick(100)
+    assert isinstance(call.error, CommitTimeout)
+    assert client.session.completed == [call]
+
+
+def test_a_query_has_a_definite_timeout(client: Client) -> None:
+    """A query has no effect, so it raises `NoQuorum`."""
+    call = client.call(kind=RequestKind.QUERY, timeout_ms=100)
+    client.flush()
+    client.tick(100)
+    assert isinstance(call.error, NoQuorum)
+
+
+def test_an_error_of_the_machine_is_definite_after_a_retry(client: Client) -> None:
+    """The machine keeps one outcome for each sequence, so its error is definite also after a retry."""
+    call = client.call()
+    client.flush()
+    (again,) = client.lead("n2")
+    client.answer(again, body=commands.encode_error(ConditionFailed("no")))
+    assert isinstance(call.error, ConditionFailed)
+
+
+def test_a_late_reply_to_a_request_that_was_given_up_is_ignored(client: Client) -> None:
+    call = client.call(timeout_ms=100)
+    (request,) = client.flush()
+    client.tick(100)
+    client.answer(request, body=ok())
+    assert call.reply is None
+
+
+def test_session_expiry_is_definite_only_for_the_first_attempt(client: Client) -> None:
+    """An earlier attempt may have been applied before the session ended."""
+    once = client.call()
+    (request,) = client.flush()
+    client.refuse(request, SessionExpired("gone"))
+    assert isinstance(once.error, SessionExpired)
+    assert client.session.view.state is SessionState.OPENING
+    again = Client()
+    again.connect()
+    twice = again.call()
+    again.flush()
+    (request,) = again.lead("n2")
+    again.refuse(request, SessionExpired("gone"))
+    assert isinstance(twice.error, LeadershipLost)
+
+
+def test_a_lost_session_ends_its_requests(client: Client) -> None:
+    """Sent commands become indeterminate; unsent commands go to the next session."""
+    sent = client.call(timeout_ms=100_000)
+    waiting = client.call(kind=RequestKind.WAIT, timeout_ms=100_000)
+    client.flush()
+    unsent = client.call(timeout_ms=100_000)
+    lost = client.session.view
+    client.tick(TIMING.session_ttl_ms)
+    assert isinstance(sent.error, LeadershipLost)
+    assert isinstance(waiting.error, SessionExpired)
+    assert unsent.error is None
+    assert lost.state is SessionState.LOST
+    assert client.session.view is not lost
+    opening = client.lead("n1")[0]
+    client.answer(opening, body=ok(78))
+    assert [(r.session, r.sequence) for r in client.flush()] == [(78, 1)]
+
+
+def test_a_request_for_a_lost_session_is_refused(client: Client) -> None:
+    """A request that belongs to a lost session, such as the release of a lock, raises `SessionExpired`."""
+    view = client.session.view
+    client.tick(TIMING.session_ttl_ms)
+    call = Request(RequestKind.COMMAND, body(), client.now + 1000, view=view)
+    client.session.submit(call, client.now)
+    assert isinstance(call.error, SessionExpired)
+
+
+def keep_alive(client: Client) -> WireRequest:
+    (request,) = [r for r in client.tick(TIMING.keep_alive_ms) if r.kind == RequestKind.KEEP_ALIVE]
+    return request
+
+
+def test_a_keep_alive_counts_from_its_sending(client: Client) -> None:
+    """
+    A session is valid from the sending of the keep-alive for its TTL, less the drift between two clocks.
+    """
+    request = keep_alive(client)
+    sent = client.now
+    client.now += 500
+    client.answer(request)
+    assert client.session.view.valid_until_ms == sent + 8000 - 80
+
+
+def test_a_keep_alive_of_an_old_leader_is_ignored(client: Client) -> None:
+    """Only the present leader can prolong a session, so it gets a new keep-alive at once."""
+    request = keep_alive(client)
+    before = client.session.view.valid_until_ms
+    assert [r.kind for r in client.lead("n2")] == [RequestKind.KEEP_ALIVE]
+    client.answer(request)
+    assert client.session.view.valid_until_ms == before
+
+
+def test_a_session_without_replies_is_suspended(client: Client) -> None:
+    """A session is suspended after half its TTL without replies, and resumed by the next reply."""
+    client.session.changes.clear()
+    request = keep_alive(client)
+    client.tick(TIMING.session_ttl_ms // 2)
+    assert [state for _, state in client.session.changes] == [SessionState.SUSPENDED]
+    client.answer(request)
+    assert [state for _, state in client.session.changes][-1] is SessionState.CONNECTED
+
+
+def test_deadline_is_never_too_late(client: Client) -> None:
+    """A loop that sleeps until `deadline` ends each request and the session in time."""
+    calls = [client.call(timeout_ms=timeout) for timeout in (50, 700, 3000)]
+    ends = [call.deadline_ms for call in calls]
+    found: dict[int, int] = {}
+    while len(found) < 3:
+        assert client.session.deadline > client.now
+        client.tick(client.session.deadline - client.now)
+        for number, call in enumerate(calls):
+            if call.error is not None:
+                found.setdefault(number, client.now)
+    assert [found[number] for number in range(3)] == ends
+
+
+def test_a_withdrawal_undoes_only_commands_that_were_sent(client: Client) -> None:
+    """A withdrawal uses the sequence of the sent command, and sends nothing for an unsent one."""
+    for is_sent in (False, True):
+        ask = client.call()
+        sent = client.flush() if is_sent else []
+        undo = Withdrawal(ask, lambda sequence: Locks.release.encode(b"a", sequence))
+        client.session.submit(undo, client.now)
+        requests = client.flush()
+        assert [r.body for r in requests] == [Locks.release.encode(b"a", r.sequence) for r in sent]
+
+
+def test_closing_ends_the_session_by_a_command(client: Client) -> None:
+    """`close` sends a command, or nothing if there is no session."""
+    call = client.session.close(client.now, client.now + 1000)
+    assert call is not None
+    (request,) = client.flush()
+    assert request.body == Sessions.close.encode()
+    client.answer(request, body=ok())
+    assert call.reply is not None
+    client.session.closed()
+    assert client.session.view.state is SessionState.CLOSED
+    assert Client().session.close(0, 0) is None
+
+
+def test_stopping_the_node_ends_every_request(client: Client) -> None:
+    """Sent commands become indeterminate; unsent ones get the node's error."""
+    sent, unsent = client.call(), None
+    client.flush()
+    unsent = client.call()
+    error = NoQuorum("stopping")
+    client.session.fail_all(error)
+    assert isinstance(sent.error, LeadershipLost)
+    assert unsent.error is error
+    assert client.session.pending_count == 0
+    assert client.session.deadline > client.now + 10_000_000
+
+
+def test_unknown_replies_are_ignored(client: Client) -> None:
+    """Repeated replies and replies with an unknown id are ignored."""
+    call = client.call()
+    (request,) = client.flush()
+    for _ in range(2):
+        client.answer(request, body=ok())
+    client.session.receive([Reply(5, ReplyStatus.OK, b"nonsense")], client.now)
+    assert client.session.completed == [call]
+
+
+@pytest.mark.parametrize("is_detached", [False, True])
+def test_a_queued_release_is_dropped_with_its_session(client: Client, is_detached: bool) -> None:
+    """The sequence in the release would name another acquisition in the next session."""
+    release = Request(
+        RequestKind.COMMAND,
+        Locks.release.encode(b"a", 1),
+        client.now + 100_000,
+        view=client.session.view,
+        is_detached=is_detached,
+    )
+    client.session.submit(release, client.now)
+    client.tick(TIMING.session_ttl_ms)
+    assert isinstance(release.error, SessionExpired)
+    assert client.session.completed == [release]
+    (opening,) = client.lead()
+    client.answer(opening, body=ok(78))
+    assert client.flush() == []
+
+
+def test_a_queued_withdrawal_is_dropped_with_its_session(client: Client) -> None:
+    """A withdrawal names a sequence of its own session, so it is not sent in the next one."""
+    ask = client.call()
+    client.flush()
+    undo = Withdrawal(ask, lambda sequence: Locks.release.encode(b"a", sequence))
+    client.session.submit(undo, client.now)
+    client.tick(TIMING.session_ttl_ms)
+    assert isinstance(undo.error, SessionExpired)
+    (opening,) = client.lead()
+    client.answer(opening, body=ok(78))
+    assert client.flush() == []
+
+
+def test_closing_ends_the_grants_at_once(client: Client) -> None:
+    """
+    The session counts as ended before its `close` command is sent, because others may get its locks then.
+    """
+    view = client.session.view
+    client.session.changes.clear()
+    assert client.session.close(client.now, client.now + 1000) is not None
+    assert client.session.changes == [(view, SessionState.CLOSED)]
+    assert not view.is_valid(client.now)
+    (request,) = client.flush()
+    assert (request.session, request.body) == (77, Sessions.close.encode())
+    assert client.lead("n2") == [request]
+    assert client.tick(TIMING.keep_alive_ms // 2) == []
+
+
+def test_a_refused_keep_alive_after_closing_is_not_due_again(client: Client) -> None:
+    """The node thread would otherwise run in a busy loop."""
+    (keep_alive,) = client.tick(TIMING.keep_alive_ms)
+    assert keep_alive.kind == RequestKind.KEEP_ALIVE
+    client.session.close(client.now, client.now + 100_000)
+    client.flush()
+    client.answer(keep_alive, ReplyStatus.NOT_LEADER)
+    client.tick(500)
+    assert client.session.deadline > client.now
+
+
+@pytest.mark.parametrize("is_detached", [False, True])
+def test_no_request_is_taken_after_a_close(client: Client, is_detached: bool) -> None:
+    """A request after `close` would open another session, which nobody closes."""
+    client.session.close(client.now, client.now + 100_000)
+    late = Request(RequestKind.COMMAND, body(), client.now + 1000, is_detached=is_detached)
+    client.session.submit(late, client.now)
+    assert isinstance(late.error, ClusterClosed)
+    assert [request.body for request in client.flush()] == [Sessions.close.encode()]
+    assert client.session.view.state is SessionState.CLOSED
+
+
+def test_a_too_large_request_is_refused_before_it_is_sent(client: Client) -> None:
+    """A request above `BODY_SIZE_BYTES_MAX` raises `QuotaExceeded`, and one of exactly this size is sent."""
+    fits = Request(RequestKind.COMMAND, b"x" * module.BODY_SIZE_BYTES_MAX, client.now + 1000)
+    large = Request(RequestKind.COMMAND, b"x" * (module.BODY_SIZE_BYTES_MAX + 1), client.now + 1000)
+    for call in (fits, large):
+        client.session.submit(call, client.now)
+    assert isinstance(large.error, QuotaExceeded)
+    assert "entry_size_bytes_max" in str(large.error)
+    assert client.session.completed == [large]
+    assert [len(request.body) for request in client.flush()] == [module.BODY_SIZE_BYTES_MAX]
+
+
+def test_large_requests_are_sent_in_separate_flushes(client: Client) -> None:
+    """Large requests leave in order, each in its own flush."""
+    sizes = [1000, module.BODY_SIZE_BYTES_MAX, 2000]
+    for size in sizes:
+        client.session.submit(Request(RequestKind.COMMAND, b"x" * size, client.now + 1000), client.now)
+    flushes = [[len(request.body) for request in client.flush()] for _ in range(4)]
+    assert flushes == [[1000], [module.BODY_SIZE_BYTES_MAX], [2000], []]
+
+
+def test_a_detached_request_is_repeated_after_an_overload(client: Client) -> None:
+    """
+    A detached request has no caller who could repeat it, so the session repeats it. Other requests fail at
+    once.
+    """
+    detached = Request(RequestKind.COMMAND, body(), is_detached=True)
+    client.session.submit(detached, client.now)
+    awaited = client.call()
+    first, second = client.flush()
+    client.refuse(first, Overloaded("later"))
+    client.refuse(second, Overloaded("later"))
+    assert isinstance(awaited.error, Overloaded)
+    assert client.flush() == []
+    again = client.tick(module.BACK_OFF_MS)
+    assert [(r.request_id, r.sequence, r.body) for r in again] == [
+        (first.request_id, first.sequence, first.body)
+    ]
+    client.answer(again[0], body=ok())
+    assert detached.reply == ok()
+    assert client.session.pending_count == 0
+
+
+def test_a_detached_request_refused_in_the_log_gets_a_new_sequence(
+    client: Client,
+) -> None:
+    """The machine refuses the old sequence for ever, so a lock would stay held."""
+    detached = Request(RequestKind.COMMAND, body(), is_detached=True)
+    client.session.submit(detached, client.now)
+    (first,) = client.flush()
+    client.answer(first, body=commands.encode_error(Overloaded("take in replies")))
+    (again,) = client.tick(module.BACK_OFF_MS)
+    assert again.body == first.body
+    assert again.sequence == again.acknowledged == first.sequence + 1
+    client.answer(first, body=ok())  # a late reply to the first attempt
+    assert detached.reply is None
+    client.answer(again, body=ok())
+    assert detached.reply == ok()
+    assert client.session.pending_count == 0
+
+
+@pytest.mark.parametrize("kind", [RequestKind.COMMAND, RequestKind.QUERY])
+def test_a_retry_is_repeated_after_an_overload(client: Client, kind: int) -> None:
+    """Another leader may have appended the first attempt, so an error would not be definite."""
+    call = client.call(kind=kind)
+    client.flush()
+    (again,) = client.lead("n2")
+    client.refuse(again, Overloaded("later"))
+    assert call.error is None
+    (third,) = client.tick(module.BACK_OFF_MS)
+    assert third == again
+
+
+def test_a_detached_request_is_never_refused() -> None:
+    """A detached withdrawal is accepted above `requests_pending_max`, because it makes room."""
+    client = ready_client(Tuning(requests_pending_max=1))
+    client.call()
+    detached = Request(RequestKind.COMMAND, body(), is_detached=True)
+    client.session.submit(detached, client.now)
+    assert detached.error is None
+    assert len(client.flush()) == 2
+
+
+def test_a_request_is_never_queued_twice(client: Client) -> None:
+    client.call(timeout_ms=100_000)
+    (first,) = client.flush()
+    for _ in range(3):
+        client.now += module.RESEND_MS
+        client.session.tick(client.now)
+    client.answer(first, ReplyStatus.UNKNOWN)
+    client.now += module.BACK_OFF_MS
+    assert [r for r in client.flush() if r.kind == RequestKind.COMMAND] == [first]
+    client.lead("n2")
+    client.answer(first, ReplyStatus.UNKNOWN)
+    client.answer(first, ReplyStatus.UNKNOWN)
+    client.now += module.BACK_OFF_MS
+    assert [r for r in client.flush() if r.kind == RequestKind.COMMAND] == [first]
+
+
+def test_resends_become_rarer(client: Client) -> None:
+    """Requests are repeated at growing intervals, because copies do not help a slow leader."""
+    client.call(timeout_ms=100_000)
+    (first,) = client.flush()
+    sent_at = [client.now]
+    while len(sent_at) < 8:
+        for request in client.tick(100):
+            if request == first:
+                sent_at.append(client.now)
+            elif request.kind == RequestKind.KEEP_ALIVE:
+                client.answer(request)
+    gaps = [after - before for before, after in pairwise(sent_at)]
+    assert gaps == sorted(gaps)
+    assert module.RESEND_MS <= gaps[0] < 2 * module.RESEND_MS
+    assert module.RESEND_MS_MAX <= gaps[-1] <= module.RESEND_MS_MAX + module.RESEND_MS
+
+
+# -- the next session ----------------------------------------------------------------------------------------
+
+
+def lose_session(client: Client, session_id: int) -> SessionView:
+    """Let the session expire, open the next one and return its view."""
+    (opening,) = client.tick(TIMING.session_ttl_ms)
+    client.answer(opening, body=ok(session_id))
+    return client.session.view
+
+
+@pytest.mark.parametrize("status", [ReplyStatus.OK, ReplyStatus.ERROR])
+def test_replies_to_an_old_session_do_not_affect_the_new_one(client: Client, status: int) -> None:
+    """Late replies to keep-alives of an old session neither prolong nor end the new one."""
+    late = keep_alive(client)
+    view = lose_session(client, 78)
+    valid_until_ms = view.valid_until_ms
+    client.now += 1000
+    client.answer(late, status, commands.encode_error(SessionExpired("gone")) if status else b"")
+    assert (client.session.view, view.state) == (view, SessionState.CONNECTED)
+    assert view.valid_until_ms == valid_until_ms
+
+
+def test_no_keep_alive_is_sent_between_two_sessions(client: Client) -> None:
+    """A keep-alive without a session id would be due again and again."""
+    client.session.leader_changed("", client.now)
+    client.tick(TIMING.keep_alive_ms)
+    client.now += TIMING.session_ttl_ms
+    client.session.tick(client.now)
+    assert client.session.view.state is SessionState.OPENING
+    assert client.session.deadline > client.now
+    assert [request.kind for request in client.lead()] == [RequestKind.COMMAND]
+
+
+def test_each_session_has_its_own_sequences(client: Client) -> None:
+    """Replies of an earlier session acknowledge nothing in a later one."""
+    for session_id, answered, acknowledged in ((78, (1, 2, 3), 1), (79, (0,), 2), (80, (3,), 1)):
+        for _ in range(4):
+            client.call(timeout_ms=100_000)
+        requests = client.flush()
+        assert [request.sequence for request in requests] == [1, 2, 3, 4]
+        for number in answered:
+            client.answer(requests[number], body=ok())
+        client.call()
+        assert [request.acknowledged for request in client.flush()] == [acknowledged]
+        assert lose_session(client, session_id).session_id == session_id
+
+
+def test_opening_a_session_is_repeated_after_a_refusal(client: Client) -> None:
+    """A request that waits for the session fails with the error that refused the opening."""
+    client.tick(TIMING.session_ttl_ms)
+    (opening,) = client.lead()
+    for _ in range(2):
+        client.refuse(opening, QuotaExceeded("too many sessions"))
+        waiting = client.call(timeout_ms=10)
+        assert client.tick(10) == []
+        assert isinstance(waiting.error, QuotaExceeded)
+        (opening,) = client.tick(TIMING.keep_alive_ms)
+    client.answer(opening, body=ok(78))
+    client.session.leader_changed("", client.now)
+    late = client.call(timeout_ms=10)
+    client.tick(10)
+    assert isinstance(late.error, NoQuorum)
+
+
+def test_a_new_leader_gets_requests_at_once(client: Client) -> None:
+    """The pause after a refusal by the old leader does not delay requests to the new one."""
+    client.call()
+    (request,) = client.flush()
+    client.answer(request, ReplyStatus.NOT_LEADER)
+    assert client.flush() == []
+    assert client.lead("n2") == [request]
+
+
+def test_a_flush_has_a_limited_number_of_requests(client: Client) -> None:
+    """A flush sends at most `FLUSH_MAX` requests, and the next flush sends the others."""
+    for _ in range(module.FLUSH_MAX + 1):
+        client.call(kind=RequestKind.QUERY)
+    assert [len(client.flush()) for _ in range(3)] == [module.FLUSH_MAX, 1, 0]
+
+
+def test_an_expiry_undoes_its_command_at_its_time(client: Client) -> None:
+    """Not before. Its caller is woken then, and not when the cluster has answered."""
+    woken: list[int] = []
+    until = client.now + 10_000
+    ask = client.call(timeout_ms=60_000)
+    expiry = Expiry(ask, lambda sequence: Locks.release.encode(b"a", sequence), lambda now: until)
+    client.session.submit(expiry, client.now)
+    (sent,) = client.flush()
+    client.answer(sent, body=ok(True, 1, 0))
+    client.session.completed.clear()
+    released = []
+    while client.now < until + 1000:
+        for request in client.tick(client.session.deadline - client.now):
+            if request.kind == RequestKind.KEEP_ALIVE:
+                client.answer(request)
+            else:
+                released.append((client.now, request.body))
+                woken += [client.now] * (expiry in client.session.completed)
+                client.answer(request, body=ok("held"))
+        until = max(until, client.now + 5000) if client.now < 9000 else until  # it is extended
+    assert released == [(until, Locks.release.encode(b"a", 1))]
+    assert woken == [until]
+
+
+def test_an_expiry_is_forgotten_when_it_has_nothing_to_undo(client: Client) -> None:
+    """Also when the session is closed."""
+    ask = client.call()
+    for hold_until in (lambda now: FOREVER_MS, lambda now: now + 1000):
+        client.session.submit(Expiry(ask, lambda sequence: b"", hold_until), client.now)
+    client.tick(20)
+    client.session._scan(client.now)
+    assert len(client.session._expiries) == 1
+    client.session.close(client.now, client.now + 100)
+    assert not client.session._expiries

@@ -1,0 +1,88 @@
+"""asyncio tasks wait for their requests without blocking or leaking the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import weakref
+from collections.abc import Callable
+
+import pytest
+
+from coordlib.errors import NoQuorum
+from coordlib.node.common.driver import monotonic_ms
+from coordlib.ops import tasks
+from coordlib.ops.request import OpGen, Request, wake_all
+from coordlib.ops.tasks import arun
+from coordlib.wire.messages import RequestKind
+
+
+class Node:
+    """A node that passes each request to a function of the test."""
+
+    def __init__(self, submit: Callable[[Request], None]) -> None:
+        self.clock = monotonic_ms
+        self.submit = submit
+
+
+def ask() -> OpGen[bytes]:
+    reply: bytes = yield Request(RequestKind.QUERY, b"", 0)
+    return reply
+
+
+def answer(request: Request) -> None:
+    request.reply = b"answer"
+    wake_all([request])
+
+
+def stall(request: Request) -> None:
+    pass
+
+
+@pytest.mark.parametrize("submit", [answer, stall])
+def test_a_closed_event_loop_is_freed(
+    submit: Callable[[Request], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A loop is freed even if it was closed right after its last request."""
+    monkeypatch.setattr(tasks, "WATCH_SECONDS", 0.0)
+    node = Node(submit)
+
+    async def use() -> weakref.ref[asyncio.AbstractEventLoop]:
+        if submit is stall:
+            with pytest.raises(NoQuorum, match="did not answer"):
+                await arun(node, ask())
+        else:
+            assert await arun(node, ask()) == b"answer"
+        return weakref.ref(asyncio.get_running_loop())
+
+    loop = asyncio.run(use())
+    gc.collect()
+    assert loop() is None
+
+
+def test_an_event_loop_is_woken_once_for_all_its_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each wake-up is a system call, which costs more than the rest of a request."""
+    submitted: list[Request] = []
+    wakes = 0
+
+    async def use() -> None:
+        nonlocal wakes
+        loop = asyncio.get_running_loop()
+        waiting = [asyncio.create_task(arun(Node(submitted.append), ask())) for _ in range(3)]
+        while len(submitted) < 3:
+            await asyncio.sleep(0)
+        call_soon = loop.call_soon_threadsafe
+
+        def counted(*arguments: object) -> object:
+            nonlocal wakes
+            wakes += 1
+            return call_soon(*arguments)  # type: ignore[arg-type]
+
+        monkeypatch.setattr(loop, "call_soon_threadsafe", counted)
+        for request in submitted:
+            request.reply = b"answer"
+        wake_all(submitted)
+        assert await asyncio.gather(*waiting) == [b"answer"] * 3
+
+    asyncio.run(use())
+    assert wakes == 1

@@ -1,0 +1,169 @@
+"""The same node leads a second time, and messages of its first term are still on their way."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from coordlib.raft import ProgressState
+from coordlib.raft.messages import (
+    AppendEntries,
+    AppendReply,
+    Configuration,
+    InstallSnapshot,
+    RaftMessage,
+    RequestVote,
+    SnapshotStatus,
+    VoteReply,
+)
+from tests.unit.raft.harness import Member
+from tests.unit.raft.transcript import describe
+
+ABC = ("a", "b", "c")
+KINDS = {
+    "PreVote",
+    "PreVoteReply",
+    "RequestVote",
+    "VoteReply",
+    "Append",
+    "AppendReply",
+    "AppendReply rejected",
+    "Heartbeat",
+    "HeartbeatReply",
+    "InstallSnapshot",
+    "TimeoutNow",
+}
+
+
+def kind_of(message: RaftMessage) -> str:
+    name = describe(message).split()[0]
+    return f"{name} rejected" if isinstance(message, AppendReply) and not message.is_success else name
+
+
+def is_refusal(message: RaftMessage) -> bool:
+    """Whether it only tells the receiver a newer term."""
+    if isinstance(message, AppendReply):
+        return not message.is_success
+    return isinstance(message, VoteReply) and not message.is_granted
+
+
+def of_term(term: int, message: RaftMessage) -> RaftMessage:
+    """The same message as it would have been in an earlier term."""
+    changes: dict[str, Any] = {"term": term}
+    if isinstance(message, VoteReply):
+        changes["request_term"] = term
+    elif isinstance(message, RequestVote):
+        changes["last_term"] = min(term - 1, message.last_term)
+    elif isinstance(message, AppendEntries):
+        changes["prev_term"] = min(term, message.prev_term)
+        changes["entries"] = tuple(entry._replace(term=term) for entry in message.entries)
+    elif isinstance(message, InstallSnapshot):
+        changes["meta"] = message.meta._replace(term=term)
+    return message._replace(**changes)
+
+
+class Trio:
+    """Three members and a network. With `late_term`, an old twin of each message arrives before and after it."""
+
+    def __init__(self) -> None:
+        self.members = {name: Member(name, Configuration(ABC), commit_notice_ticks=0) for name in ABC}
+        self.sent: list[tuple[str, str, RaftMessage]] = []
+        self.away = ""
+        self.late_term = 0
+        self.effective: set[str] = set()
+        for member in self.members.values():
+            member.start(0, lambda low, high: high)
+        self.wait(400)
+
+    def wait(self, ticks: int) -> None:
+        for member in self.members.values():
+            member.core.tick(member.core.now + ticks)
+
+    def run(self, name: str) -> tuple[list[RaftMessage], tuple[Any, ...]]:
+        """Let a member finish its work. Return its messages, and all that can be seen of it."""
+        member = self.members[name]
+        core = member.core
+        core.tick(core.now)
+        sent = []
+        while core.has_ready():
+            sent += member.take_ready().messages
+            sent += member.write_next()
+        core.check_invariants()
+        self.sent += [(name, receiver, message) for receiver, message in sent]
+        log = [(entry.index, entry.term) for entry in core.log.slice(core.log.start_index, core.last_index)]
+        state = (core.term, core.vote, core.role, core.leader, core.commit_index, core.deadline, log)
+        return [message for _, message in sent], (*state, core.progress, list(member.reads))
+
+    def deliver(self, sender: str, receiver: str, message: RaftMessage) -> None:
+        core = self.members[receiver].core
+        self._deliver_late(sender, receiver, message)
+        _, before = self.run(receiver)
+        core.step(sender, message)
+        answers, after = self.run(receiver)
+        if after != before or any(isinstance(answer, VoteReply) and answer.is_granted for answer in answers):
+            self.effective.add(kind_of(message))
+        self._deliver_late(sender, receiver, message)
+
+    def _deliver_late(self, sender: str, receiver: str, message: RaftMessage) -> None:
+        """Let the old twin arrive. It must change nothing, and may only be refused."""
+        if not self.late_term:
+            return
+        _, before = self.run(receiver)
+        self.members[receiver].core.step(sender, of_term(self.late_term, message))
+        answers, after = self.run(receiver)
+        text = f"{kind_of(message)} of term {self.late_term}"
+        assert after == before, f"{text} changes {receiver}"
+        assert all(is_refusal(answer) for answer in answers), f"{receiver} accepts {text}"
+
+    def settle(self) -> None:
+        """Deliver messages until no member has anything more to say."""
+        for name in ABC:
+            self.run(name)
+        while self.sent:
+            sender, receiver, message = self.sent.pop(0)
+            if self.away not in (sender, receiver):
+                self.deliver(sender, receiver, message)
+
+
+@pytest.mark.parametrize("late_term", [1, 2])
+def test_a_second_leadership_ignores_messages_of_the_first(late_term: int) -> None:
+    """
+    Node a leads term 1, b leads term 2, a leads term 3. Then each message has an old twin: the same
+    message, as it would have been in an earlier term. The twin arrives before and after the message.
+
+    The twin must have no effect. Each kind of message has an effect at least once, so its twin could do harm.
+    """
+    trio = Trio()
+    a, b = trio.members["a"].core, trio.members["b"].core
+    a.campaign()
+    trio.settle()
+    a.propose(b"first")
+    trio.settle()
+    assert a.transfer_leadership("b")
+    trio.settle()
+    trio.away = "c"
+    b.propose(b"second")
+    trio.settle()
+    trio.members["a"].snapshot_at(a.commit_index, 0)
+    trio.wait(400)
+    assert (a.term, a.leader, b.term, b.leader) == (2, "b", 2, "b")
+
+    trio.away = "b"
+    trio.late_term = late_term
+    a.campaign()
+    trio.settle()
+    assert (a.term, a.leader) == (3, "a")
+    assert ProgressState.SNAPSHOT is a.progress["c"].state
+    snapshot = a.log.snapshot
+    trio.deliver("a", "c", InstallSnapshot(3, snapshot))
+    a.report_snapshot("c", SnapshotStatus(snapshot.index, True))
+    trio.away = ""
+    a.propose(b"third")
+    a.request_read("read")
+    trio.settle()
+    assert "read" in [context for context, _ in trio.members["a"].reads]
+    assert a.transfer_leadership("c")
+    trio.settle()
+    assert (a.term, a.leader) == (4, "c")
+    assert trio.effective == KINDS

@@ -1,0 +1,454 @@
+"""Crashes lose, tear and reorder unsynced writes. Recovery must return all acknowledged data, and nothing else."""
+
+from __future__ import annotations
+
+import errno
+from contextlib import suppress
+from copy import deepcopy
+from itertools import pairwise, product
+from random import Random
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from coordlib.errors import StorageFailed, StorageFull
+from coordlib.raft.messages import HardState
+from coordlib.storage.base import Persist
+from coordlib.testing.disk import CrashNow, PendingChange, SimulatedFileSystem
+from coordlib.testing.suites.storage import make_entries, make_meta
+from tests.unit.storage.model import DIRECTORY, Driver, make_storage
+
+FATES = ("keep", "lose", "random", "random", "reverse")
+
+
+def crash(fs: SimulatedFileSystem, fate: str, rng: Random) -> None:
+    if fate == "keep":
+        fs.crash_with(lambda change: [change], lambda: True)
+    elif fate == "lose":
+        fs.crash_with(lambda change: [], lambda: False)
+    elif fate == "reverse":
+        fs.crash_with(lambda change: [change], lambda: rng.random() < 0.5, lambda changes: changes.reverse())
+    else:
+        fs.crash(rng)
+
+
+def script(driver: Driver) -> None:
+    """A short run with every operation: new segments, replaced entries, compaction, a received snapshot, a restart."""
+    driver.open()
+    driver.write(
+        [Persist(0, HardState(1, "a"), make_entries(1, 3, 1, 200)), Persist(1, HardState(1, "b"), [])]
+    )
+    driver.write([Persist(0, None, make_entries(4, 5, 1, 200)), Persist(1, None, make_entries(1, 2))])
+    driver.write([Persist(0, HardState(2, ""), make_entries(4, 4, 2, 400))])
+    driver.snapshot(0, make_meta(3))
+    driver.storage.compact(0, 3)
+    driver.write([Persist(0, None, make_entries(5, 6, 2, 100))])
+    driver.snapshot(1, make_meta(9, 3))
+    driver.write([Persist(1, HardState(3, "c"), make_entries(10, 11, 3), make_meta(9, 3))])
+    driver.storage.close()
+    driver.open()
+    for index in range(7, 13):
+        driver.write([Persist(0, None, make_entries(index, index, 2, 500))])
+    driver.snapshot(0, make_meta(10, 2))
+    driver.storage.compact(0, 10)
+    driver.storage.compact(1, 9)
+    driver.write([Persist(0, None, make_entries(13, 13, 2)), Persist(1, None, make_entries(12, 12, 3))])
+    driver.storage.close()
+
+
+def test_the_script_uses_several_segments_and_removes_some() -> None:
+    fs = SimulatedFileSystem()
+    driver = Driver(fs, Random(0))
+    script(driver)
+    logs = [path for path in fs.paths() if path.endswith(".log")]
+    assert len(logs) >= 2
+    assert logs[0] != f"{DIRECTORY}/0000000000000001.log"
+
+
+def test_a_crash_before_any_effect_loses_nothing_acknowledged() -> None:
+    """Stop the machine before every write, sync, create, rename and unlink, with several outcomes each."""
+    total = SimulatedFileSystem()
+    script(Driver(total, Random(0)))
+    assert total.effects > 80
+    for crash_at in range(total.effects):
+        fs = SimulatedFileSystem()
+        driver = Driver(fs, Random(0))
+        fs.crash_at = crash_at
+        with pytest.raises(CrashNow):
+            script(driver)
+        for number, fate in enumerate(FATES):
+            rng = Random(crash_at * 100 + number)
+            survivor = Driver(fs.clone(), rng)
+            survivor.model = deepcopy(driver.model)
+            crash(survivor.fs, fate, rng)
+            survivor.open_after_crash()
+            survivor.check_snapshots()
+            # Everything that open() returned is durable, so an immediate second crash changes nothing.
+            survivor.fs.crash_with(lambda change: [], lambda: False)
+            survivor.open()
+            survivor.check_snapshots()
+            survivor.write([Persist(0, None, [])])
+            survivor.write([survivor.persist(0), survivor.persist(1)])
+
+
+def test_a_process_killed_before_any_effect_loses_nothing_acknowledged() -> None:
+    """The process dies first, with its writes in the page cache. Then the machine crashes."""
+    total = SimulatedFileSystem()
+    script(Driver(total, Random(0)))
+    for crash_at in range(total.effects):
+        fs = SimulatedFileSystem()
+        driver = Driver(fs, Random(crash_at))
+        fs.crash_at = crash_at
+        with pytest.raises(CrashNow):
+            script(driver)
+        fs.kill()
+        driver.open()
+        fs.crash_with(lambda change: [], lambda: False)
+        driver.open()
+
+
+def test_a_crash_within_recovery_after_a_kill_loses_nothing_acknowledged() -> None:
+    """Recovered data may not be durable yet. Recovery must sync it before it removes older files."""
+    total = SimulatedFileSystem()
+    script(Driver(total, Random(0)))
+    for crash_at in range(total.effects):
+        fs = SimulatedFileSystem()
+        driver = Driver(fs, Random(crash_at))
+        fs.crash_at = crash_at
+        with pytest.raises(CrashNow):
+            script(driver)
+        fs.kill()
+        for opening in range(100):
+            survivor = Driver(fs.clone(), Random(crash_at * 100 + opening))
+            survivor.model = deepcopy(driver.model)
+            survivor.fs.crash_at = opening
+            try:
+                survivor.open()
+                break
+            except CrashNow:
+                pass
+            for _ in range(3):
+                last = Driver(survivor.fs.clone(), survivor.rng)
+                last.model = deepcopy(survivor.model)
+                last.fs.crash(last.rng)
+                last.open()
+                last.check_snapshots()
+
+
+@pytest.mark.parametrize(
+    "operation", ["allocate", "pwrite", "datasync", "create", "sync_directory", "rename", "unlink"]
+)
+def test_a_failure_of_any_effect_is_final_and_loses_nothing_acknowledged(operation: str) -> None:
+    """Fail the nth call of each kind. The storage refuses all later calls; the next process finds all acknowledged data."""
+    total = SimulatedFileSystem()
+    script(Driver(total, Random(0)))
+    for skip in range(total.counts[operation]):
+        fs = SimulatedFileSystem()
+        driver = Driver(fs, Random(skip))
+        fs.fail(operation, skip=skip)
+        try:
+            script(driver)
+        except StorageFailed:
+            with pytest.raises(StorageFailed):
+                driver.storage.write([Persist(0, None, [])])
+        driver.storage.close()
+        is_killed = skip % 2
+        fs.kill()
+        if not is_killed:
+            fs.crash(driver.rng)
+        driver.open()
+        fs.crash_with(lambda change: [], lambda: False)
+        driver.open()
+
+
+@pytest.mark.parametrize("operation", ["datasync", "sync_directory"])
+def test_writes_after_a_failed_fsync_and_a_restart_survive_a_power_cut(operation: str) -> None:
+    """Fail each fsync in turn. The next process reads from the page cache what the disk does not have, and goes on."""
+    total = SimulatedFileSystem()
+    script(Driver(total, Random(0)))
+    for skip, steps in product(range(total.counts[operation]), (1, 10)):
+        fs = SimulatedFileSystem()
+        driver = Driver(fs, Random(skip))
+        fs.fail(operation, skip=skip)
+        with suppress(StorageFailed):
+            script(driver)
+        fs.kill()
+        driver.open()
+        driver.term = 10
+        assert not driver.run_until_crash(steps)
+        crash(fs, "lose", driver.rng)
+        driver.open()
+        driver.check_snapshots()
+
+
+def test_a_torn_write_stays_cut_although_the_fsync_of_the_cut_has_failed() -> None:
+    """The second start sees zeros, but the disk still has the torn write. In a finished segment it would look like damage."""
+    fs, driver, _, offset, data = _last_write(600, 5)
+    fs.crash_with(lambda change: [PendingChange(offset, data[:-1])] * (change.data == data), lambda: True)
+    fs.fail("datasync")
+    with pytest.raises(StorageFailed):
+        driver.open()
+    fs.kill()
+    driver.open()
+    driver.write([Persist(0, None, make_entries(4, 4, 1, 1 << 14))])
+    crash(fs, "lose", driver.rng)
+    driver.open()
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        "make_directory",
+        "lock",
+        "allocate",
+        "pwrite",
+        "datasync",
+        "create",
+        "sync_directory",
+        "rename",
+        "unlink",
+    ],
+)
+def test_a_start_on_a_full_disk_says_so_and_can_be_repeated(operation: str) -> None:
+    """Whatever the last process has left, and whichever call finds the disk full."""
+    total = SimulatedFileSystem()
+    script(Driver(total, Random(0)))
+    failures = 0
+    for crash_at in range(total.effects):
+        fs = SimulatedFileSystem()
+        driver = Driver(fs, Random(0))
+        fs.crash_at = crash_at
+        with pytest.raises(CrashNow):
+            script(driver)
+        fs.kill()
+        fs.fail(operation, error=errno.ENOSPC, is_sticky=True)
+        try:
+            driver.open()
+        except StorageFull:
+            failures += 1
+        fs.kill()
+        driver.open()
+        crash(fs, "lose", driver.rng)
+        driver.open()
+    assert failures
+
+
+def test_a_start_removes_unfinished_files_before_it_needs_space() -> None:
+    """A copy-on-write file system needs space even to write the last batch again."""
+    fs = SimulatedFileSystem()
+    driver = Driver(fs, Random(0))
+    driver.open()
+    driver.write([Persist(0, None, make_entries(1, 3))])
+    driver.storage.create_snapshot(0, make_meta(2))
+    fs.kill()
+    fs.fail("pwrite", error=errno.ENOSPC)
+    with pytest.raises(StorageFull):
+        driver.open()
+    assert not [path for path in fs.paths() if path.endswith(".tmp")]
+
+
+def test_a_first_start_syncs_the_name_of_a_directory_that_exists() -> None:
+    """The process that made it may have ended before it did so."""
+    fs = SimulatedFileSystem()
+    fs.make_directory(DIRECTORY)
+    fs.fail("sync_directory", path=f"{DIRECTORY}/..")
+    with pytest.raises(StorageFailed):
+        make_storage(fs).open()
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_random_runs_with_crashes_lose_nothing_acknowledged(seed: int) -> None:
+    """Crashes, kills, failed writes and fsyncs, and full disks at random moments, also during recovery."""
+    run_with_crashes(seed, rounds=12)
+
+
+@settings(derandomize=True, deadline=None, max_examples=40)
+@given(st.integers(min_value=1000, max_value=10**9), st.sampled_from([64, 300, 4096]))
+def test_runs_with_drawn_sizes_lose_nothing_acknowledged(seed: int, fill: int) -> None:
+    run_with_crashes(seed, rounds=6, fill_size_bytes=fill, segment_size_bytes=5200 + seed % 3000)
+
+
+def run_with_crashes(seed: int, rounds: int, **options: int) -> None:
+    rng = Random(seed)
+    fs = SimulatedFileSystem()
+    driver = Driver(fs, rng, **options)
+    driver.open()
+    for _ in range(rounds):
+        draw = rng.random()
+        if draw < 0.7:
+            fs.crash_at = fs.effects + rng.randrange(40)
+        elif draw < 0.95:
+            operation = rng.choice(["pwrite", "datasync", "sync_directory", "rename"])
+            fs.fail(operation, error=rng.choice([errno.EIO, errno.ENOSPC]), skip=rng.randrange(8))
+        driver.run_until_crash(30)
+        if rng.random() < 0.75:
+            fs.crash(rng)
+        else:
+            fs.kill()
+        driver.open_after_crash()
+        driver.check_snapshots()
+
+
+def test_every_combination_of_lost_and_kept_changes_around_one_write_recovers() -> None:
+    """All subsets of the unsynced changes of a write that starts a segment, in both orders."""
+    for crash_at in range(1, 30):
+        fs = SimulatedFileSystem()
+        driver = Driver(fs, Random(0))
+        driver.open()
+        driver.write([Persist(0, HardState(1, "a"), make_entries(1, 3, 1, 250))])
+        fs.crash_at = fs.effects + crash_at
+        try:
+            driver.write([Persist(0, None, make_entries(4, 4, 1, 900))])
+            driver.write([Persist(0, None, make_entries(5, 5, 1, 10))])
+            return
+        except CrashNow:
+            pass
+        changes = len(fs.pending())
+        names = len(fs._pending_names)
+        assert changes + names <= 8
+        for kept in product((False, True), repeat=changes + names + 1):
+            fates = iter(kept)
+            survivor = Driver(fs.clone(), Random(0))
+            survivor.model = deepcopy(driver.model)
+            is_reversed = next(fates)
+            survivor.fs.crash_with(
+                lambda change, fates=fates: [change] if next(fates) else [],  # type: ignore[misc]
+                lambda fates=fates: next(fates),  # type: ignore[misc]
+                list.reverse if is_reversed else None,
+            )
+            survivor.open()
+    raise AssertionError("the writes never ended")
+
+
+def _last_write(size: int, count: int = 1) -> tuple[SimulatedFileSystem, Driver, str, int, bytes]:
+    """Make a log whose last batch is written but not synced. Return (fs, driver, path, offset, bytes) of that batch."""
+    fs = SimulatedFileSystem()
+    driver = Driver(fs, Random(0), segment_size_bytes=1 << 14)
+    driver.open()
+    driver.write([Persist(0, HardState(1, "a"), make_entries(1, 2, 1, 50))])
+    driver.write([Persist(0, None, make_entries(3, 3, 1, 50))])
+    fs.crash_at = fs.effects + 1
+    with pytest.raises(CrashNow):
+        driver.write([Persist(0, HardState(2, ""), make_entries(3, 2 + count, 2, size))])
+    writes = [(path, change) for path, change in fs.pending() if change.data is not None and any(change.data)]
+    ((path, (offset, data)),) = writes
+    assert data is not None
+    return fs, driver, path, offset, data
+
+
+def _open_with(fs: SimulatedFileSystem, driver: Driver, keep: list[PendingChange]) -> tuple[bool, list[str]]:
+    """Crash, keeping only `keep` of the last write. Return whether the write was recovered, and the notes."""
+    survivor = Driver(fs.clone(), Random(0), segment_size_bytes=1 << 14)
+    survivor.model = deepcopy(driver.model)
+    survivor.fs.crash_with(lambda change: keep if change.data and any(change.data) else [], lambda: True)
+    notes = survivor.open().notes
+    is_there = survivor.model.groups[0].hard_state.term == 2
+    # A cut batch stays lost after new data overwrites its place.
+    survivor.write([Persist(0, HardState(9, "b"), make_entries(4, 4, 9, 10))])
+    survivor.fs.crash_with(lambda change: [], lambda: False)
+    assert survivor.open().notes == []
+    return is_there, notes
+
+
+def test_a_last_write_torn_at_any_byte_is_cut_as_a_whole() -> None:
+    fs, driver, _, offset, data = _last_write(60, 3)
+    for size in range(len(data) + 1):
+        is_there, notes = _open_with(fs, driver, [PendingChange(offset, data[:size])] if size else [])
+        assert is_there == (size == len(data))
+        assert len(notes) == (0 < size < len(data))
+
+
+def test_a_last_write_without_its_beginning_is_cut_as_a_whole() -> None:
+    """Blocks can reach the disk in any order."""
+    fs, driver, _, offset, data = _last_write(60, 3)
+    for size in range(1, len(data)):
+        is_there, notes = _open_with(fs, driver, [PendingChange(offset + size, data[size:])])
+        assert not is_there
+        assert len(notes) == (1 if any(data[size:]) else 0)
+
+
+def test_a_last_write_with_missing_sectors_is_cut_as_a_whole() -> None:
+    fs, driver, _, offset, data = _last_write(600, 5)
+    bounds = [0, *range(512 - offset % 512, len(data), 512), len(data)]
+    pieces = list(pairwise(bounds))
+    assert 6 <= len(pieces) <= 8
+    for kept in product((False, True), repeat=len(pieces)):
+        parts = [
+            PendingChange(offset + start, data[start:end])
+            for (start, end), is_kept in zip(pieces, kept, strict=True)
+            if is_kept
+        ]
+        is_there, _ = _open_with(fs, driver, parts)
+        assert is_there == all(kept)
+
+
+def test_an_interrupted_first_start_is_repeated() -> None:
+    """Nothing was acknowledged before the identity is durable, so the directory is initialized again."""
+    for crash_at in range(20):
+        for fate in FATES:
+            fs = SimulatedFileSystem()
+            fs.crash_at = crash_at
+            driver = Driver(fs, Random(crash_at))
+            try:
+                driver.open()
+                return
+            except CrashNow:
+                crash(fs, fate, driver.rng)
+            driver.open()
+            driver.write([Persist(0, HardState(1, "a"), make_entries(1, 1))])
+
+
+def test_the_simulated_disk_loses_a_rename_without_a_directory_sync() -> None:
+    """The simulated disk is as strict as the storage needs it."""
+    fs = SimulatedFileSystem()
+    file = fs.open("/data/x.tmp", create=True)
+    file.pwrite(b"abc", 0)
+    file.datasync()
+    fs.sync_directory("/data")
+    fs.rename("/data/x.tmp", "/data/x")
+    fs.crash_with(lambda change: [], lambda: False)
+    assert fs.paths() == ["/data/x.tmp"]
+    fs.rename("/data/x.tmp", "/data/x")
+    fs.sync_directory("/data")
+    fs.crash_with(lambda change: [], lambda: False)
+    assert fs.paths() == ["/data/x"]
+
+
+def test_the_simulated_disk_hides_what_a_failed_fsync_has_lost() -> None:
+    """As on Linux: the second fsync succeeds and the data can be read, but it is gone after a crash."""
+    fs = SimulatedFileSystem()
+    file = fs.open("/data/x", create=True)
+    fs.sync_directory("/data")
+    file.pwrite(b"abc", 0)
+    fs.fail("datasync")
+    with pytest.raises(OSError):
+        file.datasync()
+    file.datasync()
+    assert file.pread(3, 0) == b"abc"
+    fs.crash_with(lambda change: [change], lambda: True)
+    assert fs.content("/data/x") == b""
+
+
+def test_the_same_seed_writes_the_same_disk() -> None:
+    def one() -> tuple[int, dict[str, bytes]]:
+        rng = Random(5)
+        fs = SimulatedFileSystem()
+        driver = Driver(fs, rng)
+        driver.open()
+        fs.crash_at = 60
+        driver.run_until_crash(100)
+        fs.crash(rng)
+        return fs.effects, {path: fs.content(path) for path in fs.paths()}
+
+    assert one() == one()
+
+
+def test_an_open_storage_holds_one_file_open() -> None:
+    fs = SimulatedFileSystem()
+    driver = Driver(fs, Random(0))
+    script(driver)
+    assert fs.open_files == 0
+    storage = make_storage(fs)
+    storage.open()
+    assert fs.open_files == 1

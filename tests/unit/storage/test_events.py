@@ -1,0 +1,213 @@
+"""Events of streams on a disk that crashes, fails and lies: what a snapshot covers is there, or the member stops."""
+
+from __future__ import annotations
+
+import errno
+from random import Random
+
+import pytest
+
+from coordlib.errors import CoordError, StorageCorrupt, StorageFailed
+from coordlib.storage.events import parse_events_name
+from coordlib.storage.segments import SegmentStorage
+from coordlib.testing.disk import CrashNow, SimulatedFileSystem
+from coordlib.testing.suites.storage import make_event, make_meta, write_snapshot
+from tests.unit.storage.model import DIRECTORY, make_storage
+
+
+class Member:
+    """
+    Appends events, drops old ones and takes snapshots, as a node does.
+
+    The payload of a snapshot says which events it covers. After a restart they must be there. All others are appended
+    again, with the same content. Now and then it receives a snapshot of members that have dropped all that it had.
+    """
+
+    def __init__(self, fs: SimulatedFileSystem, seed: int) -> None:
+        self.fs = fs
+        self.rng = Random(seed)
+        self.snapshots = 0
+        self.first = self.next = 1
+        self.storage: SegmentStorage
+
+    def start(self) -> None:
+        self.storage = make_storage(self.fs)
+        recovered = self.storage.open()
+        reader = self.storage.open_snapshot(0)
+        self.first = self.next = 1
+        if reader is not None:
+            self.first, self.next = map(int, reader.read(0, 100).split())
+            self.snapshots = reader.meta.index
+            reader.close()
+        assert recovered.groups.keys() <= {0}
+        self.storage.events(0).resume(self.first, self.next)
+        self.check()
+
+    def check(self) -> None:
+        events = self.storage.events(0)
+        position = max(self.first, events.first)
+        while position < self.next:
+            page = events.read(position, 100, 2000)
+            assert [event(position + place) for place in range(len(page))] == page
+            position += len(page)
+        assert events.next == max(self.next, events.first)
+
+    def step(self) -> None:
+        draw = self.rng.random()
+        if draw < 0.75:
+            count = self.rng.choice((1, 1, 3, 30))
+            self.storage.events(0).append(self.next, [event(self.next + place) for place in range(count)])
+            self.next += count
+        elif draw < 0.8:
+            self.check()
+        elif draw < 0.85:
+            first = self.next + self.rng.randrange(1, 50)
+            next = first + self.rng.randrange(1, 50)
+            self.storage.events(0).append(first, [event(position) for position in range(first, next)])
+            if self.rng.random() < 0.5:
+                self.storage.events(0).append(self.next, [event(self.next)])  # from the log, meanwhile
+            self.snapshots += 1
+            write_snapshot(self.storage, 0, make_meta(self.snapshots), b"%d %d" % (first, next))
+            self.first, self.next = first, next
+            self.storage.events(0).resume(first, next)
+        else:
+            first = self.rng.randrange(self.first, self.next + 1)
+            self.snapshots += 1
+            write_snapshot(self.storage, 0, make_meta(self.snapshots), b"%d %d" % (first, self.next))
+            self.first = first
+            self.storage.events(0).drop(first)
+
+
+def event(position: int) -> bytes:
+    return make_event(position, position * 7919 % 300)
+
+
+def test_a_crash_before_any_effect_loses_no_event_of_a_snapshot() -> None:
+    """Stop the machine, or the process alone, before each write, sync, create and unlink."""
+    for crash_at in range(400):
+        fs = SimulatedFileSystem()
+        member = Member(fs, seed=1)
+        fs.crash_at = crash_at
+        with pytest.raises(CrashNow):
+            member.start()
+            while True:
+                member.step()
+        for seed in range(4):
+            survivor = Member(fs.clone(), seed)
+            if seed:
+                survivor.fs.crash(survivor.rng)
+            else:
+                survivor.fs.kill()
+            survivor.start()
+            for _ in range(5):
+                survivor.step()
+            survivor.check()
+
+
+@pytest.mark.parametrize("operation", ["datasync", "sync_directory"])
+def test_a_snapshot_after_a_failed_fsync_and_a_restart_has_its_events(operation: str) -> None:
+    """Fail each fsync in turn. The next process can read events that the disk does not have, and must write them again."""
+    for skip in range(60):
+        fs = SimulatedFileSystem()
+        member = Member(fs, seed=1)
+        fs.fail(operation, skip=skip)
+        with pytest.raises(StorageFailed):
+            member.start()
+            while True:
+                member.step()
+        fs.kill()
+        member.start()
+        end = member.next + 40
+        member.storage.events(0).append(member.next, [event(place) for place in range(member.next, end)])
+        write_snapshot(member.storage, 0, make_meta(1000), b"%d %d" % (member.first, end))
+        fs.crash_with(lambda change: [], lambda: False)
+        member.start()
+        assert member.next == end
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_random_runs_with_crashes_and_failures_lose_no_event_of_a_snapshot(seed: int) -> None:
+    fs = SimulatedFileSystem()
+    member = Member(fs, seed)
+    rng = member.rng
+    for _ in range(20):
+        if rng.random() < 0.7:
+            fs.crash_at = fs.effects + rng.randrange(60)
+        else:
+            operation = rng.choice(["pwrite", "datasync", "sync_directory", "create", "unlink"])
+            fs.fail(operation, error=rng.choice([errno.EIO, errno.ENOSPC]), skip=rng.randrange(8))
+        try:
+            member.start()
+            for _ in range(100):
+                member.step()
+        except CrashNow:
+            pass
+        except StorageFailed:
+            with pytest.raises(StorageFailed):
+                member.storage.events(0)
+            member.storage.close()
+        if rng.random() < 0.7:
+            fs.crash(rng)
+        else:
+            fs.kill()
+    member.start()
+    assert member.snapshots > 5
+
+
+def test_a_damaged_event_is_never_read() -> None:
+    """Whichever byte of a file is changed: the events are right, or the storage says that it is damaged."""
+    fs = SimulatedFileSystem()
+    member = Member(fs, seed=2)
+    member.start()
+    while member.next < 300:
+        member.step()
+    write_snapshot(member.storage, 0, make_meta(1000), b"%d %d" % (member.first, member.next))
+    member.storage.close()
+    paths = [path for path in fs.paths() if parse_events_name(path.rpartition("/")[2])]
+    assert len(paths) > 3
+    rng = Random(4)
+    found = 0
+    for _ in range(600):
+        path = rng.choice(paths)
+        survivor = Member(fs.clone(), 0)
+        survivor.fs.flip_bit(path, rng.randrange(len(fs.content(path))), rng.randrange(8))
+        try:
+            survivor.start()
+        except StorageCorrupt as error:
+            assert "coordlib members replace" in error.message
+            found += 1
+    assert found > 100
+
+
+def test_a_lost_file_is_noticed_at_the_start() -> None:
+    """So is one that is too short."""
+    fs = SimulatedFileSystem()
+    member = Member(fs, seed=2)
+    member.start()
+    member.storage.events(0).append(1, [event(position) for position in range(1, 400)])
+    write_snapshot(member.storage, 0, make_meta(1), b"1 400")
+    member.storage.close()
+    paths = [path for path in fs.paths() if parse_events_name(path.rpartition("/")[2])]
+    for path in paths:
+        for content in (None, b"", fs.content(path)[:-30]):
+            survivor = Member(fs.clone(), 0)
+            if content is None:
+                survivor.fs.unlink(path)
+            else:
+                survivor.fs.damage(path, content)
+            with pytest.raises(StorageCorrupt):
+                survivor.start()
+
+
+def test_a_full_disk_stops_the_member() -> None:
+    """A buffered event fails later than its append. Nothing that counts depends on it."""
+    fs = SimulatedFileSystem()
+    member = Member(fs, seed=2)
+    member.start()
+    fs.capacity = fs.used() + 100
+    with pytest.raises(CoordError, match="disk is full"):
+        while True:
+            member.step()
+    with pytest.raises(StorageFailed):
+        member.storage.write([])
+    assert fs.failure_of(DIRECTORY)

@@ -1,0 +1,162 @@
+"""The table of settings: the constructors, the command line and the documentation follow it."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import coordlib
+from coordlib.cli.app import _parser
+from coordlib.cli.settings import client_settings, member_arguments
+from coordlib.config import ClientSettings, Timing
+from coordlib.settings import BOTH, CLIENT, MEMBER, SETTINGS, option_of
+from coordlib.wire.keys import generate_secret
+
+SECRET, OTHER_SECRET = generate_secret(bytes), generate_secret(lambda size: b"x" * size)
+ENDPOINT, OTHER_ENDPOINT = "tcp://127.0.0.1:7400", "tcp://127.0.0.1:7500"
+OF_MEMBERS = {name for name, setting in SETTINGS.items() if setting.roles >= MEMBER}
+OF_CLIENTS = {name for name, setting in SETTINGS.items() if setting.roles >= CLIENT}
+
+
+@pytest.fixture(autouse=True)
+def environment(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+    """That of a member."""
+    variables = {name: value for name, value in os.environ.items() if not name.startswith("COORDLIB_")}
+    variables.update(
+        COORDLIB_CLUSTER="shop", COORDLIB_NODE="a", COORDLIB_MEMBERS=f"a={ENDPOINT}", COORDLIB_SECRET=SECRET
+    )
+    monkeypatch.setattr(os, "environ", variables)
+    return variables
+
+
+@pytest.fixture
+def connect(monkeypatch: pytest.MonkeyPatch) -> Any:
+    """`connect`, but it returns the settings of the client."""
+    monkeypatch.setattr(coordlib.Cluster, "_client", lambda settings: settings)
+    return coordlib.connect
+
+
+def test_the_arguments_of_a_member_are_those_of_the_table() -> None:
+    parameters = inspect.signature(coordlib.Cluster).parameters
+    assert OF_MEMBERS - {"cluster", "secret_file"} == parameters.keys() - {"name"}
+    for name in OF_MEMBERS:
+        if SETTINGS[name].default is not None:
+            assert SETTINGS[name].default == parameters[name].default, name
+
+
+def test_the_arguments_of_a_client_are_those_of_the_table() -> None:
+    """Each defaults to None, or it would hide its variable."""
+    parameters = inspect.signature(coordlib.connect).parameters
+    expected = dict.fromkeys(OF_CLIENTS - {"members", "log", "secret_file"}) | {"name": ""}
+    assert expected == {name: parameter.default for name, parameter in parameters.items()}
+
+
+def test_the_documentation_says_who_obeys_each_setting() -> None:
+    text = (Path(__file__).parents[2] / "docs" / "configuration.md").read_text()
+    roles = {"members and clients": BOTH, "members": MEMBER, "clients": CLIENT}
+    rows = re.findall(rf"^\| ({'|'.join(roles)}) \|(.*)\|$", text, re.MULTILINE)
+    documented = {name: roles[who] for who, names in rows for name in re.findall(r"`(\w+)`", names)}
+    assert {name: setting.roles for name, setting in SETTINGS.items()} == documented
+
+
+def test_serve_has_an_option_for_each_setting_of_members_but_the_secret(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    with pytest.raises(SystemExit):
+        _parser().parse_args(["serve", "--help"])
+    options = re.findall(r"^  (--[\w-]+)", capsys.readouterr().out, re.MULTILINE)
+    assert OF_MEMBERS - {"secret"} == {name for name in SETTINGS if option_of(name) in options}
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "toml", "value"),
+    [
+        ("priority", "0", "0", 0),
+        ("session_ttl", "2.5", "2.5", 2.5),
+        ("election_timeout", "1,2", '"1, 2"', (1.0, 2.0)),
+        ("members", f"a={OTHER_ENDPOINT}", f'{{a = "{OTHER_ENDPOINT}"}}', {"a": OTHER_ENDPOINT}),
+        ("bootstrap", "true", "true", True),
+    ],
+)
+def test_a_setting_means_the_same_in_each_source(
+    name: str, text: str, toml: str, value: object, environment: dict[str, str], tmp_path: Path
+) -> None:
+    def read(*options: str) -> object:
+        return member_arguments(_parser().parse_args(["serve", *options]))[name]
+
+    (tmp_path / "a.toml").write_text(f"{name} = {toml}")
+    assert value == read("--config", str(tmp_path / "a.toml"))
+    assert value == (read(option_of(name)) if value is True else read(option_of(name), text))
+    environment[f"COORDLIB_{name.upper()}"] = text
+    assert value == read()
+
+
+def test_options_win_over_the_file_and_the_file_over_the_environment(
+    environment: dict[str, str], tmp_path: Path
+) -> None:
+    """Also with another way to say the same: secret_file for secret, and members for endpoints."""
+    environment.update(COORDLIB_PRIORITY="1", COORDLIB_SHARDS="1", COORDLIB_ENDPOINTS=ENDPOINT)
+    (tmp_path / "secret").write_text(OTHER_SECRET)
+    path = tmp_path / "a.toml"
+    path.write_text(f'priority = 2\nshards = 2\nsecret_file = "secret"\nmembers.a = "{OTHER_ENDPOINT}"')
+    values = member_arguments(_parser().parse_args(["serve", "--config", str(path), "--priority", "3"]))
+    assert [values[name] for name in ("priority", "shards", "secret", "node")] == [3, 2, [OTHER_SECRET], "a"]
+    client = client_settings(_parser().parse_args(["status", "--config", str(path)]), "")
+    assert (client.endpoints, client.secrets) == ((OTHER_ENDPOINT,), (OTHER_SECRET,))
+
+
+@pytest.mark.parametrize("line", ["secret_file = 0", "data_dir = 5", "members = []", 'bootstrap = "no"'])
+def test_a_value_of_the_wrong_type_in_a_file_is_refused(line: str, tmp_path: Path) -> None:
+    (tmp_path / "a.toml").write_text(line)
+    with pytest.raises(coordlib.ConfigError, match=f"a.toml: {line.split()[0]}"):
+        coordlib.Cluster.from_file(tmp_path / "a.toml")
+
+
+def test_a_client_obeys_the_environment_unless_an_argument_says_otherwise(
+    connect: Any, environment: dict[str, str]
+) -> None:
+    assert Timing(start_timeout_ms=10_000) == connect().timing
+    environment.update(
+        COORDLIB_TRANSPORT="memory",
+        COORDLIB_HEARTBEAT="0.01",
+        COORDLIB_ELECTION_TIMEOUT="0.1,0.2",
+        COORDLIB_SESSION_TTL="0.5",
+        COORDLIB_DRIFT_BOUND="0.05",
+        COORDLIB_REQUEST_TIMEOUT="2",
+        COORDLIB_START_TIMEOUT="1",
+        COORDLIB_SHARDS="only members read this",
+    )
+    timing = Timing(
+        heartbeat_ms=10,
+        election_ms_min=100,
+        election_ms_max=200,
+        session_ttl_ms=500,
+        drift_percent=5,
+        request_timeout_ms=7000,
+        start_timeout_ms=1000,
+    )
+    expected = ClientSettings(
+        cluster="other",
+        endpoints=(OTHER_ENDPOINT,),
+        secrets=(OTHER_SECRET,),
+        transport="memory",
+        timing=timing,
+    )
+    assert expected == connect(OTHER_ENDPOINT, cluster="other", secret=OTHER_SECRET, request_timeout=7)
+
+
+def test_a_command_connects_like_a_client(connect: Any, environment: dict[str, str]) -> None:
+    environment.update(COORDLIB_SESSION_TTL="4", COORDLIB_START_TIMEOUT="600")
+    settings = client_settings(_parser().parse_args(["status"]), "me")
+    assert connect(name="me", start_timeout=3, request_timeout=3) == settings
+
+
+def test_a_client_refuses_a_misspelt_variable(environment: dict[str, str]) -> None:
+    environment["COORDLIB_SESION_TTL"] = "5"
+    with pytest.raises(coordlib.ConfigError, match="did you mean COORDLIB_SESSION_TTL"):
+        coordlib.connect(ENDPOINT, cluster="shop", secret=SECRET)

@@ -1,0 +1,258 @@
+"""Recovery beside other processes, and after initiators that died before they reported their work."""
+
+from __future__ import annotations
+
+import pytest
+
+from coordlib.machine.limits import Limits
+from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.ops.request import Success
+from coordlib.txn.branches import Finish, PreparedBranch
+from coordlib.txn.commit import Unfinished, commit_gen
+from coordlib.txn.gtid import mint_ms_of, resource_tag
+from coordlib.txn.journal import JournalBranch, JournalResource, MemoryJournal
+from coordlib.txn.participants import FinishResult, finished_branches
+from coordlib.txn.recovery import complete_gen, recover_gen, sweep_gen
+from coordlib.txn.service import RemoteParticipant, ServiceReply, Status
+from coordlib.txn.transaction import State
+from tests.unit.txn.model import Choices, ModelResource, World
+
+
+def pending(world: World) -> list[bytes]:
+    """Branches that the log still remembers."""
+    rows = world.driver.ask(Transactions.state.encode(world.gtid))[5]
+    return [bqual for _, _, bqual in rows]
+
+
+def committed(world: World) -> World:
+    """A committed transaction of two stores. Both have finished, but the log was not told."""
+    for store in world.stores:
+        world.enlist(store)
+    world.run(commit_gen(world.tx, world.context), with_faults=False)
+    world.forgotten.clear()
+    return world
+
+
+def test_the_sweep_forgets_finished_branches_of_a_dead_initiator() -> None:
+    """Only branches that were pending at the last sweep, too, are checked. None is finished twice."""
+    world = committed(World(Choices((), 0)))
+    stores = {store.name: store for store in world.stores}
+    assert len(pending(world)) == 2
+    seen = world.run(sweep_gen(stores, "n1", (), world.agent), with_faults=False)
+    assert (len(seen), world.forgotten) == (2, [])
+    assert world.run(sweep_gen(stores, "n1", seen, world.agent), with_faults=False) == seen
+    world.apply(world.other, Transactions.forget.encode(world.forgotten))
+    assert pending(world) == []
+    assert world.run(sweep_gen(stores, "n1", seen, world.agent), with_faults=False) == frozenset()
+
+
+def test_the_sweep_commits_a_prepared_branch_of_a_committed_transaction() -> None:
+    world = World(Choices((), 0))
+    branches = [world.enlist(store) for store in world.stores]
+    world.run(commit_gen(world.tx, world.context, until_applied=False), with_faults=False)
+    stores = {store.name: store for store in world.stores}
+    seen = world.run(sweep_gen(stores, "n1", (), world.agent), with_faults=False)
+    world.run(sweep_gen(stores, "n1", seen, world.agent), with_faults=False)
+    assert [branch.state for branch in branches] == ["committed", "committed"]
+    assert sorted(world.forgotten) == sorted(seen)
+
+
+def test_only_the_node_with_the_journal_reports_its_branches() -> None:
+    """Another replica of the service has another journal. An unknown branch there is no proof that it has finished."""
+    world = World(Choices((), 0))
+    journal = JournalResource("stock", MemoryJournal(), None)  # type: ignore[arg-type]  # nothing of it is prepared
+    participant = (journal.name, "n2", b"branch-xx")
+    body = Transactions.decide.encode(world.gtid, world.tx.deadline_ms, participants=[participant])
+    world.apply(world.session, body)
+    resources = {journal.name: journal}
+    assert world.run(sweep_gen(resources, "n1", (), world.agent), with_faults=False) == frozenset()
+    seen = world.run(sweep_gen(resources, "n2", (), world.agent), with_faults=False)
+    assert seen == {(world.gtid, b"branch-xx")}
+    world.run(sweep_gen(resources, "n2", seen, world.agent), with_faults=False)
+    assert world.forgotten == [(world.gtid, b"branch-xx")]
+
+
+def test_a_service_that_finished_before_is_forgotten() -> None:
+    """The reply to the first COMMIT was lost. The second reply no longer lists the branches."""
+    participant = RemoteParticipant("stock", 7, b"g" * 16, 0, 9000)
+    vote = ServiceReply(Status.VOTED, [["service:stock", "n2", b"one"], ["orders", "n2", b"two"]])
+    participant.read_vote(Success(vote.encode()))
+    ending = participant.read_finish(True, Success(ServiceReply(Status.ENDED, [[], []]).encode()))
+    assert ending.is_done
+    assert finished_branches(participant, ending) == (b"one", b"two")
+    odd = ServiceReply(Status.ENDED, [[], [[b"two", "heuristic-rollback"]]])
+    assert finished_branches(participant, participant.read_finish(True, Success(odd.encode()))) == (b"one",)
+    assert finished_branches(participant, FinishResult(False, finished=(b"two",))) == (b"two",)
+
+
+class Hurried(ModelResource):
+    """Another process commits all branches as soon as they have been listed once."""
+
+    def prepared(self) -> list[PreparedBranch]:
+        found = super().prepared()
+        for branch in self.branches.values():
+            branch.state = "committed"
+        return found
+
+
+def test_a_branch_that_another_process_finished_is_no_heuristic() -> None:
+    """
+    A last resource removes its marker when all branches have finished. Recovery found a branch before that and asks
+    afterwards. The answer "not committed" must not make the finished branch look as if somebody had ended it by hand.
+    """
+    world = World(Choices((), 0))
+    store = Hurried(world, "orders")
+    world.tx.set_decider(resource_tag("local"))
+    branch = world.enlist(store)
+    branch.state = "prepared"
+    world.is_at_work = False
+    recovered = world.run(recover_gen(store, world.agent), with_faults=False)
+    assert (recovered.heuristics, recovered.rolled_back, recovered.in_doubt) == (0, 0, ())
+    assert branch.state == "committed"
+
+
+class Busy(ModelResource):
+    """The first branch to be finished fails for now."""
+
+    def __init__(self, world: World, name: str) -> None:
+        super().__init__(world, name)
+        self.held: bytes | None = None
+
+    def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
+        if self.held is None or self.held == branch.bqual:
+            self.held = branch.bqual
+            raise OSError("its connection still has it")
+        return super().finish(branch, commit)
+
+
+def test_a_branch_that_cannot_be_finished_keeps_no_other_waiting() -> None:
+    """It stays in doubt until the next search. The branches after it are finished in this one."""
+    world = World(Choices((), 0))
+    store = Busy(world, "orders")
+    for _ in range(2):
+        world.enlist(store).state = "prepared"
+    participants = [(store.name, "n1", bqual) for bqual in store.branches]
+    world.apply(
+        world.session, Transactions.decide.encode(world.gtid, world.tx.deadline_ms, participants=participants)
+    )
+    world.is_at_work = False
+    recovered = world.run(recover_gen(store, world.agent), with_faults=False)
+    assert (recovered.committed, len(recovered.in_doubt)) == (1, 1)
+    assert recovered.in_doubt[0].branch.bqual == store.held
+    assert "its connection still has it" in recovered.in_doubt[0].why
+    pending = frozenset((world.gtid, bqual) for bqual in store.branches)
+    store.held = None
+    world.run(sweep_gen({store.name: store}, "n1", pending, world.agent), with_faults=False)
+    assert sorted(branch.state for branch in store.branches.values()) == ["committed", "prepared"]
+    store.held = b""
+    again = world.run(recover_gen(store, world.agent), with_faults=False)
+    assert (again.committed, again.in_doubt) == (1, ())
+
+
+def test_an_outcome_before_the_horizon_is_never_presumed() -> None:
+    """T6: the log knows nothing about it. Only people can resolve it."""
+    world = World(Choices((), 0))
+    branch = world.enlist(world.stores[0])
+    branch.state = "prepared"
+    world.driver.machine.kind(Transactions).horizon_ms = mint_ms_of(world.gtid) + 1
+    recovered = world.run(recover_gen(world.stores[0], world.agent), with_faults=False)
+    assert [found.branch.bqual for found in recovered.in_doubt] == [branch.bqual]
+    assert (recovered.rolled_back, recovered.committed, branch.state) == (0, 0, "prepared")
+
+
+@pytest.mark.parametrize(
+    ("ending", "state"), [(Finish.HEURISTIC_COMMIT, "committed"), (Finish.HEURISTIC_ROLLBACK, "rolled back")]
+)
+def test_an_operators_record_ends_a_branch_whose_outcome_is_lost(ending: Finish, state: str) -> None:
+    """Only the branch that the record names. A branch in a service's journal could not be ended in another way."""
+    world = World(Choices((), 0))
+    branches = [world.enlist(world.stores[0]) for _ in range(2)]
+    for branch in branches:
+        branch.state = "prepared"
+    world.driver.run(world.other, Transactions.skip.encode(mint_ms_of(world.gtid) + 1))
+    if ending is Finish.HEURISTIC_COMMIT:
+        world.last.markers.add(world.gtid)  # the lost log had decided to commit
+        world.tx.decider_tag = world.last.tag
+    world.driver.run(
+        world.other, Transactions.heuristic.encode(world.gtid, branches[0].bqual, ending.value, "people")
+    )
+    recovered = world.run(recover_gen(world.stores[0], world.agent), with_faults=False)
+    assert (recovered.committed + recovered.rolled_back, len(recovered.in_doubt)) == (1, 1)
+    assert [branch.state for branch in branches] == [state, "prepared"]
+
+
+@pytest.mark.parametrize("lifetime_ms", [50, 600_000])
+def test_a_branch_of_a_living_initiator_ends_although_nothing_is_written(lifetime_ms: int) -> None:
+    """
+    The time of the last log entry stands still in an idle cluster. The time that a new entry would get counts, and this
+    cluster's own maximum lifetime of a transaction.
+    """
+    world = World(Choices((), 0), Limits(tx_lifetime_ms=lifetime_ms))
+    branch = world.enlist(world.stores[0])
+    branch.state = "prepared"
+    world.driver.now_ms += lifetime_ms
+    recovered = world.run(recover_gen(world.stores[0], world.agent), with_faults=False)
+    assert [found.why for found in recovered.in_doubt] == ["not decided yet, and its initiator is alive"]
+    world.driver.now_ms += 1
+    recovered = world.run(recover_gen(world.stores[0], world.agent), with_faults=False)
+    assert (recovered.rolled_back, recovered.in_doubt, branch.state) == (1, (), "rolled back")
+
+
+class Kept:
+    """A handler that keeps nothing."""
+
+    def prepare(self, work: object) -> bytes | None:
+        return b"redo"
+
+    def restore(self, redo: bytes) -> None:
+        pass
+
+    def commit(self, redo: bytes) -> None:
+        raise AssertionError("nobody has decided that")
+
+    def abort(self, redo: bytes) -> None:
+        pass
+
+
+def test_a_prepared_branch_in_a_journal_waits_for_its_own_deadline_only() -> None:
+    """The journal knows the deadline, so a restarted service does not keep its reservation for ten minutes."""
+    world = World(Choices((), 0))
+    resource = JournalResource("stock", MemoryJournal(id=b"j"), Kept())
+    deadline_ms = world.tx.deadline_ms
+    branch = JournalBranch(resource, world.gtid, world.tx.name_branch(resource.tag), deadline_ms, None)
+    branch.prepare()
+    world.driver.now_ms = deadline_ms
+    assert len(world.run(recover_gen(resource, world.agent), with_faults=False).in_doubt) == 1
+    world.driver.now_ms = deadline_ms + 1
+    assert world.run(recover_gen(resource, world.agent), with_faults=False).rolled_back == 1
+    assert resource.prepared() == []
+
+
+def test_an_interrupted_one_phase_commit_is_not_resolved_in_the_log() -> None:
+    """The log does not know the transaction. It would answer "aborted", but the branch may be committed."""
+    world = World(Choices((), 0))
+    world.enlist(world.stores[0])
+    operation = commit_gen(world.tx, world.context)
+    next(operation)  # waits for the commit
+    operation.close()
+    (left,) = world.left
+    assert world.run(complete_gen(left, world.agent), with_faults=False)
+    assert world.outcome == TxStatus.NONE
+    assert world.tx.state is State.UNKNOWN
+
+
+def test_a_read_only_branch_is_not_told_to_commit() -> None:
+    """It ended with its vote."""
+    world = World(Choices((), 0))
+    branches = [world.enlist(store) for store in world.stores]
+    participants = tuple(world.tx.participants)
+    participants[0].read_vote(Success(branches[0].prepare()))
+    branches[1].state = "read-only"
+    prepared = participants[0].prepared
+    world.apply(
+        world.session, Transactions.decide.encode(world.gtid, world.tx.deadline_ms, participants=prepared)
+    )
+    unfinished = Unfinished(world.gtid, None, participants)
+    assert world.run(complete_gen(unfinished, world.agent), with_faults=False)
+    assert [branch.state for branch in branches] == ["committed", "read-only"]
+    assert not branches[1].was_asked_to_commit

@@ -1,0 +1,496 @@
+"""Services in transactions: with lost, late, repeated and reordered messages, each does its work once or not at all."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from typing import Any
+
+import pytest
+
+from coordlib.errors import CallTimeout, CoordError, ServiceUnreachable, TransactionAborted, UsageError
+from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.ops.request import Do, Failure, OpGen, Request, Step, Success, Together
+from coordlib.txn.commit import commit_gen
+from coordlib.txn.gtid import join_gtid, node_tag
+from coordlib.txn.journal import JournalBranch, JournalResource, MemoryJournal
+from coordlib.txn.recovery import recover_gen
+from coordlib.txn.service import (
+    RemoteParticipant,
+    ServiceCall,
+    ServiceReply,
+    Status,
+    Verb,
+    decode_service_call,
+    decode_service_reply,
+)
+from coordlib.txn.service_branches import ServiceBranch, ServiceBranches
+from coordlib.txn.transaction import BRANCHES_MAX, CommitResult
+from coordlib.wire.messages import RequestKind
+from tests.unit.txn.model import Choices, Crashed, ModelBranch, World, explore
+
+
+class Shelf:
+    """The handlers of a service. Pieces are reserved at prepare and removed at commit. `gone` outlives a restart."""
+
+    def __init__(self, gone: list[bytes]) -> None:
+        self.reserved: set[bytes] = set()
+        self.gone = gone
+
+    def prepare(self, branch: object) -> bytes | None:
+        assert isinstance(branch, ServiceBranch)
+        pieces: list[bytes] = branch.notes.get("pieces", [])
+        if not pieces:
+            return None
+        self.reserved.add(b"".join(pieces))
+        return b"".join(pieces)
+
+    def restore(self, redo: bytes) -> None:
+        self.reserved.add(redo)
+
+    def commit(self, redo: bytes) -> None:
+        if redo not in self.gone:
+            self.gone.append(redo)
+        self.reserved.discard(redo)
+
+    def abort(self, redo: bytes) -> None:
+        assert redo not in self.gone
+        self.reserved.discard(redo)
+
+
+class Site:
+    """A process that hosts a service. It can restart."""
+
+    def __init__(self, world: Services, name: str) -> None:
+        self.world = world
+        self.name = name
+        self.journal = MemoryJournal()
+        self.gone: list[bytes] = []
+        self.session = 0
+        self.start()
+
+    def start(self) -> None:
+        self.session += 1
+        self.shelf = Shelf(self.gone)
+        self.resource = JournalResource(self.name, self.journal, self.shelf)
+        self.resource.start()
+        self.service_branches = ServiceBranches(
+            self.name, node_tag(self.name), self.world.agent, nullcontext()
+        )
+
+    def execute(self, branch: ServiceBranch, operation: str, payload: bytes) -> Do:
+        def run() -> bytes:
+            if operation == "fail":
+                raise ValueError("no such piece")
+            pieces = branch.notes.setdefault("pieces", [])
+            if not branch.participants:
+                bqual = branch.name_branch(self.resource.tag)
+                branch.enlist(JournalBranch(self.resource, branch.gtid, bqual, branch.deadline_ms, branch))
+            pieces.append(payload)
+            return b"ok"
+
+        return Do(run)
+
+    def answer(self, body: bytes) -> bytes:
+        call = decode_service_call(body)
+        answer = run_here(self.world, self.service_branches.handle_gen(call, 5000, self.execute))
+        assert isinstance(answer, ServiceReply)
+        return answer.encode()
+
+
+def run_here(world: Services, operation: OpGen[Any]) -> Any:
+    """Run an operation of a service, without any fault."""
+    try:
+        step = next(operation)
+        while True:
+            if isinstance(step, Together):
+                result: Any = [world.outcome_of(each, False) for each in step.steps]
+            else:
+                try:
+                    result = world.effect(step, False)
+                except Exception as error:
+                    step = operation.throw(error)
+                    continue
+            step = operation.send(result)
+    except StopIteration as stop:
+        return stop.value
+
+
+class Services(World):
+    """Two services, and a faulty network between them and the initiator."""
+
+    def __init__(self, choices: Choices) -> None:
+        super().__init__(choices)
+        self.sites = {name: Site(self, name) for name in ("shelf", "till")}
+        self.late_calls: list[tuple[Site, int, bytes]] = []
+
+    def site_of(self, target: int) -> Site:
+        return list(self.sites.values())[target]
+
+    def join(self, name: str) -> RemoteParticipant:
+        target = list(self.sites).index(name)
+        participant = RemoteParticipant(name, target, self.gtid, target, self.tx.deadline_ms)
+        self.tx.participants.append(participant)
+        return participant
+
+    def effect(self, operation: Step, with_faults: bool) -> Any:
+        if not isinstance(operation, Request) or operation.kind != RequestKind.CALL:
+            return super().effect(operation, with_faults)
+        site = self.site_of(operation.target)
+        if not with_faults:
+            return site.answer(operation.body)
+        pick = self.choices.choose(6)
+        if pick == 1:
+            site.answer(operation.body)
+            raise CallTimeout("the answer was lost")
+        if pick == 2:
+            self.late_calls.append((site, site.session, operation.body))
+            raise CallTimeout("it is still on its way")
+        if pick == 3:
+            raise ServiceUnreachable("no way")
+        if pick == 4:
+            self.late_calls.append((site, site.session, operation.body))  # a copy arrives later
+        if pick == 5:
+            site.start()
+            raise ServiceUnreachable("that session has ended")
+        return site.answer(operation.body)
+
+    def meanwhile(self) -> None:
+        """Let something else happen before the initiator goes on."""
+        pick = self.choices.choose(6)
+        if pick == 1:
+            self.crash()
+            raise Crashed
+        if pick == 2 and self.late_calls:
+            self.deliver_late()
+        elif pick == 3:
+            self.driver.now_ms += 1500
+            self.inquire()
+        elif pick == 4 and not self.is_overdue:
+            self.is_overdue = True
+            self.driver.now_ms += 6000
+            self.inquire()
+        elif pick == 5 and self.late:
+            self.apply(self.session, self.late.pop(0))
+
+    def deliver_late(self) -> None:
+        site, session, body = self.late_calls.pop(0)
+        if site.session == session:
+            site.answer(body)
+
+    def inquire(self) -> None:
+        """Run everything that is due in the services."""
+        for site in self.sites.values():
+            for branch in site.service_branches.due():
+                run_here(self, site.service_branches.inquire_gen(branch))
+
+    def settle(self) -> None:
+        is_first = self.choices.choose(2) == 0
+        if is_first:
+            self._deliver_all()
+        super().settle()
+        self._deliver_all()
+        for _ in range(3):
+            self.driver.now_ms += 10_000
+            self.inquire()
+        for site in self.sites.values():
+            recovered = run_here(self, recover_gen(site.resource, self.agent))
+            assert not recovered.in_doubt
+            site.resource.deliver_outcomes()
+        self.apply(self.other, Transactions.forget.encode(self.forgotten))
+
+    def _deliver_all(self) -> None:
+        while self.late_calls:
+            self.deliver_late()
+
+
+def ordering(world: Services, names: list[str], until_applied: bool = True) -> OpGen[CommitResult]:
+    """What an application does: it calls each service, then commits. A failed call dooms the transaction."""
+    for name in names:
+        participant = world.join(name)
+        for piece in (b"ab",) if len(names) > 1 else (b"a", b"b"):
+            answer = decode_service_reply((yield participant.call("take", piece, world.tx.expires_ms)))
+            if answer.status not in (Status.RETURNED, Status.READ):
+                world.tx.doomed = "a call failed"
+    return (yield from commit_gen(world.tx, world.context, until_applied=until_applied))
+
+
+def run_scenario(world: Services, names: list[str]) -> CommitResult | CoordError | None:
+    try:
+        result: CommitResult = world.run(ordering(world, names))
+    except Crashed:
+        return None
+    except CoordError as error:
+        return error
+    return result
+
+
+@pytest.mark.parametrize("names", [["shelf", "till"], ["shelf"]])
+@pytest.mark.slow
+def test_services_do_their_work_once_or_not_at_all(names: list[str]) -> None:
+    """T2, T3, T7: calls, votes and outcomes are lost, late or repeated; services restart; the initiator crashes."""
+    seen: dict[str, int] = {}
+
+    def scenario(choices: Choices) -> None:
+        world = Services(choices)
+        if len(names) == 1:
+            world.write()
+        result = run_scenario(world, names)
+        world.settle()
+        seen[type(result).__name__] = seen.get(type(result).__name__, 0) + 1
+        gone = [world.sites[name].gone for name in names]
+        assert all(found in ([], [b"ab"]) for found in gone)
+        assert all(found == gone[0] for found in gone)
+        is_committed = gone[0] == [b"ab"]
+        assert is_committed == world.is_decided()
+        for site in world.sites.values():
+            assert site.shelf.reserved == set()
+            assert site.service_branches.live == {}
+            assert site.journal.records(site.name) == []
+        if isinstance(result, CommitResult):
+            assert is_committed
+        elif isinstance(result, TransactionAborted):
+            assert not is_committed
+
+    assert explore(scenario, 2) > 500
+    assert {"CommitResult", "TransactionAborted", "NoneType"} <= set(seen)
+
+
+def test_one_service_alone_commits_in_one_phase() -> None:
+    """One more call, no log entry. After a lost reply the call is repeated, but runs once."""
+
+    def scenario(choices: Choices) -> None:
+        world = Services(choices)
+        result = run_scenario(world, ["shelf"])
+        if isinstance(result, CommitResult):
+            assert world.counters.get("log_entries", 0) == 0
+        world.settle()
+        site = world.sites["shelf"]
+        assert site.gone in ([], [b"ab"])
+        assert (site.shelf.reserved, site.service_branches.live) == (set(), {})
+        if isinstance(result, CommitResult):
+            assert site.gone == [b"ab"]
+        elif isinstance(result, TransactionAborted):
+            assert site.gone == []
+
+    assert explore(scenario, 2) > 100
+
+
+@pytest.fixture
+def world() -> Services:
+    return Services(Choices((), 0))
+
+
+def ask(world: Services, call: ServiceCall) -> ServiceReply:
+    answer = run_here(
+        world, world.sites["shelf"].service_branches.handle_gen(call, 5000, world.sites["shelf"].execute)
+    )
+    assert isinstance(answer, ServiceReply)
+    return answer
+
+
+def call(verb: Verb, seq: int, gtid: bytes = b"g" * 16, operation: str = "take") -> ServiceCall:
+    return ServiceCall(verb, "shelf", gtid, 0, seq, 9000, b"", operation, b"a")
+
+
+def test_a_late_prepare_after_an_abort_is_refused(world: Services) -> None:
+    """No late message begins an aborted branch again, even if the abort came first."""
+    assert ask(world, call(Verb.ABORT, 0)).status == Status.ENDED
+    assert ask(world, call(Verb.CALL, 1)).status == Status.REFUSED
+    assert ask(world, call(Verb.PREPARE, 2)).status == Status.NO
+    assert ask(world, call(Verb.COMMIT, 2)).status == Status.REFUSED
+    assert world.sites["shelf"].service_branches.live == {}
+
+
+def test_a_repeated_call_gets_the_same_reply(world: Services) -> None:
+    """By `seq`: each call runs once, each vote is given once. A call out of order is refused."""
+    assert ask(world, call(Verb.CALL, 2)).status == Status.REFUSED
+    first = ask(world, call(Verb.CALL, 1))
+    assert ask(world, call(Verb.CALL, 1)) == first
+    assert ask(world, call(Verb.PREPARE, 3)).status == Status.REFUSED
+    vote = ask(world, call(Verb.PREPARE, 2))
+    assert vote.status == Status.VOTED
+    assert ask(world, call(Verb.PREPARE, 2)) == vote
+    assert ask(world, call(Verb.CALL, 3)).status == Status.REFUSED
+    assert ask(world, call(Verb.COMMIT, 2)).status == Status.ENDED
+    assert ask(world, call(Verb.COMMIT, 2)).status == Status.ENDED
+    assert ask(world, call(Verb.ABORT, 2)).status == Status.REFUSED
+    assert world.sites["shelf"].gone == [b"a"]
+
+
+def test_commit_without_prepare_is_refused(world: Services) -> None:
+    ask(world, call(Verb.CALL, 1))
+    assert ask(world, call(Verb.COMMIT, 1)).status == Status.REFUSED
+    assert world.sites["shelf"].gone == []
+
+
+def test_a_handler_that_raised_votes_no(world: Services) -> None:
+    """The caller ignores the error, but cannot commit half of an operation."""
+    ask(world, call(Verb.CALL, 1))
+    answer = ask(world, call(Verb.CALL, 2, operation="fail"))
+    assert answer == ServiceReply(Status.RAISED, ["ValueError", "no such piece"])
+    assert ask(world, call(Verb.PREPARE, 3)).status == Status.NO
+    assert world.sites["shelf"].shelf.reserved == set()
+
+
+def test_an_unprepared_branch_rolls_back_at_its_timeout(world: Services) -> None:
+    """Later messages are refused."""
+    ask(world, call(Verb.CALL, 1))
+    world.inquire()
+    assert len(world.sites["shelf"].service_branches.live) == 1
+    world.driver.now_ms += 5001
+    world.inquire()
+    assert world.sites["shelf"].service_branches.live == {}
+    assert ask(world, call(Verb.PREPARE, 2)).status == Status.NO
+
+
+def test_a_prepared_branch_does_not_wait_for_a_silent_initiator_after_the_deadline(
+    world: Services,
+) -> None:
+    """The initiator lives, but does nothing. The deadline passes even while nothing is written to the log."""
+    site = world.sites["shelf"]
+    gtid = world.gtid
+    ask(world, call(Verb.CALL, 1, gtid))
+    assert ask(world, call(Verb.PREPARE, 2, gtid)).status == Status.VOTED
+    world.driver.now_ms = 9000  # the deadline
+    world.inquire()
+    assert len(site.service_branches.live) == 1
+    world.driver.now_ms += 5000
+    world.inquire()
+    assert (site.service_branches.live, site.shelf.reserved) == ({}, set())
+    assert world.driver.ask(Transactions.state.encode(gtid))[0] == TxStatus.ABORTED
+
+
+def test_a_forgotten_branch_never_begins_again() -> None:
+    """
+    The branches that ended last are remembered, exactly so many. Branches end in another order than their transactions
+    began: no transaction that is older than any forgotten one begins here.
+    """
+    world = Services(Choices((), 0))
+    site = world.sites["shelf"]
+    site.service_branches = ServiceBranches("shelf", b"nt", world.agent, nullcontext(), ended_max=2)
+    gtids = [join_gtid(1000 + number, 1, 0) for number in range(7)]
+    for gtid in gtids[:5]:
+        assert ask(world, call(Verb.CALL, 1, gtid)).status in (Status.RETURNED, Status.READ)
+    for number in (0, 4, 1, 2, 3):
+        assert ask(world, call(Verb.COMMIT_1P, 2, gtids[number])).status == Status.ENDED
+    assert [ask(world, call(Verb.COMMIT_1P, 2, gtid)).status for gtid in gtids[:5]] == [
+        *[Status.REFUSED] * 2,
+        *[Status.ENDED] * 2,
+        Status.REFUSED,
+    ]
+    for gtid in gtids[:5]:
+        assert ask(world, call(Verb.CALL, 1, gtid)).status == Status.REFUSED
+    assert ask(world, call(Verb.CALL, 1, gtids[5])).status in (Status.RETURNED, Status.READ)
+
+
+def test_only_so_many_branches_are_live(world: Services, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A further transaction is refused. Those that have begun go on, and make room when they end."""
+    monkeypatch.setattr("coordlib.txn.service_branches.LIVE_MAX", 2)
+    gtids = [join_gtid(1000 + number, 1, 0) for number in range(3)]
+    for gtid in gtids[:2]:
+        assert ask(world, call(Verb.CALL, 1, gtid)).status == Status.RETURNED
+    assert ask(world, call(Verb.CALL, 1, gtids[2])).status == Status.REFUSED
+    assert ask(world, call(Verb.CALL, 2, gtids[0])).status == Status.RETURNED
+    assert ask(world, call(Verb.COMMIT_1P, 3, gtids[0])).status == Status.ENDED
+    assert ask(world, call(Verb.CALL, 1, gtids[2])).status == Status.RETURNED
+
+
+def test_a_service_has_so_many_branches_in_one_transaction() -> None:
+    """All of them have names of their own."""
+    branch = ServiceBranch(call(Verb.CALL, 1), "shelf", b"nt", 0)
+    assert len({branch.name_branch(b"12345") for _ in range(BRANCHES_MAX // 8)}) == 8
+    with pytest.raises(UsageError, match="at most 8"):
+        branch.name_branch(b"12345")
+
+
+@pytest.mark.parametrize("is_committed", [True, False])
+def test_a_branch_that_was_told_finishes_when_its_resource_is_back(
+    world: Services, is_committed: bool
+) -> None:
+    """It tries again by itself, and asks nobody for the outcome that it has been told."""
+    shelf = world.sites["shelf"].shelf
+    method = "commit" if is_committed else "abort"
+    finish = getattr(shelf, method)
+
+    def fail(redo: bytes) -> None:
+        raise OSError("the shelf is locked")
+
+    ask(world, call(Verb.CALL, 1, world.gtid))
+    assert ask(world, call(Verb.PREPARE, 2, world.gtid)).status == Status.VOTED
+    setattr(shelf, method, fail)
+    assert (
+        ask(world, call(Verb.COMMIT if is_committed else Verb.ABORT, 2, world.gtid)).status == Status.PENDING
+    )
+    setattr(shelf, method, finish)
+    world.driver.now_ms += 5000
+    world.inquire()
+    assert world.sites["shelf"].service_branches.live == {}
+    assert (shelf.gone, shelf.reserved) == ([b"a"] if is_committed else [], set())
+    assert world.driver.ask(Transactions.state.encode(world.gtid))[0] == TxStatus.NONE
+
+
+def test_a_branch_handles_one_call_at_a_time(world: Services) -> None:
+    """Other calls get BUSY. An abort among them is done afterwards."""
+    site = world.sites["shelf"]
+    answers: list[ServiceReply] = []
+
+    def execute(branch: ServiceBranch, operation: str, payload: bytes) -> Do:
+        def run() -> bytes:
+            answers.append(ask(world, call(Verb.CALL, 1)))
+            answers.append(ask(world, call(Verb.ABORT, 1)))
+            return b""
+
+        return Do(run)
+
+    answer = run_here(world, site.service_branches.handle_gen(call(Verb.CALL, 1), 5000, execute))
+    assert [item.status for item in answers] == [Status.BUSY, Status.BUSY]
+    assert answer.status in (Status.RETURNED, Status.READ)
+    assert site.service_branches.live == {}
+    assert ask(world, call(Verb.PREPARE, 2)).status == Status.NO
+
+
+@pytest.mark.parametrize("is_committed", [True, False])
+def test_a_repeated_one_phase_commit_tells_the_real_outcome(world: Services, is_committed: bool) -> None:
+    """
+    The service has two branches, so it could only prepare. Its reply was lost, and it was told the outcome before the call
+    is repeated. It must tell "committed" and "rolled back" apart.
+    """
+
+    def execute(branch: ServiceBranch, operation: str, payload: bytes) -> Do:
+        def run() -> bytes:
+            for store in world.stores:
+                branch.enlist(ModelBranch(world, store, branch.name_branch(store.tag)))
+            return b""
+
+        return Do(run)
+
+    def told(verb: Verb, seq: int) -> ServiceReply:
+        operation = participants.handle_gen(call(verb, seq, world.gtid), 5000, execute)
+        answer: ServiceReply = run_here(world, operation)
+        return answer
+
+    participants = world.sites["shelf"].service_branches
+    assert told(Verb.CALL, 1).status == Status.RETURNED
+    assert told(Verb.COMMIT_1P, 2).status == Status.VOTED
+    if is_committed:
+        world.apply(world.session, Transactions.decide.encode(world.gtid))
+    assert told(Verb.COMMIT if is_committed else Verb.ABORT, 2).status == Status.ENDED
+    assert told(Verb.COMMIT_1P, 2).status == (Status.ENDED if is_committed else Status.NO)
+
+
+def test_one_phase_commit_after_the_timeout_gets_a_certain_no(world: Services) -> None:
+    """The branch has rolled back, so the caller is not left in doubt."""
+    ask(world, call(Verb.CALL, 1))
+    world.driver.now_ms += 5001
+    world.inquire()
+    assert ask(world, call(Verb.COMMIT_1P, 2)).status == Status.NO
+
+
+def test_an_uncertain_outcome_stays_uncertain() -> None:
+    """A one-phase commit may have happened. A later call that was not delivered proves nothing."""
+    participant = RemoteParticipant("stock", 7, b"g" * 16, 1, 0)
+    participant.commit_one_phase(0)
+    refused = Success(ServiceReply(Status.REFUSED, "the journal cannot be written").encode())
+    assert participant.read_one_phase(refused).is_uncertain
+    participant.commit_one_phase(0)
+    assert participant.read_one_phase(Failure(ServiceUnreachable("nobody is there"))).is_uncertain

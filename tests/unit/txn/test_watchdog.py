@@ -1,0 +1,147 @@
+"""Database servers that stop answering do not block callers beyond the transaction's timeout."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import psycopg
+import pymysql
+import pytest
+
+from coordlib.txn.branches import BranchFailed, Vote
+from coordlib.txn.resources import watchdog as module
+from coordlib.txn.resources.common import ResourceBusy
+from coordlib.txn.resources.mariadb import MariaDB
+from coordlib.txn.resources.postgresql import PostgreSQL
+from coordlib.txn.resources.watchdog import Watchdog
+from tests.forking import in_child
+from tests.unit.txn.conftest import Clock, Names, stopped
+from tests.unit.txn.test_postgresql import _backend, _rows, _written, look, orders
+
+__all__ = ["look", "orders"]
+
+
+@pytest.fixture
+def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        yield ours, theirs
+
+
+def test_a_socket_is_shut_down_at_its_timeout(pair: tuple[socket.socket, socket.socket]) -> None:
+    """A thread that waits for it gets the end of the stream, and so does the peer."""
+    ours, theirs = pair
+    watchdog = Watchdog()
+    watchdog.watch(ours.fileno(), 0)
+    assert ours.recv(1) == b""
+    assert theirs.recv(1) == b""
+    assert watchdog._watched == {}
+
+
+def test_only_watched_sockets_are_shut_down(pair: tuple[socket.socket, socket.socket]) -> None:
+    """Not after `unwatch`, and not another file with the same number."""
+    ours, theirs = pair
+    watchdog = Watchdog()
+    number = watchdog.watch(ours.fileno(), 3600)
+    watchdog.unwatch(number)
+    watchdog.unwatch(number)
+    assert watchdog._watched == {}
+    module._shut_down(module._Watched(ours.fileno(), os.fstat(ours.fileno()).st_ino + 1, 0))
+    with open(os.devnull) as file:
+        module._shut_down(module._Watched(file.fileno(), os.fstat(file.fileno()).st_ino, 0))
+        assert file.read() == ""
+    theirs.send(b"x")
+    assert ours.recv(1) == b"x"
+
+
+@pytest.mark.parametrize("phase", ["prepare", "commit_one_phase", "rollback"])
+def test_a_server_that_hangs_before_the_vote_is_a_no(
+    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any], clock: Clock, phase: str
+) -> None:
+    """In time, and nothing of the branch is left."""
+    branch = _written(orders, names)
+    with stopped(_backend(branch), clock):
+        if phase == "rollback":
+            branch.rollback()
+        else:
+            with pytest.raises(BranchFailed, match="failed"):
+                getattr(branch, phase)()
+    assert branch.connection.closed
+    assert _rows(look) == []
+    assert orders.prepared() == []
+
+
+def test_a_server_that_hangs_in_a_statement_does_not_block_its_caller(
+    orders: PostgreSQL, names: Names, clock: Clock
+) -> None:
+    """The driver raises an error, as after a broken connection; also in a task."""
+    branch = _written(orders, names)
+    with stopped(_backend(branch), clock), pytest.raises(psycopg.OperationalError):
+        branch.connection.execute("SELECT 1")
+    branch.rollback()
+
+    async def check() -> None:
+        branch = await orders.abegin(names.gtid(), names.bqual("orders"), names.remaining_s)
+        await branch.connection.execute("INSERT INTO account VALUES ('b', 1)")
+        with stopped(branch.connection.info.backend_pid, clock), pytest.raises(BranchFailed):
+            await branch.aprepare()
+
+    asyncio.run(check())
+
+
+def test_a_server_that_hangs_after_the_vote_is_told_later(
+    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any], clock: Clock
+) -> None:
+    """The branch stays prepared. `commit` fails in time, and is called again later."""
+    branch = _written(orders, names)
+    assert branch.prepare() is Vote.YES
+    with stopped(_backend(branch), clock), pytest.raises(psycopg.OperationalError):
+        branch.commit()
+    _until_free(branch.commit)
+    assert _rows(look) == ["a"]
+
+
+def _until_free(work: Callable[[], None]) -> None:
+    while True:
+        with contextlib.suppress(ResourceBusy):  # the server still works on it
+            return work()
+
+
+def test_connecting_to_a_silent_server_ends_in_time(tmp_path: Any, names: Names) -> None:
+    """It accepts connections and says nothing. The driver gives up, with any settings of the application."""
+    with socket.socket(socket.AF_UNIX) as listening:
+        listening.bind(str(tmp_path / ".s.PGSQL.5432"))
+        listening.listen()
+        resource = PostgreSQL("orders", f"host={tmp_path} dbname=shop user=me", connect_timeout=1)
+        with pytest.raises(psycopg.OperationalError):
+            resource.open(names.cluster)
+        stock = MariaDB(
+            "stock",
+            unix_socket=str(tmp_path / ".s.PGSQL.5432"),
+            user="me",
+            database="shop",
+            connect_timeout=1,
+        )
+        with pytest.raises(pymysql.OperationalError):
+            stock.open(names.cluster)
+    assert PostgreSQL("orders", "dbname=shop")._parameters == {"connect_timeout": 5}
+    assert PostgreSQL("orders", "dbname=shop connect_timeout=9")._parameters == {}
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
+def test_a_forked_child_has_its_own_watchdog(pair: tuple[socket.socket, socket.socket]) -> None:
+    """It does not watch its parent's connections, or wait for a lock that its parent held."""
+    parents = module.watchdog.get()
+    number = parents.watch(pair[0].fileno(), 3600)
+
+    def child() -> None:
+        assert module.watchdog.get()._watched == {}
+        assert module.watchdog.get()._lock is not parents._lock
+
+    in_child(child)
+    parents.unwatch(number)
