@@ -66,9 +66,9 @@ TWICE ?= 40
 simulate: $(CORE)
 	$(RUN) -m tests.simulation.campaign --seeds $(SEEDS) --twice $(TWICE)
 
-# Do the tests find planted bugs? Takes an hour on two cores. See docs/planted-bugs.md.
-mutants: $(CORE)
-	$(RUN) -m tests.mutants $(ARGS)
+# Do the tests find planted bugs? See docs/planted-bugs.md.
+mutants: $(STAMP)
+	$(PY) -m tests.mutants $(ARGS)
 
 kill9: $(STAMP)
 	$(PY) benchmarks/kill9.py $(WITH_SHARDS) $(WITH_LOG)

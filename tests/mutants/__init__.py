@@ -1,6 +1,5 @@
-"""Planted defects: a test of the tests.
+"""Planted bugs: a test of the tests. See docs/planted-bugs.md.
 
-Each defect stands for a published bug or a common mistake. `python -m tests.mutants` puts them into the code one at a
-time and runs the simulator, with `invariant()` switched off, until a check fails. A defect that no check finds is a gap in
-the tests. docs/planted-bugs.md shows the results of the last run.
+Begin with `mutant.py`, which says what a planted bug is. `bugs/` lists them. `__main__.py` starts one `worker.py` for
+each bug, and `patching.py` puts the bug into that process.
 """

@@ -1,7 +1,7 @@
-"""Put a defect, given as text, into code that is already imported.
+"""Put a bug, given as text, into code that is already imported.
 
 `apply` changes the source of a function, compiles its module, and replaces the code of the existing function object. So
-tables of handlers, subclasses and earlier imports have the defect too. No module is executed again and no file changes.
+tables of handlers, subclasses and earlier imports have the bug too. No module is executed again and no file changes.
 """
 
 from __future__ import annotations
@@ -12,51 +12,19 @@ import inspect
 from collections.abc import Iterator
 from functools import cache
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, NamedTuple
+from typing import Any
 
 from coordlib import errors
+from tests.mutants.mutant import Edit, Mutant
 
-__all__ = ["Edit", "Hits", "Mutant", "PatchError", "apply", "can_plant", "replace", "switch_off_invariants"]
+__all__ = ["Hits", "PatchError", "apply", "prepare", "switch_off_invariants"]
 
 HIT = "_mutant_hit"
-"""A defect's text calls this function where it takes effect. It counts the call and returns its argument."""
+"""A bug's text calls this function where it takes effect. It counts the call and returns its argument."""
 
 
 class PatchError(Exception):
-    """A defect does not fit the source: its old text must occur exactly once. Adapt the defect to the changed code."""
-
-
-class Edit(NamedTuple):
-    """One replacement in one function. `target` is "module:Class.method" or "module:function"."""
-
-    target: str
-    old: str
-    new: str
-
-
-class Mutant(NamedTuple):
-    """One defect.
-
-    Attributes:
-        name: The fault.
-        bug: Its source, and its effect.
-        edits: All replacements that make the defect.
-        tests: Tests to run if simulator and scenarios miss it, as pytest node ids.
-        unseen: Why the simulator cannot find it. It then gets only a few seeds. Empty: the simulator must find it.
-        seeds: The first seed that runs its code, and the step to the next one.
-    """
-
-    name: str
-    bug: str
-    edits: tuple[Edit, ...]
-    tests: tuple[str, ...] = ()
-    unseen: str = ""
-    seeds: tuple[int, int] = (0, 1)
-
-
-def replace(target: str, old: str, new: str) -> Edit:
-    """Replace `old` by `new` in the target. `old` must occur exactly once."""
-    return Edit(target, old, new)
+    """A bug does not fit the source: its old text must occur exactly once. Adapt the bug to the changed code."""
 
 
 class Hits:
@@ -137,15 +105,9 @@ def _compile(edits: list[Edit], module: ModuleType, qualified_name: str) -> Code
     return code[0]
 
 
-def can_plant(mutant: Mutant) -> bool:
-    """Whether all of its modules run as Python. Compiled code cannot be changed."""
-    modules = [importlib.import_module(edit.target.partition(":")[0]) for edit in mutant.edits]
-    return all(str(module.__file__).endswith(".py") for module in modules)
-
-
 def prepare(mutant: Mutant) -> list[tuple[FunctionType, CodeType]]:
     """
-    Compile a defect without applying it: return each function with its new code.
+    Compile a bug without applying it: return each function with its new code.
 
     Raises:
         PatchError: An edit does not fit the source, or no edit calls `HIT`.
@@ -165,7 +127,7 @@ def prepare(mutant: Mutant) -> list[tuple[FunctionType, CodeType]]:
 
 
 def apply(mutant: Mutant) -> Hits:
-    """Apply a defect until this process ends, and return its counter."""
+    """Apply a bug until this process ends, and return its counter."""
     hits = Hits()
     for function, code in prepare(mutant):
         function.__globals__[HIT] = hits.hit

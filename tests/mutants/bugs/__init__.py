@@ -1,0 +1,13 @@
+"""The planted bugs, in one module for each promise."""
+
+from __future__ import annotations
+
+from tests.mutants.bugs import damage, data, durability, elections, ids, locks, reads, sessions, transactions
+
+__all__ = ["AREAS", "MUTANTS"]
+
+AREAS = {
+    module.__name__.rpartition(".")[2]: module.MUTANTS
+    for module in (elections, durability, damage, reads, sessions, locks, transactions, ids, data)
+}
+MUTANTS = {mutant.name: mutant for mutants in AREAS.values() for mutant in mutants}

@@ -1,0 +1,129 @@
+"""Promises of maps, watches and streams: conditions hold, and no change is lost, repeated or out of order."""
+
+from __future__ import annotations
+
+from tests.mutants.mutant import Edit, Mutant, Seeds, unit_test
+
+MUTANTS = (
+    Mutant(
+        "insert-replaces-an-existing-value",
+        "put-if-absent that checks only before it sends: two callers win",
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.machine.maps:Maps.insert",
+                "        if present is not None:\n",
+                "        if present is not None and not _mutant_hit():\n",
+            )
+        ],
+    ),
+    Mutant(
+        "key-ends-at-half-of-its-ttl",
+        "a lease in a map ends while its owner relies on it",
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.machine.maps:Maps.put_ending",
+                "context.now_ms + ttl_ms",
+                "context.now_ms + _mutant_hit(ttl_ms // 2)",
+            )
+        ],
+    ),
+    Mutant(
+        "watch-has-a-gap-at-a-compaction",
+        "etcd #17529, #18089, #19179: a watch loses changes at a compaction, and does not say so",
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.machine.maps:Maps._changes_of",
+                "            if since < oldest:\n",
+                "            if since < oldest and not _mutant_hit(True):\n",
+            )
+        ],
+    ),
+    Mutant(
+        "copy-goes-back-to-what-a-slower-member-has",
+        "a client changes to a slower member, and a read returns an older state than the one before it",
+        unit_test("node/test_copies.py", "test_a_slower_member_does_not_take_the_copy_back"),
+        [
+            Edit(
+                "coordlib.node.client.copies:Copies._load_gen",
+                "sequence=self.maps.context.index",
+                "sequence=_mutant_hit(0)",
+            ),
+            Edit(
+                "coordlib.node.client.copies:Copies._follow_gen",
+                "sequence=awaited",
+                "sequence=_mutant_hit(0)",
+            ),
+            Edit("coordlib.node.client.copies:Copies._follow_gen", "up_to >= shown and", ""),
+        ],
+    ),
+    Mutant(
+        "deletion-comes-back-to-life",
+        "Cassandra's zombies: a replica that was away for longer than gc_grace_seconds revives deleted rows",
+        unit_test(
+            "node/test_gossip.py", "test_a_deleted_key_stays_deleted_although_a_member_was_away_for_too_long"
+        ),
+        [
+            Edit(
+                "coordlib.node.common.gossip:Gossip._replied",
+                "        if reply.horizon_ms < self.replica.horizon_ms:\n",
+                "        if reply.horizon_ms < self.replica.horizon_ms and not _mutant_hit():\n",
+            ),
+            Edit(
+                "coordlib.node.common.gossip:Gossip._is_current",
+                "        return self._synced_ms() > (horizon_ms + now_ms) // 2\n",
+                "        return bool(_mutant_hit())\n",
+            ),
+        ],
+    ),
+    Mutant(
+        "subscription-skips-an-event",
+        "protean #1088, Eventuous #222: a subscriber goes on after a position that it has not seen",
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.machine.streams:Streams.feed",
+                "after = position + len(events) - 1",
+                "after = position + len(events) - 1 + _mutant_hit(len(events) % 3 == 2)",
+            )
+        ],
+    ),
+    Mutant(
+        "repeated-append-adds-the-events-again",
+        "a retry after an unknown outcome duplicates events",
+        unit_test("machine/test_streams.py", "test_a_repeated_append_has_the_first_result_and_adds_nothing"),
+        [
+            Edit(
+                "coordlib.machine.streams:Streams.append",
+                "if last_id == events[-1][0] and",
+                "if last_id == events[-1][0] and not _mutant_hit() and",
+            )
+        ],
+    ),
+    Mutant(
+        "snapshot-does-not-wait-for-its-events",
+        "the log is compacted before the events are durable, and a power cut loses them",
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.storage.segments:SegmentStorage._install_snapshot",
+                "self._events[group].sync()",
+                "_mutant_hit()",
+            )
+        ],
+    ),
+    Mutant(
+        "unhandled-events-are-acknowledged",
+        "a round ends in the middle of a page, and acknowledges all of it",
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.api.consumers.consumer_groups:Worker._work_gen",
+                "position, end_ms = just_before(event.position), 0",
+                "end_ms = _mutant_hit(0)",
+            )
+        ],
+    ),
+)

@@ -1,0 +1,165 @@
+"""Promise: one holder, waiters in order, rising tokens; the holder learns of a loss first."""
+
+from __future__ import annotations
+
+from tests.mutants.mutant import Edit, Mutant, Seeds, unit_test
+
+MUTANTS = (
+    Mutant(
+        "release-compares-only-the-session",
+        "two threads of one process: the release of one frees the lock of the other",
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.machine.locks:Locks._release",
+                "found = ",
+                "found = next((_mutant_hit(h) for h in self._holders(lock) if h.session == "
+                "self.context.session), 0) or ",
+            )
+        ],
+    ),
+    Mutant(
+        "next-holder-gets-the-same-token",
+        "DDIA ch. 8: the resource cannot tell the next holder from the former one",
+        Seeds(2),
+        [
+            Edit(
+                "coordlib.machine.locks:Locks._pass_on",
+                "self._give_token(waiter)",
+                "waiter.token = _mutant_hit(self.grants)",
+            )
+        ],
+    ),
+    Mutant(
+        "guard-is-not-checked",
+        "DDIA ch. 8: a former holder's write is checked before it is sent, but not when it is applied",
+        Seeds(1),
+        [
+            Edit(
+                "coordlib.machine.machine:Machine.apply",
+                "                context.check_guard(*guard)\n",
+                "                _mutant_hit()\n",
+            )
+        ],
+    ),
+    Mutant(
+        "last-waiter-is-served-first",
+        "the first waiter may wait for ever",
+        Seeds(2),
+        [Edit("coordlib.machine.locks:Locks._enter", "last=not terms.beside", "last=_mutant_hit(False)")],
+    ),
+    Mutant(
+        "acquisition-that-timed-out-is-not-withdrawn",
+        "Jepsen etcd client: a caller that gave up gets the lock later",
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.api.locks.lock:_LockBase._wait_gen",
+                "            yield from self._withdraw_gen(ask, view)\n",
+                "            _mutant_hit()\n",
+            )
+        ],
+    ),
+    Mutant(
+        "withdrawn-request-is-executed-when-it-arrives",
+        "Jepsen etcd client: an abandoned acquisition gets the lock later, and nobody releases it",
+        unit_test(
+            "machine/test_locks.py", "test_an_acquisition_released_before_it_arrived_is_refused_when_it_does"
+        ),
+        [
+            Edit(
+                "coordlib.machine.locks:Locks._release",
+                "            self.context.withdraw(acquisition)\n",
+                "            _mutant_hit()\n",
+            )
+        ],
+    ),
+    Mutant(
+        "semaphore-admits-one-too-many",
+        "an error by one: a semaphore has more holders than permits",
+        Seeds(2),
+        [
+            Edit(
+                "coordlib.machine.locks:Lock.has_room",
+                "count < permits",
+                "count < permits or (count == permits > 1 and _mutant_hit())",
+            )
+        ],
+    ),
+    Mutant(
+        "reader-ignores-the-permits-of-holders",
+        "a reader joins a writer",
+        Seeds(0),
+        [Edit("coordlib.machine.locks:Lock.has_room", "permits = min(permits, permitted)", "_mutant_hit()")],
+    ),
+    Mutant(
+        "block-of-tokens-is-not-reserved",
+        "the next holder gets a token that a process with a kept lock has used",
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.machine.locks:Locks._give_token", "+= acquisition.terms.tokens", "+= _mutant_hit(1)"
+            )
+        ],
+    ),
+    Mutant(
+        "kept-lock-repeats-its-token",
+        "a store cannot tell two holders of one process apart",
+        Seeds(2),
+        [
+            Edit(
+                "coordlib.api.locks.cache:_Stock.lend",
+                "loan._token = self.next_token",
+                "loan._token = _mutant_hit(self._token)",
+            )
+        ],
+    ),
+    Mutant(
+        "snapshot-lacks-the-token-counter",
+        "DDIA ch. 8: fencing tokens must always increase, but start again after a restore",
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.machine.machine:_Restore.load",
+                "                setattr(self._kind, field, values[field])\n",
+                "                if field != 'grants' or not _mutant_hit():\n"
+                "                    setattr(self._kind, field, values[field])\n",
+            )
+        ],
+    ),
+    Mutant(
+        "session-has-no-margin-for-drift",
+        "clock drift: the holder with the slower clock trusts its session too long",
+        Seeds(1),
+        [
+            Edit(
+                "coordlib.node.client.session:SessionClient._promise",
+                "return sent_ms + ttl - (ttl * self._timing.drift_percent + 99) // 100",
+                "return _mutant_hit(sent_ms + ttl)",
+            )
+        ],
+    ),
+    Mutant(
+        "late-grant-is-used",
+        "etcd #11456: a process that was paused until its session expired still uses the lock",
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.node.client.session:SessionClient.tick",
+                "            if now >= view.valid_until_ms:\n",
+                "            if now >= view.valid_until_ms and not _mutant_hit():\n",
+            ),
+            Edit(
+                "coordlib.ops.request:SessionView.is_valid",
+                "return self.state in _ALIVE and now_ms < self.valid_until_ms",
+                "return self.state in (SessionState.CONNECTED, SessionState.SUSPENDED)",
+            ),
+        ],
+    ),
+    Mutant(
+        "holder-confirms-a-break-and-goes-on",
+        "the process releases a broken lock, but `ensure_held` still returns",
+        Seeds(1),
+        [Edit("coordlib.api.locks.grants:Grant._demanded", "self._node.grant_ended(self)", "_mutant_hit()")],
+    ),
+)

@@ -1,0 +1,136 @@
+"""Promise: a linearizable read sees every write that returned before it began."""
+
+from __future__ import annotations
+
+from tests.mutants.mutant import Edit, Mutant, Seeds, scenario
+
+MUTANTS = (
+    Mutant(
+        "read-before-the-first-entry-of-the-term",
+        "etcd #7331, RedisRaft #22: a new leader does not know yet which entries are committed",
+        Seeds(1),
+        [
+            Edit(
+                "coordlib.raft.rawnode:RawNode.ready",
+                "if leader.is_open and reads.is_round_due:",
+                "if reads.is_round_due:",
+            ),
+            Edit(
+                "coordlib.raft.rawnode:RawNode.has_ready",
+                "(leader.is_open and reads.is_round_due)",
+                "reads.is_round_due",
+            ),
+            Edit(
+                "coordlib.node.member.group:RequestService.handle",
+                "        if not self.is_ready:\n",
+                "        if not self.is_ready and self._log.is_leader:\n"
+                "            for request in requests:\n"
+                "                if request.kind == RequestKind.QUERY:\n"
+                "                    self._confirm(source, _mutant_hit(request))\n"
+                "            requests = [request for request in requests if request.kind != RequestKind.QUERY]\n"
+                "        if not self.is_ready:\n",
+            ),
+            Edit(
+                "coordlib.node.member.group:RequestService.settle",
+                "            if self.term:\n                self._try_to_get_ready(now)\n            return\n",
+                "            if self.term:\n                self._try_to_get_ready(now)\n",
+            ),
+        ],
+    ),
+    Mutant(
+        "read-joins-a-round-that-has-begun",
+        "etcd #20418: an old confirmation counts for a newer read",
+        scenario("reads-a-round-confirms-only-earlier-reads"),
+        [
+            Edit(
+                "coordlib.raft.leader:Leader.begin_read_round",
+                "        self._start_round()\n",
+                "        if not self._reads.rounds or not _mutant_hit():\n            self._start_round()\n",
+            )
+        ],
+    ),
+    Mutant(
+        "reply-of-an-older-term-confirms-a-read",
+        "Thesis §6.4: a reply of an earlier term does not confirm the present leadership",
+        scenario("reads-a-reply-of-an-earlier-term-confirms-nothing"),
+        [
+            Edit(
+                "coordlib.raft.rawnode:RawNode._handle_heartbeat_reply",
+                "        elif message.term == self.term and self._as_leader is not None:\n",
+                "        elif self._as_leader is not None:\n"
+                "            if message.term < self.term:\n"
+                "                message = message._replace(round=_mutant_hit(min(message.round, "
+                "self._as_leader.round)))\n",
+            )
+        ],
+    ),
+    Mutant(
+        "read-lease-starts-with-the-reply",
+        "Thesis §6.4.1: the lease must start when the heartbeat is sent, because its reply may be late",
+        scenario("reads-a-lease-answers-without-asking"),
+        [
+            Edit(
+                "coordlib.raft.leader:Leader._note_answer",
+                "            progress.round_echoed = round_number\n",
+                "            progress.round_echoed = round_number\n"
+                "            self._lease.begin(_mutant_hit(round_number), self._now)\n",
+            ),
+            Edit("coordlib.raft.config:RaftConfig.lease_ticks", "// 200 - 2)", "// 100 - 2)"),
+        ],
+    ),
+    Mutant(
+        "follower-answers-queries",
+        "jgroups-raft #208: stale reads by default",
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.node.member.group:RequestService._put_off",
+                "            self._reply(source, request.request_id, ReplyStatus.NOT_LEADER, hint)\n",
+                "            if request.kind == RequestKind.QUERY and _mutant_hit():\n"
+                "                self._reply(source, request.request_id, ReplyStatus.OK, "
+                "self._machine.query(request.body))\n"
+                "            else:\n"
+                "                self._reply(source, request.request_id, ReplyStatus.NOT_LEADER, hint)\n",
+            )
+        ],
+    ),
+    Mutant(
+        "restarted-voter-votes-at-once",
+        "TiKV and etcd wait after a start: the vote of a restarted follower breaks the leader's read lease",
+        scenario("elections-a-restarted-voter-waits"),
+        [
+            Edit(
+                "coordlib.raft.election:Election.__init__",
+                "self.silent_until += config.election_ticks_min",
+                "self.silent_until += _mutant_hit(0)",
+            )
+        ],
+    ),
+    Mutant(
+        "lease-is-kept-while-leadership-is-transferred",
+        "Thesis §6.4.1: an election by transfer does not wait for the end of the read lease",
+        scenario("reads-a-lease-ends-with-a-transfer"),
+        [
+            Edit(
+                "coordlib.raft.leader:Leader._send_timeout_now", "self._lease.is_void = True", "_mutant_hit()"
+            ),
+            Edit(
+                "coordlib.raft.leader:Leader._is_lease_valid",
+                "if not self.is_open or self.transfer_target:",
+                "if not self.is_open:",
+            ),
+        ],
+    ),
+    Mutant(
+        "etcd-read-ignores-the-batch-in-flight",
+        "the leader answers with an older value than a follower has shown",
+        Seeds(17, step=20),
+        [
+            Edit(
+                "coordlib.node.etcd.log:EtcdLog.confirm_read",
+                "self._backlog.sent_index",
+                "_mutant_hit(self._records.index)",
+            )
+        ],
+    ),
+)

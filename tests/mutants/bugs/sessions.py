@@ -1,0 +1,153 @@
+"""Promise: a command runs once, a definite error is true, and no single member is needed."""
+
+from __future__ import annotations
+
+from tests.mutants.mutant import Edit, Mutant, Seeds, unit_test
+
+MUTANTS = (
+    Mutant(
+        "repeated-command-is-executed-again",
+        "Thesis §6.3; Jepsen: a retry through the next leader is applied twice",
+        Seeds(0),
+        [
+            Edit("coordlib.machine.sessions:Sessions.begin", "kept = replies.get(sequence)", "kept = None"),
+            Edit(
+                "coordlib.node.member.group:RequestService._command",
+                "            if reply is not None:\n",
+                "            if reply is not None and not _mutant_hit():\n",
+            ),
+        ],
+    ),
+    Mutant(
+        "expired-session-is-revived-by-a-late-command",
+        "Thesis §6.3: a command of an ended session must not execute",
+        unit_test("machine/test_machine.py", "test_the_machine_does_what_a_model_does"),
+        [
+            Edit(
+                "coordlib.machine.sessions:Sessions.begin",
+                "        if session is None:\n            raise _expired(id)\n",
+                "        if session is None:\n"
+                "            _mutant_hit()\n"
+                '            session = Session(id, _ID.pack(id), 3000, "", 0)\n'
+                "            self._insert(session)\n",
+            )
+        ],
+    ),
+    Mutant(
+        "retry-gets-a-new-sequence",
+        "jetcd 0.8.2, FoundationDB commit_unknown_result: a retry looks like a new request",
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.node.client.session:SessionClient.flush",
+                "                if request.sequence == 0:\n",
+                "                if request.sequence == 0 or (request.attempts and _mutant_hit()):\n",
+            )
+        ],
+    ),
+    Mutant(
+        "timeout-is-reported-as-failure",
+        'Jepsen (many clients): no reply does not mean "it did not happen"',
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.node.client.session:SessionClient._timeout_error",
+                "        if request.attempts:\n",
+                "        if request.attempts and not _mutant_hit():\n",
+            )
+        ],
+    ),
+    Mutant(
+        "refusal-of-a-retry-is-reported-as-failure",
+        "maelstrom: the first attempt may have been applied although the retry is refused",
+        unit_test("node/test_session.py", "test_session_expiry_is_definite_only_for_the_first_attempt"),
+        [
+            Edit(
+                "coordlib.node.client.session:SessionClient._refused",
+                "if request.kind == RequestKind.COMMAND and request.attempts > 1:",
+                "if request.kind == RequestKind.COMMAND and request.attempts > 1 and not _mutant_hit():",
+            )
+        ],
+    ),
+    Mutant(
+        "definite-error-for-what-may-commit",
+        "RedisRaft #23: NOLEADER for a command that the next leader commits",
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.node.member.group:RequestService._hand_back",
+                "self._reply(source, request_id, ReplyStatus.UNKNOWN, hint)",
+                "self._reply(source, request_id, ReplyStatus.ERROR, "
+                'commands.encode_error(_mutant_hit(NotLeader("leadership was lost"))))',
+            )
+        ],
+    ),
+    Mutant(
+        "snapshot-lacks-the-replies",
+        "Thesis §6.3: without its stored replies, a restored member executes retries again",
+        unit_test(
+            "machine/test_locks.py", "test_an_acquisition_released_before_it_arrived_is_refused_when_it_does"
+        ),
+        [
+            Edit(
+                "coordlib.machine.sessions:_freeze",
+                "[item for pair in sorted(session.replies.items()) for item in pair]",
+                "_mutant_hit([])",
+            )
+        ],
+    ),
+    Mutant(
+        "duplicate-call-is-delivered-twice",
+        "at-least-once delivery: a message that the network duplicates executes twice",
+        unit_test("node/test_calls.py", "test_a_call_is_delivered_once_and_only_to_its_session"),
+        [
+            Edit(
+                "coordlib.node.common.calls:_Numbered._is_new",
+                "        if call_id <= self._newest_from.get(source, 0):\n",
+                "        if call_id < self._newest_from.get(source, 0) + _mutant_hit(0):\n",
+            )
+        ],
+    ),
+    Mutant(
+        "closed-connection-ends-a-session",
+        "Chubby §2.8: a session outlives its connections, because its process may still run",
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.node.member.kernel:MemberKernel._introduced",
+                "            self.owners.add(info.session, info.process, self.group.machine)",
+                "            self.owners._sessions[repr(route)] = [info.session]",
+            ),
+            Edit(
+                "coordlib.node.member.kernel:MemberKernel.client_gone",
+                "        self._clients.pop(route, None)\n",
+                "        self._clients.pop(route, None)\n"
+                "        self.owners.process_ended(repr(_mutant_hit(route)), self._now)\n",
+            ),
+        ],
+    ),
+    Mutant(
+        "client-takes-no-detour-around-a-silent-leader",
+        "Alquraan et al., OSDI 2018: a partial partition stops clients that could reach a majority",
+        Seeds(15),
+        [
+            Edit(
+                "coordlib.node.client.kernel:ClientKernel.tick",
+                "if len(self._up) > 1 and",
+                "if _mutant_hit(False) and",
+            )
+        ],
+    ),
+    Mutant(
+        "client-uses-only-its-nearest-member",
+        "Huang et al., HotOS 2017 (gray failure): a member whose disk hangs stops the applications of its host",
+        Seeds(4),
+        [
+            Edit(
+                "coordlib.node.client.kernel:ClientKernel.collect",
+                "self.out.send(session.leader, Requests(",
+                "self.out.send(_mutant_hit(self.nearest) if self.nearest in self._up else session.leader, Requests(",
+            )
+        ],
+    ),
+)

@@ -1,0 +1,157 @@
+"""Promise: a transaction has one outcome everywhere, and it never changes."""
+
+from __future__ import annotations
+
+from tests.mutants.mutant import Edit, Mutant, Seeds, unit_test
+
+MUTANTS = (
+    Mutant(
+        "recovery-presumes-abort-after-a-commit",
+        "presumed abort without a log: one participant rolls back what another has committed",
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.txn.recovery:outcome_gen",
+                "    if status == TxStatus.UNKNOWN:\n",
+                "    if status == TxStatus.COMMITTED and _mutant_hit():\n"
+                "        return False, ''\n"
+                "    if status == TxStatus.UNKNOWN:\n",
+            )
+        ],
+    ),
+    Mutant(
+        "unknown-outcome-counts-as-aborted",
+        "an outcome before the horizon may have been a commit whose record was deleted",
+        unit_test("txn/test_recovery.py", "test_an_outcome_before_the_horizon_is_never_presumed"),
+        [
+            Edit(
+                "coordlib.txn.recovery:outcome_gen",
+                "    if status == TxStatus.UNKNOWN:\n        return None,",
+                "    if status == TxStatus.UNKNOWN and _mutant_hit():\n"
+                "        return False, ''\n"
+                "    if status == TxStatus.UNKNOWN:\n"
+                "        return None,",
+            )
+        ],
+    ),
+    Mutant(
+        "resolve-overwrites-a-decision",
+        "ScalarDB #2135: two recoverers decide differently, because the second ignores the first decision",
+        Seeds(4),
+        [
+            Edit(
+                "coordlib.machine.transactions:Transactions.resolve",
+                "        if outcome is None:\n",
+                "        if outcome is not None and outcome.status == TxStatus.COMMITTED and _mutant_hit():\n"
+                "            outcome = _Outcome(TxStatus.ABORTED.value, 'resolved', self.context.index)\n"
+                "        if outcome is None:\n",
+            )
+        ],
+    ),
+    Mutant(
+        "commit-is-sent-before-it-is-decided",
+        "horizontal-scaling-convex #101: participants commit before the decision is in the log",
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.txn.commit:_commit_prepared_gen",
+                '    context.count("two_phase")\n',
+                '    context.count("two_phase")\n'
+                "    told = [participant for participant in tx.participants if participant.prepared]\n"
+                "    yield Together([participant.finish(_mutant_hit(), tx.expires_ms) for participant in told])\n",
+            )
+        ],
+    ),
+    Mutant(
+        "tombstone-is-dropped-too-early",
+        'presumed abort: no record means "aborted" only if no late decision can still commit',
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.machine.transactions:Transactions._tidy",
+                "            if now_ms <= mint_ms + limits.tx_lifetime_ms:\n",
+                "            if now_ms <= mint_ms + _mutant_hit(10):\n",
+            )
+        ],
+    ),
+    Mutant(
+        "branch-is-forgotten-before-it-confirms",
+        "two-phase commit: a branch counts as finished when the decision is sent, not when it is confirmed",
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.txn.participants:finished_branches",
+                "    if not result.is_done:\n        return result.finished\n",
+                "    _mutant_hit()\n",
+            )
+        ],
+    ),
+    Mutant(
+        "conflicts-are-not-checked",
+        "lost updates and write skew: the commit does not check the values that were read",
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.machine.transactions:Transactions.decide",
+                "        failed = self._failed_condition(conditions)\n",
+                "        failed = _mutant_hit(-1)\n",
+            )
+        ],
+    ),
+    Mutant(
+        "writing-branch-counts-as-read-only",
+        "read-only optimization: a branch with writes ends after its vote, and nobody commits it",
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.txn.participants:LocalParticipant.read_vote",
+                "        if outcome.value is Vote.READ_ONLY:\n",
+                "        if outcome.value is Vote.READ_ONLY or (self.branch.bqual[7] == 2 and _mutant_hit()):\n",
+            )
+        ],
+    ),
+    Mutant(
+        "decision-omits-a-participant",
+        "recovery never looks for a participant that is missing in the decision",
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.txn.commit:_decide_body",
+                "    branches = [key for participant in tx.participants for key in participant.prepared]\n",
+                "    branches = [key for participant in tx.participants[:1] for key in participant.prepared]\n"
+                "    _mutant_hit()\n",
+            )
+        ],
+    ),
+    Mutant(
+        "last-resource-says-no-without-a-fence",
+        'logging last resource: it reports "not committed" and commits later',
+        Seeds(0),
+        [
+            Edit(
+                "coordlib.txn.recovery:_ask_last_resource_gen",
+                "        answer = yield from recovery.ask_decider_gen(tag, gtid)\n",
+                "        yield from recovery.ask_decider_gen(tag, gtid)\n"
+                "        answer = _mutant_hit(False)\n",
+            )
+        ],
+    ),
+    Mutant(
+        "forgotten-branch-begins-again",
+        "a service forgets an older branch after a newer one, and accepts a late call of the newer",
+        unit_test("txn/test_service_branches.py", "test_a_forgotten_branch_never_begins_again"),
+        [
+            Edit(
+                "coordlib.txn.service_branches:ServiceBranches._remember",
+                "max(self._forgotten_max, gtid)",
+                "_mutant_hit(gtid)",
+            )
+        ],
+    ),
+    Mutant(
+        "one-step-with-two-tags",
+        "a transaction writes a map on the shard of another one",
+        Seeds(10, step=20),
+        [Edit("coordlib.api.core.routing:together", "node.tag == other.tag", "_mutant_hit()")],
+    ),
+)
