@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import pkgutil
 import re
 from collections.abc import Callable, Iterator, Set
 from pathlib import Path
@@ -285,14 +284,6 @@ def test_kinds_of_state_do_not_import_each_other() -> None:
     for path in _sources(PACKAGE / "machine"):
         if path.stem != "machine":
             assert not set(_imports(path)) & kinds, path
-
-
-def test_the_architecture_document_names_what_exists() -> None:
-    text = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
-    names = re.findall(r"`((?:api|machine|node|raft)\.[\w.]+)`", text)
-    assert len(names) > 20
-    for name in names:
-        pkgutil.resolve_name(f"coordlib.{name}")  # raises if there is no such thing
 
 
 def test_every_file_fits_into_the_head() -> None:

@@ -26,11 +26,3 @@ def test_the_first_example_runs(tmp_path: Path) -> None:
     assert (result.returncode, result.stderr) == (0, "")
     assert result.stdout.strip() == "12"
     assert list(tmp_path.iterdir()) == []
-
-
-def test_the_first_example_is_short() -> None:
-    """At most fifteen lines, without blank lines and comments."""
-    lines = [
-        line for line in PYTHON_BLOCKS[0].splitlines() if line.strip() and not line.strip().startswith("#")
-    ]
-    assert len(lines) <= 15

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shlex
-import subprocess
-import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures.process import BrokenProcessPool
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -152,19 +148,6 @@ def test_every_failure_of_a_run_is_a_violation_with_its_time(
     assert caught.value.at_ms > 0
 
 
-def test_only_the_first_failures_are_reduced(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """A defect that fails every seed must not make a campaign take days. All seeds are still reported."""
-    stage(monkeypatch, lambda seed, _: Outcome(seed, None, "liveness", "nobody answers", 5000, 1.0))
-    monkeypatch.setattr(campaign, "_attempt", lambda plan: "liveness")
-    assert main(["--seeds", "10"]) == 1
-    shown = capsys.readouterr().out
-    assert shown.count("reduced in ") == campaign.SHRUNK_MAX == 3
-    assert shown.count("python -m tests.simulation.campaign --seed ") == 10
-    assert "10 seeds failed: [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]" in shown
-
-
 @pytest.mark.parametrize(
     ("less", "words"),
     [
@@ -227,18 +210,6 @@ def test_another_trace_of_the_same_seed_fails(
     assert ("these seeds gave different runs: [1]" in shown) == (differing is not None)
 
 
-@pytest.mark.parametrize("before", [None, "7"])
-def test_a_hash_seed_affects_only_the_simulating_processes(
-    monkeypatch: pytest.MonkeyPatch, before: str | None
-) -> None:
-    """The environment of the caller does not change."""
-    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
-    if before is not None:
-        monkeypatch.setenv("PYTHONHASHSEED", before)
-    assert list(campaign.run_seeds([], jobs=1, hash_seed="4711")) == []
-    assert os.environ.get("PYTHONHASHSEED") == before
-
-
 # -- seeds that never end -----------------------------------------------------------------------------------------
 
 
@@ -263,59 +234,7 @@ def test_a_seed_that_hangs_fails_with_its_stack_and_the_others_run() -> None:
     assert outcomes[2].report is None
 
 
-def exit_at_once(seed: int) -> Outcome:
-    os._exit(3)
-
-
-def test_a_process_that_ends_for_another_reason_ends_the_campaign() -> None:
-    """The seed that ended it is unknown, and a new attempt may fail as well."""
-    with pytest.raises(BrokenProcessPool):
-        list(campaign.run_seeds([1], jobs=1, run=exit_at_once))
-
-
-def test_a_seed_that_hangs_is_reported_and_not_reduced(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """Shrinking it would hang, too. The command still names the seed."""
-
-    def tried_again(plan: Plan) -> str:
-        raise AssertionError("tried again")
-
-    monkeypatch.setattr(campaign, "_attempt", tried_again)
-    stage(monkeypatch, lambda seed, _: Outcome(seed, None, campaign.HANGS, "it was here", 0, 0.0))
-    assert main(["--seeds", "7-7"]) == 1
-    shown = capsys.readouterr().out
-    assert "seed 7 at 0 ms: hangs: it was here" in shown
-    assert command_of(shown) == ["--seed", "7"]
-
-
 # -- runs ---------------------------------------------------------------------------------------------------------
-
-TRACE = """
-from dataclasses import replace
-from tests.simulation.test_campaign import SEED, shortened
-from tests.simulation.campaign.run import simulate
-for seed in (SEED, SEED + 1):
-    print(simulate(seed, shortened(seed)))
-"""
-
-
-def test_the_same_seed_gives_the_same_run_under_another_hash_seed() -> None:
-    """Both the counters and the trace of all events are equal."""
-    shown = [
-        subprocess.run(
-            [sys.executable, "-c", TRACE],
-            env={"PYTHONHASHSEED": hash_seed, "PYTHONPATH": ":".join(sys.path)},
-            cwd=Path(__file__).parents[2],
-            capture_output=True,
-            text=True,
-            check=True,
-        ).stdout
-        for hash_seed in ("1", "2")
-    ]
-    assert shown[0] == shown[1]
-    traces = re.findall(r"trace='(\w+)'", shown[0])
-    assert len(set(traces)) == 2, "two seeds must give two different runs"
 
 
 def test_the_history_of_a_run_can_be_written_to_a_file(

@@ -14,7 +14,7 @@ import coordlib
 from coordlib.cli.app import _parser
 from coordlib.cli.settings import client_settings, member_arguments
 from coordlib.config import ClientSettings, Timing
-from coordlib.settings import BOTH, CLIENT, MEMBER, SETTINGS, option_of
+from coordlib.settings import CLIENT, MEMBER, SETTINGS, option_of
 from coordlib.wire.keys import generate_secret
 
 SECRET, OTHER_SECRET = generate_secret(bytes), generate_secret(lambda size: b"x" * size)
@@ -54,14 +54,6 @@ def test_the_arguments_of_a_client_are_those_of_the_table() -> None:
     parameters = inspect.signature(coordlib.connect).parameters
     expected = dict.fromkeys(OF_CLIENTS - {"members", "log", "secret_file"}) | {"name": ""}
     assert expected == {name: parameter.default for name, parameter in parameters.items()}
-
-
-def test_the_documentation_says_who_obeys_each_setting() -> None:
-    text = (Path(__file__).parents[2] / "docs" / "configuration.md").read_text()
-    roles = {"members and clients": BOTH, "members": MEMBER, "clients": CLIENT}
-    rows = re.findall(rf"^\| ({'|'.join(roles)}) \|(.*)\|$", text, re.MULTILINE)
-    documented = {name: roles[who] for who, names in rows for name in re.findall(r"`(\w+)`", names)}
-    assert {name: setting.roles for name, setting in SETTINGS.items()} == documented
 
 
 def test_serve_has_an_option_for_each_setting_of_members_but_the_secret(

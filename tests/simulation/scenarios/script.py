@@ -42,11 +42,6 @@ class Scenario(NamedTuple):
     why: str
     commands: tuple[Command, ...]
 
-    @property
-    def area(self) -> str:
-        """The first word of the file's name."""
-        return self.name.partition("-")[0]
-
 
 def parse_file(path: Path) -> Scenario:
     """Parse a file. The scenario gets the name of the file."""

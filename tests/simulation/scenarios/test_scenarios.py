@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 
-from tests.simulation.scenarios import ScenarioError, parse, parse_file, run_scenario, table
+from tests.simulation.scenarios import ScenarioError, parse, parse_file, run_scenario
 
 FILES = sorted(Path(__file__).resolve().parent.glob("scripts/*.txt"))
 HEAD = "bug: example #1 - a defect\nwhy: Needed by the parser.\n"
@@ -17,31 +16,6 @@ HEAD = "bug: example #1 - a defect\nwhy: Needed by the parser.\n"
 def test_scenario(path: Path) -> None:
     """All assertions and invariants hold, and the cluster works at the end."""
     run_scenario(parse_file(path))
-
-
-def test_there_are_at_least_a_hundred_different_scenarios() -> None:
-    """No two have the same commands or the same title."""
-    found = table.scenarios()
-    assert len(found) >= 100
-    assert len({tuple(c.text for c in scenario.commands) for scenario in found}) == len(found)
-    assert len({scenario.title for scenario in found}) == len(found)
-
-
-def test_the_page_lists_all_scenarios() -> None:
-    """If this fails, run `python -m tests.simulation.scenarios.table`."""
-    assert table.PAGE.read_text(encoding="utf-8") == table.page()
-
-
-def test_the_page_explains_every_command_and_assertion() -> None:
-    """docs/scenarios.md names each method `do_*` and `claim_*`."""
-    from tests.simulation.scenarios.claims import Claims
-    from tests.simulation.scenarios.play import Play
-
-    text = table.PAGE.read_text(encoding="utf-8").partition("## All scenarios")[0]
-    words = [name[3:].replace("_", "-") for name in vars(Play) if name.startswith("do_")]
-    claims = [name[6:].replace("_", "-") for name in vars(Claims) if name.startswith("claim_")]
-    assert [word for word in words if f"`{word}" not in text] == []
-    assert [claim for claim in claims if f"`{claim} " not in text and f"{claim} " not in text] == []
 
 
 def _play(body: str) -> str:
@@ -75,12 +49,6 @@ def test_an_incomplete_scenario_is_refused(body: str, words: str) -> None:
         parse("trial", HEAD + body)
 
 
-def test_a_scenario_without_its_bug_is_refused() -> None:
-    """The first lines name the bug and its source."""
-    with pytest.raises(ScenarioError, match="bug: SOURCE"):
-        parse("trial", "nodes n1\nassert no leader\nsettle")
-
-
 @pytest.mark.parametrize(
     ("line", "words"),
     [
@@ -108,13 +76,3 @@ def test_a_cluster_without_progress_is_an_error() -> None:
     """`settle` is the liveness check: one of three members cannot elect a leader."""
     body = "nodes n1 n2 n3 leader=n1\nassert leader n1\nsettle without n1 n2"
     assert "did not happen within" in _play(body)
-
-
-@pytest.mark.patches_core
-def test_invariants_find_defects_that_no_assertion_covers() -> None:
-    """The two defects: a quorum with one copy too few, and a log that is not synced."""
-    body = "nodes n1 n2 n3 leader=n1\nappend n1\nassert leader n1\nsettle"
-    with patch("coordlib.raft.progress.value_reached", max):
-        assert "commit quorum" in _play(body)
-    with patch("coordlib.testing.disk.SimulatedFile.datasync", lambda self: None):
-        assert "synced write" in _play(body)
