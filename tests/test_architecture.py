@@ -77,7 +77,7 @@ PURE = [
                 "log/formation",
                 "log/own_disk",
                 "log/peers",
-                "log/raft_log",
+                "log/replicated_log",
                 "log/transfer",
             ),
             *("member/backup", "member/group", "member/kernel", "member/leadership", "member/local_queries"),

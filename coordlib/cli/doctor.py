@@ -311,8 +311,8 @@ def _disk(values: dict[str, Any], surveys: list[Survey]) -> list[Finding]:
     if worst > SLOW_SYNC_MS:
         speed = (WARN, f"{text}: a leader loses its office if a write takes longer than an election timeout")
     problems = [disk_problem(shutil.disk_usage(existing).free), _file_system_problem(existing)]
-    seat = surveys[0].newest.get("members", {}).get(values["node"])
-    if seat and seat.get("state") not in ("joining", "replaced") and not has_joined:
+    record = surveys[0].newest.get("members", {}).get(values["node"])
+    if record and record.get("state") not in ("joining", "replaced") and not has_joined:
         problems.append(
             "it has no data of the cluster. If this member has run before, the others refuse it. Give it its own "
             f"directory back, or run `coordlib members replace {values['node']}`"

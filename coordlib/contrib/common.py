@@ -10,7 +10,7 @@ from typing import Any, Final
 from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.core.codec import decode_value, encode_key, encode_name, encode_value
 from coordlib.api.core.routing import shard_for
-from coordlib.api.maps.backends import Ending, ReplicatedMap
+from coordlib.api.maps.backends import KeyExpiry, ReplicatedMap
 from coordlib.config import milliseconds
 from coordlib.errors import ConfigError, KeyExists
 
@@ -70,9 +70,9 @@ class Store:
 
     def put(self, key: str, value: bytes | int, ttl: float | None, *, is_new: bool = False) -> bool:
         """Set a key. False: it had to be new, and is not."""
-        ending = Ending(_ttl_ms(ttl), with_session=False)
+        expiry = KeyExpiry(_ttl_ms(ttl), with_session=False)
         try:
-            self._run(self._map.put_ending_gen(_key(key), encode_value(value), ending, None, is_new=is_new))
+            self._run(self._map.put_expiring_gen(_key(key), encode_value(value), expiry, None, is_new=is_new))
         except KeyExists:
             return False
         return True

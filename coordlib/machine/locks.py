@@ -527,7 +527,7 @@ class Locks(Kind):
         return (any(lock.waiters or not lock.has_room(permits) for lock in found),)
 
     @query(21)
-    def doubts(self, locks: Sequence[Name], permits: Uint) -> Reply:
+    def pending_releases(self, locks: Sequence[Name], permits: Uint) -> Reply:
         """
         `is_taken`, for a caller that must not count a holder that has left without waiting for its release.
 

@@ -27,7 +27,7 @@ from coordlib.machine.commands import (
     query,
     write,
 )
-from coordlib.machine.endings import ENDING_BYTES, Ending, Endings
+from coordlib.machine.expiry import EXPIRY_BYTES, ExpiryIndex, KeyExpiry
 from coordlib.machine.history import DROPS_MAX, Change, History, Rewind
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.ledger import Ledger
@@ -99,7 +99,7 @@ class Maps(Kind):
         self.revisions: dict[bytes, int] = {}  # of the last change of each map
         self.histories: dict[bytes, History] = {}  # also of maps that are empty now
         self.history_bytes = 0  # of all histories together
-        self.endings = Endings(context)
+        self.expiries = ExpiryIndex(context)
         self.forgotten = 0  # the last revision at which a map was changed that has no history any more
         self._cursors: OrderedDict[tuple[bytes, int], _Cursor] = OrderedDict()
 
@@ -220,7 +220,7 @@ class Maps(Kind):
             raise exceeded("maps_max", self.context.limits.maps_max, others + 1)
 
     @command(43)
-    def put_ending(
+    def put_expiring(
         self,
         name: Name,
         key: Key,
@@ -244,17 +244,17 @@ class Maps(Kind):
         present = self._record(name, key) if is_new else None
         if present is not None:
             raise _exists(present)
-        self._check_put_ending(name, key, value, ttl_ms, ends_with_session)
+        self._check_put_expiring(name, key, value, ttl_ms, ends_with_session)
         context = self.context
         self.change({name: {key: value}})
         if ttl_ms is not None or ends_with_session:
             deadline_ms = 0 if ttl_ms is None else context.now_ms + ttl_ms
-            ending = Ending(context.index, deadline_ms, context.session if ends_with_session else 0)
-            self.endings.set(name, key, ending)
+            expiry = KeyExpiry(context.index, deadline_ms, context.session if ends_with_session else 0)
+            self.expiries.set(name, key, expiry)
         return (context.index,)
 
-    @put_ending.before_append
-    def _check_put_ending(
+    @put_expiring.before_append
+    def _check_put_expiring(
         self,
         name: bytes,
         key: bytes,
@@ -266,14 +266,14 @@ class Maps(Kind):
         context = self.context
         if is_new and self._record(name, key) is not None:
             return  # what has to be refused then is a reply, which is kept
-        present = self.endings.get(name, key)
+        present = self.expiries.get(name, key)
         if ends_with_session and (present is None or present.session != context.session):
-            count = self.endings.count_of(context.session) + 1
+            count = self.expiries.count_of(context.session) + 1
             if count > context.limits.session_keys_max:
                 raise exceeded("session_keys_max", context.limits.session_keys_max, count)
         growth = self.growth({name: {key: value}})
         if present is None:
-            growth += ENTRY_OVERHEAD_BYTES + len(name) + len(key) + ENDING_BYTES
+            growth += ENTRY_OVERHEAD_BYTES + len(name) + len(key) + EXPIRY_BYTES
         context.check_room(growth)
 
     @command(44)
@@ -288,10 +288,10 @@ class Maps(Kind):
             QuotaExceeded: The new value has more than 64 bits.
         """
         value = self._sum(name, key, amount)
-        ending = self._ending(name, key)
+        expiry = self._expiry(name, key)
         result = self._make({name: {key: encode(value)}})
-        if ending is not None:
-            self.endings.set(name, key, ending._replace(revision=self.context.index))
+        if expiry is not None:
+            self.expiries.set(name, key, expiry._replace(revision=self.context.index))
         return value, *result
 
     @add.before_append
@@ -310,7 +310,7 @@ class Maps(Kind):
         """Give a key a new end, or none. Reply: is it there, revision."""
         record = self._record(name, key)
         if record is not None:
-            self.put_ending.function(self, name, key, record[_PREFIX:], ttl_ms, False)
+            self.put_expiring.function(self, name, key, record[_PREFIX:], ttl_ms, False)
         return record is not None, self.context.index
 
     def _sum(self, name: bytes, key: bytes, amount: int) -> int:
@@ -335,27 +335,27 @@ class Maps(Kind):
 
     def end_sessions(self, sessions: list[int]) -> None:
         for session in sessions:
-            for place in self.endings.of_session(session):
+            for place in self.expiries.of_session(session):
                 self._end(*place)
 
-    def _ending(self, name: bytes, key: bytes) -> Ending | None:
+    def _expiry(self, name: bytes, key: bytes) -> KeyExpiry | None:
         """When a key ends. `clear` leaves the endings of a large map: they mean nothing, and are of earlier revisions."""
-        ending, record = self.endings.get(name, key), self._record(name, key)
-        if ending is None or record is None or _unpack_from(record)[1] != ending.revision:
+        expiry, record = self.expiries.get(name, key), self._record(name, key)
+        if expiry is None or record is None or _unpack_from(record)[1] != expiry.revision:
             return None
-        return ending
+        return expiry
 
     def _end(self, name: bytes, key: bytes) -> None:
         """Remove a key that has come to its end."""
-        if self._ending(name, key) is not None:
+        if self._expiry(name, key) is not None:
             self._remove(name, key)
-        self.endings.discard(name, key)
+        self.expiries.discard(name, key)
 
     @command(42, is_internal=True)
     def tidy(self) -> Reply:
         """Drop what is due, see `due_ms`. If it is much, another `tidy` has to follow: this one takes a few milliseconds."""
         now_ms = self.context.now_ms
-        for place in self.endings.due(now_ms, ENDED_MAX):
+        for place in self.expiries.due(now_ms, ENDED_MAX):
             self._end(*place)
         dropped = 0
         for name, history in sorted(self.histories.items()):
@@ -372,7 +372,7 @@ class Maps(Kind):
 
     def due_ms(self) -> int | None:
         """The log_time from which on there is something to `tidy`."""
-        times = [self.endings.first_ms(), *[history.due_ms() for history in self.histories.values()]]
+        times = [self.expiries.first_ms(), *[history.due_ms() for history in self.histories.values()]]
         return min([time for time in times if time is not None], default=None)
 
     @put.before_append
@@ -469,8 +469,8 @@ class Maps(Kind):
                 created, _, version = (index, 0, 0) if old is None else _unpack_from(old)
                 new = _pack(created, index, version + 1) + value
                 table.put(key, new)
-                if len(self.endings):
-                    self.endings.discard(name, key)
+                if len(self.expiries):
+                    self.expiries.discard(name, key)
                 self.revisions[name] = index
                 self._note(name, key, new, old)
 
@@ -788,11 +788,11 @@ class Maps(Kind):
     def tables(self) -> Mapping[Any, Table[Any] | Ledger | History]:
         """The maps by name, their histories by (name,), and the endings."""
         histories = {(name,): history for name, history in sorted(self.histories.items())}
-        return {**dict(sorted(self.maps.items())), **histories, "endings": self.endings.table}
+        return {**dict(sorted(self.maps.items())), **histories, "endings": self.expiries.table}
 
     def load(self, table: Any, key: bytes, record: bytes) -> None:
         if table == "endings":
-            self.endings.load(key, record)
+            self.expiries.load(key, record)
             return
         if type(table) is list:
             (name,) = table
@@ -813,7 +813,7 @@ class Maps(Kind):
         return {
             "maps": len(self.maps),
             "keys": sum(map(len, self.maps.values())),
-            "keys_ending": len(self.endings),
+            "keys_ending": len(self.expiries),
             "cursors": len(self._cursors),
             "history_changes": sum([history.count for history in self.histories.values()]),
             "history_bytes": self.history_bytes,
@@ -827,7 +827,7 @@ class Maps(Kind):
         invariant(self.maps.keys() <= self.histories.keys(), "a map without a history")
         for name, history in self.histories.items():
             history.check_invariants(dict(self.maps[name].items()) if name in self.maps else {})
-        self.endings.check_invariants()
+        self.expiries.check_invariants()
         total = sum([history.size_bytes for history in self.histories.values()])
         invariant(self.history_bytes == total, "size of all histories")
 
@@ -856,8 +856,8 @@ class Maps(Kind):
         record = None if table is None else table.delete(key)
         if table is None or record is None:
             return None
-        if len(self.endings):
-            self.endings.discard(name, key)
+        if len(self.expiries):
+            self.expiries.discard(name, key)
         self.revisions[name] = self.context.index
         self._note(name, key, None, record)
         if not len(table):

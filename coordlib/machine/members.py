@@ -24,18 +24,18 @@ from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import exceeded
 from coordlib.machine.table import Table
 
-__all__ = ["LEARNER", "LEAVING", "REPLACED", "VOTER", "Members", "Seat"]
+__all__ = ["LEARNER", "LEAVING", "REPLACED", "VOTER", "MemberRecord", "Members"]
 
 VOTER: Final = "voter"
 LEARNER: Final = "learner"
 LEAVING: Final = "leaving"
 REPLACED: Final = "replaced"
 
-SEATS_MAX: Final = 30
+MEMBERS_MAX: Final = 30
 """Room to exchange all members of the largest new cluster at once."""
 
 
-class Seat(NamedTuple):
+class MemberRecord(NamedTuple):
     """The place of one disk in the cluster. The defaults are those of a founding member. Wire, Disk: the order of fields."""
 
     name: str
@@ -44,17 +44,17 @@ class Seat(NamedTuple):
     since: int = 0  # index of the entry that made the seat
     role: str = VOTER  # in the configuration of consensus; "": not in it
     goal: str = VOTER  # the role that was asked for
-    fate: str = ""  # LEAVING or REPLACED; "": it stays
+    removal: str = ""  # LEAVING or REPLACED; "": it stays
     next_endpoint: str = ""  # of the seat that replaces this one
 
     @property
     def state(self) -> str:
         """For people: "voter", "learner", "joining", "leaving" or "replaced"."""
-        return self.fate or (self.role if self.role == self.goal else "joining")
+        return self.removal or (self.role if self.role == self.goal else "joining")
 
     @property
     def will_vote(self) -> bool:
-        return self.goal == VOTER and not self.fate
+        return self.goal == VOTER and not self.removal
 
 
 class Members(Kind):
@@ -75,32 +75,32 @@ class Members(Kind):
 
     def found(self, members: Iterable[tuple[str, str, bytes]]) -> None:
         """Set the members of a new cluster: (node, endpoint, disk id or empty)."""
-        self._store([Seat(*member) for member in members], 0)
+        self._store([MemberRecord(*member) for member in members], 0)
 
-    def seats(self) -> dict[str, Seat]:
+    def records(self) -> dict[str, MemberRecord]:
         """The seats by name, sorted."""
-        return {key.decode(): Seat(key.decode(), *record[:7]) for key, record in self.table.items()}
+        return {key.decode(): MemberRecord(key.decode(), *record[:7]) for key, record in self.table.items()}
 
     def all(self) -> list[tuple[str, str, bytes]]:
         """Return (node, endpoint, disk id) of every member, sorted by node."""
-        return [seat[:3] for seat in self.seats().values()]
+        return [record[:3] for record in self.records().values()]
 
     def load(self, table: str, key: bytes, record: bytes) -> None:
         fields = tuple(decode(record))
         self.table.put(key, fields)
         self.version = fields[7] if len(fields) > 2 else 0
 
-    def _store(self, seats: Iterable[Seat], version: int) -> None:
-        for name in self.seats():
+    def _store(self, records: Iterable[MemberRecord], version: int) -> None:
+        for name in self.records():
             self.table.delete(name.encode())
-        for seat in seats:
-            self.table.put(seat.name.encode(), (*seat[1:], version) if version else seat[1:3])
+        for record in records:
+            self.table.put(record.name.encode(), (*record[1:], version) if version else record[1:3])
         self.version = version
 
-    def _update(self, seats: dict[str, Seat], version: int) -> Reply:
-        is_new = seats != self.seats()
+    def _update(self, records: dict[str, MemberRecord], version: int) -> Reply:
+        is_new = records != self.records()
         if is_new:
-            self._store(seats.values(), version)
+            self._store(records.values(), version)
             self.context.effects.append(MembersChanged())
         return (is_new,)
 
@@ -112,14 +112,14 @@ class Members(Kind):
         Raises:
             ConditionFailed: There is no such member, or it has another disk.
         """
-        seats = self.seats()
-        known = _seat(seats, node).disk_id
+        records = self.records()
+        known = _record(records, node).disk_id
         if known not in (b"", disk_id):
             raise ConditionFailed(
                 f"{node!r} is known with disk {known.hex()}, not {disk_id.hex()}", node=node, known=known
             )
-        seats[node] = seats[node]._replace(disk_id=disk_id)
-        return self._update(seats, self.context.index if self.version else 0)
+        records[node] = records[node]._replace(disk_id=disk_id)
+        return self._update(records, self.context.index if self.version else 0)
 
     @command(104)
     def request(
@@ -141,40 +141,42 @@ class Members(Kind):
             ConditionFailed: A name is unknown or taken, an endpoint is taken, or no voter would remain.
             QuotaExceeded: There would be too many members.
         """
-        seats = self.seats()
+        records = self.records()
         for name, endpoint, is_voter in add:
-            new = Seat(name, endpoint, b"", self.context.index, "", VOTER if is_voter else LEARNER)
-            seat = seats.setdefault(name, new)
-            if (seat.endpoint, seat.goal, seat.fate) != (endpoint, new.goal, ""):
+            new = MemberRecord(name, endpoint, b"", self.context.index, "", VOTER if is_voter else LEARNER)
+            record = records.setdefault(name, new)
+            if (record.endpoint, record.goal, record.removal) != (endpoint, new.goal, ""):
                 raise ConditionFailed(
-                    f"{name!r} is a member already ({seat.state}): use `replace` for a new disk, or `promote` for a vote",
+                    f"{name!r} is a member already ({record.state}): use `replace` for a new disk, or `promote` for a vote",
                     node=name,
                 )
         for name in remove:
-            seats[name] = _seat(seats, name)._replace(fate=LEAVING, next_endpoint="")
+            records[name] = _record(records, name)._replace(removal=LEAVING, next_endpoint="")
         for name, endpoint in replace:
-            seat = _seat(seats, name)
-            seats[name] = seat._replace(fate=REPLACED, next_endpoint=endpoint or seat.endpoint)
+            record = _record(records, name)
+            records[name] = record._replace(removal=REPLACED, next_endpoint=endpoint or record.endpoint)
         for name in promote:
-            seats[name] = _seat(seats, name)._replace(goal=VOTER, fate="", next_endpoint="")
-        _check(list(seats.values()))
-        return self._update(seats, self.context.index)
+            records[name] = _record(records, name)._replace(goal=VOTER, removal="", next_endpoint="")
+        _check(list(records.values()))
+        return self._update(records, self.context.index)
 
     @command(105, is_internal=True)
     def settle(self, voters: Sequence[Word], learners: Sequence[Word]) -> Reply:
         """Note the configuration of consensus. It is committed, and the newest in the log. Reply: was anything new."""
         return self._update(self.settled(voters, learners), self.context.index)
 
-    def settled(self, voters: Sequence[str], learners: Sequence[str]) -> dict[str, Seat]:
+    def settled(self, voters: Sequence[str], learners: Sequence[str]) -> dict[str, MemberRecord]:
         """The seats as `settle` would leave them."""
-        seats = {}
-        for name, seat in self.seats().items():
+        records = {}
+        for name, record in self.records().items():
             role = VOTER if name in voters else LEARNER if name in learners else ""
-            if role or not seat.fate:
-                seats[name] = seat._replace(role=role)
-            elif seat.fate == REPLACED:
-                seats[name] = Seat(name, seat.next_endpoint, b"", self.context.index, "", seat.goal)
-        return seats
+            if role or not record.removal:
+                records[name] = record._replace(role=role)
+            elif record.removal == REPLACED:
+                records[name] = MemberRecord(
+                    name, record.next_endpoint, b"", self.context.index, "", record.goal
+                )
+        return records
 
     @query(32)
     def listing(self) -> Reply:
@@ -182,26 +184,26 @@ class Members(Kind):
         return (self.all(),)
 
     @query(106)
-    def roster(self) -> Reply:
+    def member_list(self) -> Reply:
         """Reply: [seat, ...] sorted by name, and `Context.contacts` of the member that answers."""
         contacts = self.context.contacts()
         # A cluster with its log in etcd has no seats: its members are the processes that run.
-        return (list(self.seats().values()) or [Seat(name) for name in contacts], contacts)
+        return (list(self.records().values()) or [MemberRecord(name) for name in contacts], contacts)
 
 
-def _seat(seats: dict[str, Seat], name: str) -> Seat:
-    if name not in seats:
+def _record(records: dict[str, MemberRecord], name: str) -> MemberRecord:
+    if name not in records:
         raise ConditionFailed(f"{name!r} is not a member", node=name)
-    return seats[name]
+    return records[name]
 
 
-def _check(seats: list[Seat]) -> None:
-    if len(seats) > SEATS_MAX:
-        raise exceeded("members_max", SEATS_MAX, len(seats))
-    if not any(seat.will_vote for seat in seats):
+def _check(records: list[MemberRecord]) -> None:
+    if len(records) > MEMBERS_MAX:
+        raise exceeded("members_max", MEMBERS_MAX, len(records))
+    if not any(record.will_vote for record in records):
         raise ConditionFailed("no voter would remain: add another member first")
     owners: dict[str, str] = {}
-    for seat in seats:
-        endpoint = seat.next_endpoint if seat.fate else seat.endpoint
-        if endpoint and owners.setdefault(endpoint, seat.name) != seat.name:
-            raise ConditionFailed(f"{owners[endpoint]!r} and {seat.name!r} would both listen at {endpoint}")
+    for record in records:
+        endpoint = record.next_endpoint if record.removal else record.endpoint
+        if endpoint and owners.setdefault(endpoint, record.name) != record.name:
+            raise ConditionFailed(f"{owners[endpoint]!r} and {record.name!r} would both listen at {endpoint}")

@@ -32,6 +32,8 @@ _PREFIXES: Final = {
     "streams/stream": "streams",
     "transactions/transaction": "transactions",
 }
+# And these operations have another name than their generator.
+_NAMES: Final = {"consumers.poll_once": "consumers.patient_round", "maps.put_expiring": "maps.put_ending"}
 
 
 class MonitoredNode(Protocol):
@@ -58,7 +60,8 @@ def operation_name(operation: Any) -> str:
 def _name_of(code: CodeType) -> str:
     path = PurePath(code.co_filename)
     module = _PREFIXES.get(f"{path.parent.name}/{path.stem}", path.stem)
-    return f"{module}.{code.co_name.removesuffix('_gen').strip('_')}"
+    name = f"{module}.{code.co_name.removesuffix('_gen').strip('_')}"
+    return _NAMES.get(name, name)
 
 
 def error_code(error: BaseException | None) -> str:

@@ -313,7 +313,7 @@ class _Tables:
         return Table("Services", ("Name", "Host", ">Age"), rows, has_more=has_more)
 
     def _groups(self) -> Table:
-        """`api.recipes.prefixes.Folder` describes the keys. An election is among the locks."""
+        """`api.recipes.prefixes.KeyPrefix` describes the keys. An election is among the locks."""
         rows = []
         has_more = False
         for kind, meaning in _FOLDERS.items():

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from coordlib.errors import ClusterClosed, CoordError, FatalError, ForkedError
 
-__all__ = ["Crew", "join"]
+__all__ = ["WorkerPool", "join"]
 
 log = logging.getLogger("coordlib")
 
@@ -24,7 +24,7 @@ def join(thread: threading.Thread, timeout_seconds: float) -> None:
         thread.join(timeout_seconds)
 
 
-class Crew:
+class WorkerPool:
     """
     Daemon threads, at most `threads_max`, started when they are needed. Thread-safe. `submit` neither blocks nor raises.
 

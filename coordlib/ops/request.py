@@ -38,9 +38,9 @@ __all__ = [
     "OpGen",
     "Outcome",
     "Pause",
+    "PiggybackedCommand",
     "Request",
     "RequestDriver",
-    "Rider",
     "SessionListener",
     "SessionState",
     "SessionView",
@@ -221,7 +221,7 @@ class GrantWait(Request):
     __slots__ = ()
 
 
-class Rider(Request):
+class PiggybackedCommand(Request):
     """A command for which nobody waits. It leaves with the next request of this process, or after a millisecond."""
 
     __slots__ = ()

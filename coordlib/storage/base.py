@@ -69,7 +69,7 @@ class DiskIdentity(NamedTuple):
     backs: str = ""  # before the cluster forms: the candidate that this member lets form it (ADR 4)
     recorded: tuple[tuple[str, bytes], ...] = ()  # disk ids unknown then, which the log has recorded since
     cut: LogCut | None = None  # latest truncation below the highest position
-    roster: bytes = b""  # the members, once they differ from the founding or the configured ones
+    member_list: bytes = b""  # the members, once they differ from the founding or the configured ones
 
 
 class Persist(NamedTuple):

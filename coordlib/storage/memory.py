@@ -24,7 +24,7 @@ from coordlib.storage.base import (
 __all__ = ["MemoryEvents", "MemoryStorage"]
 
 
-class _Group:
+class _StoredGroup:
     __slots__ = ("base_index", "cut_from", "entries", "hard_state", "payload", "snapshot")
 
     def __init__(self) -> None:
@@ -56,7 +56,7 @@ class _Writer:
         if self._parts is None:
             raise ValueError("this snapshot was finished or aborted")
         parts, self._parts = self._parts, None
-        state = self._storage._groups.setdefault(self._group, _Group())
+        state = self._storage._groups.setdefault(self._group, _StoredGroup())
         if state.snapshot is None or state.snapshot.index < self._meta.index:
             state.snapshot = self._meta
             state.payload = b"".join(parts)
@@ -134,7 +134,7 @@ class MemoryStorage:
         self._cluster_name = cluster_name
         self._new_disk_id = new_disk_id
         self._identity: DiskIdentity | None = None
-        self._groups: dict[int, _Group] = {}
+        self._groups: dict[int, _StoredGroup] = {}
         self._events: dict[int, MemoryEvents] = {}
         self._counts = {"batches": 0, "entries": 0}
         self._is_open = False
@@ -170,7 +170,7 @@ class MemoryStorage:
         return Recovered(self._identity, groups, is_new, [])
 
     @staticmethod
-    def _adopt_snapshot(state: _Group) -> None:
+    def _adopt_snapshot(state: _StoredGroup) -> None:
         """Drop entries that the snapshot covers, or all if the log does not lead to it (see GroupLog.adopt)."""
         if state.snapshot is None:
             return
@@ -201,7 +201,7 @@ class MemoryStorage:
         for group, hard_state, entries, restored in batch:
             state = self._groups.get(group)
             if state is None:
-                state = self._groups[group] = _Group()
+                state = self._groups[group] = _StoredGroup()
             state.cut_from = (0, 0)
             if restored is not None:
                 is_durable = state.snapshot is not None and restored.index <= state.snapshot.index

@@ -12,7 +12,7 @@ from enum import IntEnum
 from typing import Final, NamedTuple, TypeAlias
 
 from coordlib.eventual.log import Change, Place
-from coordlib.machine.members import Seat
+from coordlib.machine.members import MemberRecord
 from coordlib.raft.messages import SnapshotMeta
 
 __all__ = [
@@ -30,6 +30,7 @@ __all__ = [
     "LocalQuery",
     "LocalReply",
     "LogLine",
+    "MemberList",
     "MemberStatus",
     "NodeMessage",
     "Refusal",
@@ -38,7 +39,6 @@ __all__ = [
     "ReplyStatus",
     "RequestKind",
     "Requests",
-    "Roster",
     "ServiceCall",
     "ServiceReply",
     "Serving",
@@ -173,7 +173,7 @@ class Form(NamedTuple):
     disks: tuple[tuple[str, bytes], ...]
 
 
-class Roster(NamedTuple):
+class MemberList(NamedTuple):
     """
     The members as the sender knows them. It is also the only answer that a node without a seat gets.
 
@@ -184,7 +184,7 @@ class Roster(NamedTuple):
     cluster_uuid: bytes
     founders: tuple[tuple[str, bytes], ...]  # as in Form
     version: int
-    seats: tuple[Seat, ...]
+    records: tuple[MemberRecord, ...]
     endpoints: tuple[tuple[str, str], ...]  # (node id, where the sender looks for it)
 
 
@@ -308,7 +308,7 @@ class GossipReply(NamedTuple):
 NodeMessage: TypeAlias = (
     Announce
     | Form
-    | Roster
+    | MemberList
     | Refusal
     | MemberStatus
     | SnapshotChunk

@@ -45,9 +45,9 @@ class ByHand:
                 return
         pytest.fail("the worker makes no progress")
 
-    def lose_presence(self) -> None:
+    def lose_ephemeral_key(self) -> None:
         """As when its session ends, and it does not know yet."""
-        self.run(self.group._folder.write_gen({self.worker._name: None}))
+        self.run(self.group._prefix.write_gen({self.worker._name: None}))
 
 
 def test_workers_share_out_the_streams(cluster: coordlib.Cluster) -> None:
@@ -64,7 +64,7 @@ def test_workers_share_out_the_streams(cluster: coordlib.Cluster) -> None:
 
 def test_a_worker_that_lost_its_share_can_neither_acknowledge_nor_park(cluster: coordlib.Cluster) -> None:
     def fail_late(event: coordlib.Event) -> None:
-        late.lose_presence()
+        late.lose_ephemeral_key()
         assert event.position == 1
 
     late, other = ByHand(cluster, "late", fail_late, attempts=1), ByHand(cluster, "other")
@@ -111,9 +111,9 @@ def test_dropped_events_stop_the_group_until_it_may_skip_them(
     pay(cluster, 1, 1, 1, 1)
     cluster.keep_events(count=1)
     slow = ByHand(cluster, "slow", after=1)
-    slow.run(slow.worker.patient_round_gen())
+    slow.run(slow.worker.poll_once_gen())
     assert isinstance(slow.group.error, coordlib.RevisionCompacted)
-    slow.lose_presence()
+    slow.lose_ephemeral_key()
     worker = ByHand(cluster, "one", after=3)
     worker.until(lambda: worker.handled == [4])
 

@@ -9,7 +9,7 @@ import pytest
 
 import coordlib
 from coordlib import Roster
-from coordlib.api.recipes.prefixes import Folder, Presence
+from coordlib.api.recipes.prefixes import EphemeralKey, KeyPrefix
 from coordlib.machine.commands import StaleRequest, decode_reply, pack_entry
 from coordlib.machine.machine import Machine
 from coordlib.machine.sessions import Sessions
@@ -100,12 +100,12 @@ def test_a_cancelled_join_is_undone() -> None:
 
 
 def test_a_join_that_arrives_after_its_withdrawal_is_refused() -> None:
-    presence = Presence(Folder(coordlib.local()._node, "group", "g"), "a", b"\0")
+    ephemeral = EphemeralKey(KeyPrefix(coordlib.local()._node, "group", "g"), "a", b"\0")
     machine = Machine()
     machine.apply(1, pack_entry(0, 0, 0, 0, Sessions.open.encode(bytes(16), 1000, "")))
-    machine.apply(2, pack_entry(0, 1, 3, 1, presence.withdrawal().undo(2)))
+    machine.apply(2, pack_entry(0, 1, 3, 1, ephemeral.withdrawal().undo(2)))
     with pytest.raises(StaleRequest):
-        decode_reply(machine.apply(3, pack_entry(0, 1, 2, 1, presence.request.body)).reply)
+        decode_reply(machine.apply(3, pack_entry(0, 1, 2, 1, ephemeral.request.body)).reply)
 
 
 def test_a_member_that_was_cut_off_joins_again_and_a_dead_one_does_not() -> None:

@@ -21,8 +21,8 @@ from typing import Any
 import pytest
 
 import coordlib
-from coordlib.api.core.write_buffer import Overlay
-from coordlib.ops.pool import Crew
+from coordlib.api.core.write_buffer import WriteBuffer
+from coordlib.ops.pool import WorkerPool
 from coordlib.txn.resources.sqlite import SQLite
 from tests.contract.conftest import SECRET, free_ports, members_on
 from tests.contract.test_locks import lose_session
@@ -141,14 +141,14 @@ def test_what_a_signal_handler_writes_during_a_commit_is_kept(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It interrupts the block's end, after the writes of the transaction were collected."""
-    numbers, collect = cluster.map("m"), Overlay.change
+    numbers, collect = cluster.map("m"), WriteBuffer.change
 
-    def interrupted(self: Overlay, **options: Any) -> Any:
+    def interrupted(self: WriteBuffer, **options: Any) -> Any:
         collected = collect(self, **options)
         numbers["handler"] = 2
         return collected
 
-    monkeypatch.setattr(Overlay, "change", interrupted)
+    monkeypatch.setattr(WriteBuffer, "change", interrupted)
     with cluster.transaction():
         numbers["block"] = 1
     assert dict(numbers) == {"block": 1, "handler": 2}
@@ -309,11 +309,11 @@ def test_an_exit_in_a_callback_ends_no_other_callback(cluster: coordlib.Cluster)
 
 def test_an_exit_in_background_work_ends_no_thread() -> None:
     """The only thread does the next work."""
-    crew, is_done = Crew("coordlib-crew", 1), threading.Event()
-    crew.submit(sys.exit)
-    crew.submit(is_done.set)
+    pool, is_done = WorkerPool("coordlib-crew", 1), threading.Event()
+    pool.submit(sys.exit)
+    pool.submit(is_done.set)
     assert is_done.wait(10)
-    crew.close(10)
+    pool.close(10)
 
 
 @pytest.mark.parametrize("error", [ValueError, SystemExit])

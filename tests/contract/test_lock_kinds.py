@@ -336,18 +336,18 @@ def test_another_process_finds_the_lock_free_after_a_block(
     monkeypatch: pytest.MonkeyPatch, finds_free: Make, uses: int
 ) -> None:
     """The release is slow, so the other process surely asks first."""
-    send, has_left = kept_locks._Stock._send_release, []
+    send, has_left = kept_locks._CachedGrant._send_release, []
 
-    def send_late(stock: Any) -> None:
-        due = stock._node.clock() + 30
-        kept_locks._set_timer(stock._node, lambda now: due, lambda: send(stock))
+    def send_late(cached: Any) -> None:
+        due = cached._node.clock() + 30
+        kept_locks._set_timer(cached._node, lambda now: due, lambda: send(cached))
 
     def holder(cluster: coordlib.Cluster) -> None:
         time.sleep(1)
         for use in range(uses):
             with cluster.lock("a"):
                 if use == uses - 1:
-                    monkeypatch.setattr(kept_locks._Stock, "_send_release", send_late)
+                    monkeypatch.setattr(kept_locks._CachedGrant, "_send_release", send_late)
         has_left.append(True)
         time.sleep(5)
 

@@ -18,7 +18,7 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine import members as machine
-from coordlib.machine.members import LEARNER, LEAVING, REPLACED, VOTER, Seat
+from coordlib.machine.members import LEARNER, LEAVING, REPLACED, VOTER, MemberRecord
 from coordlib.ops.request import OpGen, Pause
 from coordlib.sharding import endpoint_of
 from coordlib.wire.messages import RequestKind
@@ -65,11 +65,13 @@ class _MembersBase:
         return _merged((yield from each_shard_gen(self._node, self._shard_list_gen)))
 
     def _shard_list_gen(self) -> OpGen[list[MemberInfo]]:
-        rows, contacts = yield from ask_gen(self._node, RequestKind.QUERY, machine.Members.roster.encode())
+        rows, contacts = yield from ask_gen(
+            self._node, RequestKind.QUERY, machine.Members.member_list.encode()
+        )
         members = []
-        for seat in map(Seat._make, rows):
-            endpoint, is_up = contacts.get(seat.name, (seat.endpoint, False))
-            members.append(MemberInfo(seat.name, endpoint, seat.state, is_up, seat.since))
+        for record in map(MemberRecord._make, rows):
+            endpoint, is_up = contacts.get(record.name, (record.endpoint, False))
+            members.append(MemberInfo(record.name, endpoint, record.state, is_up, record.since))
         return members
 
     def _change_gen(
@@ -168,12 +170,12 @@ def _merged(shards: Sequence[Sequence[MemberInfo]]) -> list[MemberInfo]:
     """One list from those of all shards. A change is under way until every shard has completed it."""
     members = []
     for name in sorted({member.name for shard in shards for member in shard}):
-        seats = [member for shard in shards for member in shard if member.name == name]
-        states = {seat.state for seat in seats}
-        if len(states) > 1 or len(seats) < len(shards):
+        records = [member for shard in shards for member in shard if member.name == name]
+        states = {record.state for record in records}
+        if len(states) > 1 or len(records) < len(shards):
             states.add(INCOMPLETE)
-        state = next((state for state in _UNDER_WAY if state in states), seats[0].state)
-        members.append(replace(seats[0], state=state, is_up=all(seat.is_up for seat in seats)))
+        state = next((state for state in _UNDER_WAY if state in states), records[0].state)
+        members.append(replace(records[0], state=state, is_up=all(record.is_up for record in records)))
     return members
 
 

@@ -1,7 +1,7 @@
 """
 Consumer groups: workers share out the streams, and handle each event at least once.
 
-A stream belongs to one of 32 partitions. A group is a `Folder` with a presence for each worker and a `Claim` for each
+A stream belongs to one of 32 partitions. A group is a `KeyPrefix` with a presence for each worker and a `Claim` for each
 partition. In each round a worker reads the folder, gives up and takes partitions, handles events, and acknowledges them.
 
 Invariants:
@@ -31,7 +31,7 @@ from coordlib.api.core.codec import decode_value, encode_value
 from coordlib.api.core.positions import distance, earliest, index_of, just_before, latest, reaches, storable
 from coordlib.api.core.routing import shard_for
 from coordlib.api.recipes.groups import Roster
-from coordlib.api.recipes.prefixes import Folder, Items, Presence, deadline_of, unique_name
+from coordlib.api.recipes.prefixes import EphemeralKey, Items, KeyPrefix, deadline_of, unique_name
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import Event, ReadingAll, encode_category
 from coordlib.api.streams.subscriptions import _SubscriptionBase
@@ -114,8 +114,8 @@ class _GroupBase:
         self.error: Exception | None = None
         node = shard_for(node, name)
         self._node = cast(Runner, node)  # operations need only a `Node`
-        self._folder = Folder(node, "consumers", name)
-        self._parked = Folder(node, "parked", name)
+        self._prefix = KeyPrefix(node, "consumers", name)
+        self._parked = KeyPrefix(node, "parked", name)
         self._handlers = Handlers(handlers, awaits=self._awaits)
         self._category = category
         encode_category(category)  # raises if it is none
@@ -130,7 +130,7 @@ class _GroupBase:
         yield Do(partial(self._handlers.call, event), partial(self._handlers.call_async, event))
 
     def _position_gen(self) -> OpGen[int]:
-        _, items = yield from self._folder.read_gen()
+        _, items = yield from self._prefix.read_gen()
         return latest(self._after, earliest(Claim.of(items.get(partition)).position for partition in ALL))
 
     def _lag_gen(self) -> OpGen[int]:
@@ -183,7 +183,7 @@ class Worker:
         self._clock = group._node.clock
         self._names = (f"{_WORKER}{unique}.{number}" for number in count())
         self._name = ""
-        self._presence: Presence | None = None
+        self._ephemeral: EphemeralKey | None = None
         self._items: Items = {}
         self._events = _SubscriptionBase(group._node, 0, group._handlers.types, group._category)
         # Invariant: some worker has handled or parked all events of the partition up to this position.
@@ -204,7 +204,7 @@ class Worker:
         yield from self._work_gen(mine)
         yield from self._claim_gen(dict.fromkeys(mine, self._name))
 
-    def patient_round_gen(self) -> OpGen[None]:
+    def poll_once_gen(self) -> OpGen[None]:
         """`round_gen`, which logs the errors of the cluster."""
         group = self._group
         try:
@@ -221,21 +221,21 @@ class Worker:
 
     def leave_gen(self) -> OpGen[None]:
         """Give up the presence, and with it all partitions. This goes on in the background."""
-        presence, self._presence = self._presence, None
-        if presence is not None:
-            yield presence.withdrawal()
+        ephemeral, self._ephemeral = self._ephemeral, None
+        if ephemeral is not None:
+            yield ephemeral.withdrawal()
 
     # -- partitions
 
     def _share_gen(self) -> OpGen[list[str]]:
         """Give up the partitions of other workers, and take the free ones of this worker. Returns those that it has."""
-        folder = self._group._folder
+        prefix = self._group._prefix
         if not self._is_present:
             yield from self.leave_gen()
             self._name = next(self._names)
-            self._presence = Presence(folder, self._name, _PRESENT)
-            yield from self._presence.write_gen()
-        _, self._items = yield from folder.read_gen()
+            self._ephemeral = EphemeralKey(prefix, self._name, _PRESENT)
+            yield from self._ephemeral.write_gen()
+        _, self._items = yield from prefix.read_gen()
         if self._name not in self._items:
             yield from self.leave_gen()
             return []
@@ -256,9 +256,9 @@ class Worker:
     @property
     def _is_present(self) -> bool:
         """Whether the presence was written, and its session still lives by this process's clock."""
-        if self._presence is None:
+        if self._ephemeral is None:
             return False
-        request = self._presence.request
+        request = self._ephemeral.request
         return request.error is None and request.view is not None and request.view.is_valid(self._clock())
 
     def _claim_gen(self, owners: Mapping[str, str]) -> OpGen[bool]:
@@ -270,14 +270,14 @@ class Worker:
         changes = {
             partition: claim for partition, claim in claims.items() if claim != self._items.get(partition)
         }
-        if changes and not (yield from self._write_gen(self._group._folder, changes, list(changes))):
+        if changes and not (yield from self._write_gen(self._group._prefix, changes, list(changes))):
             return False
         self._items.update(changes)
         return True
 
-    def _write_gen(self, target: Folder, changes: Items, partitions: Sequence[str]) -> OpGen[bool]:
+    def _write_gen(self, target: KeyPrefix, changes: Items, partitions: Sequence[str]) -> OpGen[bool]:
         """Write if this worker is present, and the claims of these partitions have not changed."""
-        has = self._group._folder.has
+        has = self._group._prefix.has
         conditions = [has(item, self._items.get(item)) for item in (self._name, *partitions)]
         try:
             return (yield from target.write_gen(changes, conditions))
@@ -362,7 +362,7 @@ class ConsumerGroup(_GroupBase, Background):
         with suppress(ClusterClosed):
             try:
                 while not (self._is_closed.is_set() or worker.is_stopped):
-                    self._node.run(worker.patient_round_gen())
+                    self._node.run(worker.poll_once_gen())
             finally:
                 self._node.run(worker.leave_gen())
 
@@ -425,7 +425,7 @@ class AsyncConsumerGroup(_GroupBase, AsyncBlock):
         with suppress(ClusterClosed):
             try:
                 while not worker.is_stopped:
-                    await self._node.arun(worker.patient_round_gen())
+                    await self._node.arun(worker.poll_once_gen())
             finally:
                 await self._node.arun(worker.leave_gen())
 

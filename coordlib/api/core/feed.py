@@ -22,7 +22,7 @@ from coordlib.machine import commands
 from coordlib.ops.request import FOREVER_MS, Interruption, Join, OpGen, Pause, Request, wake_all
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["AsyncFollower", "Feed", "Follower", "FollowerBase", "ShardsFeed"]
+__all__ = ["AsyncFeedIterator", "Feed", "FeedIterator", "FeedIteratorBase", "ShardsFeed"]
 
 T = TypeVar("T")
 
@@ -172,7 +172,7 @@ class ShardsFeed(Feed):
                 wake_all([self._joins.popleft()])
 
 
-class FollowerBase(Generic[T]):
+class FeedIteratorBase(Generic[T]):
     """What followers for threads and for tasks share. `since` is None: from now on."""
 
     def __init__(self, node: Runner, question: Callable[[int], bytes], since: int | None) -> None:
@@ -229,7 +229,7 @@ class FollowerBase(Generic[T]):
         return None if self._is_closed else self._take()
 
 
-class Follower(FollowerBase[T], Iterator[T]):
+class FeedIterator(FeedIteratorBase[T], Iterator[T]):
     """For one thread at a time."""
 
     def __next__(self) -> T:
@@ -246,7 +246,7 @@ class Follower(FollowerBase[T], Iterator[T]):
         self.close()
 
 
-class AsyncFollower(FollowerBase[T], AsyncIterator[T], AsyncBlock):
+class AsyncFeedIterator(FeedIteratorBase[T], AsyncIterator[T], AsyncBlock):
     """For tasks."""
 
     async def __anext__(self) -> T:

@@ -30,7 +30,7 @@ from coordlib.wire.messages import RequestKind
 if TYPE_CHECKING:
     from coordlib.txn.transaction import StateChange
 
-__all__ = ["Enclosing", "Overlay", "current_transaction", "enclosing", "scan_gen"]
+__all__ = ["Enclosing", "WriteBuffer", "current_transaction", "enclosing", "scan_gen"]
 
 SCAN_ATTEMPTS_MAX: Final = 5
 Place = tuple[bytes, bytes]  # the name of a map, a key
@@ -40,7 +40,7 @@ class Enclosing(NamedTuple):
     """A transaction that the current thread or task is in."""
 
     node: Node
-    overlay: Overlay
+    buffer: WriteBuffer
     transaction: Any  # see `transactions`
     outer: Enclosing | None
 
@@ -53,13 +53,13 @@ def enclosing(node: Node) -> Enclosing | None:
     """
     The innermost transaction of this node that the caller is in. Transactions of other nodes may be nested in it.
 
-    The transaction uses the node's shard from now on. Raises as `Overlay.use`.
+    The transaction uses the node's shard from now on. Raises as `WriteBuffer.use`.
     """
     found = current_transaction.get()
     while found is not None and found.node is not root_of(node):
         found = found.outer
     if found is not None:
-        found.overlay.use(node)
+        found.buffer.use(node)
     return found
 
 
@@ -103,7 +103,7 @@ def scan_gen(
     raise AssertionError("unreachable")
 
 
-class Overlay:
+class WriteBuffer:
     """
     One transaction's view of the replicated state. For one thread or task at a time.
 

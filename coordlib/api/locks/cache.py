@@ -1,6 +1,6 @@
 """`cluster.lock(name)`: nobody waits for the release after a brief use, and a process keeps a lock that it takes often.
 
-The cluster grants the lock with a block of tokens: a `_Stock`. The process lends it to one thread or task after the other,
+The cluster grants the lock with a block of tokens: a `_CachedGrant`. The process lends it to one thread after the other,
 each time with the next token, and asks nobody. It closes the stock when the cluster recalls it, when its tokens are used up,
 or after a second without use. A closed stock is released as soon as it has no user. The first stock of a name has one
 token: to the cluster it is a plain lock.
@@ -95,14 +95,14 @@ class _Queue:
     refused_until_ms = 0
 
     def __init__(self) -> None:
-        self.stock: _Stock | None = None  # the latest one
+        self.cached: _CachedGrant | None = None  # the latest one
         self.waiters: list[_Attempt] = []
         self._asleep: dict[_Attempt, Request] = {}
 
     def next(self) -> _Attempt | None:
         """The first waiter, unless the lock is in use here."""
-        stock, first = self.stock, self.waiters[:1]
-        return first[0] if first and (stock is None or stock._is_lost or stock._user is None) else None
+        cached, first = self.cached, self.waiters[:1]
+        return first[0] if first and (cached is None or cached._is_lost or cached._user is None) else None
 
     def sleep(self, waiter: _Attempt, join: Request) -> None:
         self._asleep[waiter] = join
@@ -122,7 +122,7 @@ class _Queue:
         self.wake(self.next())
 
 
-class _Stock(Grant):
+class _CachedGrant(Grant):
     """A grant of the cluster with a block of tokens. The application never sees it."""
 
     def __init__(
@@ -132,47 +132,47 @@ class _Stock(Grant):
         self.queue = queue
         self.next_token = self._token
         self.end_token = self._token + tokens
-        self.lent_ms = self.used_ms = lock._node.clock()  # when its last use began, and when it ended
+        self.granted_ms = self.used_ms = lock._node.clock()  # when its last use began, and when it ended
         self.turn_until_ms = FOREVER_MS
         self.is_closed = False
         self.is_wanted = False  # by others
         # `setdefault` decides who gets it. In the end the stock takes it itself.
-        self.seat: dict[int, Grant] = {}
+        self.slot: dict[int, Grant] = {}
 
     @property
     def _user(self) -> Grant | None:
-        user = self.seat.get(_USER)
+        user = self.slot.get(_USER)
         return None if user is self else user
 
-    def lend(self, lock: _Kept, attempt: _Attempt, now: int) -> _Loan | None:
+    def grant_locally(self, lock: _Kept, attempt: _Attempt, now: int) -> _LocalGrant | None:
         """The next grant. None if the stock is in use or closed."""
-        loan = attempt.grant = _Loan(lock, self, attempt, now)
-        if self.seat.setdefault(_USER, loan) is not loan:
+        local = attempt.grant = _LocalGrant(lock, self, attempt, now)
+        if self.slot.setdefault(_USER, local) is not local:
             return None
         # After the seat is taken: from now on, the node thread marks the loan if the stock is lost.
         if self.is_closed or self.next_token == self.end_token:
-            loan._released()
+            local._released()
             return None
-        loan._token = self.next_token
+        local._token = self.next_token
         self.next_token += 1
-        self.lent_ms = now
-        return loan
+        self.granted_ms = now
+        return local
 
     def close(self) -> None:
         """Lend it no more. Release it, now or when its user leaves."""
         self.is_closed = True
-        if self.seat.setdefault(_USER, self) is self and not self._is_released:
+        if self.slot.setdefault(_USER, self) is self and not self._is_released:
             self._send_release()
             self._released()
 
     def idle_at(self, now: int) -> int:
         if self.is_closed:
             return FOREVER_MS
-        return min((now if self.seat else self.used_ms) + IDLE_MS, self.turn_until_ms)
+        return min((now if self.slot else self.used_ms) + IDLE_MS, self.turn_until_ms)
 
     def next_size(self, now: int) -> int:
         """How many tokens to ask for after these."""
-        if self.used_ms >= self.lent_ms + BRIEF_MS or now < self.queue.refused_until_ms:
+        if self.used_ms >= self.granted_ms + BRIEF_MS or now < self.queue.refused_until_ms:
             return 1
         if self.is_wanted:
             return GROWTH if now < self.used_ms + TURN_MS else 1
@@ -194,17 +194,17 @@ class _Stock(Grant):
         super()._demanded(demand)
 
 
-class _Loan(Grant):
+class _LocalGrant(Grant):
     """One use of a stock."""
 
-    def __init__(self, lock: _Kept, stock: _Stock, attempt: _Attempt, now: int) -> None:
+    def __init__(self, lock: _Kept, cached: _CachedGrant, attempt: _Attempt, now: int) -> None:
         # As `Grant.__init__`: each call counts in a use of five microseconds.
         self.name, self._lock, self._token = lock.name, lock, 0
-        self._view, self._sequence = stock._view, stock._sequence
+        self._view, self._sequence = cached._view, cached._sequence
         self._is_released = self._is_lost = False
         self._since_ms = now
         self._owner = attempt.owner
-        self._stock = stock
+        self._cached = cached
         self._open_guards: list[None] = []  # one item for each write that may still be applied
 
     def _guard(self) -> EncodedGuard:
@@ -226,17 +226,17 @@ class _Loan(Grant):
     def _released(self, now: int = 0) -> None:
         self._is_released = True
         self._owner = None
-        stock = self._stock
-        now = stock.used_ms = now or self._lock._node.clock()
-        if self._open_guards or stock.next_token == stock.end_token or now >= stock.turn_until_ms:
-            stock.is_closed = True
+        cached = self._cached
+        now = cached.used_ms = now or self._lock._node.clock()
+        if self._open_guards or cached.next_token == cached.end_token or now >= cached.turn_until_ms:
+            cached.is_closed = True
         # No call in these two lines: so no other thread runs between them.
-        if _USER in stock.seat and stock.seat[_USER] is self:
-            del stock.seat[_USER]
-        if stock.is_closed:
-            stock.close()
-        if stock.queue.waiters:
-            stock.queue.wake(stock.queue.next())
+        if _USER in cached.slot and cached.slot[_USER] is self:
+            del cached.slot[_USER]
+        if cached.is_closed:
+            cached.close()
+        if cached.queue.waiters:
+            cached.queue.wake(cached.queue.next())
 
     _give_back = _released
 
@@ -247,7 +247,7 @@ class _Kept(_LockBase):
     def _queue(self) -> _Queue:
         queues, key = self._node.kept_locks, (self._lock_name, self._terms.delay_ms)
         queue: _Queue = queues.get(key) or queues.setdefault(key, _Queue())
-        if len(queues) > QUEUES_MAX and (oldest := queues.popitem(last=False)[1].stock) is not None:
+        if len(queues) > QUEUES_MAX and (oldest := queues.popitem(last=False)[1].cached) is not None:
             oldest.close()
         return queue
 
@@ -255,13 +255,13 @@ class _Kept(_LockBase):
         queue = self._node.kept_locks.get((self._lock_name, self._terms.delay_ms))
         if queue is None or self._keep is False or (queue.waiters and queue.next() is not attempt):
             return None
-        stock: _Stock | None = queue.stock
+        cached: _CachedGrant | None = queue.cached
         # Not while the session is suspended: `on_suspended` would not tell the new holder.
-        if stock is None or stock.is_closed or stock._view.state is not _CONNECTED:
+        if cached is None or cached.is_closed or cached._view.state is not _CONNECTED:
             return None
-        if (now := self._node.clock()) >= stock._view.valid_until_ms:
+        if (now := self._node.clock()) >= cached._view.valid_until_ms:
             return None
-        grant = stock.lend(self, attempt, now)
+        grant = cached.grant_locally(self, attempt, now)
         if grant is not None:
             self._grant = grant
         return grant
@@ -276,7 +276,7 @@ class _Kept(_LockBase):
             if queue.next() is not attempt:
                 yield from self._sleep_gen(queue, attempt, timeout, start)
             grant = self._take_at_once(attempt) or (
-                yield from self._stock_gen(queue, attempt, timeout, start)
+                yield from self._refill_gen(queue, attempt, timeout, start)
             )
             queue.leave(attempt)  # not in a `finally`: an interrupt in it would leave the waiter behind
         except BaseException:
@@ -299,23 +299,25 @@ class _Kept(_LockBase):
         while queue.next() is not attempt:
             self._check_cancelled(attempt)
             if self._node.clock() >= end:
-                stock = queue.stock
-                if wait_ms <= BRIEF_MS and stock and (user := stock._user) and not user.lost:
+                cached = queue.cached
+                if wait_ms <= BRIEF_MS and cached and (user := cached._user) and not user.lost:
                     raise LockTimeout(
-                        f"lock {self.name!r} is held by {self._holder(stock._view)}", lock=self.name
+                        f"lock {self.name!r} is held by {self._holder(cached._view)}", lock=self.name
                     )
                 queue.leave(attempt)
                 return
             with suppress(NoQuorum):
                 yield Join(sleep, end)
 
-    def _stock_gen(self, queue: _Queue, attempt: _Attempt, timeout: float | None, start: int) -> OpGen[Grant]:
+    def _refill_gen(
+        self, queue: _Queue, attempt: _Attempt, timeout: float | None, start: int
+    ) -> OpGen[Grant]:
         """Get a new stock from the cluster, and be its first user."""
         now, tokens = self._node.clock(), 1
-        if queue.stock is not None:
-            queue.stock.close()
+        if queue.cached is not None:
+            queue.cached.close()
             if queue.next() is attempt:
-                tokens = queue.stock.next_size(now)
+                tokens = queue.cached.next_size(now)
         terms = self._terms if tokens == 1 else self._terms._replace(tokens=tokens)
         try:
             granted = yield from self._claim_gen(timeout, attempt, terms, now - start)
@@ -324,44 +326,44 @@ class _Kept(_LockBase):
             if tokens == 1:
                 raise
             queue.refused_until_ms = self._node.clock() + REFUSED_MS
-            return (yield from self._stock_gen(queue, attempt, timeout, start))
-        stock = _Stock(self, queue, granted, tokens)
-        grant = stock.lend(self, attempt, stock.used_ms)
+            return (yield from self._refill_gen(queue, attempt, timeout, start))
+        cached = _CachedGrant(self, queue, granted, tokens)
+        grant = cached.grant_locally(self, attempt, cached.used_ms)
         assert grant is not None  # no other thread knows the stock yet
         if attempt.wait is not None:
-            stock.is_wanted, stock.turn_until_ms = True, stock.used_ms + TURN_MS
+            cached.is_wanted, cached.turn_until_ms = True, cached.used_ms + TURN_MS
         elif tokens == 1:
             grant._since_ms = now  # others count its age from the log entry, which may have taken long
         if tokens > 1:
-            _set_timer(self._node, stock.idle_at, stock.close)
-        if self._register(stock) == Demand.RECALL:
-            stock._demanded(Demand.RECALL)
+            _set_timer(self._node, cached.idle_at, cached.close)
+        if self._register(cached) == Demand.RECALL:
+            cached._demanded(Demand.RECALL)
         attempt.ask = None  # before others can borrow the stock: an interrupt must not withdraw it then
-        queue.stock = stock
+        queue.cached = cached
         return grant
 
     def _return_gen(self, grant: Grant) -> OpGen[bool]:
-        if not isinstance(grant, _Loan):
+        if not isinstance(grant, _LocalGrant):
             return (yield from super()._return_gen(grant))
-        stock = grant._stock
-        stock.close()
-        if stock._user is not grant:  # another thread has released it meanwhile
+        cached = grant._cached
+        cached.close()
+        if cached._user is not grant:  # another thread has released it meanwhile
             return False
         try:
-            stock._released()  # so the loan sends no release of its own
+            cached._released()  # so the loan sends no release of its own
             grant._released()
-            return (yield from super()._return_gen(stock))
+            return (yield from super()._return_gen(cached))
         except BaseException:
             grant._released()
-            stock._send_release()
+            cached._send_release()
             raise
 
     def _known_here(self, record: LockInfo) -> LockInfo | None:
         queue = self._node.kept_locks.get((self._lock_name, self._terms.delay_ms))
-        stock = None if queue is None else queue.stock
-        if stock is None or stock._token != record.token or stock._is_lost:
+        cached = None if queue is None else queue.cached
+        if cached is None or cached._token != record.token or cached._is_lost:
             return super()._known_here(record)
-        user = stock._user  # the cluster cannot know it
+        user = cached._user  # the cluster cannot know it
         return LockInfo("", 0, record.waiters) if user is None else record._replace(token=user._token)
 
 

@@ -22,7 +22,7 @@ from coordlib.api.core.routing import root_of, together
 from coordlib.errors import ClusterClosed, FlavourError, LockLost, UsageError, invariant
 from coordlib.machine import commands
 from coordlib.machine.locks import AcquisitionState, Demand, Locks
-from coordlib.ops.request import FOREVER_MS, OpGen, Request, Rider, SessionState, SessionView
+from coordlib.ops.request import FOREVER_MS, OpGen, PiggybackedCommand, Request, SessionState, SessionView
 from coordlib.wire.messages import RequestKind
 
 if TYPE_CHECKING:
@@ -203,7 +203,9 @@ class Grant:
 
     def _send_release(self) -> None:
         if self._view.state < SessionState.LOST:
-            self._node.submit(Rider(Locks.release.encode(self._lock_name, self._sequence), self._view))
+            self._node.submit(
+                PiggybackedCommand(Locks.release.encode(self._lock_name, self._sequence), self._view)
+            )
 
     def _guard(self) -> EncodedGuard:
         if self._limit is not None or self._is_broken:

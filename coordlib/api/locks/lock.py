@@ -68,10 +68,10 @@ WAIT_MS_MAX: Final = 10 * 365 * 86_400_000
 RECALL_MS: Final = 500
 """A caller that does not block still waits so long for a process that keeps the lock: it may be idle."""
 
-RIDE_MS: Final = 100
+PENDING_RELEASE_MS: Final = 100
 """It waits at most so long for a release that may be on its way."""
 
-SETTLE_LOOK_MS: Final = 2
+RELEASE_POLL_MS: Final = 2
 BREAK_LOOK_SECONDS: Final = 0.05
 _PLAIN: Final = Terms()
 LockName = str | Callable[..., str]
@@ -344,11 +344,13 @@ class _LockBase:
             attempt.is_repeated = True
             if place:
                 return (yield from self._claim_gen(RECALL_MS / 1000, attempt, terms))
-            if (yield from self._settle_gen(self._names, terms.permits, ask_deadline, recall=False)):
+            if (
+                yield from self._wait_for_releases_gen(self._names, terms.permits, ask_deadline, recall=False)
+            ):
                 return (yield from self._claim_gen(0, attempt, terms))
         raise LockTimeout(f"lock {self.name!r} is held by {self._holder(view)}", lock=self.name)
 
-    def _settle_gen(
+    def _wait_for_releases_gen(
         self, names: list[bytes], permits: int, ask_deadline: int, *, recall: bool = True
     ) -> OpGen[bool]:
         """
@@ -356,25 +358,25 @@ class _LockBase:
 
         Returns whether the caller should ask again.
         """
-        clock, body = self._node.clock, Locks.doubts.encode(names, permits)
-        start, limit_ms, doubted = clock(), RIDE_MS, None
+        clock, body = self._node.clock, Locks.pending_releases.encode(names, permits)
+        start, limit_ms, pending = clock(), PENDING_RELEASE_MS, None
         while True:
             try:
                 reply = yield Request(RequestKind.QUERY, body, ask_deadline + limit_ms)
             except RemoteProtocolError:  # an older leader cannot tell
-                yield Pause(RIDE_MS / 1000)
+                yield Pause(PENDING_RELEASE_MS / 1000)
                 return True
             is_taken, rows = commands.decode_reply(reply)
             tokens = {token for _, token, _ in rows}
-            if doubted is None:
-                doubted = tokens
+            if pending is None:
+                pending = tokens
                 for name in [name for name, _, needs_recall in rows if needs_recall and recall]:
                     limit_ms = RECALL_MS
                     yield from self._recall_gen(name, ask_deadline)
             spent_ms = clock() - start
-            if not doubted & tokens or spent_ms >= limit_ms:
-                return bool(doubted) or not is_taken
-            yield Pause(min(SETTLE_LOOK_MS + spent_ms, limit_ms - spent_ms) / 1000)
+            if not pending & tokens or spent_ms >= limit_ms:
+                return bool(pending) or not is_taken
+            yield Pause(min(RELEASE_POLL_MS + spent_ms, limit_ms - spent_ms) / 1000)
 
     def _recall_gen(self, name: bytes, deadline: int) -> OpGen[None]:
         """Every acquisition recalls a kept lock. This one is withdrawn at once."""
@@ -563,7 +565,7 @@ class _LockBase:
         info = yield from self._record_gen()
         if (known := self._known_here(info)) is not None:
             return known
-        if info.token and (yield from self._settle_gen([self._lock_name], 1, deadline)):
+        if info.token and (yield from self._wait_for_releases_gen([self._lock_name], 1, deadline)):
             return (yield from self._record_gen())
         return info
 
@@ -573,7 +575,7 @@ class _LockBase:
         return record if grant is not None and grant._token == record.token else None
 
     def _record_gen(self) -> OpGen[LockInfo]:
-        """The lock as the cluster has it. Its holder may have left: see `_settle_gen`."""
+        """The lock as the cluster has it. Its holder may have left: see `_wait_for_releases_gen`."""
         holder, _, waiters = yield from ask_gen(
             self._node, RequestKind.QUERY, Locks.info.encode(self._lock_name)
         )
@@ -588,7 +590,7 @@ class _LockBase:
         body = Locks.is_taken.encode(self._names, self._terms.permits)
         deadline = self._node.clock() + self._node.request_timeout_ms
         (is_taken,) = yield from ask_gen(self._node, RequestKind.QUERY, body)
-        if is_taken and (yield from self._settle_gen(self._names, self._terms.permits, deadline)):
+        if is_taken and (yield from self._wait_for_releases_gen(self._names, self._terms.permits, deadline)):
             (is_taken,) = yield from ask_gen(self._node, RequestKind.QUERY, body)
         return bool(is_taken)
 

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, Protocol
 
 from coordlib.api.core.base import Node, ReadableNode, ask_gen
 from coordlib.api.core.codec import EVERYTHING, Span, decode_key, decode_value, encode_value
-from coordlib.api.core.write_buffer import Overlay, scan_gen
+from coordlib.api.core.write_buffer import WriteBuffer, scan_gen
 from coordlib.api.locks.grants import EncodedGuard, write_gen
 from coordlib.errors import CommitTimeout, CoordError, KeyExists, UsageError
 from coordlib.machine.commands import Part
@@ -20,7 +20,7 @@ from coordlib.ops.request import OpGen
 from coordlib.wire.messages import RequestKind
 
 __all__ = [
-    "Ending",
+    "KeyExpiry",
     "LocalMap",
     "MapBackend",
     "MapReads",
@@ -32,7 +32,7 @@ __all__ = [
 ]
 
 
-class Ending(NamedTuple):
+class KeyExpiry(NamedTuple):
     """When a key ends by itself: after some time, with the session of this process, or with whatever comes first."""
 
     ttl_ms: int | None
@@ -185,11 +185,11 @@ class ReplicatedMap:
         is_there, _ = yield from self._command(Maps.touch.encode(self.name, key, ttl_ms))
         return bool(is_there)
 
-    def put_ending_gen(
-        self, key: bytes, value: bytes, ending: Ending, guard: EncodedGuard, *, is_new: bool
+    def put_expiring_gen(
+        self, key: bytes, value: bytes, expiry: KeyExpiry, guard: EncodedGuard, *, is_new: bool
     ) -> OpGen[int]:
         """Set a key that ends by itself. With `is_new` it must not be there, see `insert_gen`."""
-        body = Maps.put_ending.encode_guarded(guard, self.name, key, value, *ending, is_new)
+        body = Maps.put_expiring.encode_guarded(guard, self.name, key, value, *expiry, is_new)
         (revision,) = yield from self._command(body, guard)
         return int(revision)
 
@@ -310,26 +310,26 @@ class PastMapReads:
 class TransactionMap:
     """A map inside a transaction: reads at its revision, and keeps writes until it commits."""
 
-    def __init__(self, overlay: Overlay, name: bytes) -> None:
-        self._overlay = overlay
+    def __init__(self, buffer: WriteBuffer, name: bytes) -> None:
+        self._buffer = buffer
         self._name = name
 
     def get_gen(self, key: bytes) -> OpGen[bytes | None]:
-        return self._overlay.get_gen(self._name, key)
+        return self._buffer.get_gen(self._name, key)
 
     def contains_gen(self, key: bytes) -> OpGen[bool]:
         return (yield from self.get_gen(key)) is not None
 
     def len_gen(self) -> OpGen[int]:
-        return len((yield from self._overlay.scan_gen(self._name)))
+        return len((yield from self._buffer.scan_gen(self._name)))
 
     def keys_gen(self, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[Iterable[bytes]]:
-        return (yield from self._overlay.scan_gen(self._name, span, limit))
+        return (yield from self._buffer.scan_gen(self._name, span, limit))
 
     def items_gen(
         self, span: Span = EVERYTHING, limit: int | None = None
     ) -> OpGen[Iterable[tuple[bytes, bytes]]]:
-        return (yield from self._overlay.scan_gen(self._name, span, limit)).items()
+        return (yield from self._buffer.scan_gen(self._name, span, limit)).items()
 
     def put_gen(self, key: bytes, value: bytes, guard: EncodedGuard) -> OpGen[int]:
         return self.update_gen({key: value}, guard)
@@ -345,31 +345,31 @@ class TransactionMap:
     def pop_gen(self, key: bytes, guard: EncodedGuard) -> OpGen[bytes | None]:
         value = yield from self.get_gen(key)
         if value is not None:
-            self._overlay.put(self._name, key, None, guard)
+            self._buffer.put(self._name, key, None, guard)
         return value
 
     def popitem_gen(self) -> OpGen[tuple[bytes, bytes] | None]:
         for key, value in (yield from self.items_gen(limit=1)):
-            self._overlay.put(self._name, key, None)
+            self._buffer.put(self._name, key, None)
             return key, value
         return None
 
     def setdefault_gen(self, key: bytes, value: bytes) -> OpGen[bytes]:
         present = yield from self.get_gen(key)
         if present is None:
-            self._overlay.put(self._name, key, value)
+            self._buffer.put(self._name, key, value)
         return value if present is None else present
 
     def update_gen(self, items: Mapping[bytes, bytes], guard: EncodedGuard) -> OpGen[int]:
         for key, value in items.items():
-            self._overlay.put(self._name, key, value, guard)
+            self._buffer.put(self._name, key, value, guard)
         return 0
         yield  # never reached: it makes this function a generator, like the others
 
     def clear_gen(self) -> OpGen[int]:
-        keys = yield from self._overlay.scan_gen(self._name)
+        keys = yield from self._buffer.scan_gen(self._name)
         for key in keys:
-            self._overlay.put(self._name, key, None)
+            self._buffer.put(self._name, key, None)
         return len(keys)
 
     def compare_and_set_gen(
@@ -377,7 +377,7 @@ class TransactionMap:
     ) -> OpGen[bool]:
         if (yield from self.get_gen(key)) != expected:
             return False
-        self._overlay.put(self._name, key, new, guard)
+        self._buffer.put(self._name, key, new, guard)
         return True
 
     def add_gen(self, key: bytes, amount: int, guard: EncodedGuard) -> OpGen[int]:
@@ -385,5 +385,5 @@ class TransactionMap:
         value = 0 if data is None else decode_value(data)
         if type(value) is not int:
             raise UsageError("the value of this key is not an int, so nothing can be added to it")
-        self._overlay.put(self._name, key, encode_value(value + amount), guard)
+        self._buffer.put(self._name, key, encode_value(value + amount), guard)
         return value + amount

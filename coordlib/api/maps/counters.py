@@ -7,7 +7,7 @@ from typing import Any, Protocol
 from coordlib.api.core.base import Node, Runner, ask_gen
 from coordlib.api.core.codec import encode_name
 from coordlib.api.core.routing import shard_for
-from coordlib.api.core.write_buffer import Enclosing, Overlay, enclosing
+from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, enclosing
 from coordlib.api.locks.grants import EncodedGuard, Guard, guard_of, write_gen
 from coordlib.errors import UsageError
 from coordlib.machine.commands import Part
@@ -53,20 +53,20 @@ class ReplicatedCounter:
 class TransactionCounter:
     """A counter inside a transaction: reads at its revision, and keeps one write until it commits."""
 
-    def __init__(self, overlay: Overlay, name: bytes) -> None:
-        self._overlay = overlay
+    def __init__(self, buffer: WriteBuffer, name: bytes) -> None:
+        self._buffer = buffer
         self._name = name
         self._question = Counters.value.part(name)
 
     @property
     def _written(self) -> Part:
-        return self._overlay.written(self._question) or Counters.increase.part(self._name, 0)
+        return self._buffer.written(self._question) or Counters.increase.part(self._name, 0)
 
     def value_gen(self) -> OpGen[int]:
         write, _, amount = self._written
         if write == Counters.replace.number:
             return int(amount)
-        (value,) = yield from self._overlay.ask_gen(
+        (value,) = yield from self._buffer.ask_gen(
             self._question, lambda value: Counters.equals.part(self._name, value)
         )
         return int(value + amount)
@@ -74,12 +74,12 @@ class TransactionCounter:
     def add_gen(self, amount: int, guard: EncodedGuard) -> OpGen[int | None]:
         write, name, before = self._written
         _check(before + amount)
-        self._overlay.write(self._question, (write, name, before + amount), guard)
+        self._buffer.write(self._question, (write, name, before + amount), guard)
         return None
         yield  # never reached: it makes this function a generator, like the others
 
     def set_gen(self, value: int, guard: EncodedGuard) -> OpGen[None]:
-        self._overlay.write(self._question, Counters.replace.part(self._name, value), guard)
+        self._buffer.write(self._question, Counters.replace.part(self._name, value), guard)
         return
         yield  # never reached: it makes this function a generator, like the others
 
@@ -100,7 +100,7 @@ class _CounterBase:
     @property
     def _backend(self) -> CounterBackend:
         found = self._within or enclosing(self._node)
-        return self._replicated if found is None else TransactionCounter(found.overlay, self._replicated.name)
+        return self._replicated if found is None else TransactionCounter(found.buffer, self._replicated.name)
 
     def _value_gen(self) -> OpGen[int]:
         return self._backend.value_gen()

@@ -31,7 +31,7 @@ from coordlib.api.core.values import NOT_GIVEN, HasValues, K, V
 from coordlib.api.core.write_buffer import Enclosing, enclosing
 from coordlib.api.locks.grants import Guard, guard_of
 from coordlib.api.maps.backends import (
-    Ending,
+    KeyExpiry,
     MapBackend,
     MapReads,
     PastMapReads,
@@ -121,13 +121,13 @@ def encode_range(
     return key_range(prefix, start, stop), limit
 
 
-_LASTS: Final = Ending(None, False)
+_LASTS: Final = KeyExpiry(None, False)
 
 
-def _ending(ttl: float | None, ephemeral: bool) -> Ending:
+def _expiry(ttl: float | None, ephemeral: bool) -> KeyExpiry:
     if ttl is None and not ephemeral:
         return _LASTS
-    return Ending(None if ttl is None else milliseconds(ttl, "ttl", high=10**12), bool(ephemeral))
+    return KeyExpiry(None if ttl is None else milliseconds(ttl, "ttl", high=10**12), bool(ephemeral))
 
 
 class Version(NamedTuple, Generic[V]):
@@ -160,7 +160,7 @@ class _MapBase(HasValues[K, V]):
     @property
     def _backend(self) -> MapBackend:
         found = self._within or enclosing(self._node)
-        return self._replicated if found is None else TransactionMap(found.overlay, self._replicated.name)
+        return self._replicated if found is None else TransactionMap(found.buffer, self._replicated.name)
 
     def _decode_item(self, key_data: bytes, data: bytes) -> tuple[K, V]:
         key: K = decode_key(key_data)
@@ -269,21 +269,23 @@ class _MapBase(HasValues[K, V]):
         return list(starmap(self._decode_item, found))
 
     def _put_gen(
-        self, key: K, value: V, guard: Guard | None, ending: Ending = _LASTS, *, is_new: bool = False
+        self, key: K, value: V, guard: Guard | None, expiry: KeyExpiry = _LASTS, *, is_new: bool = False
     ) -> OpGen[Revision]:
         item = encode_key(key), self._encode(value)
         encoded_guard = guard_of(guard, self._node)
-        if ending != _LASTS:
+        if expiry != _LASTS:
             self._check_outside("put() with ttl= or ephemeral=")
-            put = self._replicated.put_ending_gen(*item, ending, encoded_guard, is_new=is_new)
+            put = self._replicated.put_expiring_gen(*item, expiry, encoded_guard, is_new=is_new)
         elif is_new:
             put = self._backend.insert_gen(*item, encoded_guard)
         else:
             put = self._backend.put_gen(*item, encoded_guard)
         return Revision((yield from put))
 
-    def _insert_gen(self, key: K, value: V, guard: Guard | None, ending: Ending = _LASTS) -> OpGen[Revision]:
-        return self._put_gen(key, value, guard, ending, is_new=True)
+    def _insert_gen(
+        self, key: K, value: V, guard: Guard | None, expiry: KeyExpiry = _LASTS
+    ) -> OpGen[Revision]:
+        return self._put_gen(key, value, guard, expiry, is_new=True)
 
     def _add_gen(self, key: K, amount: int, guard: Guard | None) -> OpGen[int]:
         if type(amount) is not int or amount not in INT_RANGE:
@@ -575,7 +577,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         Raises:
             LockLost: The guard did not hold; nothing was written.
         """
-        return self._node.run(self._put_gen(key, value, guard, _ending(ttl, ephemeral)))
+        return self._node.run(self._put_gen(key, value, guard, _expiry(ttl, ephemeral)))
 
     def insert(
         self,
@@ -592,7 +594,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         Raises:
             KeyExists: It is there; nothing was changed.
         """
-        return self._node.run(self._insert_gen(key, value, guard, _ending(ttl, ephemeral)))
+        return self._node.run(self._insert_gen(key, value, guard, _expiry(ttl, ephemeral)))
 
     def add(self, key: K, amount: int = 1, *, guard: Guard | None = None) -> int:
         """
@@ -798,7 +800,7 @@ class AsyncMap(_AsyncMapReader[K, V]):
         ephemeral: bool = False,
     ) -> Revision:
         """Set a key; returns the revision of the change. See `Map.put`."""
-        return await self._node.arun(self._put_gen(key, value, guard, _ending(ttl, ephemeral)))
+        return await self._node.arun(self._put_gen(key, value, guard, _expiry(ttl, ephemeral)))
 
     async def insert(
         self,
@@ -810,7 +812,7 @@ class AsyncMap(_AsyncMapReader[K, V]):
         ephemeral: bool = False,
     ) -> Revision:
         """Set a key that is not there yet. See `Map.insert`."""
-        return await self._node.arun(self._insert_gen(key, value, guard, _ending(ttl, ephemeral)))
+        return await self._node.arun(self._insert_gen(key, value, guard, _expiry(ttl, ephemeral)))
 
     async def add(self, key: K, amount: int = 1, *, guard: Guard | None = None) -> int:
         """Add to an int, in one command. Returns the new value. See `Map.add`."""

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Self, TypeVar
 
 from coordlib.api.core.base import ABSENT, Absent, Node, Revision, Runner, ask_gen
 from coordlib.api.core.codec import Span, decode_key, encode_name
-from coordlib.api.core.feed import AsyncFollower, Feed, Follower, FollowerBase
+from coordlib.api.core.feed import AsyncFeedIterator, Feed, FeedIterator, FeedIteratorBase
 from coordlib.config import milliseconds
 from coordlib.errors import (
     ClusterClosed,
@@ -130,7 +130,7 @@ def wait_for_gen(
             )
 
 
-class _WatchBase(FollowerBase[Change[K, V]], Generic[K, V]):
+class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     """What `Watch` and `AsyncWatch` share."""
 
     needs_loop: bool
@@ -214,7 +214,7 @@ async def _call_in_task(on_change: Callable[[Change[K, V]], object], change: Cha
         await result
 
 
-class Watch(_WatchBase[K, V], Follower[Change[K, V]]):
+class Watch(_WatchBase[K, V], FeedIterator[Change[K, V]]):
     """
     The changes of some keys of a map, from `Map.watch`. For one thread at a time.
 
@@ -261,7 +261,7 @@ class Watch(_WatchBase[K, V], Follower[Change[K, V]]):
         self._thread.start()
 
 
-class AsyncWatch(_WatchBase[K, V], AsyncFollower[Change[K, V]]):
+class AsyncWatch(_WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
     """
     `Watch` for tasks, from `AsyncMap.watch`. A cancelled task loses no change: the next iteration returns it.
 

@@ -1,7 +1,7 @@
 """
 Barriers and latches: wait for other processes.
 
-A party of a barrier writes a `Presence`, and follows the folder. The party that fills the barrier runs the action. Then one
+A party of a barrier writes a `EphemeralKey`, and follows the folder. The party that fills the barrier runs the action. Then one
 conditional batch removes all parties of the round and writes the mark "passed". A timeout writes the mark "broken", on the
 condition that its party is still there.
 
@@ -21,7 +21,7 @@ from typing import ClassVar, Final
 from coordlib.api.core.base import AsyncBlock, Node, Runner
 from coordlib.api.core.codec import decode_value, encode_name, encode_value
 from coordlib.api.core.routing import shard_for
-from coordlib.api.recipes.prefixes import Folder, Items, Mirror, Presence, deadline_of, unique_name
+from coordlib.api.recipes.prefixes import EphemeralKey, Items, KeyPrefix, WatchCache, deadline_of, unique_name
 from coordlib.errors import (
     CommitTimeout,
     CoordError,
@@ -88,7 +88,7 @@ class _BarrierBase:
         self.name = name
         self.parties = _checked(parties, "parties", 1, PARTIES_MAX)
         self._node = node = shard_for(node, name)
-        self._folder = Folder(node, "barrier", name)
+        self._prefix = KeyPrefix(node, "barrier", name)
         self._action = action
         self._timeout = timeout
         self._value = encode_value(parties)
@@ -98,20 +98,20 @@ class _BarrierBase:
 
     def _wait_gen(self, party: str, timeout: float | None) -> OpGen[int]:
         until_ms = deadline_of(self._node, self._timeout if timeout is None else timeout)
-        mirror = Mirror(self._folder)
-        yield from mirror.load_gen(until_ms)
-        self._check(mirror.items, party)
-        presence = Presence(self._folder, party, self._value)
+        cache = WatchCache(self._prefix)
+        yield from cache.load_gen(until_ms)
+        self._check(cache.items, party)
+        ephemeral = EphemeralKey(self._prefix, party, self._value)
         try:
-            yield from presence.write_gen()
+            yield from ephemeral.write_gen()
             try:
-                return (yield from self._follow_gen(mirror, party, until_ms))
+                return (yield from self._follow_gen(cache, party, until_ms))
             except (NoQuorum, Overloaded, QuotaExceeded, RevisionCompacted, SessionExpired) as error:
                 raise IndeterminateError(
                     f"this party has arrived at barrier {self.name!r}, and the others may have passed it: {error}"
                 ) from error
         except BaseException:
-            yield presence.withdrawal()
+            yield ephemeral.withdrawal()
             raise
 
     def _check(self, items: Items, party: str) -> None:
@@ -126,21 +126,21 @@ class _BarrierBase:
                     f"{self.parties}: give all of them the same number"
                 )
 
-    def _follow_gen(self, mirror: Mirror, party: str, until_ms: int) -> OpGen[int]:
+    def _follow_gen(self, cache: WatchCache, party: str, until_ms: int) -> OpGen[int]:
         """Follow the folder, revision by revision, until it shows what has become of this party."""
-        node, folder = self._node, self._folder
+        node, prefix = self._node, self._prefix
         give_up_ms = until_ms + node.request_timeout_ms
-        items = mirror.items
+        items = cache.items
         tried: list[str] = []
         while True:
-            changes = yield from mirror.step_gen(until_ms if party in items else give_up_ms)
+            changes = yield from cache.step_gen(until_ms if party in items else give_up_ms)
             if party in changes and party not in items:
                 if _PASSED in changes:
                     return sorted(_parties_of(changes)).index(party)
                 raise self._error(f"barrier {self.name!r} was reset, or this process has lost its session")
             if party in items and (party in changes or _BROKEN in changes):
                 self._check(items, party)
-            if mirror.feed.found:
+            if cache.feed.found:
                 continue  # decide only by the latest revision
             if party in items:
                 waiting = _parties_of(items)
@@ -149,7 +149,7 @@ class _BarrierBase:
                     if (yield from self._open_gen(tried)):
                         return sorted(tried).index(party)
                 elif node.clock() >= until_ms:
-                    if (yield from folder.write_gen({_BROKEN: _MARK}, [folder.has(party, self._value)])):
+                    if (yield from prefix.write_gen({_BROKEN: _MARK}, [prefix.has(party, self._value)])):
                         raise self._error(
                             f"barrier {self.name!r} is broken: {len(waiting)} of {self.parties} parties had arrived at "
                             "the timeout; reset() repairs it"
@@ -162,7 +162,7 @@ class _BarrierBase:
 
     def _open_gen(self, parties: list[str]) -> OpGen[bool]:
         """Run the action, and let the parties pass. False: one of them has left, or the barrier is broken."""
-        folder = self._folder
+        prefix = self._prefix
         if self._action is not None:
             try:
                 yield Do(self._action, partial(_call_in_task, self._action))
@@ -170,31 +170,31 @@ class _BarrierBase:
                 with suppress(CoordError):  # the caller needs the error of the action
                     yield from self._abort_gen()
                 raise
-        conditions = [folder.has(_BROKEN, None), *[folder.has(party, self._value) for party in parties]]
+        conditions = [prefix.has(_BROKEN, None), *[prefix.has(party, self._value) for party in parties]]
         try:
-            return (yield from folder.write_gen({**dict.fromkeys(parties), _PASSED: _MARK}, conditions))
+            return (yield from prefix.write_gen({**dict.fromkeys(parties), _PASSED: _MARK}, conditions))
         finally:
             # The parties find the mark in the history. So a barrier that nobody uses needs no key.
-            yield Request(RequestKind.COMMAND, Maps.delete.encode(*folder.place(_PASSED)), is_detached=True)
+            yield Request(RequestKind.COMMAND, Maps.delete.encode(*prefix.place(_PASSED)), is_detached=True)
 
     def _abort_gen(self) -> OpGen[None]:
-        yield from self._folder.write_gen({_BROKEN: _MARK})
+        yield from self._prefix.write_gen({_BROKEN: _MARK})
 
     def _reset_gen(self) -> OpGen[None]:
         # All parties go with the mark: they have been told that the barrier broke, and must not count any more.
-        folder = self._folder
+        prefix = self._prefix
         while True:
-            revision, items = yield from folder.read_gen()
-            is_unchanged = Maps.range_is_at.part(folder.map, revision, *folder.span)
-            if (yield from folder.write_gen(dict.fromkeys([_BROKEN, *_parties_of(items)]), [is_unchanged])):
+            revision, items = yield from prefix.read_gen()
+            is_unchanged = Maps.range_is_at.part(prefix.map, revision, *prefix.span)
+            if (yield from prefix.write_gen(dict.fromkeys([_BROKEN, *_parties_of(items)]), [is_unchanged])):
                 return
 
     def _waiting_gen(self) -> OpGen[int]:
-        _, items = yield from self._folder.read_gen()
+        _, items = yield from self._prefix.read_gen()
         return 0 if _BROKEN in items else len(_parties_of(items))
 
     def _is_broken_gen(self) -> OpGen[bool]:
-        _, items = yield from self._folder.read_gen()
+        _, items = yield from self._prefix.read_gen()
         return _BROKEN in items
 
 
@@ -295,34 +295,34 @@ class _LatchBase:
         self.name = name
         self.count = _checked(count, "count", 0, COUNT_MAX)
         self._node = node = shard_for(node, name)
-        self._folder = Folder(node, "latch", name)
+        self._prefix = KeyPrefix(node, "latch", name)
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r} of {self.count} parts>"
 
     def _count_down_gen(self, part: str) -> OpGen[None]:
         encode_name(part, "part")  # raises if it is no name
-        yield from self._folder.write_gen({part: _MARK})
+        yield from self._prefix.write_gen({part: _MARK})
 
     def _remaining_gen(self) -> OpGen[int]:
-        _, items = yield from self._folder.read_gen()
+        _, items = yield from self._prefix.read_gen()
         return max(0, self.count - len(items))
 
     def _wait_gen(self, timeout: float | None) -> OpGen[bool]:
         until_ms = deadline_of(self._node, timeout)
-        mirror = Mirror(self._folder)
+        cache = WatchCache(self._prefix)
         while True:
-            yield from mirror.follow_gen(until_ms)
-            if len(mirror.items) >= self.count:
+            yield from cache.follow_gen(until_ms)
+            if len(cache.items) >= self.count:
                 return True
-            if self._node.clock() >= until_ms and not mirror.feed.found:
+            if self._node.clock() >= until_ms and not cache.feed.found:
                 return False
 
     def _reset_gen(self) -> OpGen[None]:
-        _, items = yield from self._folder.read_gen()
+        _, items = yield from self._prefix.read_gen()
         parts = list(items)
         for start in range(0, len(parts), WRITES_MAX):
-            yield from self._folder.write_gen(dict.fromkeys(parts[start : start + WRITES_MAX]))
+            yield from self._prefix.write_gen(dict.fromkeys(parts[start : start + WRITES_MAX]))
 
 
 class Latch(_LatchBase):

@@ -1,7 +1,7 @@
 """
 Only one process does it: elections, `leader_only` and `once_per`.
 
-An election is a lock, and its holder leads. The leader announces itself with a `Presence`, which its grant guards.
+An election is a lock, and its holder leads. The leader announces itself with a `EphemeralKey`, which its grant guards.
 
 Invariant: the tokens of the announcements of an election never fall.
 """
@@ -19,8 +19,8 @@ from coordlib.api.core.codec import decode_value, encode_key, encode_name, encod
 from coordlib.api.core.routing import shard_for
 from coordlib.api.locks.grants import Grant, GrantCallback, GrantState, cancel_task, check_callback, guard_of
 from coordlib.api.locks.lock import AsyncLock, Lock
-from coordlib.api.maps.backends import Ending, ReplicatedMap
-from coordlib.api.recipes.prefixes import AsyncObserver, Folder, Items, Observer, Presence
+from coordlib.api.maps.backends import KeyExpiry, ReplicatedMap
+from coordlib.api.recipes.prefixes import AsyncObserver, EphemeralKey, Items, KeyPrefix, Observer
 from coordlib.config import milliseconds
 from coordlib.errors import CoordError, FlavourError, KeyExists, NotHolder, UsageError
 from coordlib.machine.locks import Locks
@@ -66,11 +66,11 @@ class _ElectionBase:
             raise FlavourError("a thread cannot be cancelled: on_lost=cancel_task needs an AsyncCluster")
         self.name = name
         self._node = node = shard_for(node, name)
-        self._folder = Folder(node, "election", name)
+        self._prefix = KeyPrefix(node, "election", name)
         self._payload = payload
         self._on_lost = on_lost
         self._lock = self._lock_type(node, f"coordlib.election.{name}", None, self._lost, on_suspended)
-        self._announcements: dict[Grant, Presence] = {}
+        self._announcements: dict[Grant, EphemeralKey] = {}
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
@@ -93,23 +93,23 @@ class _ElectionBase:
 
     def _retract(self) -> None:
         """Withdraw the announcements of grants that have ended."""
-        for grant, presence in self._announcements.copy().items():
+        for grant, ephemeral in self._announcements.copy().items():
             if grant.state in (GrantState.RELEASED, GrantState.LOST):
                 self._announcements.pop(grant, None)
                 with suppress(CoordError):  # the cluster was closed, which has removed it
-                    self._node.driver.submit(presence.withdrawal())
+                    self._node.driver.submit(ephemeral.withdrawal())
 
     def _announce_gen(self, grant: Grant, payload: Any) -> OpGen[None]:
         """If this raises, the caller must release the grant."""
         info = yield from self._lock._record_gen()
         value = encode_value([info.owner, grant.token, payload])
-        presence = Presence(self._folder, _LEADER, value, guard_of(grant, self._node))
+        ephemeral = EphemeralKey(self._prefix, _LEADER, value, guard_of(grant, self._node))
         try:
-            yield from presence.write_gen()
-            self._announcements[grant] = presence
+            yield from ephemeral.write_gen()
+            self._announcements[grant] = ephemeral
             grant.ensure_held()  # from here on, a loss or a resignation finds the announcement
         except BaseException:
-            yield presence.withdrawal()
+            yield ephemeral.withdrawal()
             raise
         self._payload = payload
 
@@ -121,7 +121,7 @@ class _ElectionBase:
         return grant
 
     def _leader_gen(self) -> OpGen[Leader | None]:
-        _, items = yield from self._folder.read_gen()
+        _, items = yield from self._prefix.read_gen()
         leader = _leader_of(items)
         if leader is None or leader.token != (yield from self._lock._record_gen()).token:
             return None  # an announcement may outlast its grant for a moment
@@ -212,7 +212,7 @@ class Election(_ElectionBase):
 
     def watch(self) -> Observer[Leader | None]:
         """The present leader, and then each new leader or payload: `for leader in election.watch()`."""
-        return Observer(self._node, self._folder, _leader_of)
+        return Observer(self._node, self._prefix, _leader_of)
 
 
 class AsyncElection(_ElectionBase, AsyncBlock):
@@ -274,7 +274,7 @@ class AsyncElection(_ElectionBase, AsyncBlock):
 
     def watch(self) -> AsyncObserver[Leader | None]:
         """See `Election.watch`: `async for leader in election.watch()`."""
-        return AsyncObserver(self._node, self._folder, _leader_of)
+        return AsyncObserver(self._node, self._prefix, _leader_of)
 
 
 class LeaderOnly:
@@ -333,12 +333,12 @@ class LeaderOnly:
 def once_per_gen(node: Node, name: str, seconds: float) -> OpGen[bool]:
     """See `Cluster.once_per`. The winner inserts a key, which the cluster removes when the period is over."""
     encode_name(name, "period")  # raises if it is no name
-    ending = Ending(milliseconds(seconds, "seconds", high=10**12), with_session=False)
+    expiry = KeyExpiry(milliseconds(seconds, "seconds", high=10**12), with_session=False)
     periods, key = ReplicatedMap(node, b"coordlib.once_per"), encode_key(name)
     if (yield from periods.contains_gen(key)):
         return False  # without a log entry
     try:
-        yield from periods.put_ending_gen(key, encode_value(None), ending, None, is_new=True)
+        yield from periods.put_expiring_gen(key, encode_value(None), expiry, None, is_new=True)
     except KeyExists:
         return False
     return True

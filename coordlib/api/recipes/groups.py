@@ -1,7 +1,7 @@
 """
 Groups of processes: who is there, and who works on which key.
 
-Each join writes a `Presence` of its own, with [member, payload]. So no late request can overwrite or remove a later join.
+Each join writes a `EphemeralKey` of its own, with [member, payload]. So no late request can overwrite or remove a later join.
 
 Source: keys are shared out by rendezvous hashing (Thaler and Ravishankar, 1998).
 """
@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 from coordlib.api.core.base import NodeDriver, Runner
 from coordlib.api.core.codec import decode_value, encode_key, encode_name, encode_value
 from coordlib.api.core.routing import shard_for
-from coordlib.api.recipes.prefixes import AsyncObserver, Folder, Items, Observer, Presence, unique_name
+from coordlib.api.recipes.prefixes import AsyncObserver, EphemeralKey, Items, KeyPrefix, Observer, unique_name
 from coordlib.errors import CoordError, QuotaExceeded
 from coordlib.ops.request import OpGen, Request, RequestDriver, SessionState, SessionView
 
@@ -98,31 +98,31 @@ class _Membership:
     and then reads `is_over`. The caller sets `is_over` and then reads the presences. So one of them withdraws the new one.
     """
 
-    def __init__(self, folder: Folder, unique: str, member: str, payload: Any) -> None:
+    def __init__(self, prefix: KeyPrefix, unique: str, member: str, payload: Any) -> None:
         self.member = member
         self.is_over = False
         self.driver: RequestDriver | None = None  # of its shard
-        self._folder = folder
+        self._prefix = prefix
         self._unique = unique
         self._numbers = count()
         self._value = encode_value([member, payload])
-        self.presences = [self._new_presence()]
+        self.ephemerals = [self._new_ephemeral_key()]
 
-    def _new_presence(self) -> Presence:
-        return Presence(self._folder, f"{self._unique}.{next(self._numbers)}", self._value)
+    def _new_ephemeral_key(self) -> EphemeralKey:
+        return EphemeralKey(self._prefix, f"{self._unique}.{next(self._numbers)}", self._value)
 
     def renew(self, driver: RequestDriver, view: SessionView) -> None:
         """Join in this session, unless that was done."""
-        if view.state is not SessionState.CONNECTED or self.presences[-1].request.view is view:
+        if view.state is not SessionState.CONNECTED or self.ephemerals[-1].request.view is view:
             return
-        presence = self._new_presence()
-        request = presence.request
+        ephemeral = self._new_ephemeral_key()
+        request = ephemeral.request
         request.view, request.is_detached, request.wake = view, True, partial(self._renewed, request)
-        self.presences.append(presence)
-        del self.presences[:-4]  # older ones have ended with their sessions
+        self.ephemerals.append(ephemeral)
+        del self.ephemerals[:-4]  # older ones have ended with their sessions
         driver.submit(request)
         if self.is_over:
-            driver.submit(presence.withdrawal())
+            driver.submit(ephemeral.withdrawal())
 
     def _renewed(self, request: Request) -> None:
         if isinstance(request.error, QuotaExceeded):
@@ -132,16 +132,16 @@ class _Membership:
     def end_gen(self) -> OpGen[None]:
         self.is_over = True
         try:
-            for presence in self.presences[::-1]:
-                yield from presence.remove_gen()
+            for ephemeral in self.ephemerals[::-1]:
+                yield from ephemeral.remove_gen()
         except BaseException:
             yield from self.withdraw_gen()
             raise
 
     def withdraw_gen(self) -> OpGen[None]:
         self.is_over = True
-        for presence in self.presences.copy():
-            yield presence.withdrawal()
+        for ephemeral in self.ephemerals.copy():
+            yield ephemeral.withdrawal()
 
 
 class _Memberships:
@@ -175,7 +175,7 @@ class _GroupBase:
     def __init__(self, node: Runner, name: str) -> None:
         self.name = name
         self._node = node = shard_for(node, name)
-        self._folder = Folder(node, "group", name)
+        self._prefix = KeyPrefix(node, "group", name)
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
@@ -191,9 +191,9 @@ class _GroupBase:
             member = self.member or unique
         encode_name(member, "member")  # raises if it is no name
         memberships = self._node.part(_Memberships)
-        membership = _Membership(self._folder, unique, member, payload)
+        membership = _Membership(self._prefix, unique, member, payload)
         try:
-            yield from membership.presences[0].write_gen()
+            yield from membership.ephemerals[0].write_gen()
         except BaseException:
             yield from membership.withdraw_gen()
             raise
@@ -210,12 +210,12 @@ class _GroupBase:
             yield from membership.end_gen()
 
     def _remove_gen(self, member: str) -> OpGen[bool]:
-        _, items = yield from self._folder.read_gen()
+        _, items = yield from self._prefix.read_gen()
         joins = [item for item, value in items.items() if decode_value(value)[0] == member]
-        return bool(joins) and (yield from self._folder.write_gen(dict.fromkeys(joins)))
+        return bool(joins) and (yield from self._prefix.write_gen(dict.fromkeys(joins)))
 
     def _members_gen(self) -> OpGen[Roster]:
-        _, items = yield from self._folder.read_gen()
+        _, items = yield from self._prefix.read_gen()
         return _roster_of(items)
 
 
@@ -268,7 +268,7 @@ class Group(_GroupBase):
 
     def watch(self) -> Observer[Roster]:
         """The present members, and then the members after each change: `for roster in group.watch()`."""
-        return Observer(self._node, self._folder, _roster_of)
+        return Observer(self._node, self._prefix, _roster_of)
 
 
 class AsyncGroup(_GroupBase):
@@ -296,4 +296,4 @@ class AsyncGroup(_GroupBase):
 
     def watch(self) -> AsyncObserver[Roster]:
         """See `Group.watch`: `async for roster in group.watch()`."""
-        return AsyncObserver(self._node, self._folder, _roster_of)
+        return AsyncObserver(self._node, self._prefix, _roster_of)

@@ -1,8 +1,8 @@
 """
 What groups, elections, barriers and latches are made of. They have no commands of their own.
 
-Each of them is a `Folder`: the keys with one prefix, in a map that coordlib keeps for itself. A process takes part with a
-`Presence`: a key that ends with its session. It waits with a `Mirror`: a copy of the folder that follows its changes.
+Each of them is a `KeyPrefix`: the keys with one prefix, in a map that coordlib keeps for itself. A process takes part with a
+`EphemeralKey`: a key that ends with its session. It waits with a `WatchCache`: a copy of the folder that follows its changes.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 
 from coordlib.api.core.base import Node, Runner, ask_gen
 from coordlib.api.core.codec import decode_key, encode_key, encode_name, key_range
-from coordlib.api.core.feed import RETRY_SECONDS, AsyncFollower, Follower, FollowerBase
+from coordlib.api.core.feed import RETRY_SECONDS, AsyncFeedIterator, FeedIterator, FeedIteratorBase
 from coordlib.api.maps.watches import feed_of
 from coordlib.config import milliseconds
 from coordlib.errors import NoQuorum, Overloaded, QuotaExceeded, RevisionCompacted
@@ -26,7 +26,16 @@ from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.ops.request import FOREVER_MS, OpGen, Pause, Request, Withdrawal
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["AsyncObserver", "Folder", "Items", "Mirror", "Observer", "Presence", "deadline_of", "unique_name"]
+__all__ = [
+    "AsyncObserver",
+    "EphemeralKey",
+    "Items",
+    "KeyPrefix",
+    "Observer",
+    "WatchCache",
+    "deadline_of",
+    "unique_name",
+]
 
 T = TypeVar("T")
 
@@ -49,7 +58,7 @@ def deadline_of(node: Node, timeout: float | None) -> int:
     return node.clock() + milliseconds(timeout, "timeout", low=0, high=10**12) + 1
 
 
-class Folder:
+class KeyPrefix:
     """
     The items of one object, for example of the group "workers".
 
@@ -107,23 +116,23 @@ class Folder:
         return bool(failed < 0)
 
 
-class Presence:
+class EphemeralKey:
     """
     An item that ends with the session of this process, or when it is withdrawn. Its name or its value is unique.
 
     Invariant: after the withdrawal the item is gone for ever, even if the request that writes it arrives later.
     """
 
-    def __init__(self, folder: Folder, item: str, value: bytes, guard: Guard = None) -> None:
-        self._folder = folder
+    def __init__(self, prefix: KeyPrefix, item: str, value: bytes, guard: Guard = None) -> None:
+        self._prefix = prefix
         self._item = item
         self._value = value
-        body = Maps.put_ending.encode_guarded(guard, *folder.place(item), value, None, True)
+        body = Maps.put_expiring.encode_guarded(guard, *prefix.place(item), value, None, True)
         self.request = Request(RequestKind.COMMAND, body)
 
     def write_gen(self) -> OpGen[None]:
         """Write the item. If this raises, the caller must yield the `withdrawal`."""
-        node = self._folder.node
+        node = self._prefix.node
         self.request.deadline_ms = node.clock() + node.request_timeout_ms
         yield self.request
 
@@ -131,38 +140,38 @@ class Presence:
         """Remove the item now. If this raises, the caller must yield the `withdrawal`."""
         if self.request.reply is None:
             yield self.withdrawal()
-        yield from self._folder.write_gen({self._item: None}, [self._folder.has(self._item, self._value)])
+        yield from self._prefix.write_gen({self._item: None}, [self._prefix.has(self._item, self._value)])
 
     def withdrawal(self) -> Withdrawal:
         """A request that removes the item in the background."""
-        return Withdrawal(self.request, partial(_undo, self._folder, self._item, self._value))
+        return Withdrawal(self.request, partial(_undo, self._prefix, self._item, self._value))
 
 
-def _undo(folder: Folder, item: str, value: bytes, sequence: int) -> bytes:
+def _undo(prefix: KeyPrefix, item: str, value: bytes, sequence: int) -> bytes:
     # A release makes the cluster refuse the request that it names, if that has not arrived yet. It needs no lock for this.
-    refuse = Locks.give_back.part(folder.map, sequence)
-    remove = Maps.delete_key.part(*folder.place(item))
+    refuse = Locks.give_back.part(prefix.map, sequence)
+    remove = Maps.delete_key.part(*prefix.place(item))
     return Transactions.decide.encode(
-        b"", conditions=[folder.has(item, value)], writes=[remove], otherwise=[refuse]
+        b"", conditions=[prefix.has(item, value)], writes=[remove], otherwise=[refuse]
     )
 
 
-class Mirror:
+class WatchCache:
     """
     A copy of a folder that follows its changes.
 
     Invariant: once it is loaded, `items` are those that the folder had at one revision.
     """
 
-    def __init__(self, folder: Folder) -> None:
-        self._folder = folder
-        self.feed = feed_of(folder.node, folder.map, folder.span, 0)
+    def __init__(self, prefix: KeyPrefix) -> None:
+        self._prefix = prefix
+        self.feed = feed_of(prefix.node, prefix.map, prefix.span, 0)
         self.items: Items = {}
         self.is_loaded = False
 
     def load_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
         """Read the whole folder."""
-        self.feed.since, self.items = yield from self._folder.read_gen(until_ms)
+        self.feed.since, self.items = yield from self._prefix.read_gen(until_ms)
         self.is_loaded = True
 
     def step_gen(self, until_ms: int = FOREVER_MS) -> OpGen[dict[str, bytes | None]]:
@@ -179,7 +188,7 @@ class Mirror:
         revision = found[0][1] if found else 0
         while found and found[0][1] == revision:
             *_, key, record, _ = found[0]
-            item = self._folder.item_of(key)
+            item = self._prefix.item_of(key)
             if record is None:
                 changes[item] = None
                 self.items.pop(item, None)
@@ -198,13 +207,13 @@ class Mirror:
             yield Pause(RETRY_SECONDS)
 
 
-class _ObserverBase(FollowerBase[T]):
+class _ObserverBase(FeedIteratorBase[T]):
     """What `Observer` and `AsyncObserver` share. `show` makes the user's view of the items."""
 
-    def __init__(self, node: Runner, folder: Folder, show: Callable[[Items], T]) -> None:
+    def __init__(self, node: Runner, prefix: KeyPrefix, show: Callable[[Items], T]) -> None:
         super().__init__(node, bytes, 0)
-        self._mirror = Mirror(folder)
-        self._feed = self._mirror.feed  # `close` interrupts it
+        self._cache = WatchCache(prefix)
+        self._feed = self._cache.feed  # `close` interrupts it
         self._view_of = show
         self._last: list[T] = []
         self._next: deque[T] = deque()
@@ -217,16 +226,16 @@ class _ObserverBase(FollowerBase[T]):
         return found
 
     def _wait_gen(self) -> OpGen[None]:
-        mirror = self._mirror
+        cache = self._cache
         while not self._next and not self._is_closed:
-            yield from mirror.follow_gen()
-            if mirror.is_loaded and not mirror.feed.found:
-                present = [self._view_of(mirror.items)]
+            yield from cache.follow_gen()
+            if cache.is_loaded and not cache.feed.found:
+                present = [self._view_of(cache.items)]
                 if present != self._last:
                     self._next, self._last = deque(present), present
 
 
-class Observer(_ObserverBase[T], Follower[T]):
+class Observer(_ObserverBase[T], FeedIterator[T]):
     """
     The present state of a group or an election, and then each new one: `for state in observer`. For one thread at a time.
 
@@ -237,7 +246,7 @@ class Observer(_ObserverBase[T], Follower[T]):
     """
 
 
-class AsyncObserver(_ObserverBase[T], AsyncFollower[T]):
+class AsyncObserver(_ObserverBase[T], AsyncFeedIterator[T]):
     """
     `Observer` for one task at a time: `async for state in observer`.
 

@@ -13,7 +13,7 @@ from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import decode_value, encode_name, encode_value
 from coordlib.api.core.positions import join, with_part
 from coordlib.api.core.routing import Shard, each_shard_gen
-from coordlib.api.core.write_buffer import Enclosing, Overlay, enclosing
+from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, enclosing
 from coordlib.api.locks.grants import EncodedGuard
 from coordlib.api.streams.events import NewEvent, RecordedEvent
 from coordlib.errors import UsageError, VersionConflict
@@ -130,20 +130,20 @@ class TransactionStreams(ReplicatedStreams):
     Stored events never change. So they are read as usual, up to that version.
     """
 
-    def __init__(self, node: Node, overlay: Overlay) -> None:
+    def __init__(self, node: Node, buffer: WriteBuffer) -> None:
         super().__init__(node)
-        self._overlay = overlay
+        self._buffer = buffer
 
     def _version_gen(self, question: Part) -> OpGen[int]:
         _, name, *_ = question
-        version, *_ = yield from self._overlay.ask_gen(
+        version, *_ = yield from self._buffer.ask_gen(
             question, lambda version, *_: Streams.is_at.part(name, version)
         )
         return int(version)
 
     def _waiting(self, question: Part) -> list[Any]:
         """The events that wait for the commit."""
-        written = self._overlay.written(question)
+        written = self._buffer.written(question)
         return [] if written is None else written[2]
 
     def append_gen(
@@ -169,7 +169,7 @@ class TransactionStreams(ReplicatedStreams):
                 )
             version += len(events)
         new = _pack(events, id, metadata)
-        self._overlay.write(question, Streams.append_events.part(name, [*waiting, *new]), guard)
+        self._buffer.write(question, Streams.append_events.part(name, [*waiting, *new]), guard)
         return version, 0
 
     def page_gen(
@@ -208,7 +208,7 @@ def _question(name: bytes) -> Part:
 def streams_of(node: Node, within: Enclosing | None = None) -> ReplicatedStreams:
     """The streams as the caller sees them, who may be in a transaction."""
     found = within or enclosing(node)
-    return ReplicatedStreams(node) if found is None else TransactionStreams(node, found.overlay)
+    return ReplicatedStreams(node) if found is None else TransactionStreams(node, found.buffer)
 
 
 def _pack(events: Sequence[NewEvent], id: UUID | None, metadata: Mapping[str, Any]) -> list[Event]:

@@ -7,7 +7,7 @@ from functools import lru_cache, partial
 from typing import Any, Final, cast
 
 from coordlib.api.core.base import Runner
-from coordlib.api.core.feed import AsyncFollower, Follower, FollowerBase, ShardsFeed
+from coordlib.api.core.feed import AsyncFeedIterator, FeedIterator, FeedIteratorBase, ShardsFeed
 from coordlib.api.core.positions import with_part
 from coordlib.api.core.routing import Root, may_have_shards, root_of
 from coordlib.api.streams.backends import ReplicatedStreams, unpack
@@ -26,7 +26,7 @@ def _question(category: bytes | None, types: tuple[str, ...], after: int) -> byt
     return Streams.feed.encode(after, category, types, FETCH_BYTES)
 
 
-class _SubscriptionBase(FollowerBase[Event]):
+class _SubscriptionBase(FeedIteratorBase[Event]):
     """What `Subscription` and `AsyncSubscription` share."""
 
     def __init__(self, node: Runner, after: int | None, types: Sequence[Any], category: str | None) -> None:
@@ -64,7 +64,7 @@ class _SubscriptionBase(FollowerBase[Event]):
         return [self._readers.read(unpack(stored, self._feed.index)) for stored in found]
 
 
-class Subscription(_SubscriptionBase, Follower[Event]):
+class Subscription(_SubscriptionBase, FeedIterator[Event]):
     """
     The events of all streams, from `Cluster.subscribe`. For one thread at a time.
 
@@ -78,7 +78,7 @@ class Subscription(_SubscriptionBase, Follower[Event]):
     """
 
 
-class AsyncSubscription(_SubscriptionBase, AsyncFollower[Event]):
+class AsyncSubscription(_SubscriptionBase, AsyncFeedIterator[Event]):
     """
     `Subscription` for tasks, from `AsyncCluster.subscribe`. A cancelled task loses no event: the next iteration returns it.
 

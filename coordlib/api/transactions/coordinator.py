@@ -31,7 +31,7 @@ from coordlib.errors import (
 from coordlib.machine import commands
 from coordlib.machine.services import Services
 from coordlib.machine.transactions import Transactions
-from coordlib.ops.pool import Crew, join
+from coordlib.ops.pool import WorkerPool, join
 from coordlib.ops.request import FOREVER_MS, OpGen, Pause, Request
 from coordlib.txn.branches import Branch, DecidingResource, Resource
 from coordlib.txn.commit import CommitContext, Counters, Unfinished
@@ -88,10 +88,10 @@ class Coordinator:
         self.resources: dict[str, Resource] = {}
         self.service_branches: ServiceBranches | None = None  # of the services that this handle hosts
         # Three crews: a dead participant must not delay the delivery of other decisions.
-        self._notifiers = Crew("coordlib-transactions-tell", NOTIFIERS)
-        self._helpers = Crew("coordlib-transactions-help", HELPERS)
+        self._notifiers = WorkerPool("coordlib-transactions-tell", NOTIFIERS)
+        self._helpers = WorkerPool("coordlib-transactions-help", HELPERS)
         # Work for a dead participant takes up to a minute and a half.
-        self._finishers = Crew("coordlib-transactions-finish", FINISHERS)
+        self._finishers = WorkerPool("coordlib-transactions-finish", FINISHERS)
         self._forgotten: list[tuple[bytes, bytes]] = []
         self._forget_at = 0
         self._is_forgetting = False
@@ -324,8 +324,8 @@ class Coordinator:
             self._is_closed = True
             thread, self._thread = self._thread, None
         self._wake.put(None)
-        for crew in (self._notifiers, self._helpers, self._finishers):
-            crew.close(max(0, deadline - self.clock()) / 1000)
+        for pool in (self._notifiers, self._helpers, self._finishers):
+            pool.close(max(0, deadline - self.clock()) / 1000)
         if thread is not None:
             join(thread, max(0, deadline - self.clock()) / 1000)
         if self._forgotten and self.clock() < deadline:

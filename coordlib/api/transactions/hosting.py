@@ -28,7 +28,7 @@ from typing import Any, Final, cast
 from coordlib import fork
 from coordlib.api.core.base import Runner, ask_gen
 from coordlib.api.core.codec import decode_value, encode_value
-from coordlib.api.core.write_buffer import Enclosing, Overlay, current_transaction
+from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, current_transaction
 from coordlib.api.transactions.coordinator import Coordinator, decider_service
 from coordlib.api.transactions.decisions import all_shards
 from coordlib.api.transactions.transaction import Options, Transaction
@@ -128,7 +128,7 @@ class JoinedTransaction(Transaction):
         )
 
     @property
-    def _open_overlay(self) -> Overlay:
+    def _open_buffer(self) -> WriteBuffer:
         raise UsageError(
             "a service changes no replicated state in its caller's transaction: guards, releases of locks and savepoints are "
             "for the application that began it"
@@ -372,13 +372,13 @@ class Host:
             bqual = branch.name_branch(hosted.resource.tag)
             branch.enlist(JournalBranch(hosted.resource, branch.gtid, bqual, branch.deadline_ms, joined))
         # Changes of maps would have to be sent back to the caller. So they are refused.
-        overlay = Overlay(self._node, is_read_only=True, is_serializable=True, why_read_only=_NO_CHANGES)
-        joined._enclosing = Enclosing(self._node, overlay, joined, None)
+        buffer = WriteBuffer(self._node, is_read_only=True, is_serializable=True, why_read_only=_NO_CHANGES)
+        joined._enclosing = Enclosing(self._node, buffer, joined, None)
         token = current_transaction.set(joined._enclosing)
         try:
             return self._run(hosted, operation, payload)
         finally:
-            joined._has_returned = overlay.has_ended = True
+            joined._has_returned = buffer.has_ended = True
             current_transaction.reset(token)
 
     def _run(self, hosted: _Hosted, operation: str, payload: bytes) -> bytes:

@@ -30,7 +30,7 @@ from coordlib.api.core.base import AsyncBlock, Node, Revision, Runner, ask_gen
 from coordlib.api.core.codec import Codec
 from coordlib.api.core.routing import routed
 from coordlib.api.core.values import K, V
-from coordlib.api.core.write_buffer import Enclosing, Overlay, current_transaction, enclosing
+from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, current_transaction, enclosing
 from coordlib.api.locks.grants import Grant, Guard, guard_of
 from coordlib.api.maps.backends import reach_writes_gen
 from coordlib.api.maps.counters import AsyncCounter, Counter, _CounterBase
@@ -187,7 +187,7 @@ class _TransactionBase:
         self._options = options
         self._driver: RequestDriver | None = None  # kept, because the cluster may be closed before the end
         self._record: Record | None = None
-        self._overlay: Overlay | None = None
+        self._buffer: WriteBuffer | None = None
         self._joined: _TransactionBase | None = None  # the outer transaction that this one has joined
         self._enclosing: Enclosing | None = None  # the entry of `current_transaction`
         self._is_block = False
@@ -277,8 +277,8 @@ class _TransactionBase:
         """Commit only if this grant is still valid then. (`guard=` of a write does this, too.)"""
         guard = guard_of(grant, self._node)
         assert guard is not None
-        self._open_overlay.use(grant._node)
-        self._open_overlay.guard(guard)
+        self._open_buffer.use(grant._node)
+        self._open_buffer.guard(guard)
 
     def release(self, grant: Grant) -> None:
         """
@@ -287,18 +287,18 @@ class _TransactionBase:
         After an abort the lock is held as before. If the outcome is unknown, the lock is released.
         """
         self.guard(grant)
-        self._open_overlay.release(grant._lock_name, grant._sequence)
+        self._open_buffer.release(grant._lock_name, grant._sequence)
         self._outermost._grants.append(grant)
 
     @property
-    def _open_overlay(self) -> Overlay:
+    def _open_buffer(self) -> WriteBuffer:
         if self._joined is not None:
-            return self._joined._open_overlay
-        overlay = self._overlay
-        if overlay is None:
+            return self._joined._open_buffer
+        buffer = self._buffer
+        if buffer is None:
             raise UsageError("the transaction has not begun: use it in a `with` block")
-        overlay.check_open()
-        return overlay
+        buffer.check_open()
+        return buffer
 
     @contextmanager
     def savepoint(self) -> Iterator[None]:
@@ -307,14 +307,14 @@ class _TransactionBase:
 
         It has no effect on databases: use their own savepoints.
         """
-        overlay = self._open_overlay
-        saved = overlay.save()
+        buffer = self._open_buffer
+        saved = buffer.save()
         grants = self._outermost._grants
         grant_count = len(grants)
         try:
             yield
         except BaseException:
-            overlay.restore(saved)
+            buffer.restore(saved)
             del grants[grant_count:]
             raise
 
@@ -346,7 +346,7 @@ class _TransactionBase:
         """Let a new handle belong to this transaction, in every thread and task."""
         self._active  # noqa: B018  # raises if it has ended
         handle._within = self._outermost._enclosing
-        cast(Enclosing, handle._within).overlay.use(handle._node)
+        cast(Enclosing, handle._within).buffer.use(handle._node)
         return handle
 
     # -- begin
@@ -385,13 +385,13 @@ class _TransactionBase:
                 f"this block begins in a thread of its own, as a plain `def` dependency does. {_OUTSIDE}"
             )
         options = self._options
-        overlay = Overlay(
+        buffer = WriteBuffer(
             self._node, is_read_only=options.is_read_only, is_serializable=options.is_serializable
         )
-        self._driver = commit_driver(self._node, lambda: overlay.shard)
+        self._driver = commit_driver(self._node, lambda: buffer.shard)
         expires_ms = self._node.clock() + options.timeout_ms
-        self._record, self._overlay = Record(b"", "", b"\0\0", NO_DEADLINE, expires_ms), overlay
-        self._enclosing = Enclosing(self._node, self._overlay, self, current_transaction.get())
+        self._record, self._buffer = Record(b"", "", b"\0\0", NO_DEADLINE, expires_ms), buffer
+        self._enclosing = Enclosing(self._node, self._buffer, self, current_transaction.get())
         if is_implicit:
             current_transaction.set(self._enclosing)
 
@@ -457,12 +457,12 @@ class _TransactionBase:
 
     def _leave(self) -> None:
         """The code after this is no longer inside of the transaction."""
-        if self._overlay is not None:
-            self._overlay.has_ended = True
+        if self._buffer is not None:
+            self._buffer.has_ended = True
         # Not by a token: transactions may end in another order than they began, or (a generator's) in another context.
         found = current_transaction.get()
         if found is not None and found is self._enclosing:
-            while found is not None and found.overlay.has_ended:
+            while found is not None and found.buffer.has_ended:
                 found = found.outer
             current_transaction.set(found)
 
@@ -492,13 +492,13 @@ class _TransactionBase:
         Raises:
             UsageError: The block did nothing here, and ended in another context: its code was outside.
         """
-        assert self._record is not None and self._overlay is not None
-        if not (self._record.participants or self._overlay.is_used or self._is_current()):
+        assert self._record is not None and self._buffer is not None
+        if not (self._record.participants or self._buffer.is_used or self._is_current()):
             raise UsageError(f"this block ended in another thread or task than it began in. {_OUTSIDE}")
 
     def _commit_gen(self) -> OpGen[None]:
-        record, overlay, coordinator = self._record, self._overlay, self._coordinator
-        assert record is not None and overlay is not None
+        record, buffer, coordinator = self._record, self._buffer, self._coordinator
+        assert record is not None and buffer is not None
         is_finishing = False
         try:
             yield from self._decide_gen(record)
@@ -522,7 +522,7 @@ class _TransactionBase:
                 coordinator.ended(record.gtid)
         late: CommitTimeout | None = None
         try:
-            yield from reach_writes_gen(cast(Runner, overlay.shard), record.change.writes, self.revision)
+            yield from reach_writes_gen(cast(Runner, buffer.shard), record.change.writes, self.revision)
         except CommitTimeout as error:
             late = error
         yield from self._call_hooks_gen(record)
@@ -530,13 +530,13 @@ class _TransactionBase:
             raise late
 
     def _decide_gen(self, record: Record) -> OpGen[None]:
-        overlay, coordinator = self._overlay, self._coordinator
-        assert overlay is not None
+        buffer, coordinator = self._buffer, self._coordinator
+        assert buffer is not None
         try:
             self._leave()  # what a signal handler writes from here on would be lost in it
-            record.change = overlay.change(has_branches=bool(record.participants))
+            record.change = buffer.change(has_branches=bool(record.participants))
             commit = commit_gen(record, coordinator.context, until_applied=self._options.until_applied)
-            self._result = yield from routed(overlay.shard, commit)
+            self._result = yield from routed(buffer.shard, commit)
         except TransactionOutcomeUnknown:
             coordinator.doubt_time()
             raise

@@ -41,8 +41,8 @@ from coordlib.ops.request import (
     Expiry,
     GrantWait,
     Interruption,
+    PiggybackedCommand,
     Request,
-    Rider,
     SessionState,
     SessionView,
     Withdrawal,
@@ -60,7 +60,7 @@ BACK_OFF_MS: Final = 20
 MARKS_MAX: Final = 16
 """More are not kept while this process is behind."""
 
-RIDER_MS: Final = 1
+PIGGYBACK_MS: Final = 1
 NOTICES_MAX: Final = 256
 """Older notices are forgotten. That only costs time: a WAIT asks for a grant, and the leader repeats demands."""
 
@@ -178,8 +178,8 @@ class SessionClient:
             return
         request.is_queued = True
         self._queue.append(request)
-        if type(request) is Rider:
-            self._flush_at = min(self._flush_at, now + RIDER_MS)
+        if type(request) is PiggybackedCommand:
+            self._flush_at = min(self._flush_at, now + PIGGYBACK_MS)
         else:
             self.has_outgoing = True
 

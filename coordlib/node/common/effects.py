@@ -105,7 +105,7 @@ class Redirect(NamedTuple):
     """Close the connections to a member, and open new ones."""
 
     endpoint: str  # "": none
-    is_new_seat: bool  # forget the processes that had this name before
+    is_new_member: bool  # forget the processes that had this name before
 
 
 class LogEvent(NamedTuple):

@@ -163,7 +163,7 @@ class Links:
         """On a member: close the connections to another one, and open new ones."""
         for connection in [c for c in self._connections.values() if c.name == name]:
             self._disconnect(connection)
-        if redirect.is_new_seat:
+        if redirect.is_new_member:
             self._incarnations.pop(name, None)
         if redirect.endpoint:
             self.connect(redirect.endpoint, name, (Lane.CONTROL, Lane.BULK))

@@ -14,8 +14,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
 from coordlib import cbor
-from coordlib.machine.members import VOTER, Seat
-from coordlib.wire.messages import Roster
+from coordlib.machine.members import VOTER, MemberRecord
+from coordlib.wire.messages import MemberList
 
 __all__ = ["Membership"]
 
@@ -41,26 +41,28 @@ class Membership:
         self.version = self.revision = 0
         self._hints: dict[str, str] = {}  # endpoints that other members use
         self._attempts: Counter[tuple[str, int]] = Counter()  # see `look_elsewhere`
-        self._take(Seat(name) for name in endpoints)
+        self._take(MemberRecord(name) for name in endpoints)
 
-    def _take(self, seats: Iterable[Seat]) -> None:
-        self.seats = {seat.name: seat for seat in sorted(seats)}
-        self.voters = tuple(name for name, seat in self.seats.items() if seat.role == VOTER)
-        self.disks = {name: seat.disk_id for name, seat in self.seats.items() if seat.disk_id}
+    def _take(self, records: Iterable[MemberRecord]) -> None:
+        self.records = {record.name: record for record in sorted(records)}
+        self.voters = tuple(name for name, record in self.records.items() if record.role == VOTER)
+        self.disks = {name: record.disk_id for name, record in self.records.items() if record.disk_id}
         self.endpoints = {}
-        for name, seat in self.seats.items():
-            places = self._places(seat)
-            self.endpoints[name] = places[self._attempts[name, seat.since] % len(places)]
+        for name, record in self.records.items():
+            places = self._places(record)
+            self.endpoints[name] = places[self._attempts[name, record.since] % len(places)]
         self.revision += 1
 
-    def _places(self, seat: Seat) -> list[str]:
+    def _places(self, record: MemberRecord) -> list[str]:
         """
         Where a member may be. The log and the settings may differ, and either may be right.
 
         The settings may be older than a replacement. Or they know of a proxy, or of a move.
         """
-        places = [place for place in dict.fromkeys((self.configured.get(seat.name), seat.endpoint)) if place]
-        return places or [self._hints.get(seat.name, "")]
+        places = [
+            place for place in dict.fromkeys((self.configured.get(record.name), record.endpoint)) if place
+        ]
+        return places or [self._hints.get(record.name, "")]
 
     @property
     def quorum(self) -> int:
@@ -73,14 +75,16 @@ class Membership:
         return hashlib.sha256(cbor.encode([name for name, _ in self.founders])).digest()[:16]
 
     @property
-    def roster(self) -> Roster:
+    def member_list(self) -> MemberList:
         """All this, for other members and for the identity file."""
         endpoints = tuple(item for item in self.endpoints.items() if item[1])
-        return Roster(self.cluster_uuid, self.founders, self.version, tuple(self.seats.values()), endpoints)
+        return MemberList(
+            self.cluster_uuid, self.founders, self.version, tuple(self.records.values()), endpoints
+        )
 
     def admits(self, name: str, disk_id: bytes) -> bool:
         """Whether a node has a seat. Before the first change the name is enough: then `Peers.judge` checks the disk."""
-        return self.disks.get(name) == disk_id if self.version else name in self.seats
+        return self.disks.get(name) == disk_id if self.version else name in self.records
 
     # -- news
 
@@ -88,27 +92,27 @@ class Membership:
         """Take the founding members of a cluster instead of the configured ones. Only the first cluster counts."""
         if not self.cluster_uuid:
             self.cluster_uuid, self.founders = cluster_uuid, tuple(sorted(founders))
-            self._take(Seat(name, "", disk_id) for name, disk_id in self.founders)
+            self._take(MemberRecord(name, "", disk_id) for name, disk_id in self.founders)
 
-    def learn(self, version: int, seats: Iterable[Seat]) -> None:
+    def learn(self, version: int, records: Iterable[MemberRecord]) -> None:
         """Take a committed list of members, unless a newer one is known."""
         if version > self.version:
             self.version = version
-            self._take(seats)
+            self._take(records)
         else:
-            self.learn_disks((seat.name, seat.disk_id) for seat in seats)
+            self.learn_disks((record.name, record.disk_id) for record in records)
 
-    def replace(self, seats: Iterable[Seat]) -> None:
+    def replace(self, records: Iterable[MemberRecord]) -> None:
         """Take the members that etcd lists. From now on, no replicated list is newer."""
         self.version = 1 << 62
-        self._take(seats)
+        self._take(records)
 
     def learn_disks(self, disks: Iterable[tuple[str, bytes]]) -> bool:
         """Take recorded disks of founding members; b"" is none. Returns whether anything is new."""
-        known = self.disks | {name: disk_id for name, disk_id in disks if disk_id and name in self.seats}
+        known = self.disks | {name: disk_id for name, disk_id in disks if disk_id and name in self.records}
         if self.version or known == self.disks:
             return False
-        self._take(Seat(name, "", known.get(name, b"")) for name in self.seats)
+        self._take(MemberRecord(name, "", known.get(name, b"")) for name in self.records)
         return True
 
     def learn_endpoints(self, endpoints: Iterable[Sequence[str]]) -> None:
@@ -116,11 +120,11 @@ class Membership:
         lacking = {name: endpoint for name, endpoint in endpoints if self.endpoints.get(name) == ""}
         if lacking:
             self._hints |= lacking
-            self._take(self.seats.values())
+            self._take(self.records.values())
 
     def look_elsewhere(self, name: str) -> None:
         """A member does not answer: try its other endpoint, if it has two."""
-        seat = self.seats[name]
-        if len(self._places(seat)) > 1:
-            self._attempts[name, seat.since] += 1
-            self._take(self.seats.values())
+        record = self.records[name]
+        if len(self._places(record)) > 1:
+            self._attempts[name, record.since] += 1
+            self._take(self.records.values())

@@ -1,8 +1,8 @@
 """
 The contract between a group and its consensus: an ordered, durable log with a leader.
 
-`Group` knows nothing else of consensus: no votes, no disks, no followers. So the log may be kept in different ways.
-`RaftLog` keeps it by Raft on the members' own disks. Before there is a cluster, `Formation` stands in: a log without a
+`ConsensusGroup` knows nothing else of consensus: no votes, no disks, no followers. So the log may be kept in different ways.
+`ReplicatedLog` keeps it by Raft on the members' own disks. Before there is a cluster, `Formation` stands in: a log without a
 leader.
 
 `EtcdLog` keeps it in etcd. To add another log, make it in `MemberKernel._enter_cluster`. The kernel also gives it

@@ -90,7 +90,7 @@ WARN_EVERY_MS: Final = 60_000
 
 class EtcdLog:
     """
-    See `OrderedLog` for what a group uses, and `RaftLog` for what a kernel uses.
+    See `OrderedLog` for what a group uses, and `ReplicatedLog` for what a kernel uses.
 
     The driver sends what `take_requests` returns, and gives the replies to `replied`.
     """

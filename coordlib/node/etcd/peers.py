@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from coordlib import cbor
-from coordlib.machine.members import Seat
+from coordlib.machine.members import MemberRecord
 from coordlib.node.common.effects import Effects
 from coordlib.node.etcd.keyring import Keyring
 from coordlib.node.etcd.layout import MEMBERS, Member
@@ -38,9 +38,9 @@ class EtcdPeers:
         self._keyring = keyring
         self._out = out
         self._on_met = on_met
-        self._seat = Seat(membership.node_id, membership.endpoints[membership.node_id], self.run_id)
+        self._record = MemberRecord(membership.node_id, membership.endpoints[membership.node_id], self.run_id)
         self._values: dict[bytes, bytes] = {}
-        membership.replace([self._seat])
+        membership.replace([self._record])
 
     def take(self, found: Mapping[bytes, bytes]) -> None:
         """Take the members among the keys of a look."""
@@ -53,16 +53,16 @@ class EtcdPeers:
             key[len(MEMBERS) :].decode(): Member(*cbor.decode(self._keyring.open(key, value))[:4])
             for key, value in values.items()
         }
-        seats = {
-            name: Seat(name, member.endpoint, member.run_id, since=int.from_bytes(member.run_id[:7]))
+        records = {
+            name: MemberRecord(name, member.endpoint, member.run_id, since=int.from_bytes(member.run_id[:7]))
             for name, member in self.members.items()
         }
-        self._peers.membership.replace((seats | {self._seat.name: self._seat}).values())
+        self._peers.membership.replace((records | {self._record.name: self._record}).values())
 
     @property
     def namesake(self) -> Member | None:
         """Another process that has this member's name."""
-        member = self.members.get(self._seat.name)
+        member = self.members.get(self._record.name)
         return member if member is not None and member.run_id != self.run_id else None
 
     def connected(self) -> list[str]:

@@ -24,7 +24,7 @@ still protects. `bootstrap=True` gives that up.)
 
 A wiped directory never forms a cluster: any member of the old one says which disk belongs to the name.
 
-A node that was added later, or replaces a lost disk, gets a `Roster`. It joins when the leader has recorded its disk there.
+A node that was added later, or replaces a lost disk, gets a `MemberList`. It joins when the leader has recorded its disk there.
 """
 
 from __future__ import annotations
@@ -106,14 +106,14 @@ class Formation:
     def members_changed(self) -> None:
         """A roster has come: join its cluster if it has this disk."""
         membership, identity = self._peers.membership, self._disk.identity
-        seat = membership.seats.get(identity.node_id)
+        record = membership.records.get(identity.node_id)
         if identity.cluster_uuid or not membership.version:
             return
         self._refusal = None
-        if seat is not None and seat.disk_id == identity.disk_id:
+        if record is not None and record.disk_id == identity.disk_id:
             self._enter(membership.cluster_uuid, membership.founders, "joined the cluster")
             self._peers.record_members()  # in the same write: without them it would take itself for a founder
-        elif seat is not None and seat.fate != REPLACED:
+        elif record is not None and record.removal != REPLACED:
             self._check_disk(membership.disks.items())
 
     def _check_disk(self, disks: Iterable[tuple[str, bytes]]) -> None:
@@ -241,7 +241,7 @@ class Formation:
         known, node_id, membership = self._peers.known, self._disk.identity.node_id, self._peers.membership
         if self._refusal is not None:
             return [self._refusal.message]
-        if node_id not in membership.seats:
+        if node_id not in membership.records:
             endpoint = membership.configured[node_id]
             return [
                 f"{node_id!r} is not a member of the cluster: run `coordlib members add {node_id}={endpoint}`"

@@ -4,7 +4,7 @@ The other members: are they connected, what did they announce, and is their disk
 Members announce their cluster and their disk on every new connection. The cluster knows one disk for each name. A disk
 that was wiped, copied or swapped may have lost votes and entries that others count on, so it must not take part.
 
-Once the members have changed, a `Roster` goes before every announcement. Then only the newest roster says which disk is
+Once the members have changed, a `MemberList` goes before every announcement. Then only the newest roster says which disk is
 right: the word of a member that has missed a replacement stops nobody.
 
 Invariant: a peer is trusted only if it has announced, in this run of its process, this cluster's id and the disk that
@@ -19,11 +19,11 @@ from typing import Final
 
 from coordlib import cbor
 from coordlib.errors import MemberRemoved, StartError
-from coordlib.machine.members import Seat
+from coordlib.machine.members import MemberRecord
 from coordlib.node.common.effects import Effects, Redirect
 from coordlib.node.common.membership import Membership
 from coordlib.node.log.own_disk import OwnDisk
-from coordlib.wire.messages import Announce, Form, MemberStatus, Refusal, Roster, StatusReply
+from coordlib.wire.messages import Announce, Form, MemberList, MemberStatus, Refusal, StatusReply
 
 __all__ = ["Peer", "Peers"]
 
@@ -88,9 +88,9 @@ class Peers:
         self.wants_bootstrap = False
         self.membership.learn_cluster(identity.cluster_uuid, identity.disks)
         self.membership.learn_disks((*identity.disks, *identity.recorded))
-        if identity.roster:
-            version, seats, endpoints = cbor.decode(identity.roster)
-            self.membership.learn(version, map(Seat._make, seats))
+        if identity.member_list:
+            version, records, endpoints = cbor.decode(identity.member_list)
+            self.membership.learn(version, map(MemberRecord._make, records))
             self.membership.learn_endpoints(endpoints)
         self.follow()
 
@@ -99,21 +99,23 @@ class Peers:
     def follow(self) -> list[str]:
         """Keep a peer and connections for each other seat. Returns the names whose seats are gone."""
         membership, links = self.membership, self._out.links
-        seats = membership.seats
+        records = membership.records
         gone = [
-            name for name, peer in self.known.items() if name not in seats or seats[name].since != peer.since
+            name
+            for name, peer in self.known.items()
+            if name not in records or records[name].since != peer.since
         ]
         for name in gone:
             del self.known[name]
-            links[name] = Redirect("", is_new_seat=True)
+            links[name] = Redirect("", is_new_member=True)
         for name, endpoint in membership.endpoints.items():
             peer = self.known.get(name)
             if peer is None and name != membership.node_id:
-                self.known[name] = Peer(seats[name].since, endpoint)
-                links[name] = Redirect(endpoint, is_new_seat=True)
+                self.known[name] = Peer(records[name].since, endpoint)
+                links[name] = Redirect(endpoint, is_new_member=True)
             elif peer is not None and peer.endpoint != endpoint:
                 peer.endpoint = endpoint
-                links[name] = Redirect(endpoint, is_new_seat=name in links and links[name].is_new_seat)
+                links[name] = Redirect(endpoint, is_new_member=name in links and links[name].is_new_member)
         return gone
 
     def search(self) -> None:
@@ -124,18 +126,21 @@ class Peers:
                 peer.missed_seconds = 1
                 self.membership.look_elsewhere(name)
 
-    def take_roster(self, roster: Roster) -> bool:
+    def take_member_list(self, member_list: MemberList) -> bool:
         """Learn from another node's list of members. Returns whether that node could learn from this one's."""
         membership = self.membership
-        if not roster.cluster_uuid or self.disk.identity.cluster_uuid not in (b"", roster.cluster_uuid):
+        if not member_list.cluster_uuid or self.disk.identity.cluster_uuid not in (
+            b"",
+            member_list.cluster_uuid,
+        ):
             return False
-        membership.learn_cluster(roster.cluster_uuid, roster.founders)
-        if roster.cluster_uuid != membership.cluster_uuid:
+        membership.learn_cluster(member_list.cluster_uuid, member_list.founders)
+        if member_list.cluster_uuid != membership.cluster_uuid:
             return False
-        membership.learn(roster.version, roster.seats)
-        membership.learn_endpoints(roster.endpoints)
-        lacking = dict(membership.roster.endpoints).keys() - dict(roster.endpoints).keys()
-        return self.is_formed and (roster.version < membership.version or bool(lacking))
+        membership.learn(member_list.version, member_list.records)
+        membership.learn_endpoints(member_list.endpoints)
+        lacking = dict(membership.member_list.endpoints).keys() - dict(member_list.endpoints).keys()
+        return self.is_formed and (member_list.version < membership.version or bool(lacking))
 
     def take_offer(self, name: str, announce: Announce) -> bool:
         """Note that a node asks for a seat without a disk. Returns whether that is new."""
@@ -148,21 +153,21 @@ class Peers:
         peer.offered_disk = announce.disk_id
         return True
 
-    def check_seat(self) -> None:
+    def check_membership(self) -> None:
         """
         Raises:
             MemberRemoved: This node belonged to the cluster, and has no seat any more.
         """
-        name, seat = self.membership.node_id, self.membership.seats.get(self.membership.node_id)
+        name, record = self.membership.node_id, self.membership.records.get(self.membership.node_id)
         if not self.membership.version:
             return
-        if seat is None:
+        if record is None:
             raise MemberRemoved(
                 f"member {name!r} was removed from the cluster. To use this machine again, empty its data_dir and run "
                 "`coordlib members add`, or attach without a vote by coordlib.connect(...)",
                 node=name,
             )
-        if seat.disk_id != self.disk.identity.disk_id and (seat.disk_id or seat.since):
+        if record.disk_id != self.disk.identity.disk_id and (record.disk_id or record.since):
             raise MemberRemoved(
                 f"member {name!r} was replaced, and the cluster has given up this data_dir. Unless another machine has "
                 "taken its place, start it on an empty directory",
@@ -192,7 +197,7 @@ class Peers:
     def announce(self, name: str) -> None:
         """Announce this node to a peer. While the cluster forms, each decision is durable before anybody hears of it."""
         if self.is_formed and (self.membership.version or not all(self.membership.endpoints.values())):
-            self._out.send(name, self.membership.roster)
+            self._out.send(name, self.membership.member_list)
         if self.is_formed or self._out.identity is None:
             if self.profile is not None:
                 self._out.send(name, self.profile)
@@ -241,7 +246,7 @@ class Peers:
                 peer=name,
             )
 
-    def judge(self, name: str) -> Refusal | Form | Roster | None:
+    def judge(self, name: str) -> Refusal | Form | MemberList | None:
         """
         Decide whether a peer is trusted, and return the answer to its announcement.
 
@@ -270,7 +275,9 @@ class Peers:
         if announce.cluster_uuid:
             return None
         return (
-            self.membership.roster if self.membership.version else Form(identity.cluster_uuid, identity.disks)
+            self.membership.member_list
+            if self.membership.version
+            else Form(identity.cluster_uuid, identity.disks)
         )
 
     def check_cluster(self, name: str, cluster_uuid: bytes) -> bool:
@@ -314,13 +321,13 @@ class Peers:
         Otherwise a restart before the next snapshot would forget it, and with it votes that a majority may need.
         """
         identity, membership = self.disk.identity, self.membership
-        if membership.version or membership.seats.keys() - membership.configured.keys():
-            roster = membership.roster
+        if membership.version or membership.records.keys() - membership.configured.keys():
+            member_list = membership.member_list
             # The endpoints of seats may take turns, see `search`. That is not worth a write.
-            endpoints = [item for item in roster.endpoints if not membership.seats[item[0]].endpoint]
-            data = cbor.encode((roster.version, roster.seats, endpoints))
-            if data != identity.roster:
-                self.disk.change(roster=data)
+            endpoints = [item for item in member_list.endpoints if not membership.records[item[0]].endpoint]
+            data = cbor.encode((member_list.version, member_list.records, endpoints))
+            if data != identity.member_list:
+                self.disk.change(member_list=data)
             return
         recorded = dict(self.membership.disks.items() - dict(identity.disks).items())
         if recorded != dict(identity.recorded):

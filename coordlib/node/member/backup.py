@@ -20,7 +20,7 @@ from coordlib.errors import ConditionFailed
 from coordlib.eventual.replica import Replica
 from coordlib.machine.commands import Reply
 from coordlib.machine.streams import Streams
-from coordlib.node.member.group import Group
+from coordlib.node.member.group import ConsensusGroup
 from coordlib.storage.base import EventStorage
 
 __all__ = ["Backups", "Piece"]
@@ -60,7 +60,7 @@ class Backups:
         self._open: dict[str, _Backup] = {}
         self._begun = 0
 
-    def piece(self, group: Group, cluster_uuid: bytes, number: int, name: str, now: int) -> Reply:
+    def piece(self, group: ConsensusGroup, cluster_uuid: bytes, number: int, name: str, now: int) -> Reply:
         """
         Reply: name of the backup, its piece with this number (empty after the last one). An empty name begins a backup.
 
@@ -83,7 +83,7 @@ class Backups:
         backup.used_ms = now
         return name, backup.last
 
-    def _pieces(self, group: Group, cluster_uuid: bytes) -> Generator[bytes, None, None]:
+    def _pieces(self, group: ConsensusGroup, cluster_uuid: bytes) -> Generator[bytes, None, None]:
         machine, streams = group.machine, group.machine.kind(Streams)
         position, end = streams.first, streams.next
         with closing(machine.begin_snapshot()) as state, group.keeping_events():

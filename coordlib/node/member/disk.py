@@ -17,7 +17,7 @@ from coordlib.node.common.effects import (
     WriteSnapshot,
 )
 from coordlib.node.common.links import Links
-from coordlib.node.log.raft_log import RaftLog
+from coordlib.node.log.replicated_log import ReplicatedLog
 from coordlib.storage.base import LogStorage, SnapshotReader, SnapshotWriter
 from coordlib.wire.messages import EventsChunk, SnapshotChunk
 
@@ -57,7 +57,7 @@ class DiskAgent:
         finally:
             reader.close()
 
-    def carry_out(self, effects: Sequence[DiskEffect], log: RaftLog, links: Links, now: int) -> None:
+    def carry_out(self, effects: Sequence[DiskEffect], log: ReplicatedLog, links: Links, now: int) -> None:
         """
         Carry them out in order, and report to the log.
 
@@ -90,7 +90,7 @@ class DiskAgent:
         if writer is not None:
             writer.abort()
 
-    def _send_chunk(self, effect: SendChunk, log: RaftLog, links: Links, now: int) -> None:
+    def _send_chunk(self, effect: SendChunk, log: ReplicatedLog, links: Links, now: int) -> None:
         if effect.offset == 0:
             # The first chunk chooses the snapshot. The transfer keeps it, even if there is a newer one.
             self._close_reader(effect.peer)
@@ -106,7 +106,7 @@ class DiskAgent:
                 return
         log.chunk_failed(effect.peer, now)
 
-    def _send_events(self, effect: SendEvents, log: RaftLog, links: Links, now: int) -> None:
+    def _send_events(self, effect: SendEvents, log: ReplicatedLog, links: Links, now: int) -> None:
         events = self._storage.events(self._group)
         if effect.position < events.first:
             log.transfer_outdated(effect.peer)

@@ -1,9 +1,9 @@
 """
 One Raft group as its member sees it: the log, the state that follows from the log, and the requests to it. Sans-I/O.
 
-`Group` applies the log to the machine. `RequestService` is the leader's side of requests: check, append, answer, and end
-sessions that have fallen silent. `LocalService` answers what any member can answer. `LogClock` dates the entries. The log
-itself is behind `OrderedLog`, whatever keeps it.
+`ConsensusGroup` applies the log to the machine. `RequestService` is the leader's side of requests: check, append, answer,
+and end sessions that have fallen silent. `LocalService` answers what any member can answer. `LogClock` dates the entries.
+The log itself is behind `OrderedLog`, whatever keeps it.
 
 What is not here: connections, disks, elections.
 """
@@ -41,7 +41,7 @@ from coordlib.raft.messages import Entry, EntryKind
 from coordlib.storage.base import EventStorage
 from coordlib.wire.messages import NOTICE_ID, Reply, ReplyStatus, RequestKind, WireRequest
 
-__all__ = ["AppliedListener", "Group", "LogClock", "RequestService"]
+__all__ = ["AppliedListener", "ConsensusGroup", "LogClock", "RequestService"]
 
 AppliedListener = Callable[[Entry, Applied], None]
 
@@ -70,7 +70,7 @@ _COMMAND: Final = EntryKind.COMMAND
 _NEVER: Final = 1 << 62
 
 
-class Group:
+class ConsensusGroup:
     """
     Applies the log to the machine, and serves requests while its member leads.
 
@@ -180,7 +180,7 @@ class Group:
 
     def _learn_members(self) -> None:
         members = self.machine.kind(Members)
-        self._membership.learn(members.version, members.seats().values())
+        self._membership.learn(members.version, members.records().values())
 
     # -- time ----------------------------------------------------------------------------------------------
 

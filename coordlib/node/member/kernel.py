@@ -6,9 +6,9 @@ The driver gives it all input that is there: messages, and reports of the disk a
 driver calls `collect`, and carries out the effects, until there are none.
 
 What is not here: clocks, randomness, sockets, files, threads. They are handed in, or asked for by effects. What the
-members of a group agree on is in `Group` and below.
+members of a group agree on is in `ConsensusGroup` and below.
 
-A member is in one of two states. `Formation`: it belongs to no cluster yet. `RaftLog`: it does. Either is the group's
+A member is in one of two states. `Formation`: it belongs to no cluster yet. `ReplicatedLog`: it does. Either is the group's
 log. `EtcdKernel` is a member with another log.
 """
 
@@ -34,9 +34,9 @@ from coordlib.node.common.membership import Membership
 from coordlib.node.log.formation import Formation
 from coordlib.node.log.own_disk import OwnDisk
 from coordlib.node.log.peers import Peers
-from coordlib.node.log.raft_log import RaftLog
+from coordlib.node.log.replicated_log import ReplicatedLog
 from coordlib.node.member.backup import Backups
-from coordlib.node.member.group import AppliedListener, Group
+from coordlib.node.member.group import AppliedListener, ConsensusGroup
 from coordlib.node.member.leadership import Leadership
 from coordlib.node.member.owners import SessionOwners
 from coordlib.node.member.profiles import Profiles
@@ -52,13 +52,13 @@ from coordlib.wire.messages import (
     LeaderInfo,
     LocalQuery,
     LogLine,
+    MemberList,
     MemberStatus,
     Refusal,
     Replies,
     Reply,
     RequestKind,
     Requests,
-    Roster,
     ServiceCall,
     ServiceReply,
     Serving,
@@ -93,10 +93,10 @@ class MemberKernel:
         watch_process: See `SessionOwners`.
         wants_bootstrap: Form a cluster without waiting for all members (`Formation`).
         on_applied: Sees every command that is applied: for tests.
-        core_type: See `RaftLog`.
+        core_type: See `ReplicatedLog`.
     """
 
-    raft_log: RaftLog  # as soon as this member belongs to a cluster
+    raft_log: ReplicatedLog  # as soon as this member belongs to a cluster
     _consensus: RawNode | EtcdLog  # the same
 
     def __init__(
@@ -139,7 +139,7 @@ class MemberKernel:
             replica,
             tuning,
             is_member=True,
-            quorum=lambda: len(self.membership.seats) // 2 + 1,  # learners have replicas, too
+            quorum=lambda: len(self.membership.records) // 2 + 1,  # learners have replicas, too
             saved=saved_maps,
         )
         self.wire_status: Callable[[], dict[str, Any]] = dict  # counters and problems of the links
@@ -164,8 +164,8 @@ class MemberKernel:
         self.counters = dict.fromkeys(
             ("leader_changes", "requests_passed_on", "stale_refusals", "untrusted_messages"), 0
         )
-        self.log: Formation | RaftLog | EtcdLog
-        self.group: Group
+        self.log: Formation | ReplicatedLog | EtcdLog
+        self.group: ConsensusGroup
         if identity.cluster_uuid:
             self._enter_cluster(recovered, snapshot)
         else:
@@ -177,7 +177,7 @@ class MemberKernel:
         # Without endpoints: members may reach each other under different ones, and the state must be the same
         # everywhere.
         machine = self._make_machine(tuple((name, "", disk) for name, disk in disks))
-        self.log = self.raft_log = RaftLog(
+        self.log = self.raft_log = ReplicatedLog(
             timing=self._timing,
             tuning=self._tuning,
             peers=self.peers,
@@ -200,7 +200,7 @@ class MemberKernel:
             lambda name: self._answers(name) and self.gossip.has_read_all(name),
             self._leadership.leave,
         )
-        self.peers.check_seat()
+        self.peers.check_membership()
         self._follow_members()
         self.group.service.check_known = partial(self.profiles.check_known, machine)
         self.group.service.operate = self._operate
@@ -216,8 +216,8 @@ class MemberKernel:
             events=self._events,
         )
 
-    def _make_group(self, log: Formation | RaftLog | EtcdLog, machine: Machine) -> Group:
-        return Group(
+    def _make_group(self, log: Formation | ReplicatedLog | EtcdLog, machine: Machine) -> ConsensusGroup:
+        return ConsensusGroup(
             log,
             machine,
             self._events,
@@ -250,7 +250,7 @@ class MemberKernel:
         if identity.cluster_uuid and not self.is_formed:
             self._enter_cluster(None, ())
         elif self.is_formed:
-            self.peers.check_seat()  # only now, so that a removed member knows it at its next start
+            self.peers.check_membership()  # only now, so that a removed member knows it at its next start
         self.peers.announce_to_all()
 
     # -- members that come and go --------------------------------------------------------------------------
@@ -284,14 +284,16 @@ class MemberKernel:
         for group, message in messages:
             if group != self.out.group:
                 self.counters["untrusted_messages"] += 1
-            elif type(message) is Roster:
-                self.peers.take_roster(message)
+            elif type(message) is MemberList:
+                self.peers.take_member_list(message)
                 self._follow_members()
             elif type(message) is Announce and self.peers.take_offer(name, message):
                 self._record_disks(self._now)
         if self.is_formed:
-            self.out.send_client(route, self.membership.roster)
-        elif name not in self.membership.seats and not self.membership.cluster_uuid and not self._has_warned:
+            self.out.send_client(route, self.membership.member_list)
+        elif (
+            name not in self.membership.records and not self.membership.cluster_uuid and not self._has_warned
+        ):
             self._has_warned = True
             text = f"member {name!r} is not in this node's list of members: a new cluster needs the same list everywhere"
             self.out.say(logging.WARNING, "members.unknown", text, peer=name)
@@ -311,7 +313,11 @@ class MemberKernel:
         return progress is None or progress.is_recent
 
     def _is_staying(self, name: str) -> bool:
-        return self.can_reach(name) and name in self.membership.seats and not self.membership.seats[name].fate
+        return (
+            self.can_reach(name)
+            and name in self.membership.records
+            and not self.membership.records[name].removal
+        )
 
     def _contacts(self) -> dict[str, tuple[str, bool]]:
         return {name: (endpoint, self._answers(name)) for name, endpoint in self.membership.endpoints.items()}
@@ -377,9 +383,11 @@ class MemberKernel:
                 peer.status_ms = now
                 if name in self.membership.voters:
                     self.group.service.observe_clock(name, message.wall_ms, now)
-            elif kind is Roster:
-                if self.peers.check_cluster(name, message.cluster_uuid) and self.peers.take_roster(message):
-                    self.out.send(name, self.membership.roster)
+            elif kind is MemberList:
+                if self.peers.check_cluster(name, message.cluster_uuid) and self.peers.take_member_list(
+                    message
+                ):
+                    self.out.send(name, self.membership.member_list)
                 self._follow_members()
                 if self.peers.known.get(name) is not peer:
                     return  # the name has another seat now
@@ -496,8 +504,10 @@ class MemberKernel:
 
     def _leader_info(self) -> LeaderInfo:
         # Without newcomers that have not joined yet: anything may listen at their endpoints.
-        seats = [seat for seat in self.membership.seats.values() if seat.disk_id or not seat.since]
-        endpoints = tuple((seat.name, self.membership.endpoints[seat.name]) for seat in seats)
+        records = [
+            record for record in self.membership.records.values() if record.disk_id or not record.since
+        ]
+        endpoints = tuple((record.name, self.membership.endpoints[record.name]) for record in records)
         return LeaderInfo(self.log.term, self.log.leader, endpoints, self.cluster_uuid)
 
     # -- for calls between applications --------------------------------------------------------------------
@@ -687,7 +697,7 @@ class MemberKernel:
         members: dict[str, Any] = {}
         for name, endpoint in self.membership.endpoints.items():
             role = "follower" if name in self.membership.voters else "learner"
-            state = self.membership.seats[name].state
+            state = self.membership.records[name].state
             entry = members[name] = {"endpoint": endpoint, "role": role, "state": state}
             entry.update(self.profiles.status(name))
             if name == log.leader:

@@ -23,9 +23,9 @@ from typing import Final, NamedTuple
 
 from coordlib import cbor
 from coordlib.errors import Overloaded
-from coordlib.machine.members import REPLACED, Members, Seat
+from coordlib.machine.members import REPLACED, MemberRecord, Members
 from coordlib.node.common.effects import Effects
-from coordlib.node.member.group import Group
+from coordlib.node.member.group import ConsensusGroup
 from coordlib.raft import RawNode
 from coordlib.raft.messages import Configuration, EntryKind
 
@@ -43,16 +43,16 @@ class ConfigurationEntry(NamedTuple):
 
     configuration: Configuration
     version: int
-    seats: Sequence[Seat]
+    records: Sequence[MemberRecord]
 
     @classmethod
     def decode(cls, data: bytes) -> ConfigurationEntry:
-        names, version, seats = cbor.decode(data)
-        return cls(Configuration(*map(tuple, names)), version, [Seat(*seat) for seat in seats])
+        names, version, records = cbor.decode(data)
+        return cls(Configuration(*map(tuple, names)), version, [MemberRecord(*record) for record in records])
 
 
 def next_configuration(
-    present: Configuration, seats: Sequence[Seat], current: Collection[str]
+    present: Configuration, records: Sequence[MemberRecord], current: Collection[str]
 ) -> Configuration:
     """
     The next step towards what was asked for; `present` if there is none now.
@@ -65,22 +65,24 @@ def next_configuration(
         return present._replace(outgoing=())
     # Members that were added together get their votes together: two voters survive no failure.
     awaited = {
-        seat.since
-        for seat in seats
-        if seat.will_vote and seat.name not in present.voters and seat.name not in current
+        record.since
+        for record in records
+        if record.will_vote and record.name not in present.voters and record.name not in current
     }
 
-    def votes(seat: Seat) -> bool:
-        if seat.name not in present.voters:
-            return seat.will_vote and seat.since not in awaited
+    def votes(record: MemberRecord) -> bool:
+        if record.name not in present.voters:
+            return record.will_vote and record.since not in awaited
         # A voter leaves when the newcomers are ready. But a lost disk must make room for its successor at once.
-        return not seat.fate or (seat.fate != REPLACED and bool(awaited))
+        return not record.removal or (record.removal != REPLACED and bool(awaited))
 
-    voters = tuple(seat.name for seat in seats if votes(seat))
+    voters = tuple(record.name for record in records if votes(record))
     if 2 * sum(name in current for name in voters) <= len(voters):
         voters = present.voters  # the cluster would stop
     learners = tuple(
-        seat.name for seat in seats if seat.disk_id and not seat.fate and seat.name not in voters
+        record.name
+        for record in records
+        if record.disk_id and not record.removal and record.name not in voters
     )
     return Configuration(voters, learners, () if voters == present.voters else present.voters)
 
@@ -97,7 +99,7 @@ class Reconfiguration:
     def __init__(
         self,
         raft: RawNode,
-        group: Group,
+        group: ConsensusGroup,
         out: Effects,
         is_ready: Callable[[str], bool],
         hand_over: Callable[[RawNode], None],
@@ -133,21 +135,21 @@ class Reconfiguration:
             return
         members = machine.kind(Members)
         voters, learners, outgoing = raft.configuration
-        if not outgoing and members.settled(voters, learners) != members.seats():
+        if not outgoing and members.settled(voters, learners) != members.records():
             entry = service.propose_internal(Members.settle.encode(voters, learners), now)
             self._step_index = entry.index if entry is not None else 0
         else:
             self._configure(members)
 
     def _configure(self, members: Members) -> None:
-        raft, seats = self._raft, members.seats()
+        raft, records = self._raft, members.records()
         current = [
             name
             for name, progress in raft.progress.items()
-            if progress.match >= max(self._required_index, seats[name].since)
+            if progress.match >= max(self._required_index, records[name].since)
             and (name == raft.node_id or self._is_ready(name))
         ]
-        wanted = next_configuration(raft.configuration, list(seats.values()), current)
+        wanted = next_configuration(raft.configuration, list(records.values()), current)
         if wanted == raft.configuration:
             return
         if raft.node_id not in (*wanted.voters, *wanted.outgoing) and not self._has_offered:
@@ -156,7 +158,7 @@ class Reconfiguration:
             self._hand_over(raft)
             if raft.is_transferring:
                 return
-        data = cbor.encode(ConfigurationEntry(wanted, members.version, list(seats.values())))
+        data = cbor.encode(ConfigurationEntry(wanted, members.version, list(records.values())))
         with suppress(Overloaded):  # the next step tries again
             self._step_index = raft.propose(data, int(EntryKind.CONFIGURATION)).index
             text = "; ".join(

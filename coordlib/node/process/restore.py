@@ -23,7 +23,7 @@ from coordlib.machine import Machine, commands
 from coordlib.machine.effects import EventsAppended
 from coordlib.machine.ids import DEFAULT_EPOCH_MS, SKIP_MS_MAX, IdWindows
 from coordlib.machine.locks import Locks
-from coordlib.machine.members import Members, Seat
+from coordlib.machine.members import MemberRecord, Members
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.streams import Streams
 from coordlib.machine.transactions import Transactions
@@ -209,9 +209,9 @@ def load_directory(storage: LogStorage, found: Recovered) -> Machine:
 
 def known_endpoints(identity: DiskIdentity, machine: Machine) -> set[tuple[str, str]]:
     """Each (member, endpoint) that a directory knows. The log lacks those of founders, and may lack the latest members."""
-    _, rows, hints = cbor.decode(identity.roster) if identity.roster else (0, (), ())
-    seats = (*machine.kind(Members).seats().values(), *map(Seat._make, rows))
-    return {(name, endpoint) for name, endpoint, *_ in (*seats, *hints) if endpoint}
+    _, rows, hints = cbor.decode(identity.member_list) if identity.member_list else (0, (), ())
+    records = (*machine.kind(Members).records().values(), *map(MemberRecord._make, rows))
+    return {(name, endpoint) for name, endpoint, *_ in (*records, *hints) if endpoint}
 
 
 def needs_repair(found: Recovered, alive: Iterable[str]) -> bool:
@@ -219,7 +219,7 @@ def needs_repair(found: Recovered, alive: Iterable[str]) -> bool:
     identity, (group,) = found.identity, found.groups.values()
     configuration = Configuration(tuple(name for name, _ in identity.disks))
     if group.snapshot is not None:
-        is_identity_old = bool(identity.roster) or configuration != group.snapshot.configuration
+        is_identity_old = bool(identity.member_list) or configuration != group.snapshot.configuration
         configuration = group.snapshot.configuration
         if is_identity_old and configuration == Configuration((identity.node_id,)) and not group.entries:
             return True

@@ -39,15 +39,19 @@ class Configurations:
             return
         position = self._in_force(entry.index - 1, terms)
         old = self._written[position]
-        new, _, seats = ConfigurationEntry.decode(entry.data)
+        new, _, records = ConfigurationEntry.decode(entry.data)
         self._written[entry.index, entry.term] = new
         if (new.outgoing or new.voters) != old.voters or (old.outgoing and new.outgoing):
             raise Violation("joint consensus", f"entry {entry.index} goes from {old} to {new}")
         if self._committed_term(position[0]) != position[1]:
             raise Violation("joint consensus", f"entry {entry.index} follows {old}, which is not committed")
-        for seat in seats:
-            if seat.name in new.voters and seat.name not in old.voters and last_index(seat.name) < seat.since:
-                raise Violation("caught up", f"entry {entry.index} lets {seat.name} vote without the log")
+        for record in records:
+            if (
+                record.name in new.voters
+                and record.name not in old.voters
+                and last_index(record.name) < record.since
+            ):
+                raise Violation("caught up", f"entry {entry.index} lets {record.name} vote without the log")
         if new.outgoing and not set(new.voters) & set(new.outgoing):
             self._marks.hit("voters_all_exchanged")
         if old.outgoing and position[1] != entry.term:

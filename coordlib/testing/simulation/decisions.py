@@ -87,7 +87,7 @@ class Decisions:
         args = parts_of(operation)
         opcode, index = args[0], entry.index
         is_ephemeral = (
-            opcode == Maps.put_ending.number and args[4] is None
+            opcode == Maps.put_expiring.number and args[4] is None
         )  # the model has no keys with a ttl
         if opcode not in _TX_COMMANDS and opcode not in MAP_COMMANDS and not is_ephemeral:
             return

@@ -108,7 +108,7 @@ MUTANTS = (
         scenario("formation-two-bootstraps-without-a-connection"),
         [
             Edit(
-                "coordlib.node.log.raft_log:RaftLog.receive",
+                "coordlib.node.log.replicated_log:ReplicatedLog.receive",
                 "elif not peer.is_trusted:",
                 "elif not peer.is_trusted and not _mutant_hit():",
             )

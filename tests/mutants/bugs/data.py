@@ -23,7 +23,7 @@ MUTANTS = (
         Seeds(0),
         [
             Edit(
-                "coordlib.machine.maps:Maps.put_ending",
+                "coordlib.machine.maps:Maps.put_expiring",
                 "context.now_ms + ttl_ms",
                 "context.now_ms + _mutant_hit(ttl_ms // 2)",
             )

@@ -108,9 +108,9 @@ MUTANTS = (
         Seeds(2),
         [
             Edit(
-                "coordlib.api.locks.cache:_Stock.lend",
-                "loan._token = self.next_token",
-                "loan._token = _mutant_hit(self._token)",
+                "coordlib.api.locks.cache:_CachedGrant.grant_locally",
+                "local._token = self.next_token",
+                "local._token = _mutant_hit(self._token)",
             )
         ],
     ),

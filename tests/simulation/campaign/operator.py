@@ -83,10 +83,10 @@ class Operator:
         world, name = self._world, machine.name
         if machine.fs is not world.disks[name]:
             return  # it has not started on its new disk yet
-        identity, seat = machine.kernel.peers.disk.identity, self._newest.seats.get(name)
-        is_out = seat is None or (seat.since > 0 and seat.disk_id != identity.disk_id)
+        identity, record = machine.kernel.peers.disk.identity, self._newest.records.get(name)
+        is_out = record is None or (record.since > 0 and record.disk_id != identity.disk_id)
         if isinstance(machine.fatal, MemberRemoved):
-            if not is_out and seat is not None and seat.role == VOTER:
+            if not is_out and record is not None and record.role == VOTER:
                 raise Violation("member stopped", f"{name} is a voter, but says: {machine.fatal}")
             self._marks.hit("removed_member_told")
         else:
@@ -105,7 +105,7 @@ class Operator:
             world.observer.new_disk(name)
 
     def _some_change(self, members: _MembersBase) -> OpGen[None]:
-        world, chance, names = self._world, self._chance, list(self._newest.seats)
+        world, chance, names = self._world, self._chance, list(self._newest.records)
         outside = {
             name: at for name, at in world.members.items() if name not in names and chance.random() < 0.8
         }

@@ -74,7 +74,7 @@ REFUSED: list[tuple[str, int, Needs]] = [
     (
         "session_keys_max",
         3,
-        lambda n: [Maps.put_ending.encode(b"m", b"%d" % i, b"", None, True) for i in range(n)],
+        lambda n: [Maps.put_expiring.encode(b"m", b"%d" % i, b"", None, True) for i in range(n)],
     ),
     ("counters_max", 3, lambda n: [Counters.add.encode(b"%d" % i) for i in range(n)]),
     ("append_events_max", 3, lambda n: [Streams.append.encode(b"s", ANY, [EVENT] * n)]),

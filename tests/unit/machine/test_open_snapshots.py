@@ -51,8 +51,8 @@ class Stage(Driver):
         self.run(self.holder, Maps.update.encode(b"many", {b"%d" % number: b"v" for number in range(5)}))
         self.run(self.holder, Maps.put.encode(b"single", b"k", b"v"))
         self.run(self.holder, Maps.add.encode(b"many", b"number", 1))
-        self.run(self.holder, Maps.put_ending.encode(b"many", b"brief", b"v", 1, True))
-        self.run(self.holder, Maps.put_ending.encode(b"single", b"lease", b"v", 1 << 40, True))
+        self.run(self.holder, Maps.put_expiring.encode(b"many", b"brief", b"v", 1, True))
+        self.run(self.holder, Maps.put_expiring.encode(b"single", b"lease", b"v", 1 << 40, True))
         self.run(self.holder, Counters.add.encode(b"hits"))
         self.run(self.holder, Streams.append.encode(b"order-1", ANY, EVENTS))
         self.run(self.holder, IdWindows.lease.encode(b"orders", IDS, 5))
@@ -125,7 +125,7 @@ SITUATIONS: dict[str, Situation] = {
         Maps.compare_and_set.encode(b"single", b"k", b"v", None),
     ),
     "a map keeps less history": lambda s: (s.quiet, Maps.keep_history.encode(b"many", 1, None)),
-    "a key gets an end": lambda s: (s.quiet, Maps.put_ending.encode(b"many", b"0", b"v", 1000, True)),
+    "a key gets an end": lambda s: (s.quiet, Maps.put_expiring.encode(b"many", b"0", b"v", 1000, True)),
     "a key that ends is put": lambda s: (s.quiet, Maps.put.encode(b"many", b"brief", b"v")),
     "a key is touched": lambda s: (s.quiet, Maps.touch.encode(b"many", b"0", 1000)),
     "a number grows": lambda s: (s.quiet, Maps.add_if_present.encode(b"many", b"number", 5)),

@@ -157,10 +157,10 @@ def test_a_client_of_a_lone_member_flushes_to_etcd(fleet: Fleet) -> None:
 def test_there_may_be_more_members_than_raft_allows(fleet: Fleet) -> None:
     members = [fleet.launch() for _ in range(17)]
     fleet.close(members[0])
-    seats, _ = fleet.do(
-        members[-1], ask_gen(members[-1].application, RequestKind.QUERY, Members.roster.encode())
+    records, _ = fleet.do(
+        members[-1], ask_gen(members[-1].application, RequestKind.QUERY, Members.member_list.encode())
     )
-    assert {seat[0] for seat in seats} == {member.name for member in members[1:]}
+    assert {record[0] for record in records} == {member.name for member in members[1:]}
 
 
 def test_a_member_waits_while_another_one_has_its_name(fleet: Fleet) -> None:

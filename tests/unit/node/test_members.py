@@ -12,7 +12,7 @@ from coordlib.api.admin.members import _MembersBase
 from coordlib.api.maps.map import _MapBase
 from coordlib.config import Tuning
 from coordlib.errors import CommitTimeout, ConditionFailed, MemberRemoved, StartError, UsageError
-from coordlib.machine.members import LEAVING, Members, Seat
+from coordlib.machine.members import LEAVING, MemberRecord, Members
 from coordlib.node.common.membership import Membership
 from coordlib.node.member.reconfiguration import next_configuration
 from coordlib.ops.request import OpGen
@@ -312,7 +312,7 @@ def test_a_configuration_brings_its_list_of_members(site: Site) -> None:
     site.lead("n1")
     kernel, old_disk = site.member("n2").kernel, site.member("n3").kernel.peers.disk.identity.disk_id
     kernel.group._membership = Membership("n2", {})
-    kernel.peers.take_roster = lambda roster: False  # type: ignore[method-assign]
+    kernel.peers.take_member_list = lambda member_list: False  # type: ignore[method-assign]
     site.member("n3").kill()
     site.do(site.api._replace_gen("n3", None, 10))
     site.start("n3", at("n1"))
@@ -385,6 +385,9 @@ def test_wrong_changes_change_nothing(site: Site) -> None:
 def test_members_that_were_added_together_get_their_votes_together() -> None:
     """And no voter leaves before."""
     present = Configuration(("a",), ("b", "c"))
-    seats = [Seat("a", fate=LEAVING), *(Seat(name, "", b"disk", 7, "learner") for name in "bc")]
-    assert present == next_configuration(present, seats, ["a", "b"])
-    assert Configuration(("b", "c"), (), ("a",)) == next_configuration(present, seats, ["a", "b", "c"])
+    records = [
+        MemberRecord("a", removal=LEAVING),
+        *(MemberRecord(name, "", b"disk", 7, "learner") for name in "bc"),
+    ]
+    assert present == next_configuration(present, records, ["a", "b"])
+    assert Configuration(("b", "c"), (), ("a",)) == next_configuration(present, records, ["a", "b", "c"])

@@ -12,7 +12,7 @@ from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
 from coordlib.node.common.membership import Membership
-from coordlib.node.member.group import Group
+from coordlib.node.member.group import ConsensusGroup
 from coordlib.raft.messages import EntryKind
 from coordlib.storage.memory import MemoryEvents
 from coordlib.wire.messages import NOTICE_ID, Reply, ReplyStatus, RequestKind
@@ -123,7 +123,7 @@ def test_the_second_term_of_a_leader_is_like_a_first_one() -> None:
         terms.asked.clear()
         terms.answers.clear()
     leader = first.leader
-    leader.group = Group(
+    leader.group = ConsensusGroup(
         leader.log, leader.machine, MemoryEvents(), Membership("n1", {"n1": ""}), TIMING, TUNING, leader.now
     )
     leader.service = leader.group.service

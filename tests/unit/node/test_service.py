@@ -19,7 +19,7 @@ from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions
 from coordlib.node.common.effects import Asker
 from coordlib.node.common.membership import Membership
-from coordlib.node.member.group import Group
+from coordlib.node.member.group import ConsensusGroup
 from coordlib.storage.memory import MemoryEvents
 from coordlib.testing.simulation.processes import MemberProcess, Operation
 from coordlib.testing.simulation.world import World
@@ -39,7 +39,9 @@ class Leader:
         self.log = Log()
         self.machine = Machine(limits)
         membership = Membership("n1", {"n1": ""})
-        self.group = Group(self.log, self.machine, MemoryEvents(), membership, TIMING, tuning, self.now)
+        self.group = ConsensusGroup(
+            self.log, self.machine, MemoryEvents(), membership, TIMING, tuning, self.now
+        )
         self.service = self.group.service
         self.request_id = 0
         self.elect()

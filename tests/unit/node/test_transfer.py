@@ -12,7 +12,7 @@ from coordlib.config import Tuning
 from coordlib.machine import Limits, Machine
 from coordlib.machine.snapshots import SnapshotSource
 from coordlib.node.common.effects import OWN, DiskEffect, Effects, EndTransfer, SendChunk, WriteSnapshot
-from coordlib.node.log.raft_log import RaftLog
+from coordlib.node.log.replicated_log import ReplicatedLog
 from coordlib.node.log.transfer import SnapshotReceiver, SnapshotSenders
 from coordlib.raft import RaftConfig, RawNode
 from coordlib.raft.messages import Configuration, HardState, SnapshotMeta, SnapshotStatus
@@ -128,7 +128,7 @@ def test_a_received_snapshot_replaces_one_that_is_being_written(world: World) ->
     write(world, leader_of(world), 100)
     back = world.start_member(away.name)
     log, own = back.kernel.log, Endless()
-    assert isinstance(log, RaftLog)
+    assert isinstance(log, ReplicatedLog)
     log.save_snapshot(log.raft.log.last_index, cast(SnapshotSource, own))
     stored = log.snapshot_stored
 

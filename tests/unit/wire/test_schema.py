@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from coordlib import cbor
 from coordlib.errors import LocalProtocolError, RemoteProtocolError
 from coordlib.eventual.log import Change, Place
-from coordlib.machine.members import Seat
+from coordlib.machine.members import MemberRecord
 from coordlib.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -41,6 +41,7 @@ from coordlib.wire.messages import (
     LocalQuery,
     LocalReply,
     LogLine,
+    MemberList,
     MemberStatus,
     NodeMessage,
     Refusal,
@@ -49,7 +50,6 @@ from coordlib.wire.messages import (
     ReplyStatus,
     RequestKind,
     Requests,
-    Roster,
     ServiceCall,
     ServiceReply,
     Serving,
@@ -99,7 +99,9 @@ EXAMPLES: list[Message] = [
     SnapshotChunk(3, META, 1000, 256, b"x" * 500),
     SnapshotAck(3, 100, 756, False),
     SnapshotAck(3, 100, 1000, False, 17),
-    Roster(b"u", (("n1", b"d"),), 9, (Seat("n2", "tcp://n2:1", b"e", 7),), (("n2", "tcp://n2:1"),)),
+    MemberList(
+        b"u", (("n1", b"d"),), 9, (MemberRecord("n2", "tcp://n2:1", b"e", 7),), (("n2", "tcp://n2:1"),)
+    ),
     ClientInfo(b"u", 7, "boot 12 345", True),
     SessionsEnded((7, 9)),
     LogLine(30, "n1: the disk is slow", b"\xa0"),
@@ -176,7 +178,7 @@ def test_numbers_of_kinds_do_not_change() -> None:
         "ClientInfo": 28,
         "SessionsEnded": 29,
         "LogLine": 30,
-        "Roster": 60,
+        "MemberList": 60,
     }
 
 
@@ -389,11 +391,11 @@ def longer(where: tuple[str, str], by: int) -> Message:
         ("Announce", "backs"): lambda: Announce(b"", b"", b"", False, 1, 1, (), 0, 0, False, "n" * size),
         ("Form", "cluster_uuid"): lambda: Form(bytes(size), ()),
         ("Form", "disks"): lambda: Form(b"", (("n", b""),) * size),
-        ("Roster", "cluster_uuid"): lambda: Roster(bytes(size), (), 0, (), ()),
-        ("Roster", "founders"): lambda: Roster(b"", (("n", b""),) * size, 0, (), ()),
-        ("Roster", "seats"): lambda: Roster(b"", (), 0, (Seat("n"),) * size, ()),
-        ("Roster", "endpoints"): lambda: Roster(b"", (), 0, (), (("n", "e"),) * size),
-        ("Roster", "endpoints[]"): lambda: Roster(b"", (), 0, (), (("n", "e" * size),)),
+        ("MemberList", "cluster_uuid"): lambda: MemberList(bytes(size), (), 0, (), ()),
+        ("MemberList", "founders"): lambda: MemberList(b"", (("n", b""),) * size, 0, (), ()),
+        ("MemberList", "records"): lambda: MemberList(b"", (), 0, (MemberRecord("n"),) * size, ()),
+        ("MemberList", "endpoints"): lambda: MemberList(b"", (), 0, (), (("n", "e"),) * size),
+        ("MemberList", "endpoints[]"): lambda: MemberList(b"", (), 0, (), (("n", "e" * size),)),
         ("Refusal", "code"): lambda: Refusal("c" * size, ""),
         ("Refusal", "message"): lambda: Refusal("", "m" * size),
         ("SnapshotChunk", "data"): lambda: SnapshotChunk(1, META, 1, 0, bytes(size)),
@@ -417,9 +419,9 @@ def longer(where: tuple[str, str], by: int) -> Message:
         ("Change", "key"): lambda: gossip(Change(b"m", bytes(size), b"")),
         ("Change", "state"): lambda: gossip(Change(b"m", b"k", bytes(size))),
     }
-    if where[0] == "Seat":
+    if where[0] == "MemberRecord":
         field: dict[str, Any] = {where[1]: bytes(size) if where[1] == "disk_id" else "n" * size}
-        return Roster(b"", (), 0, (Seat("n")._replace(**field),), ())
+        return MemberList(b"", (), 0, (MemberRecord("n")._replace(**field),), ())
     message: Message = makers[where]()
     return message
 

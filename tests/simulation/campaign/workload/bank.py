@@ -24,7 +24,7 @@ from __future__ import annotations
 from itertools import count
 from typing import Final, NoReturn
 
-from coordlib.api.core.write_buffer import Overlay
+from coordlib.api.core.write_buffer import WriteBuffer
 from coordlib.cbor import decode, encode
 from coordlib.errors import HeuristicOutcome, TransactionAborted, TransactionConflict
 from coordlib.machine import commands
@@ -258,14 +258,14 @@ class Bank(Service):
         mine = stream.choice(PAIR)
 
         def withdraw(task: Task) -> OpGen[None]:
-            overlay = Overlay(office, is_read_only=False, is_serializable=True)
+            buffer = WriteBuffer(office, is_read_only=False, is_serializable=True)
             values = {}
             for key in PAIR:
-                value = yield from overlay.get_gen(SKEW, key)
+                value = yield from buffer.get_gen(SKEW, key)
                 values[key] = 0 if value is None else decode(value)
             taken = -amount if sum(values.values()) >= amount else 20
-            overlay.put(SKEW, mine, encode(values[mine] + taken))
-            yield from office.state_only_gen(overlay.change(has_branches=False))
+            buffer.put(SKEW, mine, encode(values[mine] + taken))
+            yield from office.state_only_gen(buffer.change(has_branches=False))
 
         def ended(task: Task) -> None:
             if isinstance(task.error, TransactionConflict):
@@ -279,10 +279,10 @@ class Bank(Service):
         since = self.site.revision_min
 
         def look(task: Task) -> OpGen[dict[tuple[bytes, bytes], bytes | None]]:
-            overlay = Overlay(office, is_read_only=True, is_serializable=True)
+            buffer = WriteBuffer(office, is_read_only=True, is_serializable=True)
             found = {}
             for name, key in places:
-                found[name, key] = yield from overlay.get_gen(name, key)
+                found[name, key] = yield from buffer.get_gen(name, key)
             return found
 
         def ended(task: Task) -> None:

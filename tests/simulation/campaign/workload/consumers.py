@@ -40,7 +40,7 @@ class _Evicted(consumers.Worker):
         yield from super()._work_gen(mine)
         if mine and not self._was_evicted:
             self._was_evicted = True
-            yield from self._group._folder.write_gen({self._name: None})
+            yield from self._group._prefix.write_gen({self._name: None})
 
 
 class Consumers:
@@ -161,7 +161,7 @@ class Consumers:
             )
 
     def _check_claims(self, group: _Group, partition: str) -> None:
-        site, contents, place = self._site, self._site.contents, group._folder.place
+        site, contents, place = self._site, self._site.contents, group._prefix.place
         if contents is None:
             return
         for (_, old), (revision, new) in pairwise(contents.changes_of(place(partition))):

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from coordlib.api.core.base import ABSENT
 from coordlib.api.core.codec import encode_key
-from coordlib.api.maps.backends import Ending
+from coordlib.api.maps.backends import KeyExpiry
 from coordlib.ops.request import OpGen, Pause
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 
@@ -21,7 +21,7 @@ ATTEMPTS_MAX: Final = 60  # at the end, a second each
 class _Lease(NamedTuple):
     key: str
     worker: Worker
-    ending: Ending
+    expiry: KeyExpiry
 
 
 class Leases(Service):
@@ -43,16 +43,16 @@ class Leases(Service):
         stream = worker.stream(self.site, self.name)
         if self._leases and stream.random() < 0.5:
             lease = stream.choice(self._leases[-20:])
-            if lease.ending.ttl_ms in CHANGED_TTLS_MS:
+            if lease.expiry.ttl_ms in CHANGED_TTLS_MS:
                 self._change(worker, lease)
             else:
                 self._look(worker, lease)
             return
         is_ephemeral = stream.random() < 0.5
         ttl_ms = stream.choice(TTLS_MS) if not is_ephemeral or stream.random() < 0.3 else None
-        lease = _Lease(f"lease-{len(self._leases)}", worker, Ending(ttl_ms, is_ephemeral))
+        lease = _Lease(f"lease-{len(self._leases)}", worker, KeyExpiry(ttl_ms, is_ephemeral))
         self._leases.append(lease)
-        operation = self.site.map(MAP, worker, stream)._put_gen(lease.key, 1, None, lease.ending)
+        operation = self.site.map(MAP, worker, stream)._put_gen(lease.key, 1, None, lease.expiry)
         self.site.begin(worker, self.name, f"put of {lease.key}", operation, lambda _: None)
 
     def _change(self, worker: Worker, lease: _Lease) -> None:
@@ -60,7 +60,7 @@ class Leases(Service):
         leases, key = self.site.map(MAP, worker)._replicated, encode_key(lease.key)
 
         def change_gen() -> OpGen[None]:
-            yield from leases.touch_gen(key, lease.ending.ttl_ms)
+            yield from leases.touch_gen(key, lease.expiry.ttl_ms)
             yield from leases.add_if_present_gen(key, 1)
 
         self.site.begin(worker, self.name, f"change of {lease.key}", change_gen(), lambda _: None)
@@ -74,8 +74,8 @@ class Leases(Service):
                 return  # the history does not have the write any more
             self.site.marks.hit("lease_over")
             lasted_ms = (end.time - begin.time).total_seconds() * 1000
-            if end.value is not ABSENT or (not lease.ending.with_session and lasted_ms < lease.ending.ttl_ms):
-                self.site.broken("leases", f"{lease.key} lasted {lasted_ms} ms, and it was {lease.ending}")
+            if end.value is not ABSENT or (not lease.expiry.with_session and lasted_ms < lease.expiry.ttl_ms):
+                self.site.broken("leases", f"{lease.key} lasted {lasted_ms} ms, and it was {lease.expiry}")
 
         operation = self.site.map(MAP, worker)._history_gen(lease.key, None)
         self.site.begin(worker, self.name, f"history of {lease.key}", operation, ended)
@@ -87,7 +87,7 @@ class Leases(Service):
             self._left = {
                 key: lease
                 for key in keys
-                if (lease := leases[key]).ending.ttl_ms is not None or lease.worker.is_ended
+                if (lease := leases[key]).expiry.ttl_ms is not None or lease.worker.is_ended
             }
             if not self._left:
                 break

@@ -12,7 +12,7 @@ from coordlib.api.locks.lock import Lock
 from coordlib.api.recipes.barriers import _BarrierBase, _LatchBase, _parties_of
 from coordlib.api.recipes.elections import Election, once_per_gen
 from coordlib.api.recipes.groups import _GroupBase
-from coordlib.api.recipes.prefixes import Folder
+from coordlib.api.recipes.prefixes import KeyPrefix
 from coordlib.machine.commands import Part
 from coordlib.ops.request import OpGen, Pause
 from coordlib.testing.simulation.choices import Stream
@@ -41,7 +41,7 @@ class _Runner:
         return self._parts.setdefault(kind, kind(self))
 
 
-class _SlowFolder(Folder):
+class _SlowPrefix(KeyPrefix):
     """The folder of a thread that is paused between its decision and its write."""
 
     def write_gen(self, changes: Mapping[str, bytes | None], conditions: Sequence[Part] = ()) -> OpGen[bool]:
@@ -101,7 +101,7 @@ class Meetings(Service):
 
         def ended(task: Task) -> None:
             if task.error is not None and group.member != member:
-                self._failed_joins[group._folder.place(f"{member}.0")] = task
+                self._failed_joins[group._prefix.place(f"{member}.0")] = task
 
         task = self._joining[worker] = self.site.begin(worker, self.name, "group", lambda _: operation, ended)
         if self.site.load.share_cancelled and stream.random() < 0.3:
@@ -132,7 +132,7 @@ class Meetings(Service):
     def _barrier_gen(self, worker: Worker, stream: Stream) -> OpGen[None]:
         barrier = _BarrierBase(worker.process, NAME, PARTIES)
         if stream.random() < 0.5:
-            barrier._folder = _SlowFolder(worker.process, "barrier", NAME)
+            barrier._prefix = _SlowPrefix(worker.process, "barrier", NAME)
         party = f"party-{next(self._numbers)}"
         if stream.random() < 0.15:
             yield Pause(stream.choice((0.001, 0.01, 0.1)))
@@ -172,7 +172,7 @@ class Meetings(Service):
 
     def read_back(self, worker: Worker, client: str) -> OpGen[None]:
         group, self._election, self._barrier = [
-            Folder(worker.process, kind, NAME) for kind in ("group", "election", "barrier")
+            KeyPrefix(worker.process, kind, NAME) for kind in ("group", "election", "barrier")
         ]
         for _ in range(ATTEMPTS_MAX):
             _, members = yield from group.read_gen()
@@ -199,12 +199,12 @@ class Meetings(Service):
         self._judge_barrier(contents)
 
     def _judge_barrier(self, contents: Contents) -> None:
-        folder = self._barrier
-        marks = contents.changes_of(folder.place("passed"))
+        prefix = self._barrier
+        marks = contents.changes_of(prefix.place("passed"))
         rounds: dict[int, list[str]] = {revision: [] for revision, value in marks if value is not None}
-        for revision, key, value, _ in contents.changes(folder.map, folder.span, 0, contents.revision):
+        for revision, key, value, _ in contents.changes(prefix.map, prefix.span, 0, contents.revision):
             if value is None and revision in rounds:
-                rounds[revision].append(folder.item_of(key))
+                rounds[revision].append(prefix.item_of(key))
         results = dict(self._parties)
         for revision, parties in rounds.items():
             known = [results.pop(party) for party in parties if party in results]

@@ -10,7 +10,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, NoReturn, Protocol
 
-from coordlib.api.core.write_buffer import Overlay
+from coordlib.api.core.write_buffer import WriteBuffer
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import _LockBase
 from coordlib.cbor import decode, encode
@@ -623,17 +623,17 @@ class Office:
             self.bank.hit("tx_lock_released")
             deal.grant._released()
 
-    def _take_vault_gen(self, deal: Deal, overlay: Overlay) -> OpGen[None]:
+    def _take_vault_gen(self, deal: Deal, buffer: WriteBuffer) -> OpGen[None]:
         """Change a vault under its lock. The token must stop a former holder, because the vault is not read first."""
         stream = self._vault_stream
         name = stream.choice(VAULT_NAMES)
         lock = _LockBase(self.process, name.decode())
         grant = deal.grant = yield from lock._acquire_gen(VAULT_SECONDS)
         guard = (grant._lock_name, grant._token)
-        overlay.put(VAULTS, name, encode(grant._token), guard)
+        buffer.put(VAULTS, name, encode(grant._token), guard)
         deal.is_releasing = stream.random() < 0.6
         if deal.is_releasing:
-            overlay.release(grant._lock_name, grant._sequence)
+            buffer.release(grant._lock_name, grant._sequence)
         if stream.random() < 0.15:
             # Continue without noticing that the lock has another holder.
             yield from self._release_gen(deal)
@@ -680,31 +680,31 @@ class Office:
         if any(leg.kind == "last" for leg in deal.plan):
             tx.set_decider(self.local.tag)
             deal.decider = self.local.book
-        overlay = Overlay(self, is_read_only=False, is_serializable=True)
+        buffer = WriteBuffer(self, is_read_only=False, is_serializable=True)
         if deal.decider is None and self._vault_stream.random() < self.bank.vault_share:
-            yield from self._take_vault_gen(deal, overlay)
+            yield from self._take_vault_gen(deal, buffer)
         for number, leg in enumerate(deal.plan):
             if leg.kind == "map":
-                yield from self._change_map_gen(deal, leg, overlay)
+                yield from self._change_map_gen(deal, leg, buffer)
             elif leg.kind == "service":
                 yield from self._call_gen(tx, leg, number)
             else:
                 self._change_book(tx, deal, leg)
-        tx.change = overlay.change(has_branches=bool(tx.participants))
+        tx.change = buffer.change(has_branches=bool(tx.participants))
         think_ms = self.stream.choice((0, 0, 5, 100))
         if think_ms:
             yield Pause(think_ms / 1000)
         if self.stream.random() < 0.05:
             raise TransactionAborted("the caller rolled back", reason="rollback", gtid=tx.gtid)
 
-    def _change_map_gen(self, deal: Deal, leg: Leg, overlay: Overlay) -> OpGen[None]:
+    def _change_map_gen(self, deal: Deal, leg: Leg, buffer: WriteBuffer) -> OpGen[None]:
         key = leg.account.encode()
-        value = yield from overlay.get_gen(MAP, key)
+        value = yield from buffer.get_gen(MAP, key)
         balance, touched = (BALANCE, 0) if value is None else decode(value)
         if balance + leg.amount < 0:
             raise TransactionAborted("not enough money", reason="rollback", gtid=deal.gtid)
         if leg.amount:
-            overlay.put(MAP, key, encode([balance + leg.amount, touched + 1]))
+            buffer.put(MAP, key, encode([balance + leg.amount, touched + 1]))
             deal.keys += (key,)
 
     def _change_book(self, tx: Transaction, deal: Deal, leg: Leg) -> None:

@@ -6,7 +6,7 @@ from collections import defaultdict
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from coordlib.api.locks.cache import _Kept, _Loan
+from coordlib.api.locks.cache import _Kept, _LocalGrant
 from coordlib.api.locks.grants import Grant, GrantState
 from coordlib.api.locks.lock import _Attempt, _LockBase
 from coordlib.errors import LockCancelled, LockLost, UpgradeConflict
@@ -152,7 +152,7 @@ class Rooms(Service):
 
     def _entered(self, stay: _Stay, floor: int) -> None:
         site, (_, lock, grant) = self.site, stay
-        is_lent = isinstance(grant, _Loan) and grant.token > grant._stock.token
+        is_lent = isinstance(grant, _LocalGrant) and grant.token > grant._cached.token
         if is_lent:
             site.marks.hit("kept_lock_lent_again")
         # The cluster does not see a loan: only the clock of its process tells that the session is alive.

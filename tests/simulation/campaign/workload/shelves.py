@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from coordlib.api.core.base import Node
 from coordlib.api.core.codec import encode_key
-from coordlib.api.core.write_buffer import Overlay
+from coordlib.api.core.write_buffer import WriteBuffer
 from coordlib.api.maps.backends import MapBackend, TransactionMap
 from coordlib.api.maps.map import _MapBase
 from coordlib.errors import KeyExists, TransactionConflict
@@ -35,14 +35,14 @@ Found = dict[Place, bytes | None]
 class _Shelf(_MapBase):
     """The handle of a map; with an overlay, in its transaction."""
 
-    def __init__(self, node: Node, name: str, overlay: Overlay | None = None) -> None:
+    def __init__(self, node: Node, name: str, buffer: WriteBuffer | None = None) -> None:
         super().__init__(node, name)
-        self._overlay = overlay
+        self._buffer = buffer
 
     @property
     def _backend(self) -> MapBackend:
         name = self._replicated.name
-        return self._replicated if self._overlay is None else TransactionMap(self._overlay, name)
+        return self._replicated if self._buffer is None else TransactionMap(self._buffer, name)
 
     def place(self, item: str) -> Place:
         return self._replicated.name, encode_key(item)
@@ -100,8 +100,8 @@ class Shelves(Service):
         else:
             self._glance(worker, stream)
 
-    def _open(self, worker: Worker, overlay: Overlay | None = None) -> list[_Shelf]:
-        return [_Shelf(worker.process, name, overlay) for name in SHELVES]
+    def _open(self, worker: Worker, buffer: WriteBuffer | None = None) -> list[_Shelf]:
+        return [_Shelf(worker.process, name, buffer) for name in SHELVES]
 
     # -- writing
 
@@ -110,8 +110,8 @@ class Shelves(Service):
         way = stream.choice((self._take_by_key_gen, self._take_by_scan_gen, self._take_all_gen))
 
         def move_gen(_: Task) -> OpGen[None]:
-            overlay = Overlay(worker.process, is_read_only=False, is_serializable=True)
-            shelves = self._open(worker, overlay)
+            buffer = WriteBuffer(worker.process, is_read_only=False, is_serializable=True)
+            shelves = self._open(worker, buffer)
             taken = yield from way(stream.sample(shelves, len(shelves)), stream)
             if not taken:
                 for shelf in shelves:
@@ -122,7 +122,7 @@ class Shelves(Service):
             yield from self._put_gen(stream.choice(shelves), taken, move, stream)
             if stream.random() < 0.3:
                 yield from self._read_own_gen(shelves, move)
-            yield from self._commit_gen(worker, overlay)
+            yield from self._commit_gen(worker, buffer)
 
         what = f"move by {way.__name__.strip('_')}"
         self.site.begin(worker, self.name, what, move_gen, lambda task: self._moved(task, move), cost=2)
@@ -175,11 +175,11 @@ class Shelves(Service):
         if seen != sorted([item, value] for item, value in move.values.items()):
             self.site.broken("shelves", f"a transaction has written {move.values}, and reads {seen}")
 
-    def _commit_gen(self, worker: Worker, overlay: Overlay) -> OpGen[None]:
+    def _commit_gen(self, worker: Worker, buffer: WriteBuffer) -> OpGen[None]:
         clock = worker.process.clock
         expires_ms = clock() + worker.process.timing.request_timeout_ms
         tx = Transaction(b"", worker.name, b"", 0, expires_ms)
-        tx.change = overlay.change(has_branches=False)
+        tx.change = buffer.change(has_branches=False)
         yield from commit_gen(tx, CommitContext(clock, lambda _: None, lambda _: None, {}))
 
     def _mark(self, worker: Worker, stream: Stream) -> None:
@@ -213,8 +213,8 @@ class Shelves(Service):
         since = self.site.revision_min
 
         def look_gen(_: Task) -> OpGen[Found]:
-            overlay = Overlay(worker.process, is_read_only=True, is_serializable=True)
-            shelves = self._open(worker, overlay)
+            buffer = WriteBuffer(worker.process, is_read_only=True, is_serializable=True)
+            shelves = self._open(worker, buffer)
             found: Found = {}
             for shelf in stream.sample(shelves, len(shelves)):
                 found.update((yield from self._read_gen(shelf, stream)))
@@ -294,8 +294,8 @@ class Shelves(Service):
 
     def read_back(self, worker: Worker, client: str) -> OpGen[None]:
         found: Found = {}
-        overlay = Overlay(worker.process, is_read_only=True, is_serializable=True)
-        for shelf in self._open(worker, overlay):
+        buffer = WriteBuffer(worker.process, is_read_only=True, is_serializable=True)
+        for shelf in self._open(worker, buffer):
             items = dict((yield from shelf._items_gen()))
             found.update(self._as_stored(shelf, items))
             for item, (number, moves) in items.items():

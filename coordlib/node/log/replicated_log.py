@@ -39,13 +39,13 @@ from coordlib.raft.messages import (
 from coordlib.storage.base import CORRUPT_REMEDY, EventStorage, Persist, RecoveredGroup
 from coordlib.wire.messages import Announce, EventsChunk, Form, SnapshotAck, SnapshotChunk
 
-__all__ = ["RaftLog"]
+__all__ = ["ReplicatedLog"]
 
 RETAINED_SIZE_BYTES: Final = 64 * 1024 * 1024
 """Of the entries that stay behind a small snapshot. They are in memory, too."""
 
 
-class RaftLog:
+class ReplicatedLog:
     """
     See `OrderedLog` for what a group uses. The other methods are for the kernel and for the driver.
 
@@ -413,11 +413,11 @@ class RaftLog:
         log, membership = self.raft.log, self._peers.membership
         self._configuration, index = log.configuration, log.configuration_index
         if index > log.snapshot.index:  # a snapshot has its list in its state
-            _, version, seats = ConfigurationEntry.decode(log.slice(index - 1, index)[0].data)
+            _, version, records = ConfigurationEntry.decode(log.slice(index - 1, index)[0].data)
             self._listed_index = max(self._listed_index, version)
-            membership.learn(version, seats)
-        seat = membership.seats.get(membership.node_id)
-        self.raft.is_namesake = seat is None or self._is_namesake(seat.since)
+            membership.learn(version, records)
+        record = membership.records.get(membership.node_id)
+        self.raft.is_namesake = record is None or self._is_namesake(record.since)
 
     def _is_namesake(self, since: int) -> bool:
         """Whether the configuration may be older than a seat, and mean an earlier member of the same name."""

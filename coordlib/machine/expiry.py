@@ -10,16 +10,16 @@ from typing import NamedTuple
 from coordlib.errors import invariant
 from coordlib.machine.table import BytesTable, Space
 
-__all__ = ["ENDING_BYTES", "Ending", "Endings"]
+__all__ = ["EXPIRY_BYTES", "ExpiryIndex", "KeyExpiry"]
 
 _RECORD = struct.Struct(">QQQ")
 _NAME_SIZE = struct.Struct(">I")
-ENDING_BYTES = _RECORD.size + _NAME_SIZE.size  # of an ending, beside name and key
+EXPIRY_BYTES = _RECORD.size + _NAME_SIZE.size  # of an ending, beside name and key
 _ORDER = struct.Struct(">BQ")
 _TIME, _SESSION = 0, 1
 
 
-class Ending(NamedTuple):
+class KeyExpiry(NamedTuple):
     """When the value ends that a key got at `revision`. If the key has changed since, this means nothing."""
 
     revision: int
@@ -27,7 +27,7 @@ class Ending(NamedTuple):
     session: int  # 0: none
 
 
-class Endings:
+class ExpiryIndex:
     """
     The endings of all maps.
 
@@ -44,13 +44,13 @@ class Endings:
     def __len__(self) -> int:
         return len(self.table)
 
-    def get(self, name: bytes, key: bytes) -> Ending | None:
+    def get(self, name: bytes, key: bytes) -> KeyExpiry | None:
         record = self.table.get(_place(name, key))
-        return None if record is None else Ending(*_RECORD.unpack(record))
+        return None if record is None else KeyExpiry(*_RECORD.unpack(record))
 
-    def set(self, name: bytes, key: bytes, ending: Ending) -> None:
+    def set(self, name: bytes, key: bytes, expiry: KeyExpiry) -> None:
         self.discard(name, key)
-        self.load(_place(name, key), _RECORD.pack(*ending))
+        self.load(_place(name, key), _RECORD.pack(*expiry))
 
     def load(self, place: bytes, record: bytes) -> None:
         """Take a record of a snapshot."""
@@ -106,7 +106,7 @@ class Endings:
 
     def check_invariants(self) -> None:
         """For tests."""
-        other = Endings(Space(self.table._space.reclaimer))
+        other = ExpiryIndex(Space(self.table._space.reclaimer))
         for place, record in self.table.items():
             other.load(place, record)
         invariant(dict(other._order.items()) == dict(self._order.items()), "the order of the endings")

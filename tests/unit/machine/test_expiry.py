@@ -20,7 +20,7 @@ FOREVER_MS = 1 << 40
 
 
 def put(key: bytes, ttl_ms: int | None = None, ends_with_session: bool = False) -> bytes:
-    return Maps.put_ending.encode(M, key, b"v", ttl_ms, ends_with_session)
+    return Maps.put_expiring.encode(M, key, b"v", ttl_ms, ends_with_session)
 
 
 def keys(driver: Driver) -> list[Any]:
@@ -161,7 +161,7 @@ def test_add_counts_what_is_not_there_as_0() -> None:
     assert driver.run(session, Maps.add.encode(M, b"k", 5)) == [5, 2]
     assert driver.run(session, Maps.add.encode(M, b"k", -7)) == [-2, 3]
     assert driver.ask(Maps.get.encode(M, b"k")) == [encode(-2)]
-    driver.run(session, Maps.put_ending.encode(M, b"brief", encode(1 << 40), 100, True))
+    driver.run(session, Maps.put_expiring.encode(M, b"brief", encode(1 << 40), 100, True))
     driver.now_ms += 50
     assert driver.run(session, Maps.add.encode(M, b"brief", 1))[0] == (1 << 40) + 1
     driver.now_ms += 50

@@ -8,7 +8,7 @@ from coordlib.node.common.effects import RECEIVED, Effects
 from coordlib.node.common.membership import Membership
 from coordlib.node.log.own_disk import OwnDisk
 from coordlib.node.log.peers import Peers
-from coordlib.node.log.raft_log import RaftLog
+from coordlib.node.log.replicated_log import ReplicatedLog
 from coordlib.raft.messages import Configuration, Entry, EntryKind, SnapshotMeta
 from coordlib.storage.base import FORMAT_VERSION, DiskIdentity
 from coordlib.storage.memory import MemoryEvents
@@ -26,7 +26,7 @@ def test_a_snapshot_replaces_the_entries_that_wait_to_be_applied() -> None:
     )
     peers = Peers(Membership("n1", dict.fromkeys(MEMBERS, "")), OwnDisk(identity, out), out)
     machine, ahead = Machine(), Machine()
-    log = RaftLog(
+    log = ReplicatedLog(
         timing=Timing(),
         tuning=Tuning(),
         peers=peers,

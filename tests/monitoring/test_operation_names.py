@@ -1,0 +1,54 @@
+"""The names of operations in metrics and spans. They come from files and generators, and dashboards rely on them."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator
+from pathlib import Path
+from types import CodeType, SimpleNamespace
+
+import coordlib
+from coordlib.monitoring.base import operation_name
+
+NAMES = {
+    "aggregates": "load save update",
+    "barriers": "abort count_down is_broken remaining reset wait waiting",
+    "batches": "commit",
+    "consumers": "discard lag leave parked patient_round position replay",
+    "counters": "add set value",
+    "elections": "announce leader leads_here once_per",
+    "following": "begin next",
+    "groups": "join leave members remove",
+    "hosting": "register",
+    "ids": "await inspect mint mint_many",
+    "locks": "acquire break contenders info locked release",
+    "maps": "add_if_present clear delete get get_versioned history items keep_history keys pop popitem put put_ending"
+    " setdefault touch update",
+    "members": "change list promote replace",
+    "operating": "backup transfer",
+    "sequential": "revision wait_for",
+    "services": "call",
+    "streams": "append delete keep_events newest next version",
+    "subscriptions": "batch",
+    "transactions": "end name outcome",
+    "watches": "call_back",
+}
+
+
+def _generators(code: CodeType) -> Iterator[CodeType]:
+    if code.co_flags & inspect.CO_GENERATOR:
+        yield code
+    for inner in code.co_consts:
+        if isinstance(inner, CodeType):
+            yield from _generators(inner)
+
+
+def test_a_moved_or_renamed_operation_keeps_its_name() -> None:
+    """If this fails, give the operation its old name in `coordlib.monitoring.base`."""
+    found = {
+        operation_name(SimpleNamespace(gi_code=code))
+        for path in Path(coordlib.__file__).with_name("api").rglob("*.py")
+        for code in _generators(compile(path.read_text(), path, "exec"))
+    }
+    pinned = {f"{module}.{name}" for module, names in NAMES.items() for name in names.split()}
+    assert set() == pinned - found
