@@ -26,7 +26,7 @@ WITH_SHARDS := $(if $(SHARDS),--shards $(SHARDS))
 # DB=postgres or DB=mariadb: the demo also starts database servers, from installed binaries.
 DB ?=
 demo: $(STAMP)
-	@$(PY) -m coordlib.cli demo $(WITH_SHARDS) $(WITH_LOG) $(if $(DB),--db $(DB))
+	@$(PY) -m examples.demo $(WITH_SHARDS) $(WITH_LOG) $(if $(DB),--db $(DB))
 
 # One process more than there are processors, because tests often wait. `.venv/bin/pytest` runs them one after another.
 WORKERS ?= $(shell expr $$(getconf _NPROCESSORS_ONLN) + 1)
@@ -95,7 +95,7 @@ nemesis: $(CORE)
 
 # Two wheels in dist/: the pure one, and one with the compiled core for this Python. Needs a C compiler.
 wheels: dist/.built
-dist/.built: $(STAMP) hatch_build.py $(shell find coordlib transports examples -type f ! -name '*.pyc')
+dist/.built: $(STAMP) hatch_build.py $(shell find coordlib transports -type f ! -name '*.pyc')
 	rm -rf dist
 	$(PY) -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir dist .
 	HATCH_BUILD_HOOKS_ENABLE=1 $(PY) -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir dist .

@@ -36,10 +36,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from benchmarks.figures import machine
 from benchmarks.load import COUNTERS, LOCKS, MAPS, Notes, check_notes
 from benchmarks.processes import Application, Fleet
-from coordlib.cli.demo.records import prove_counters, prove_exclusion
 from coordlib.sharding import directory_of
 from coordlib.testing.etcd import EtcdCluster
-from coordlib.testing.hosts import holder_of, stored_maps
+from examples.demo.hosts import holder_of, stored_maps
+from examples.demo.records import prove_counters, prove_exclusion
 
 __all__ = ["main"]
 

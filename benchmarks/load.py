@@ -2,7 +2,7 @@
 
 Notes go to files opened with O_APPEND, one `write` for each line. So they survive the death of the process.
 
-`locks` is as in `coordlib.cli.demo.records`. Each process also has a file `<name>-<pid>`:
+`locks` is as in `examples.demo.records`. Each process also has a file `<name>-<pid>`:
 
     try KEY NUMBER      about to write NUMBER; only this thread writes the key, and its numbers rise
     ack KEY NUMBER      the write has returned

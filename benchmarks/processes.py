@@ -16,10 +16,10 @@ from types import TracebackType
 from typing import Any, Self
 
 from benchmarks.links import Links
-from coordlib.cli.demo.processes import free_endpoints
 from coordlib.testing.etcd import free_ports
-from coordlib.testing.hosts import kill_member, member_pids
+from coordlib.testing.ports import free_endpoints
 from coordlib.wire.keys import generate_secret
+from examples.demo.hosts import kill_member, member_pids
 
 __all__ = ["Application", "Fleet", "free_ports"]
 

@@ -1,4 +1,4 @@
-"""An order service that starts a coordlib member. `coordlib demo` starts it three times.
+"""An order service that starts a coordlib member. `make demo` starts it three times.
 
 Its sellers count sold goods, with one lock for each kind of goods. Its order takers write orders under their
 own keys. Both also keep records in $ORDERS_RECORDS, without coordlib, so that anybody can check coordlib's

@@ -1,4 +1,4 @@
-"""An order over two services in one transaction. `coordlib demo` starts these programs, each in its own process:
+"""An order over two services in one transaction. `make demo` starts these programs, each in its own process:
 
     placing_orders.py service NAME                       hosts a service that keeps its orders in a file
     placing_orders.py service NAME postgres CONNINFO     the same in a PostgreSQL database, in its table "taken"

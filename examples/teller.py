@@ -1,4 +1,4 @@
-"""A teller of `coordlib demo`. It takes deposits, keeps a table of balances, and writes a receipt for each deposit.
+"""A teller of `make demo`. It takes deposits, keeps a table of balances, and writes a receipt for each deposit.
 
 Start several: `python teller.py DIRECTORY`. One keeps the table, and all share the receipts. Commands on standard input:
 

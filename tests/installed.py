@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import coordlib
-from coordlib.cli.demo.processes import free_endpoints, program_path
 from coordlib.compiled import is_compiled
 from coordlib.testing import Simulation
+from coordlib.testing.ports import free_endpoints
 
 
 @dataclass
@@ -81,7 +81,7 @@ def in_a_simulation() -> None:
 def main() -> None:
     faulthandler.dump_traceback_later(180, exit=True)
     package = Path(coordlib.__file__).parent
-    assert package.is_relative_to(sys.prefix) and (package / "py.typed").exists() and program_path().exists()
+    assert package.is_relative_to(sys.prefix) and (package / "py.typed").exists()
     for name in coordlib.__all__:
         getattr(coordlib, name)
     with coordlib.local() as cluster:

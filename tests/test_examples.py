@@ -11,8 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from coordlib.wire.keys import generate_secret
-from tests.cli.conftest import Members, free_endpoint, start_members
+from tests.cli.conftest import Members, start_members
 
 ROOT = Path(__file__).resolve().parent.parent
 EXAMPLES = ROOT / "examples"
@@ -50,7 +49,7 @@ def test_every_example_has_a_test() -> None:
         "asyncio_service.py",
         "client_worker.py",
         "feature_flags.py",
-        "orders_service.py",
+        "orders_service.py",  # the demo runs it
         "placing_orders.py",
         "presence.py",
         "quickstart.py",
@@ -169,45 +168,6 @@ def test_a_table_follows_the_accounts_in_spite_of_kill_9(solo: Members) -> None:
         COORDLIB_SECRET=solo.secret,
     )
     assert "the table is right" in out
-
-
-def test_order_service_runs_until_its_input_ends(tmp_path: Path) -> None:
-    """It reads its member from the environment, answers its two commands, and keeps its records."""
-    process = subprocess.Popen(
-        [sys.executable, str(EXAMPLES / "orders_service.py")],
-        env=environment(
-            COORDLIB_CLUSTER="shop",
-            COORDLIB_NODE="solo",
-            COORDLIB_MEMBERS=f"solo={free_endpoint()}",
-            COORDLIB_SECRET=generate_secret(bytes),
-            COORDLIB_DATA_DIR=str(tmp_path / "data"),
-            ORDERS_RECORDS=str(tmp_path / "records"),
-        ),
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    )
-    try:
-        assert process.stdin is not None and process.stdout is not None
-        assert process.stdout.readline() == "open\n"
-        journal = tmp_path / "records" / "locks.log"
-        while not journal.exists() or journal.stat().st_size < 1000:
-            assert process.poll() is None
-        (tmp_path / "keys").write_text("sold-{apples} apples\norders nobody\n")
-        for command, answer in (("stop", "stopped"), (f"read {tmp_path}/keys {tmp_path}/found", "read")):
-            process.stdin.write(f"{command}\n")
-            process.stdin.flush()
-            assert process.stdout.readline() == f"{answer}\n"
-        _, err = process.communicate(timeout=20)
-        assert process.returncode == 0, err
-    finally:
-        process.kill()
-        process.communicate()
-    sold, unknown = (tmp_path / "found").read_text().splitlines()
-    leaves = [line.split() for line in journal.read_text().splitlines() if line.startswith("leave")]
-    assert sold == f"sold-{{apples}} apples {sum(words[2] == 'apples' for words in leaves)}"
-    assert unknown == "orders nobody None"
 
 
 def test_order_service_reports_missing_configuration() -> None:

@@ -130,29 +130,6 @@ def _parser() -> argparse.ArgumentParser:
     )
     _setting_arguments(doctor)
 
-    demo = command("demo", "run three applications, kill the leader, and prove that nothing was lost")
-    demo.add_argument("--plain", action="store_true", help="print plain lines, even on a terminal")
-    demo.add_argument(
-        "--db",
-        choices=["postgres", "mariadb"],
-        default="",
-        help="give the services a database of this kind, started from installed binaries and deleted afterwards; "
-        "default: files and a journal",
-    )
-    demo.add_argument(
-        "--sabotage",
-        choices=["lock", "ack", "order"],
-        default="",
-        help="break a guarantee on purpose, so that a proof must fail",
-    )
-    demo.add_argument(
-        "--log",
-        choices=["etcd"],
-        help="keep the log in three etcd servers, started from the installed program",
-    )
-    demo.add_argument("--shards", metavar="N", type=int, default=1, help="run so many shards; default: 1")
-    demo.add_argument("--seconds", type=float, default=12.0, help=argparse.SUPPRESS)
-
     check = command(
         "check",
         "check whether a recorded history of registers and locks is linearizable",

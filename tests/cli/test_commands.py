@@ -26,7 +26,7 @@ def test_keys_new_prints_a_new_valid_secret(
 
 
 def test_version_and_wrong_arguments_exit_like_argparse(capsys: pytest.CaptureFixture[str]) -> None:
-    for arguments, code in ((["--version"], 0), (["conquer"], 2), ([], 2), (["demo", "--sabotage=all"], 2)):
+    for arguments, code in ((["--version"], 0), (["conquer"], 2), ([], 2), (["status", "--timeout=soon"], 2)):
         with pytest.raises(SystemExit) as caught:
             main(arguments)
         assert code == caught.value.code
@@ -43,7 +43,6 @@ def test_every_command_has_a_help_text(capsys: pytest.CaptureFixture[str]) -> No
         "ids",
         "keys",
         "doctor",
-        "demo",
         "check",
         "bench",
     ):
@@ -51,11 +50,6 @@ def test_every_command_has_a_help_text(capsys: pytest.CaptureFixture[str]) -> No
             main([command, "--help"])
         assert caught.value.code == 0
         assert f"coordlib {command}" in capsys.readouterr().out
-
-
-def test_a_demo_without_time_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["demo", "--seconds", "0"]) == 2
-    assert "coordlib demo: --seconds" in capsys.readouterr().err
 
 
 def doctor_environment(monkeypatch: pytest.MonkeyPatch, secret: str, endpoint: str, directory: Path) -> None:

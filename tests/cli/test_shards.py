@@ -12,15 +12,15 @@ import pytest
 
 import coordlib
 from coordlib.api.core.base import ask_gen
-from coordlib.cli.demo.processes import free_endpoints
 from coordlib.machine import members as machine
 from coordlib.monitoring.health import Survey, headline_of, problems_of
 from coordlib.node.common.driver import wall_ms
 from coordlib.node.process.restore import restore
 from coordlib.sharding import shard_of
 from coordlib.storage.backups import read_backup
-from coordlib.testing.hosts import member_pids
+from coordlib.testing.ports import free_endpoints
 from coordlib.wire.messages import RequestKind
+from examples.demo.hosts import member_pids
 from tests.cli.conftest import Command, Members
 from tests.monitoring.conftest import TOKEN, site_of
 from tests.programs import until

@@ -20,9 +20,9 @@ import pytest
 import coordlib
 from coordlib import ConfigError, Equals, Put, StartError, UsageError
 from coordlib.api.transactions.decisions import _listing, all_shards
-from coordlib.cli.demo.processes import free_endpoints
 from coordlib.sharding import shard_of, tag_of
 from coordlib.storage.files import DirectoryLocked, PosixFileSystem
+from coordlib.testing.ports import free_endpoints
 from tests.contract.conftest import SECRET
 from tests.contract.test_transactions import Store, _resolve
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from coordlib.testing.etcd import EtcdCluster
 from coordlib.testing.history import load
-from coordlib.testing.hosts import stored_maps
+from examples.demo.hosts import stored_maps
 from tests.faults.rig.capabilities import DISKS, SHIM
 from tests.faults.rig.disks import LoopDisk, PlainDisk
 from tests.faults.rig.faults import FAULTS, NETWORK, NODES, Effect, Fault, Nemesis

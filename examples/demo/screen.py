@@ -11,7 +11,7 @@ from rich.panel import Panel
 from rich.table import Column, Table
 from rich.text import Text
 
-from coordlib.cli.demo.view import Curve, View
+from examples.demo.view import Curve, View
 
 __all__ = ["Screen"]
 

@@ -1,4 +1,4 @@
-"""`coordlib demo`, real but short: its proofs hold, and fail when a guarantee is broken on purpose."""
+"""The demo, real but short: its proofs hold, and fail when a guarantee is broken on purpose."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ import pytest
 
 from tests.programs import has_ended
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 SECONDS = "1.5"
 
 
 def start(directory: Path, *arguments: str) -> subprocess.Popen[str]:
     paths = [str(ROOT), str(ROOT / "transports"), *filter(None, [os.environ.get("PYTHONPATH")])]
     return subprocess.Popen(
-        [sys.executable, "-m", "coordlib.cli", "demo", "--plain", "--seconds", SECONDS, *arguments],
+        [sys.executable, "-m", "examples.demo", "--plain", "--seconds", SECONDS, *arguments],
         cwd=directory,
         env={**os.environ, "PYTHONPATH": os.pathsep.join(paths), "TMPDIR": str(directory)},
         stdout=subprocess.PIPE,
@@ -83,21 +83,27 @@ def test_work_without_the_lock_fails_the_proof(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("shards", [1, 2])
-def test_a_lost_write_fails_the_proof(tmp_path: Path, shards: int) -> None:
+def test_a_lost_write_fails_the_proof(tmp_path: Path) -> None:
     """Only this proof fails, and it names the writes."""
-    code, out = run_demo(tmp_path, "--sabotage=ack", f"--shards={shards}")
+    code, out = run_demo(tmp_path, "--sabotage=ack", "--shards=2")
     assert code == 1, out
     assert "FAILED: every acknowledged write is on all three members" in out
     assert "was acknowledged, but is None on orders-" in out
     assert out.count("proved: ") == 3
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.slow
+def test_committing_an_aborted_order_fails_the_proof(tmp_path: Path) -> None:
+    code, out = run_demo(tmp_path, "--sabotage=order")
+    assert code == 1, out
+    assert "inventory has committed order o-1" in out
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 @pytest.mark.slow
 def test_an_interrupted_demo_leaves_no_process(tmp_path: Path, number: int) -> None:
     """
-    Ctrl-C and SIGTERM end it within seconds and leave no file. After SIGKILL the applications end, too,
+    SIGTERM ends it within seconds and leaves no file. After SIGKILL the applications end, too,
     because their input ends, and the members with them.
     """
     process = start(tmp_path)

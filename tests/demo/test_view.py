@@ -1,4 +1,4 @@
-"""The output of the demo on a terminal and in a file."""
+"""The output of the demo on a terminal."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from coordlib.cli.demo.story import open_view
-from coordlib.cli.demo.view import COLUMN_NS, Curve
+from examples.demo.story import open_view
+from examples.demo.view import COLUMN_NS, Curve
 
 STATUSES: dict[str, dict[str, Any]] = {
     "a": {"role": "leader", "term": 3, "commit_index": 120, "applied_index": 120},
@@ -21,19 +21,6 @@ STATUSES: dict[str, dict[str, Any]] = {
 class Terminal(io.StringIO):
     def isatty(self) -> bool:
         return True
-
-
-def test_a_file_gets_plain_lines_and_at_most_one_status_a_second() -> None:
-    out = io.StringIO()
-    view = open_view(["a", "b", "c", "d"], out=out)
-    view.event("begun")
-    view.status(STATUSES, "9 locks")
-    view.status(STATUSES, "10 locks")
-    first, second = out.getvalue().splitlines()
-    assert first.endswith("begun")
-    for text in ("a leader term 3", "b follower", "applied 100", "c down", "d starting", "9 locks"):
-        assert text in second
-    assert "\x1b" not in out.getvalue()
 
 
 def test_a_terminal_is_redrawn_in_place_and_keeps_the_events(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -50,12 +37,6 @@ def test_a_terminal_is_redrawn_in_place_and_keeps_the_events(monkeypatch: pytest
     assert "20" in next(line for line in block.splitlines() if "follower" in line)
     assert "killed" in after
     assert after.endswith("the end\n")
-
-
-def test_is_plain_overrides_a_terminal() -> None:
-    out = Terminal()
-    open_view(["a"], is_plain=True, out=out).event("begun", is_good=True)
-    assert "\x1b" not in out.getvalue()
 
 
 def test_a_terminal_without_rich_gets_plain_lines_and_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,10 +14,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final
 
-from coordlib.cli.demo.processes import Application
-from coordlib.cli.demo.stores import ANSWER_SECONDS, Store
-from coordlib.cli.demo.view import View
 from coordlib.errors import StartError
+from examples.demo.processes import Application
+from examples.demo.stores import ANSWER_SECONDS, Store
+from examples.demo.view import View
 
 __all__ = ["SERVICES", "Orders"]
 

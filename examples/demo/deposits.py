@@ -8,8 +8,8 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Final
 
-from coordlib.cli.demo.processes import Application
-from coordlib.cli.demo.view import View
+from examples.demo.processes import Application
+from examples.demo.view import View
 
 __all__ = ["make_deposits"]
 

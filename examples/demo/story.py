@@ -19,20 +19,21 @@ from types import FrameType, TracebackType
 from typing import Any, Final, TextIO
 
 from coordlib.api.cluster.cluster import Cluster
-from coordlib.cli.demo import records
-from coordlib.cli.demo.deposits import make_deposits
-from coordlib.cli.demo.placing import SERVICES, Orders
-from coordlib.cli.demo.processes import Application, free_endpoints, program_path
-from coordlib.cli.demo.stores import Store, open_store
-from coordlib.cli.demo.view import View
 from coordlib.config import ClientSettings
 from coordlib.errors import StartError
 from coordlib.monitoring.health import headline_of
 from coordlib.monitoring.observer import Observer
 from coordlib.sharding import shard_of
 from coordlib.testing.etcd import EtcdCluster
-from coordlib.testing.hosts import kill_member, member_pids, stored_maps
+from coordlib.testing.ports import free_endpoints
 from coordlib.wire.keys import generate_secret
+from examples.demo import records
+from examples.demo.deposits import make_deposits
+from examples.demo.hosts import kill_member, member_pids, stored_maps
+from examples.demo.placing import SERVICES, Orders
+from examples.demo.processes import Application
+from examples.demo.stores import Store, open_store
+from examples.demo.view import View
 
 __all__ = ["open_view", "run"]
 
@@ -63,7 +64,7 @@ def open_view(names: list[str], *, is_plain: bool = False, out: TextIO | None = 
     out = out or sys.stdout
     if not is_plain and out.isatty() and os.environ.get("TERM") != "dumb":
         if find_spec("rich"):
-            from coordlib.cli.demo.screen import Screen
+            from examples.demo.screen import Screen
 
             return Screen(names, out)
         print("For colours and a live curve: pip install 'coordlib[rich]'", file=out)
@@ -90,7 +91,6 @@ def run(
         ServerMissing: This database is not installed.
         CoordError: The demo could not run.
     """
-    program_path()
     view = open_view(NAMES, is_plain=is_plain)
     previous = {number: signal.signal(number, _terminate) for number in (signal.SIGTERM, signal.SIGHUP)}
     try:

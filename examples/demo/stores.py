@@ -14,9 +14,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from coordlib.cli.demo.processes import Application
 from coordlib.errors import StartError
 from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQLServer
+from examples.demo.processes import Application
 
 __all__ = ["KINDS", "Store", "open_store"]
 

@@ -1,72 +1,24 @@
-"""The applications of the demo as processes, and the search for their programs."""
+"""The applications of the demo as processes."""
 
 from __future__ import annotations
 
-import errno
-import importlib.metadata
 import os
-import random
 import select
 import signal
-import socket
 import subprocess
 import sys
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
 import coordlib
-from coordlib.errors import StartError, UsageError
+from coordlib.errors import StartError
 
-__all__ = ["Application", "free_endpoints", "program_path"]
+__all__ = ["Application"]
 
 PROGRAM: Final = "orders_service.py"
-SHARD_PORTS: Final = range(15_000, 30_000)
-"""Outgoing connections use higher ones. They could take a port of a row while its member is down."""
-
-
-def program_path(name: str = PROGRAM) -> Path:
-    """
-    Return a program of the source tree's examples/, or the copy that was installed with the package.
-
-    Raises:
-        UsageError: There is neither.
-    """
-    root = Path(coordlib.__file__).resolve().parent.parent
-    path = root / "examples" / name
-    if (root / "pyproject.toml").exists() and path.exists():
-        return path
-    try:
-        files = importlib.metadata.files("coordlib") or []
-    except importlib.metadata.PackageNotFoundError:
-        files = []
-    for file in files:
-        if file.name == name:
-            return Path(str(file.locate())).resolve()
-    raise UsageError(
-        f"the demo's program {name} is not installed here: run the demo from the source tree (`make demo`)"
-    )
-
-
-def free_endpoints(names: Sequence[str], shards: int = 1) -> dict[str, str]:
-    """Return a free address on loopback for each name. The next ports are free, too: one for each shard."""
-    endpoints: dict[str, str] = {}
-    with ExitStack() as sockets:
-        for name in names:
-            while name not in endpoints:
-                first = sockets.enter_context(socket.socket())
-                try:
-                    first.bind(("127.0.0.1", 0 if shards == 1 else random.SystemRandom().choice(SHARD_PORTS)))
-                    port = first.getsockname()[1]
-                    for index in range(1, shards):
-                        sockets.enter_context(socket.socket()).bind(("127.0.0.1", port + index))
-                    endpoints[name] = f"tcp://127.0.0.1:{port}"
-                except OSError as error:
-                    if error.errno != errno.EADDRINUSE:
-                        raise
-    return endpoints
+EXAMPLES: Final = Path(__file__).resolve().parent.parent
 
 
 class Application:
@@ -94,7 +46,7 @@ class Application:
         with open(log_path, "ab") as log:
             # In a new session, so that Ctrl-C reaches only the demo. The demo then stops the applications.
             self._process = subprocess.Popen(
-                [sys.executable, str(program_path(program)), *arguments],
+                [sys.executable, str(EXAMPLES / program), *arguments],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
