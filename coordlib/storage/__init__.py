@@ -1,7 +1,7 @@
 """Durable storage of a node: the log, votes, snapshots and the identity of the disk.
 
 Where to begin: `base.py` holds the contract, `LogStorage`. Two classes implement it, and
-`coordlib.testing.suites.storage` tests both:
+tests/unit/storage/suite.py tests both:
 
 * `segments.SegmentStorage` writes append-only files. `records.py` has their byte layout, `recovery.py` reads
   them after a restart, `snapshots.py` and `identity.py` handle the other files of the directory. All file

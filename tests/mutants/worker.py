@@ -35,7 +35,7 @@ class Finding:
 
 
 def _simulate(seeds: list[str]) -> Finding:
-    from coordlib.testing.simulation.invariants import Violation
+    from coordlib.testing.simulation.violation import Violation
     from tests.simulation.campaign.run import simulate
 
     switch_off_invariants()

@@ -7,9 +7,9 @@ import pytest
 from coordlib.api.maps.map import _MapBase
 from coordlib.testing.simulation.fault_kinds import FAULT_KINDS, Fault
 from coordlib.testing.simulation.faults import FaultInjector
-from coordlib.testing.simulation.marks import Marks
 from coordlib.testing.simulation.processes import Process
 from coordlib.testing.simulation.world import World
+from tests.simulation.checks.marks import Marks
 
 TIMEOUT_MS = 20_000
 DELAYED_KINDS = {

@@ -9,10 +9,10 @@ import pytest
 from coordlib.config import Timing
 from coordlib.testing.simulation.fault_kinds import MINORITY_KINDS
 from coordlib.testing.simulation.faults import FaultInjector
-from coordlib.testing.simulation.marks import Marks
-from coordlib.testing.simulation.model import Violation
+from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
 from tests.simulation.campaign import minority
+from tests.simulation.checks.marks import Marks
 
 
 def run_phase(ttl_ms: int = 5000, meddle: Callable[[World], None] = lambda world: None) -> Marks:

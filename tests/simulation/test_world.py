@@ -6,8 +6,8 @@ import pytest
 
 from coordlib.api.maps.map import _MapBase
 from coordlib.errors import StorageFailed
-from coordlib.testing.simulation.model import Violation
 from coordlib.testing.simulation.processes import MemberProcess
+from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
 
 TIMEOUT_MS = 15_000

@@ -42,7 +42,7 @@ BURST_FRAMES_MIN: Final = 2
 
 
 class Marks(Protocol):
-    """Counts the situations that occur (`marks.py`)."""
+    """Counts the situations that occur."""
 
     def hit(self, name: str) -> None: ...
 

@@ -26,8 +26,6 @@ from coordlib.machine.limits import Limits
 from coordlib.raft.messages import Entry
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.choices import Choices, Stream
-from coordlib.testing.simulation.invariants import Invariants
-from coordlib.testing.simulation.model import Violation
 from coordlib.testing.simulation.surroundings import (
     QUANTILES,
     ClockProfile,
@@ -35,6 +33,7 @@ from coordlib.testing.simulation.surroundings import (
     NetworkProfile,
     quantiles,
 )
+from coordlib.testing.simulation.violation import Violation
 from coordlib.transport.base import ConnectionDown, ConnectionUp, FrameReceived, Lane, TransportEvent
 from coordlib.wire.channel import ChannelIdentity, Initiator
 from coordlib.wire.keys import ClusterKeys, generate_secret
@@ -409,7 +408,7 @@ class Network:
         self._heap: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
         self._serial = 0
         self.ready: deque[Host] = deque()  # processes with a turn at this moment
-        self.observer: Invariants | None = None  # set before the first start
+        self.observer: Any = None  # set before the first start; coordlib's own tests check every step with it
         self.on_applied: Callable[[str, Entry, Applied], None] | None = None
         self.on_end: Callable[[Any], None] | None = None
 

@@ -50,7 +50,6 @@ from coordlib.storage.base import DiskIdentity, Persist, SnapshotWriter
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow, SimulatedFileSystem
 from coordlib.testing.simulation.choices import Stream
-from coordlib.testing.simulation.invariants import Impostor, WatchedCore
 from coordlib.testing.simulation.network import Network, SimulatedTransport, application_name
 from coordlib.testing.simulation.plain import CLUSTER, PlainLinks
 from coordlib.wire.channel import ChannelIdentity
@@ -254,7 +253,7 @@ class SimulatedProcess(Driver[Any]):
     transport: SimulatedTransport
     fs: SimulatedFileSystem  # members only
     chance: Stream
-    observer: Any  # `Invariants`, or None. Each of its methods takes either members or clients.
+    observer: Any  # the world's, or None. Each of its methods takes either members or clients.
     _kernel: Any
     _links: Any
 
@@ -558,8 +557,8 @@ class MemberProcess(SimulatedProcess, MemberDriver):
         is_impostor: bool = False,
     ) -> None:
         self._begin(world, name)
-        if is_impostor:
-            self.observer = Impostor()
+        if is_impostor and self.observer is not None:
+            self.observer = self.observer.of_impostor()
         self.fs = fs
         chance = self.chance
         storage = _Storage(
@@ -595,7 +594,7 @@ class MemberProcess(SimulatedProcess, MemberDriver):
             group=world.group,
             wants_bootstrap=bootstrap,
             on_applied=self._applied,
-            core_type=RawNode if self.observer is None else partial(WatchedCore, self.observer),
+            core_type=RawNode if self.observer is None else self.observer.make_core,
         )
         self.kernel: MemberKernel = self._kernel
         self.transport.bind(world.members[name])

@@ -2,7 +2,7 @@
 
 All code above the sockets is the production code: kernels, links, message codec, storage, API operations, and the order of
 effects in a driver (`Driver._turn`, `MemberDriver._carry_out`). One seed decides everything that the caller does not.
-`faults.py` decides which faults happen, and `invariants.py` checks what must hold.
+`faults.py` decides which faults happen, and an observer may check what must hold.
 
 Each process has its own clock, with its own start and rate. Ciphers are replaced by checksums by default (`plain.py`).
 """
@@ -10,11 +10,10 @@ Each process has its own clock, with its own start and rate. Ciphers are replace
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Self
+from typing import Any, Self
 
 from coordlib.errors import CoordError
 from coordlib.testing.disk import CrashNow
-from coordlib.testing.simulation.etcd import EtcdProcess, SimulatedEtcd
 from coordlib.testing.simulation.network import Network
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process, application_on
 from coordlib.testing.simulation.surroundings import ClockProfile, DiskProfile, NetworkProfile
@@ -26,7 +25,9 @@ class World(Network):
     """A network with its processes."""
 
     processes: dict[str, Process]
-    etcd: SimulatedEtcd | None = None  # set before the first start: it keeps the log
+    etcd: Any = (
+        None  # set before the first start: a simulated etcd, which coordlib's own tests have, keeps the log
+    )
 
     def __enter__(self) -> Self:
         return self
@@ -53,7 +54,7 @@ class World(Network):
             CrashNow: A planned crash happened during the start.
         """
         if self.etcd is not None:
-            self.processes[name] = EtcdProcess(self, name, self.etcd)
+            self.processes[name] = self.etcd.start_member(self, name)
             return self.member(name)
         disk = self.disks[name]
         try:

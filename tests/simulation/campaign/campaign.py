@@ -30,11 +30,11 @@ from typing import NamedTuple
 
 from coordlib.testing.history import HistoryWriter
 from coordlib.testing.simulation.fault_kinds import ETCD_KINDS, FAULT_KINDS
-from coordlib.testing.simulation.invariants import Violation
-from coordlib.testing.simulation.marks import Marks
+from coordlib.testing.simulation.violation import Violation
 from tests.simulation.campaign.plan import Plan, Reduction, draw_plan, loaded_plan
 from tests.simulation.campaign.run import MARKS, Report, simulate
 from tests.simulation.campaign.shrink import shrink
+from tests.simulation.checks.marks import Marks
 
 __all__ = ["Outcome", "main", "run_seeds"]
 

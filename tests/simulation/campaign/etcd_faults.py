@@ -6,9 +6,9 @@ from collections.abc import Collection
 
 from coordlib.node.etcd.layout import LEADER
 from coordlib.testing.simulation.choices import Stream
-from coordlib.testing.simulation.etcd import SimulatedEtcd
 from coordlib.testing.simulation.fault_kinds import Fault
 from coordlib.testing.simulation.faults import FaultInjector
+from tests.simulation.etcd import SimulatedEtcd
 
 __all__ = ["EtcdFaultInjector"]
 
@@ -18,7 +18,7 @@ class EtcdFaultInjector(FaultInjector):
 
     @property
     def _etcd(self) -> SimulatedEtcd:
-        assert self.world.etcd is not None
+        assert isinstance(self.world.etcd, SimulatedEtcd)
         return self.world.etcd
 
     def heal(self, keep_dead: Collection[str] = frozenset()) -> None:

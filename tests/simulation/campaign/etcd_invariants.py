@@ -22,9 +22,10 @@ from coordlib.node.etcd.layout import CLUSTER, LEADER, RECORDS, Leader, record_k
 from coordlib.node.etcd.requests import Item
 from coordlib.raft.messages import Entry, EntryKind
 from coordlib.storage.base import RecoveredGroup
-from coordlib.testing.simulation.etcd import SimulatedEtcd
-from coordlib.testing.simulation.invariants import Invariants, _Committed, _Life
-from coordlib.testing.simulation.model import Observed, Violation
+from coordlib.testing.simulation.violation import Violation
+from tests.simulation.checks.invariants import Invariants, _Committed, _Life
+from tests.simulation.checks.model import Observed
+from tests.simulation.etcd import SimulatedEtcd
 
 __all__ = ["EtcdInvariants"]
 

@@ -17,11 +17,11 @@ from coordlib.node.client.session import RESEND_MS
 from coordlib.ops.request import SessionState
 from coordlib.testing.simulation.fault_kinds import MINORITY_KINDS, Fault
 from coordlib.testing.simulation.faults import FaultInjector
-from coordlib.testing.simulation.marks import Marks
-from coordlib.testing.simulation.model import Violation
 from coordlib.testing.simulation.processes import ClientProcess, Operation
 from coordlib.testing.simulation.surroundings import DiskProfile, NetworkProfile
+from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
+from tests.simulation.checks.marks import Marks
 
 __all__ = ["PHASE_MS", "PROGRESS_MS", "FaultyMinority"]
 

@@ -14,10 +14,10 @@ from coordlib.machine.members import VOTER
 from coordlib.node.common.membership import Membership
 from coordlib.ops.request import OpGen
 from coordlib.testing.disk import SimulatedFileSystem
-from coordlib.testing.simulation.marks import Marks
-from coordlib.testing.simulation.model import Violation
 from coordlib.testing.simulation.processes import MemberProcess, Operation
+from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
+from tests.simulation.checks.marks import Marks
 
 __all__ = ["Operator"]
 

@@ -23,14 +23,11 @@ from coordlib.api.maps.map import _MapBase
 from coordlib.errors import InvariantViolation, QuotaExceeded, StorageCorrupt
 from coordlib.ops.request import Request
 from coordlib.testing.history import HistoryWriter
-from coordlib.testing.simulation import marks
 from coordlib.testing.simulation.choices import Choices
-from coordlib.testing.simulation.etcd import SimulatedEtcd
 from coordlib.testing.simulation.fault_kinds import SPOILING_KINDS, Fault
 from coordlib.testing.simulation.faults import FaultInjector
-from coordlib.testing.simulation.invariants import Invariants, Violation
-from coordlib.testing.simulation.marks import Marks
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
+from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
 from tests.simulation.campaign import workload
 from tests.simulation.campaign.etcd_faults import EtcdFaultInjector
@@ -41,6 +38,10 @@ from tests.simulation.campaign.plan import FORMING_MS, Plan, draw_plan
 from tests.simulation.campaign.report import FAULTS_MIN, LEADER_CHANGES_MIN, Report
 from tests.simulation.campaign.shards import ShardedRun
 from tests.simulation.campaign.workload import PromiseBroken, Workload
+from tests.simulation.checks import marks
+from tests.simulation.checks.invariants import Invariants
+from tests.simulation.checks.marks import Marks
+from tests.simulation.etcd import SimulatedEtcd
 
 __all__ = ["MARKS", "Report", "simulate"]
 

@@ -25,16 +25,17 @@ from coordlib.testing.history import HistoryWriter
 from coordlib.testing.simulation.application import SimulatedDriver
 from coordlib.testing.simulation.fault_kinds import Fault
 from coordlib.testing.simulation.faults import FaultInjector
-from coordlib.testing.simulation.invariants import Invariants, Violation
-from coordlib.testing.simulation.marks import Marks
 from coordlib.testing.simulation.network import Network
 from coordlib.testing.simulation.processes import ClientProcess, Process
 from coordlib.testing.simulation.standard import Standard
 from coordlib.testing.simulation.threads import Scheduler
+from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
 from tests.simulation.campaign.plan import Plan
 from tests.simulation.campaign.report import FAULTS_MIN, OPERATIONS_MIN, Report
 from tests.simulation.campaign.workload.sharded import Shop
+from tests.simulation.checks.invariants import Invariants
+from tests.simulation.checks.marks import Marks
 
 __all__ = ["ShardedRun", "shard_worlds"]
 

@@ -25,13 +25,14 @@ from coordlib.node.member.kernel import MemberKernel
 from coordlib.storage.base import Persist
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow, PendingChange, SimulatedFileSystem
-from coordlib.testing.simulation.invariants import Invariants, Violation
-from coordlib.testing.simulation.marks import Marks
 from coordlib.testing.simulation.network import Network
 from coordlib.testing.simulation.plain import CLUSTER
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, SimulatedProcess
+from coordlib.testing.simulation.violation import Violation
 from coordlib.wire.channel import ChannelIdentity
 from coordlib.wire.keys import ClusterKeys, generate_secret
+from tests.simulation.checks.invariants import Invariants
+from tests.simulation.checks.marks import Marks
 from tests.simulation.scenarios.wires import (
     AUTOMATIC,
     Envelope,

@@ -13,8 +13,8 @@ from coordlib.machine.effects import Applied, LockDemanded, LockGranted
 from coordlib.machine.locks import SHARED, TOKENS_MAX, Demand, Lock, Locks, _freeze, _LockTable
 from coordlib.machine.sessions import Sessions
 from coordlib.raft.messages import Entry, EntryKind
-from coordlib.testing.simulation.marks import Marks
-from coordlib.testing.simulation.model import LogModel
+from tests.simulation.checks.marks import Marks
+from tests.simulation.checks.model import LogModel
 from tests.unit.machine.driver import Driver, restore, snapshot
 
 

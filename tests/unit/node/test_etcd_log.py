@@ -25,12 +25,12 @@ from coordlib.node.etcd.records import Backlog, Records
 from coordlib.node.etcd.requests import Delete, Put, Txn
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation import plain
-from coordlib.testing.simulation.etcd import EtcdProcess, SimulatedEtcd
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
 from coordlib.testing.simulation.world import World
 from coordlib.wire.keys import ClusterKeys, generate_secret
 from coordlib.wire.messages import RequestKind
 from tests.simulation.campaign.workload.replicas import _Map, _Node
+from tests.simulation.etcd import EtcdProcess, SimulatedEtcd
 
 
 def client_on(process: Process) -> ClientProcess:

@@ -18,11 +18,11 @@ from coordlib.node.member.reconfiguration import next_configuration
 from coordlib.ops.request import OpGen
 from coordlib.raft.messages import Configuration
 from coordlib.testing.disk import SimulatedFileSystem
-from coordlib.testing.simulation.invariants import Invariants
-from coordlib.testing.simulation.marks import Marks
 from coordlib.testing.simulation.processes import MemberProcess
 from coordlib.testing.simulation.world import NetworkProfile, World
 from tests.simulation.campaign.workload.replicas import _Map
+from tests.simulation.checks.invariants import Invariants
+from tests.simulation.checks.marks import Marks
 
 PATIENCE_MS = 20_000
 

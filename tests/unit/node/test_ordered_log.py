@@ -18,9 +18,9 @@ from coordlib.node.common.ordered_log import OrderedLog
 from coordlib.node.etcd.client import EtcdClient
 from coordlib.node.etcd.requests import EtcdReply, EtcdRequest, GrantLease, Lease, RevokeLease, Watch
 from coordlib.raft.messages import Entry
-from coordlib.testing.simulation.etcd import EtcdProcess, SimulatedEtcd
 from coordlib.testing.simulation.processes import WALL_MS
 from coordlib.testing.simulation.world import World
+from tests.simulation.etcd import EtcdProcess, SimulatedEtcd
 from tests.unit.node.scripted_log import Log
 
 

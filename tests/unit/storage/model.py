@@ -15,7 +15,7 @@ from coordlib.storage.base import LogStorage, Persist, Recovered, RecoveredGroup
 from coordlib.storage.files import FileSystem
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow, SimulatedFileSystem
-from coordlib.testing.suites.storage import make_entries, make_meta
+from tests.unit.storage.suite import make_entries, make_meta
 
 DIRECTORY = "/data"
 

@@ -11,7 +11,7 @@ from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.memory import MemoryStorage
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import SimulatedFileSystem
-from coordlib.testing.suites.storage import StorageSuite
+from tests.unit.storage.suite import StorageSuite
 
 
 class TestMemoryStorage(StorageSuite):

@@ -16,8 +16,8 @@ from coordlib.errors import StorageFailed, StorageFull
 from coordlib.raft.messages import HardState
 from coordlib.storage.base import Persist
 from coordlib.testing.disk import CrashNow, PendingChange, SimulatedFileSystem
-from coordlib.testing.suites.storage import make_entries, make_meta
 from tests.unit.storage.model import DIRECTORY, Driver, make_storage
+from tests.unit.storage.suite import make_entries, make_meta
 
 FATES = ("keep", "lose", "random", "random", "reverse")
 

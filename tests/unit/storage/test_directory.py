@@ -22,10 +22,10 @@ from coordlib.storage.base import DiskIdentity, Persist
 from coordlib.storage.files import File, PosixFileSystem
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow, SimulatedFileSystem
-from coordlib.testing.suites.storage import make_entries, make_meta, write_snapshot
 from tests.forking import fork_without_hooks, in_child
 from tests.programs import no_free_descriptors
 from tests.unit.storage.model import make_storage
+from tests.unit.storage.suite import make_entries, make_meta, write_snapshot
 
 
 def make(

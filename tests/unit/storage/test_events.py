@@ -11,8 +11,8 @@ from coordlib.errors import CoordError, StorageCorrupt, StorageFailed
 from coordlib.storage.events import parse_events_name
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow, SimulatedFileSystem
-from coordlib.testing.suites.storage import make_event, make_meta, write_snapshot
 from tests.unit.storage.model import DIRECTORY, make_storage
+from tests.unit.storage.suite import make_event, make_meta, write_snapshot
 
 
 class Member:

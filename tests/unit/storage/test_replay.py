@@ -28,8 +28,8 @@ from coordlib.raft.messages import HardState
 from coordlib.storage.base import Persist, RecoveredGroup
 from coordlib.storage.files import Buffer, DirectoryLock, File, PosixFileSystem
 from coordlib.testing.disk import PendingChange, SimulatedFile, SimulatedFileSystem
-from coordlib.testing.suites.storage import make_entries
 from tests.unit.storage.model import DIRECTORY, Driver, make_storage
+from tests.unit.storage.suite import make_entries
 from tests.unit.storage.test_crash import script
 
 SECTOR = 512

@@ -5,7 +5,7 @@ A `Workload` runs a mix of all services. Each process begins operations at its o
 promises are checked immediately, others at the end.
 
 A new service needs a file with a `Service`, and a line in `SERVICES`. Faults, and invariants that hold for all
-applications, do not belong here (see `coordlib.testing.simulation.invariants`).
+applications, do not belong here (see `tests.simulation.checks.invariants`).
 """
 
 from __future__ import annotations
@@ -128,7 +128,7 @@ SOMETIMES: Final[dict[str, str]] = {
     "watch_too_late": "a watch began at a revision whose next changes were no longer known",
     "withdrawn_acquire_granted_later_released": "a caller that had given up got the lock, and it was released",
 }
-"""Marks of the workload that many seeds reach, with descriptions; see `coordlib.testing.simulation.marks`."""
+"""Marks of the workload that many seeds reach, with descriptions; see `tests.simulation.checks.marks`."""
 
 ATTEMPTS_MAX: Final = 3
 

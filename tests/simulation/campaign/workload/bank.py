@@ -16,7 +16,7 @@ The checks, during the run or at its end:
 * At the end nothing is in doubt and nothing is pending.
 
 The stores are in `stores`, the part of each process in `office`, and the model of the log in
-`coordlib.testing.simulation.decisions`.
+`tests.simulation.checks.decisions`.
 """
 
 from __future__ import annotations
@@ -31,7 +31,6 @@ from coordlib.machine import commands
 from coordlib.machine.maps import Maps
 from coordlib.ops.request import OpGen, Request
 from coordlib.testing.simulation.choices import Stream
-from coordlib.testing.simulation.decisions import Decision, Decisions
 from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.wire.messages import RequestKind
 from tests.simulation.campaign.workload.office import VAULT_NAMES, VAULTS, Deal, Office, Settings
@@ -45,6 +44,7 @@ from tests.simulation.campaign.workload.stores import (
     Part,
     State,
 )
+from tests.simulation.checks.decisions import Decision, Decisions
 
 __all__ = ["Bank"]
 

@@ -10,8 +10,8 @@ from coordlib.api.maps.batches import Delete, Put, _BatchBase
 from coordlib.api.maps.sequential import _ASK, AsyncSequentialMap
 from coordlib.ops.request import OpGen
 from coordlib.testing.simulation.choices import Stream
-from coordlib.testing.simulation.contents import Place
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
+from tests.simulation.checks.contents import Place
 
 __all__ = ["Flags"]
 

@@ -5,7 +5,7 @@ with a wrong clock. Ids are minted in *series*, one by one or in blocks, most of
 end with their processes.
 
 The replies to a process tell which windows it has, so each id can be checked at once. The model of the log is in
-`coordlib.testing.simulation.model`.
+`tests.simulation.checks.model`.
 """
 
 from __future__ import annotations

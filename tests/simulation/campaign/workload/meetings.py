@@ -16,8 +16,8 @@ from coordlib.api.recipes.prefixes import KeyPrefix
 from coordlib.machine.commands import Part
 from coordlib.ops.request import OpGen, Pause
 from coordlib.testing.simulation.choices import Stream
-from coordlib.testing.simulation.contents import Contents, Place
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
+from tests.simulation.checks.contents import Contents, Place
 
 __all__ = ["Meetings"]
 

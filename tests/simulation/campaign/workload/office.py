@@ -31,7 +31,6 @@ from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.node.common.effects import InboundCall
 from coordlib.ops.request import FOREVER_MS, Do, OpGen, Pause, Request, Together
 from coordlib.testing.simulation.choices import Stream
-from coordlib.testing.simulation.decisions import Decision, Decisions
 from coordlib.txn.branches import Branch, DecidingResource, Resource
 from coordlib.txn.commit import CommitContext, Unfinished, abort_gen, commit_gen, finish_gen
 from coordlib.txn.gtid import GtidMinter, node_tag
@@ -61,6 +60,7 @@ from tests.simulation.campaign.workload.stores import (
     LedgerHandler,
     Part,
 )
+from tests.simulation.checks.decisions import Decision, Decisions
 
 __all__ = ["VAULTS", "VAULT_NAMES", "Deal", "Leg", "Office", "Settings"]
 

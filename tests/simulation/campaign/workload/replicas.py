@@ -16,9 +16,9 @@ from coordlib.node.etcd.layout import CLUSTER, REPLICA, Archive
 from coordlib.ops.request import OpGen
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.choices import Stream
-from coordlib.testing.simulation.etcd import SimulatedEtcd
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
+from tests.simulation.etcd import SimulatedEtcd
 
 __all__ = ["Replicas"]
 

@@ -18,11 +18,11 @@ from coordlib.api.maps.map import _MapBase
 from coordlib.errors import KeyExists, TransactionConflict
 from coordlib.ops.request import OpGen, Pause
 from coordlib.testing.simulation.choices import Stream
-from coordlib.testing.simulation.contents import Place
 from coordlib.testing.simulation.processes import ImpatientNode
 from coordlib.txn.commit import CommitContext, commit_gen
 from coordlib.txn.transaction import Transaction
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
+from tests.simulation.checks.contents import Place
 
 __all__ = ["Shelves"]
 

@@ -16,10 +16,10 @@ from coordlib.errors import ClusterClosed, DefiniteError, FatalError, Indetermin
 from coordlib.ops.request import OpGen, Request
 from coordlib.testing.history import HistoryWriter
 from coordlib.testing.simulation.choices import Stream
-from coordlib.testing.simulation.contents import Contents
 from coordlib.testing.simulation.processes import ClientProcess, ImpatientNode, MemberProcess, Operation
 from coordlib.testing.simulation.world import World
 from tests.simulation.campaign.workload.load import Load
+from tests.simulation.checks.contents import Contents
 
 __all__ = ["Marks", "Outcome", "PromiseBroken", "Service", "Site", "Task", "Worker", "Write"]
 

@@ -15,8 +15,8 @@ from typing import Any, Final
 from coordlib.api.core.codec import Span
 from coordlib.machine.commands import COMMANDS
 from coordlib.machine.maps import Maps
-from coordlib.testing.simulation.marks import Marks
-from coordlib.testing.simulation.model import Violation
+from coordlib.testing.simulation.violation import Violation
+from tests.simulation.checks.marks import Marks
 
 __all__ = ["MAP_COMMANDS", "Contents", "Place"]
 

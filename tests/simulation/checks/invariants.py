@@ -65,13 +65,14 @@ from coordlib.raft.messages import (
     VoteReply,
 )
 from coordlib.storage.base import DiskIdentity, Persist, RecoveredGroup
-from coordlib.testing.simulation.configurations import Configurations
-from coordlib.testing.simulation.decisions import Decisions
-from coordlib.testing.simulation.lifetimes import Lifetimes
-from coordlib.testing.simulation.marks import Marks, during_snapshot
-from coordlib.testing.simulation.model import LogModel, Observed, Violation, parts_of
+from coordlib.testing.simulation.violation import Violation
+from tests.simulation.checks.configurations import Configurations
+from tests.simulation.checks.decisions import Decisions
+from tests.simulation.checks.lifetimes import Lifetimes
+from tests.simulation.checks.marks import Marks, during_snapshot
+from tests.simulation.checks.model import LogModel, Observed, parts_of
 
-__all__ = ["Impostor", "Invariants", "Violation", "WatchedCore"]
+__all__ = ["Invariants"]
 
 ALARMS: Final = frozenset(
     {"disk.behind", "disk.differs", "members.differ", "cluster.differs", "snapshot.unreadable"}
@@ -199,6 +200,14 @@ class Invariants:
         self._gave_up: set[bytes] = set()  # disks of members that have backed another candidate
         self._model = LogModel(marks, limits)
         self.decisions = Decisions(marks, limits)
+
+    def make_core(self, *arguments: Any, **settings: Any) -> RawNode:
+        """Return the Raft core for a member. Its reads are checked."""
+        return WatchedCore(self, *arguments, **settings)
+
+    def of_impostor(self) -> Invariants:
+        """Return the observer for a member that starts on a wrong disk."""
+        return Impostor()
 
     # -- disks -------------------------------------------------------------------------------------------------------
 

@@ -1,13 +1,4 @@
-"""Tests that every log storage must pass. Subclass `StorageSuite`, and run it with pytest.
-
-::
-
-    class TestMine(StorageSuite):
-        def make(self) -> LogStorage:
-            return MyStorage(...)
-
-The suite simulates no crashes and no faulty disks. Write such tests for your implementation.
-"""
+"""Tests that every log storage must pass, without crashes and faulty disks. `test_contract.py` runs them."""
 
 from __future__ import annotations
 

@@ -32,10 +32,10 @@ from coordlib.node.etcd.requests import (
 )
 from coordlib.node.member.disk import DiskAgent
 from coordlib.storage.memory import MemoryStorage
-from coordlib.testing.simulation.model import Violation
 from coordlib.testing.simulation.network import Network
 from coordlib.testing.simulation.plain import CLUSTER
 from coordlib.testing.simulation.processes import MemberProcess, cluster_keys
+from coordlib.testing.simulation.violation import Violation
 
 __all__ = ["EtcdProcess", "SimulatedEtcd"]
 
@@ -76,6 +76,10 @@ class SimulatedEtcd:
         self.loss.clear()
 
     # -- the way there and back
+
+    def start_member(self, world: Network, name: str) -> EtcdProcess:
+        """Start a member that keeps its log here."""
+        return EtcdProcess(world, name, self)
 
     def send(self, process: EtcdProcess, number: int, request: EtcdRequest) -> None:
         world, chance = self._world, self._chance

@@ -6,8 +6,8 @@ from collections.abc import Callable, Collection, Sequence
 
 from coordlib.node.member.reconfiguration import ConfigurationEntry
 from coordlib.raft.messages import Configuration, Entry
-from coordlib.testing.simulation.marks import Marks
-from coordlib.testing.simulation.model import Violation
+from coordlib.testing.simulation.violation import Violation
+from tests.simulation.checks.marks import Marks
 
 __all__ = ["Configurations"]
 

@@ -10,9 +10,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from coordlib.ops.request import SessionState, SessionView
-from coordlib.testing.simulation.marks import Marks
-from coordlib.testing.simulation.model import Observed, Violation
+from coordlib.testing.simulation.violation import Violation
 from coordlib.wire.messages import Replies, ReplyStatus, RequestKind, Requests
+from tests.simulation.checks.marks import Marks
+from tests.simulation.checks.model import Observed
 
 __all__ = ["Lifetimes"]
 

@@ -22,20 +22,11 @@ from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.node.common.effects import LogEvent
 from coordlib.raft.messages import Entry
 from coordlib.testing.disk import SimulatedFileSystem
-from coordlib.testing.simulation.lock_model import Claim, LockModel
-from coordlib.testing.simulation.marks import Marks
+from coordlib.testing.simulation.violation import Violation
+from tests.simulation.checks.lock_model import Claim, LockModel
+from tests.simulation.checks.marks import Marks
 
-__all__ = ["LogModel", "Observed", "Violation", "parts_of"]
-
-
-class Violation(AssertionError):
-    """A violated promise. `check` is its name in the table of `invariants`."""
-
-    def __init__(self, check: str, message: str) -> None:
-        super().__init__(f"{check}: {message}")
-        self.check = check
-        self.message = message
-        self.at_ms = 0  # in the world's time
+__all__ = ["LogModel", "Observed", "parts_of"]
 
 
 class Observed(Protocol):

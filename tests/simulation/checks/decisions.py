@@ -15,10 +15,11 @@ from coordlib.machine.limits import Limits
 from coordlib.machine.maps import Maps
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.raft.messages import Entry
-from coordlib.testing.simulation.contents import MAP_COMMANDS, Contents
-from coordlib.testing.simulation.marks import Marks
-from coordlib.testing.simulation.model import Observed, Violation, parts_of
+from coordlib.testing.simulation.violation import Violation
 from coordlib.txn.gtid import mint_ms_of
+from tests.simulation.checks.contents import MAP_COMMANDS, Contents
+from tests.simulation.checks.marks import Marks
+from tests.simulation.checks.model import Observed, parts_of
 
 __all__ = ["Decision", "Decisions"]
 

@@ -1,0 +1,15 @@
+"""The error that ends a simulated run when a check fails."""
+
+from __future__ import annotations
+
+__all__ = ["Violation"]
+
+
+class Violation(AssertionError):
+    """A violated promise. `check` is the name of the check that found it."""
+
+    def __init__(self, check: str, message: str) -> None:
+        super().__init__(f"{check}: {message}")
+        self.check = check
+        self.message = message
+        self.at_ms = 0  # in the world's time
