@@ -81,7 +81,7 @@ PURE = [
                 "log/transfer",
             ),
             *("member/backup", "member/group", "member/kernel", "member/leadership", "member/local_queries"),
-            *("member/owners", "member/profiles"),
+            *("member/log_clock", "member/owners", "member/profiles", "member/requests"),
             *("etcd/eventual", "etcd/jobs", "etcd/kernel", "etcd/keyring", "etcd/layout"),
             *("etcd/log", "etcd/peers", "etcd/records", "etcd/requests"),
         )

@@ -14,7 +14,7 @@ import pytest
 
 import coordlib
 from coordlib.api.locks import cache as kept_locks
-from coordlib.node.member.group import RequestService
+from coordlib.node.member.requests import RequestService
 from coordlib.testing import Simulation
 from tests.contract.conftest import LOCAL_OWNER, node_of
 from tests.contract.test_locks import Background, lose_session, run_simulated, wait_for_waiters

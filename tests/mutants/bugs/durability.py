@@ -131,7 +131,7 @@ MUTANTS = (
         Seeds(0),
         [
             Edit(
-                "coordlib.node.member.group:RequestService._command",
+                "coordlib.node.member.requests:RequestService._command",
                 "        self._pending_bytes += len(body)\n",
                 "        self._pending_bytes += len(body)\n"
                 "        if body[1:3] == b'\\x18\\x20' and key is not None:\n"

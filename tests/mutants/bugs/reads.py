@@ -21,7 +21,7 @@ MUTANTS = (
                 "reads.is_round_due",
             ),
             Edit(
-                "coordlib.node.member.group:RequestService.handle",
+                "coordlib.node.member.requests:RequestService.handle",
                 "        if not self.is_ready:\n",
                 "        if not self.is_ready and self._log.is_leader:\n"
                 "            for request in requests:\n"
@@ -31,7 +31,7 @@ MUTANTS = (
                 "        if not self.is_ready:\n",
             ),
             Edit(
-                "coordlib.node.member.group:RequestService.settle",
+                "coordlib.node.member.requests:RequestService.settle",
                 "            if self.term:\n                self._try_to_get_ready(now)\n            return\n",
                 "            if self.term:\n                self._try_to_get_ready(now)\n",
             ),
@@ -84,7 +84,7 @@ MUTANTS = (
         Seeds(0),
         [
             Edit(
-                "coordlib.node.member.group:RequestService._put_off",
+                "coordlib.node.member.requests:RequestService._put_off",
                 "            self._reply(source, request.request_id, ReplyStatus.NOT_LEADER, hint)\n",
                 "            if request.kind == RequestKind.QUERY and _mutant_hit():\n"
                 "                self._reply(source, request.request_id, ReplyStatus.OK, "

@@ -12,7 +12,7 @@ MUTANTS = (
         [
             Edit("coordlib.machine.sessions:Sessions.begin", "kept = replies.get(sequence)", "kept = None"),
             Edit(
-                "coordlib.node.member.group:RequestService._command",
+                "coordlib.node.member.requests:RequestService._command",
                 "            if reply is not None:\n",
                 "            if reply is not None and not _mutant_hit():\n",
             ),
@@ -75,7 +75,7 @@ MUTANTS = (
         Seeds(0),
         [
             Edit(
-                "coordlib.node.member.group:RequestService._hand_back",
+                "coordlib.node.member.requests:RequestService._hand_back",
                 "self._reply(source, request_id, ReplyStatus.UNKNOWN, hint)",
                 "self._reply(source, request_id, ReplyStatus.ERROR, "
                 'commands.encode_error(_mutant_hit(NotLeader("leadership was lost"))))',

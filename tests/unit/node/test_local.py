@@ -13,7 +13,7 @@ from coordlib.node.client.local_queries import SILENCE_MS, LocalClient
 from coordlib.node.common.effects import Effects
 from coordlib.ops.request import Interruption, Request
 from coordlib.wire.messages import WAIT_MS, LocalQuery, LocalReply, RequestKind
-from tests.unit.node.test_service import ready_leader
+from tests.unit.node.test_requests import ready_leader
 
 SIZE = Maps.size.encode(b"m")
 

@@ -12,7 +12,8 @@ from coordlib.machine import commands
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.snapshots import SnapshotSource
-from coordlib.node.member.group import APPLY_DELAY_MS, ENTRY_OVERHEAD_BYTES
+from coordlib.node.member.group import APPLY_DELAY_MS
+from coordlib.node.member.requests import ENTRY_OVERHEAD_BYTES
 from coordlib.raft.messages import EntryKind
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import Replies, RequestKind, Requests, WireRequest
@@ -21,7 +22,7 @@ from tests.unit.machine import test_limits, test_maps
 from tests.unit.node import test_calls, test_gossip, test_leadership, test_local, test_session, test_transfer
 from tests.unit.node.test_calls import Village
 from tests.unit.node.test_driver import NOW, ROUTE, make_kernel
-from tests.unit.node.test_service import TTL_MS, Leader, error_of, put, ready_leader
+from tests.unit.node.test_requests import TTL_MS, Leader, error_of, put, ready_leader
 from tests.unit.raft import test_rawnode, test_spare_followers
 
 

@@ -18,7 +18,7 @@ from coordlib.machine.effects import Applied
 from coordlib.machine.transactions import Transactions
 from coordlib.node.common.driver import Driver, wall_ms
 from coordlib.node.common.effects import Asker
-from coordlib.node.member.group import RequestService
+from coordlib.node.member.requests import RequestService
 from coordlib.raft.messages import Entry
 from coordlib.wire.messages import WireRequest
 

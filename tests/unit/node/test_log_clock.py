@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from coordlib.node.member.group import GAP_MS_MAX, LogClock
+from coordlib.node.member.log_clock import GAP_MS_MAX, LogClock
 
 SET_MS = 1_700_000_000_000
 

@@ -1,0 +1,548 @@
+"""
+What a member does with a request. Sans-I/O.
+
+Begin with `RequestService.handle`. A follower only names the leader, or its kernel forwards the request there. The leader:
+
+* checks a command, appends it to the log, and replies when it is applied (`applied`);
+* answers a query or a keep-alive once it has confirmed that it still leads;
+* holds the request of a lock's waiter until the lock is granted;
+* expires the sessions whose keep-alives have stopped.
+
+Elsewhere: applying the log (`group`), what each command does (`coordlib.machine`), and watches (`local_queries`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from coordlib import cbor
+from coordlib.config import Timing, Tuning
+from coordlib.errors import CoordError, NotLeader, Overloaded, SessionExpired, UsageError, invariant
+from coordlib.machine import Machine, commands
+from coordlib.machine.effects import (
+    Applied,
+    LockDemanded,
+    LockGranted,
+    LockWithdrawn,
+    SessionEnded,
+    SessionOpened,
+)
+from coordlib.machine.locks import Demand, Locks
+from coordlib.machine.maps import Maps
+from coordlib.machine.sessions import Sessions
+from coordlib.node.common.effects import Asker
+from coordlib.node.common.ordered_log import OrderedLog
+from coordlib.node.member.log_clock import LogClock
+from coordlib.raft.messages import Entry
+from coordlib.wire.messages import NOTICE_ID, Reply, ReplyStatus, RequestKind, WireRequest
+
+__all__ = ["ENTRY_OVERHEAD_BYTES", "RequestService"]
+
+TIDY_EVERY_MS: Final = 100
+ENTRY_OVERHEAD_BYTES: Final = 32
+
+STALL_MS: Final = 1000
+"""A node that did nothing for this time and half a TTL may have missed keep-alives: all sessions get their full TTL again."""
+
+EXPIRE_AGAIN_MS: Final = 50
+"""When to try again, if the end of sessions could not be logged."""
+
+_OPERATIONS: Final = (RequestKind.TRANSFER, RequestKind.BACKUP)
+_READS: Final = (RequestKind.QUERY, RequestKind.WAIT, RequestKind.KEEP_ALIVE, *_OPERATIONS)
+_NEVER: Final = 1 << 62
+
+
+class _Proposed(NamedTuple):
+    """A command in the log that is not applied yet."""
+
+    term: int
+    key: tuple[int, int] | None  # (session, sequence); None: it opens a session
+    size_bytes: int
+    askers: list[tuple[Asker, int]]  # who gets the reply, and their request ids
+
+
+class _Read(NamedTuple):
+    """A request that is answered when leadership is confirmed."""
+
+    source: Asker
+    request: WireRequest
+
+
+class RequestService:
+    """
+    The leader's side of requests. Every member has one; on a follower it only points to the leader.
+
+    Invariant: a definite refusal says that this leader has appended no copy of the request. If the refusal depends on the
+    state, everything that earlier leaders committed has been applied here. Until then, and until the time of day is known,
+    a new leader is not `is_ready`, and holds all requests.
+
+    Attributes:
+        replies: By source. Whoever sends them removes them.
+        term: In which this member leads; 0: it follows.
+        next_expiry: When `expire_sessions` must be called at the latest.
+        next_tidy: The same for `tidy`.
+        check_known: Refuses a command that other members cannot apply.
+        operate: Answers a request of an operator, when the leadership is confirmed.
+    """
+
+    operate: Callable[[WireRequest, int], bytes]
+
+    def __init__(self, timing: Timing, tuning: Tuning, log: OrderedLog, machine: Machine) -> None:
+        self._timing = timing
+        self._tuning = tuning
+        self._log = log
+        self._machine = machine
+        self.counters = dict.fromkeys(
+            ("commands", "queries", "keep_alives", "waits", "refused", "expired"), 0
+        )
+        self.replies: dict[Asker, list[Reply]] = {}
+        self.log_clock = LogClock(0, 0, 1)
+        self.check_known: Callable[[bytes], None] = lambda command: None
+        self._forget()
+
+    def _forget(self) -> None:
+        """Begin as a follower."""
+        self.term = 0
+        self.is_ready = False
+        self._ready_index = 0  # must be applied first
+        self._held: list[_Read] = []  # until the new leader is ready
+        # Commands in the log.
+        self._proposed: dict[int, _Proposed] = {}  # by index
+        self._by_key: dict[tuple[int, int], _Proposed] = {}
+        self._pending_of: dict[int, int] = {}  # session -> number of its commands
+        self._pending_bytes = 0
+        # Reads.
+        self._reads_asked = 0  # leadership is being confirmed for so many
+        self._reads: list[tuple[int, _Read]] = []  # confirmed; wait until this index is applied
+        # Session -> sequence -> requests that wait, by id. A client that asks again, on another way, replaces its request.
+        self._waits: dict[int, dict[int, dict[int, _Read]]] = {}
+        self._waits_count = 0
+        self._waiting_at: dict[Asker, set[int]] = {}  # route -> the sessions that have waited through it
+        # Sessions.
+        self._sources: dict[int, Asker] = {}  # where each was heard last: notices go there
+        self._deadlines: dict[int, int] = {}
+        self.next_expiry = _NEVER
+        self._expiring: dict[int, list[_Read]] = {}  # session -> keep-alives that wait for its fate
+        self._checkpointed: set[int] = set()  # their remaining time is in the log
+        self.next_tidy = _NEVER
+        self._tidy_index = 0  # of the `tidy` that is in the log and not applied yet; 0: none
+        # Session -> log index of the checkpoint that clears its remaining time, and the keep-alives that wait for it.
+        self._clearing: dict[int, tuple[int, list[_Read]]] = {}
+
+    # -- leadership ----------------------------------------------------------------------------------------
+
+    def leadership_changed(self, now: int, quorum: int) -> None:
+        """This member leads now, or follows another one. `quorum`: how many members' clocks tell the time."""
+        log = self._log
+        if log.is_leader and self.term == log.term:
+            return
+        self._hand_back(log.leader.encode())
+        if log.is_leader:
+            self.term = log.term
+            self._ready_index = log.last_index
+            self.log_clock = LogClock(self._machine.log_time_ms, now, quorum)
+
+    def _hand_back(self, hint: bytes) -> None:
+        """Tell everybody who waits to ask the next leader. What was proposed may still be committed there."""
+        for proposed in self._proposed.values():
+            for source, request_id in proposed.askers:
+                self._reply(source, request_id, ReplyStatus.UNKNOWN, hint)
+        waiting = [*self._held, *(read for _, read in self._reads)]
+        for keep_alives in (*self._expiring.values(), *(waits for _, waits in self._clearing.values())):
+            waiting += keep_alives
+        for waits in self._waits.values():
+            waiting += [wait for by_id in waits.values() for wait in by_id.values()]
+        for source, request in waiting:
+            self._reply(source, request.request_id, ReplyStatus.NOT_LEADER, hint)
+        self._machine.close_cursors()
+        self._forget()
+
+    def observe_clock(self, voter: str, wall_ms: int, now: int) -> None:
+        """Note what a voter's wall clock shows about now."""
+        if self.term:
+            self.log_clock.observe(voter, wall_ms, now)
+            if not self.is_ready:
+                self._try_to_get_ready(now)
+
+    def _try_to_get_ready(self, now: int) -> None:
+        """Become ready, if the log of earlier leaders is applied and the time is known."""
+        machine, clock = self._machine, self.log_clock
+        if machine.applied_index < self._ready_index:
+            return
+        clock.follow(machine.log_time_ms)
+        if not clock.is_set:
+            return  # entries, and ids with them, would be dated 1970
+        self.is_ready = True
+        # Each leader counts a session's TTL anew. But time that an earlier leader has logged as spent stays spent:
+        # otherwise frequent elections would keep dead sessions alive.
+        for session in machine.sessions.live():
+            remaining = session.ttl_ms if session.remaining_ms is None else session.remaining_ms
+            self._deadlines[session.session] = now + remaining
+            if session.remaining_ms is not None:
+                self._checkpointed.add(session.session)
+        self.next_expiry = self.next_tidy = now
+        held, self._held = self._held, []
+        for source, request in held:
+            self.handle(source, (request,), now)
+
+    # -- requests ------------------------------------------------------------------------------------------
+
+    def handle(
+        self, source: Asker, requests: Sequence[WireRequest], now: int, *, is_confirmed: bool = False
+    ) -> None:
+        """Take requests. Each gets a reply, now or later. `is_confirmed`: this member led after they had arrived."""
+        if not self.is_ready:
+            self._put_off(source, requests)
+            return
+        for request in requests:
+            kind = request.kind
+            if request.session in self._deadlines:
+                self._sources[request.session] = source
+            try:
+                if kind == RequestKind.COMMAND:
+                    self._command(source, request, now)
+                elif kind not in _READS:
+                    raise UsageError(f"unknown kind of request {kind}: upgrade this node")
+                elif self._reads_asked + len(self._reads) >= self._tuning.requests_held_max:
+                    raise Overloaded("too many reads wait for confirmation; back off and retry")
+                elif kind == RequestKind.KEEP_ALIVE:
+                    self._keep_alive(source, request, now)
+                else:
+                    self._confirm(source, request)
+            except CoordError as error:
+                self._failed(source, request, error, is_confirmed)
+
+    def _put_off(self, source: Asker, requests: Sequence[WireRequest]) -> None:
+        """This member cannot answer: it follows, or has only just been elected."""
+        log = self._log
+        if log.is_leader:
+            room = self._tuning.requests_held_max - len(self._held)
+            self._held += (_Read(source, request) for request in requests[:room])
+            for request in requests[room:]:
+                self._refuse(
+                    source, request, Overloaded("the new leader is not ready yet and its queue is full")
+                )
+            return
+        hint = log.leader.encode()
+        for request in requests:
+            self._reply(source, request.request_id, ReplyStatus.NOT_LEADER, hint)
+
+    def _failed(self, source: Asker, request: WireRequest, error: CoordError, is_confirmed: bool) -> None:
+        if isinstance(error, NotLeader):
+            hint = str(error.leader_hint).encode()
+            self._reply(source, request.request_id, ReplyStatus.NOT_LEADER, hint)
+        elif isinstance(error, Overloaded) and self._log.is_handing_over:
+            self._reply(source, request.request_id, ReplyStatus.NOT_LEADER, b"")  # soon there is another one
+        elif isinstance(error, SessionExpired) and request.kind == RequestKind.COMMAND and not is_confirmed:
+            # A leader that was deposed, and has not noticed it, does not know the sessions that were opened since. It
+            # must not call them ended.
+            try:
+                self._confirm(source, request)
+            except CoordError:
+                self._reply(source, request.request_id, ReplyStatus.NOT_LEADER, b"")
+        else:
+            self._refuse(source, request, error)
+
+    def _command(self, source: Asker, request: WireRequest, now: int) -> None:
+        session, sequence, body = request.session, request.sequence, request.body
+        key: tuple[int, int] | None = None
+        if session:
+            reply = self._machine.lookup(session, sequence)
+            if reply is not None:
+                self._reply(source, request.request_id, ReplyStatus.OK, reply)
+                return
+            key = (session, sequence)
+            known = self._by_key.get(key)
+            if known is not None:
+                asker = (source, request.request_id)
+                if asker not in known.askers:
+                    known.askers.append(asker)
+                return
+        pending = self._pending_of.get(session, 0)
+        self._machine.check(session, sequence, request.acknowledged, body, pending, self._pending_bytes)
+        self.check_known(body)
+        self.counters["commands"] += 1
+        entry = self._log.propose(
+            commands.pack_entry(self.log_clock.read(now), session, sequence, request.acknowledged, body)
+        )
+        proposed = _Proposed(entry.term, key, len(body), [(source, request.request_id)])
+        self._proposed[entry.index] = proposed
+        self._pending_bytes += len(body)
+        if key is not None:
+            self._by_key[key] = proposed
+            self._pending_of[session] = pending + 1
+
+    def propose_internal(self, operation: bytes, now: int) -> Entry | None:
+        """Append a command of the cluster's own. None if that is not possible now: the caller tries again later."""
+        if not self.is_ready:
+            return None
+        try:
+            return self._log.propose(commands.pack_entry(self.log_clock.read(now), 0, 0, 0, operation))
+        except (NotLeader, Overloaded):
+            return None
+
+    def _keep_alive(self, source: Asker, request: WireRequest, now: int) -> None:
+        session = request.session
+        self.counters["keep_alives"] += 1
+        if session in self._expiring:
+            # The end of the session is in the log. An answer now would promise what may not be true.
+            self._expiring[session].append(_Read(source, request))
+            return
+        if session in self._deadlines:
+            self._deadlines[session] = now + self._machine.sessions.ttl_ms(session)
+            if session in self._checkpointed:
+                # The next leader would start from the remaining time in the log: clear that first.
+                if session not in self._clearing:
+                    entry = self.propose_internal(Sessions.checkpoint.encode([(session, -1)]), now)
+                    if entry is None:
+                        raise NotLeader("not now: ask again", leader_hint="")
+                    self._clearing[session] = entry.index, []
+                self._clearing[session][1].append(_Read(source, request))
+                return
+        # Never by a lease: others rely on this answer for longer than a lease lasts.
+        self._confirm(source, request, by_quorum=True)
+
+    def _confirm(self, source: Asker, request: WireRequest, *, by_quorum: bool = False) -> None:
+        """Answer a request when it is certain that this member still leads."""
+        self._log.confirm_read(_Read(source, request), by_quorum=by_quorum)
+        self._reads_asked += 1
+
+    # -- what the log brings -------------------------------------------------------------------------------
+
+    def reads_confirmed(self, reads: Sequence[tuple[object, int]]) -> None:
+        for read, index in reads:
+            assert isinstance(read, _Read)
+            self._reads.append((index, read))
+        self._reads_asked = max(0, self._reads_asked - len(reads))
+
+    def reads_failed(self, reads: Sequence[object]) -> None:
+        hint = self._log.leader.encode()
+        for read in reads:
+            assert isinstance(read, _Read)
+            self._reply(read.source, read.request.request_id, ReplyStatus.NOT_LEADER, hint)
+        self._reads_asked = max(0, self._reads_asked - len(reads))
+
+    def applied(self, entry: Entry, applied: Applied, now: int) -> None:
+        """An entry was applied: answer its askers, and follow its effects."""
+        proposed = self._proposed.pop(entry.index, None)
+        if proposed is not None:
+            if proposed.term != entry.term:
+                invariant(False, "entry %d changed its term under its leader", entry.index)
+            key = proposed.key
+            self._pending_bytes -= proposed.size_bytes
+            if key is not None:
+                self._by_key.pop(key, None)
+                pending = self._pending_of.pop(key[0], 0)
+                if pending > 1:
+                    self._pending_of[key[0]] = pending - 1
+            for source, request_id in proposed.askers:
+                self._reply(source, request_id, ReplyStatus.OK, applied.reply)
+        for effect in applied.effects:
+            if isinstance(effect, LockGranted | LockWithdrawn):
+                if self._waits:
+                    self._wake_waits((effect.session, effect.sequence))
+                if isinstance(effect, LockGranted):
+                    self._notify(effect.session, effect.sequence, effect.token, Demand.NONE)
+            elif isinstance(effect, LockDemanded):
+                self._notify(*effect)
+            elif isinstance(effect, SessionOpened):
+                if self.is_ready:
+                    self._deadlines[effect.session] = now + effect.ttl_ms
+                    self.next_expiry = min(self.next_expiry, now + effect.ttl_ms - effect.ttl_ms // 2)
+            elif isinstance(effect, SessionEnded):
+                self._session_ended(effect.session)
+
+    def settle(self, now: int) -> None:
+        """After entries were applied, or reads confirmed: go on with what waited for them."""
+        if not self.is_ready:
+            if self.term:
+                self._try_to_get_ready(now)
+            return
+        applied = self._machine.applied_index
+        if 0 < self._tidy_index <= applied:
+            self._tidy_index = 0
+            self.next_tidy = now  # there may be more
+        # Something may be due earlier than before.
+        self.next_tidy = min(self.next_tidy, now + TIDY_EVERY_MS)
+        if self._clearing:
+            # `remaining_ms` alone does not tell: an earlier checkpoint may be in the log, and set it yet.
+            for session in [session for session, (index, _) in self._clearing.items() if applied >= index]:
+                self._checkpointed.discard(session)
+                for source, request in self._clearing.pop(session)[1]:
+                    self.handle(source, (request,), now)
+        if self._reads:
+            reads, self._reads = self._reads, []
+            for index, read in reads:
+                if index > applied:
+                    self._reads.append((index, read))
+                else:
+                    self._answer(read.source, read.request, now)
+
+    def _answer(self, source: Asker, request: WireRequest, now: int) -> None:
+        """Answer a read: this member led after it had arrived, and has applied everything committed by then."""
+        session = request.session
+        if request.kind == RequestKind.QUERY:
+            self.counters["queries"] += 1
+            reply = self._machine.query(request.body, lambda: self.log_clock.read(now))
+            self._reply(source, request.request_id, ReplyStatus.OK, reply)
+        elif request.kind == RequestKind.COMMAND:
+            self.handle(source, (request,), now, is_confirmed=True)
+        elif request.kind == RequestKind.WAIT:
+            self._wait(source, request)
+        elif request.kind in _OPERATIONS:
+            self._reply(source, request.request_id, ReplyStatus.OK, self.operate(request, now))
+        elif session in self._expiring:
+            self._expiring[session].append(_Read(source, request))
+        elif session in self._deadlines:
+            reply = cbor.encode((0, self._machine.applied_index))
+            self._reply(source, request.request_id, ReplyStatus.OK, reply)
+            for demand in self._machine.kind(Locks).demands(session):  # the first notice may be lost
+                self._notify(*demand)
+        else:
+            self._refuse(
+                source, request, SessionExpired("the session has ended; everything it held is released")
+            )
+
+    def _notify(self, session: int, sequence: int, token: int, demand: int) -> None:
+        """Send a notice to the holder of a lock."""
+        if session in self._sources:
+            body = cbor.encode((0, session, sequence, token, demand))
+            self._reply(self._sources[session], NOTICE_ID, ReplyStatus.OK, body)
+
+    def _wait(self, source: Asker, request: WireRequest) -> None:
+        reply = self._machine.wait_condition(request.body)
+        if reply is not None:
+            self._reply(source, request.request_id, ReplyStatus.OK, reply)
+            return
+        if self._waits_count >= self._tuning.lock_waits_max:
+            self._refuse(source, request, Overloaded("too many waiters; back off and retry"))
+            return
+        waits = self._waits.setdefault(request.session, {}).setdefault(request.sequence, {})
+        if not isinstance(source, tuple):
+            self._waiting_at.setdefault(source, set()).add(request.session)
+        if request.request_id not in waits:
+            self.counters["waits"] += 1
+            self._waits_count += 1
+        waits[request.request_id] = _Read(source, request)
+
+    def _wake_waits(self, key: tuple[int, int]) -> None:
+        for source, request in self._take_waits(*key):
+            self._wait(source, request)
+
+    def _take_waits(self, session: int, sequence: int) -> list[_Read]:
+        of_session = self._waits.get(session, {})
+        waits = of_session.pop(sequence, {})
+        if not of_session:
+            self._waits.pop(session, None)
+        self._waits_count -= len(waits)
+        return list(waits.values())
+
+    def _session_ended(self, session: int) -> None:
+        self._deadlines.pop(session, None)
+        self._checkpointed.discard(session)
+        self._pending_of.pop(session, None)
+        _, clearing = self._clearing.pop(session, (0, []))
+        for source, request in (*self._expiring.pop(session, ()), *clearing):
+            self._refuse(
+                source, request, SessionExpired("the session has expired; everything it held is released")
+            )
+        for sequence in list(self._waits.get(session, ())):
+            self._wake_waits((session, sequence))
+        self._waiting_at.get(self._sources.pop(session, b""), set()).discard(session)
+
+    def source_gone(self, source: bytes) -> None:
+        """
+        There is no way back to a client any more: forget its waits. It asks again on its next connection.
+
+        Nobody reports the end of clients behind other members: their waits end with the acquisition or the session.
+        """
+        for session in sorted(self._waiting_at.pop(source, ())):
+            for sequence in list(self._waits.get(session, ())):
+                for wait in self._take_waits(session, sequence):
+                    if wait.source != source:
+                        self._wait(*wait)
+
+    # -- sessions ------------------------------------------------------------------------------------------
+
+    def end_early(self, sessions: Sequence[int], now: int) -> None:
+        """Let sessions expire now, because their processes have certainly ended."""
+        for session in sessions:
+            if session in self._deadlines:
+                self._deadlines[session] = self.next_expiry = now
+
+    def expire_sessions(self, now: int, stalled_ms: int) -> None:
+        """
+        Log how long each silent session has left, once half of its TTL is over, and end those that have nothing left.
+
+        Args:
+            stalled_ms: How long this node did nothing. Keep-alives may have arrived in that time, unread.
+        """
+        ttl_ms = self._machine.sessions.ttl_ms
+        if stalled_ms > STALL_MS + self._timing.session_ttl_ms // 2:
+            self._deadlines = {session: now + ttl_ms(session) for session in self._deadlines}
+        due: list[int] = []
+        quiet: list[tuple[int, int]] = []
+        self.next_expiry = _NEVER
+        for session, deadline in self._deadlines.items():
+            if session in self._expiring:
+                continue
+            if deadline <= now:
+                due.append(session)
+                continue
+            next_look = deadline
+            if session not in self._checkpointed:
+                checkpoint_at = deadline - ttl_ms(session) // 2
+                if checkpoint_at <= now:
+                    quiet.append((session, deadline - now))
+                else:
+                    next_look = checkpoint_at
+            self.next_expiry = min(self.next_expiry, next_look)
+        if quiet:
+            self._checkpointed.update(session for session, _ in quiet)
+            self.propose_internal(Sessions.checkpoint.encode(quiet), now)
+        if not due:
+            return
+        batch = due[: self._tuning.expire_batch_max]
+        if self.propose_internal(Sessions.expire.encode(batch), now) is None:
+            self.next_expiry = now + EXPIRE_AGAIN_MS
+            return
+        self.counters["expired"] += len(batch)
+        self._expiring.update((session, []) for session in batch)
+        if len(due) > len(batch):
+            self.next_expiry = now
+
+    # -- what is due ---------------------------------------------------------------------------------------
+
+    def tidy(self, now: int) -> None:
+        """Have the maps and the locks drop what is due: one small command after the other."""
+        self.next_tidy = _NEVER
+        if not self.is_ready or self._tidy_index:
+            return
+        kinds = (self._machine.kind(Maps), self._machine.kind(Locks))
+        due = [(due_ms, kind.tidy.encode()) for kind in kinds if (due_ms := kind.due_ms()) is not None]
+        if not due:
+            return
+        due_ms, command = min(due)
+        left_ms = due_ms - self.log_clock.read(now)
+        if left_ms > 0:
+            self.next_tidy = now + left_ms
+            return
+        entry = self.propose_internal(command, now)
+        if entry is None:
+            self.next_tidy = now + TIDY_EVERY_MS
+        else:
+            self._tidy_index = entry.index
+
+    # -- replies -------------------------------------------------------------------------------------------
+
+    def _reply(self, source: Asker, request_id: int, status: int, body: bytes) -> None:
+        reply = Reply(request_id, status, body)
+        if source in self.replies:
+            self.replies[source].append(reply)
+        else:
+            self.replies[source] = [reply]
+
+    def _refuse(self, source: Asker, request: WireRequest, error: CoordError) -> None:
+        self.counters["refused"] += 1
+        self._reply(source, request.request_id, ReplyStatus.ERROR, commands.encode_error(error))
