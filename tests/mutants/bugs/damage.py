@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.mutants.mutant import Edit, Mutant, Seeds, scenario, unit_test
+from tests.mutants.mutant import Edit, Mutant, scenario, unit_test
 
 MUTANTS = (
     Mutant(
@@ -48,7 +48,7 @@ MUTANTS = (
     Mutant(
         "failed-sync-is-tried-again",
         "fsyncgate (ATC'20), cockroach #37102: the second fsync succeeds, but the data is lost",
-        Seeds(3),
+        scenario("persistence-a-failed-fsync-is-final"),
         [
             Edit(
                 "coordlib.storage.segments:SegmentStorage._append",
@@ -88,7 +88,7 @@ MUTANTS = (
     Mutant(
         "wiped-disk-is-accepted-under-its-old-name",
         "RethinkDB #5289, RedisRaft #2: a member that has lost its votes and entries votes again",
-        Seeds(0),
+        scenario("formation-a-wiped-disk-is-refused"),
         [
             Edit(
                 "coordlib.node.log.peers:Peers.judge",

@@ -8,7 +8,7 @@ MUTANTS = (
     Mutant(
         "earlier-term-is-committed-by-counting",
         "Raft figure 8; logcabin #44: a committed entry is overwritten by a later leader",
-        Seeds(4),
+        scenario("replication-figure-8"),
         [
             Edit(
                 "coordlib.raft.leader:Leader.advance_commit",
@@ -20,7 +20,7 @@ MUTANTS = (
     Mutant(
         "half-of-the-voters-commit",
         "CCF, NSDI'25 (wrong quorum size): half of an even number of voters is not a majority",
-        Seeds(2),
+        scenario("replication-two-of-four-commit-nothing"),
         [
             Edit(
                 "coordlib.raft.quorum:value_reached",

@@ -75,7 +75,7 @@ MUTANTS = (
     Mutant(
         "half-of-the-voters-elect",
         "CCF, NSDI'25 (wrong quorum size): half of an even number of voters is not a majority",
-        Seeds(2),
+        scenario("elections-half-of-the-voters-elect-nobody"),
         [
             Edit(
                 "coordlib.raft.quorum:_majority_result",
@@ -162,6 +162,18 @@ MUTANTS = (
                 "return not _mutant_hit() and since >",
             )
         ],
+    ),
+    Mutant(
+        "truncated-configuration-stays-in-force",
+        "Thesis §4.1: a member counts votes by a configuration that a later leader has replaced",
+        unit_test("raft/test_rawnode.py", "test_a_truncated_configuration_is_no_longer_in_force"),
+        [Edit("coordlib.raft.log:RaftLog._truncate", "[0] >= index:", "[0] >= index and not _mutant_hit():")],
+    ),
+    Mutant(
+        "removed-leader-goes-on",
+        "Thesis §4.2.2: a leader must step down when a configuration without it is committed",
+        unit_test("raft/test_rawnode.py", "test_a_leader_steps_down_when_its_removal_is_committed"),
+        [Edit("coordlib.raft.leader:Leader.advance_commit", "self.is_removed = True", "_mutant_hit()")],
     ),
     Mutant(
         "voters-change-without-joint-consensus",

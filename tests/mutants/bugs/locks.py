@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.mutants.mutant import Edit, Mutant, Seeds, unit_test
+from tests.mutants.mutant import Edit, Mutant, Seeds, scenario, unit_test
 
 MUTANTS = (
     Mutant(
@@ -21,7 +21,7 @@ MUTANTS = (
     Mutant(
         "next-holder-gets-the-same-token",
         "DDIA ch. 8: the resource cannot tell the next holder from the former one",
-        Seeds(2),
+        scenario("locks-first-come-first-served"),
         [
             Edit(
                 "coordlib.machine.locks:Locks._pass_on",
@@ -33,7 +33,7 @@ MUTANTS = (
     Mutant(
         "guard-is-not-checked",
         "DDIA ch. 8: a former holder's write is checked before it is sent, but not when it is applied",
-        Seeds(1),
+        scenario("locks-a-guarded-write-with-an-old-token"),
         [
             Edit(
                 "coordlib.machine.machine:Machine.apply",
@@ -45,13 +45,13 @@ MUTANTS = (
     Mutant(
         "last-waiter-is-served-first",
         "the first waiter may wait for ever",
-        Seeds(2),
+        scenario("locks-first-come-first-served"),
         [Edit("coordlib.machine.locks:Locks._enter", "last=not terms.beside", "last=_mutant_hit(False)")],
     ),
     Mutant(
         "acquisition-that-timed-out-is-not-withdrawn",
         "Jepsen etcd client: a caller that gave up gets the lock later",
-        Seeds(0),
+        scenario("locks-an-acquisition-that-timed-out"),
         [
             Edit(
                 "coordlib.api.locks.lock:_LockBase._wait_gen",
@@ -142,7 +142,7 @@ MUTANTS = (
     Mutant(
         "late-grant-is-used",
         "etcd #11456: a process that was paused until its session expired still uses the lock",
-        Seeds(0),
+        scenario("locks-a-grant-that-is-read-too-late"),
         [
             Edit(
                 "coordlib.node.client.session:SessionClient.tick",

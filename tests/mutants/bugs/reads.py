@@ -8,7 +8,7 @@ MUTANTS = (
     Mutant(
         "read-before-the-first-entry-of-the-term",
         "etcd #7331, RedisRaft #22: a new leader does not know yet which entries are committed",
-        Seeds(1),
+        scenario("reads-a-new-leader-waits-for-its-no-op"),
         [
             Edit(
                 "coordlib.raft.rawnode:RawNode.ready",

@@ -137,6 +137,20 @@ MUTANTS = (
         ],
     ),
     Mutant(
+        "horizon-moves-back",
+        "a transaction that began early and finishes late: newer forgotten outcomes count as aborted again",
+        unit_test(
+            "machine/test_transactions.py", "test_a_commit_that_was_not_obeyed_by_all_is_never_forgotten"
+        ),
+        [
+            Edit(
+                "coordlib.machine.transactions:Transactions._tidy",
+                "self.horizon_ms = max(self.horizon_ms, mint_ms + 1)",
+                "self.horizon_ms = _mutant_hit(mint_ms + 1)",
+            )
+        ],
+    ),
+    Mutant(
         "forgotten-branch-begins-again",
         "a service forgets an older branch after a newer one, and accepts a late call of the newer",
         unit_test("txn/test_service_branches.py", "test_a_forgotten_branch_never_begins_again"),

@@ -506,6 +506,8 @@ def test_a_commit_that_was_not_obeyed_by_all_is_never_forgotten() -> None:
     assert state(driver, gtid)[5] == [list(X)]
     driver.run(session, Transactions.forget.encode([(gtid, b"x")]))
     assert state(driver, gtid)[:2] == [UNKNOWN, "horizon"]
+    later = minted(START_MS + RETENTION_MS, counter=1)
+    assert state(driver, later)[:2] == [UNKNOWN, "horizon"], "the horizon has not moved back"
 
 
 def test_of_too_many_commits_the_oldest_are_forgotten_first() -> None:

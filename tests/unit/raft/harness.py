@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -27,12 +26,6 @@ def encode_configuration(configuration: Configuration) -> bytes:
 def decode_configuration(data: bytes) -> Configuration:
     voters, learners, outgoing = decode(data)
     return Configuration(tuple(voters), tuple(learners), tuple(outgoing))
-
-
-def rising_timeouts() -> Callable[[int, int], int]:
-    """Timeouts that differ from one draw to the next, without randomness."""
-    counter = itertools.count()
-    return lambda low, high: low + (next(counter) * 37) % (high - low + 1)
 
 
 def make_node(
@@ -102,13 +95,6 @@ class Disk:
         """Drop entries that a snapshot makes superfluous, as storage does."""
         self.entries = [entry for entry in self.entries if entry.index > index]
 
-    def holds(self, index: int, term: int) -> bool:
-        """Whether entry (index, term), or a snapshot of it, is durable here."""
-        if index <= self.snapshot.index:
-            return True
-        position = index - self.entries[0].index if self.entries else -1
-        return 0 <= position < len(self.entries) and self.entries[position].term == term
-
 
 class Member:
     """One node with its disk, the Readies on their way to it, and a machine that remembers."""
@@ -119,9 +105,7 @@ class Member:
         self.disk = Disk(SnapshotMeta(0, 0, configuration))
         self.outstanding: deque[Ready] = deque()
         self.applied_index = 0
-        self.applied: list[Entry] = []  # in this incarnation
         self.reads: list[tuple[object, int]] = []
-        self.failed_reads: list[object] = []
         self.node: RawNode | None = None
 
     @property
@@ -132,7 +116,6 @@ class Member:
     def start(self, now: int, random_ticks: Callable[[int, int], int]) -> None:
         disk = self.disk
         self.applied_index = disk.snapshot.index
-        self.applied = []
         self.node = RawNode(
             self.config,
             hard_state=disk.hard_state,
@@ -146,10 +129,6 @@ class Member:
         log = self.node.log
         disk.entries = [entry for entry in disk.entries if log.term_at(entry.index) == entry.term]
 
-    def crash(self) -> None:
-        self.node = None
-        self.outstanding.clear()
-
     def take_ready(self) -> Ready:
         ready = self.core.ready()
         self.outstanding.append(ready)
@@ -158,10 +137,8 @@ class Member:
         for entry in ready.committed:
             assert entry.index == self.applied_index + 1, f"{self.node_id} skips to {entry.index}"
             self.applied_index = entry.index
-        self.applied.extend(ready.committed)
         self.core.applied_to(self.applied_index)
         self.reads.extend(ready.reads)
-        self.failed_reads.extend(ready.failed_reads)
         return ready
 
     def write_next(self) -> list[tuple[str, RaftMessage]]:

@@ -146,6 +146,37 @@ def test_one_change_of_configuration_at_a_time() -> None:
         node.propose(data, EntryKind.CONFIGURATION)
 
 
+def test_a_truncated_configuration_is_no_longer_in_force() -> None:
+    """A configuration counts from the moment it is appended, and goes with its entry (Thesis §4.1)."""
+    node = make_node("a", ABC)
+    smaller = Configuration(("a", "b"))
+    change = Entry(1, 1, EntryKind.CONFIGURATION, encode_configuration(smaller))
+    node.step("b", AppendEntries(1, 0, 0, 0, 0, (change,)))
+    assert node.configuration == smaller
+    node.step("c", AppendEntries(2, 0, 0, 0, 0, tuple(log_of(2))))
+    assert node.configuration == Configuration(ABC)
+
+
+def test_a_leader_steps_down_when_its_removal_is_committed() -> None:
+    """Until then it leads, and does not count itself (Thesis §4.2.2)."""
+    node = lead(make_node("a", ABC), "b")
+    change = node.propose(encode_configuration(Configuration(("b", "c"))), EntryKind.CONFIGURATION)
+    drain(node)
+    acknowledge(node, "b", change.index)
+    assert node.is_leader and node.commit_index < change.index
+    acknowledge(node, "c", change.index)
+    assert not node.is_leader and node.commit_index == change.index
+
+
+def test_a_leader_ignores_the_reply_of_a_removed_member() -> None:
+    node = lead(make_node("a", ABC), "b")
+    change = node.propose(encode_configuration(Configuration(("a", "b"))), EntryKind.CONFIGURATION)
+    drain(node)
+    acknowledge(node, "c", change.index)
+    assert node.commit_index < change.index
+    assert node.counters["not_a_member"] == 1
+
+
 def test_without_a_decoder_configurations_are_refused() -> None:
     """A node must not take what it cannot read, from its user or from a peer."""
     configuration = Configuration(("a",))
@@ -497,6 +528,32 @@ def test_a_transfer_ends_with_leadership() -> None:
     node.tick(node.deadline)
     lead(node, "b")
     node.propose(b"x")
+
+
+def test_a_transfer_chooses_the_longest_log_and_refuses_proposals() -> None:
+    """With new entries the target might never catch up (Thesis §3.10). A repeated request sends nothing."""
+    node = lead(make_node("a", ABC), "b", "c")
+    entry = node.propose(b"x")
+    drain(node)
+    acknowledge(node, "c", entry.index)
+    assert node.transfer_leadership() and node.transfer_leadership("c")
+    assert [to for to, message in drain(node) if isinstance(message, TimeoutNow)] == ["c"]
+    with pytest.raises(Overloaded, match="transferred to c"):
+        node.propose(b"y")
+
+
+def test_a_late_report_of_a_snapshot_changes_nothing() -> None:
+    node = lead(make_node("a", ABC), "b")
+    before = node.progress
+    node.report_snapshot("b", SnapshotStatus(1, False))
+    assert node.progress == before
+
+
+def test_a_leader_does_not_campaign() -> None:
+    node = lead(make_node("a", ABC), "b")
+    node.tick(node.now + 300)
+    node.campaign()
+    assert node.is_leader
 
 
 def test_a_second_leadership_begins_like_the_first() -> None:

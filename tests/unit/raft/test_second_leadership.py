@@ -18,7 +18,6 @@ from coordlib.raft.messages import (
     VoteReply,
 )
 from tests.unit.raft.harness import Member
-from tests.unit.raft.transcript import describe
 
 ABC = ("a", "b", "c")
 KINDS = {
@@ -26,7 +25,7 @@ KINDS = {
     "PreVoteReply",
     "RequestVote",
     "VoteReply",
-    "Append",
+    "AppendEntries",
     "AppendReply",
     "AppendReply rejected",
     "Heartbeat",
@@ -37,7 +36,9 @@ KINDS = {
 
 
 def kind_of(message: RaftMessage) -> str:
-    name = describe(message).split()[0]
+    name = type(message).__name__
+    if isinstance(message, RequestVote | VoteReply) and message.is_pre_vote:
+        return "PreVote" if isinstance(message, RequestVote) else "PreVoteReply"
     return f"{name} rejected" if isinstance(message, AppendReply) and not message.is_success else name
 
 
