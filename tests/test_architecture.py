@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator, Set
 from pathlib import Path
 
@@ -173,13 +174,29 @@ def test_imports_follow_the_arrows() -> None:
     assert wrong == []
 
 
-def test_no_module_imports_itself_in_a_circle() -> None:
-    """Type-only imports count: whoever reads one module of a circle has to read all of them."""
+def test_no_module_or_folder_imports_itself_in_a_circle() -> None:
+    """
+    The modules and subfolders of each folder can be read in an order.
+
+    Type-only imports count: whoever reads one part of a circle has to read all of them.
+    """
     modules = {_module_name(path): path for path in _sources(PACKAGE)}
-    graph = {name: _imported_modules(path, modules.keys()) - {name} for name, path in modules.items()}
+    graph: dict[str, set[str]] = {}
+    for name, path in modules.items():
+        for other in _imported_modules(path, modules.keys()) - {name}:
+            importer, imported = _siblings(path, modules[other])
+            graph.setdefault(importer, set()).add(imported)
+            graph.setdefault(imported, set())
     while leaves := {name for name, imported in graph.items() if not imported}:
         graph = {name: imported - leaves for name, imported in graph.items() if name not in leaves}
-    assert graph == {}, "these modules import each other, or one that does"
+    assert graph == {}, "these import each other, or one that does"
+
+
+def _siblings(one: Path, other: Path) -> tuple[str, str]:
+    """In the innermost folder that has both files: the module or subfolder of each."""
+    folder = next(parent for parent in one.parents if other.is_relative_to(parent))
+    first, second = (folder.relative_to(ROOT) / path.relative_to(folder).parts[0] for path in (one, other))
+    return str(first), str(second)
 
 
 def _module_name(path: Path) -> str:
@@ -294,3 +311,10 @@ def test_every_file_fits_into_the_head() -> None:
         if (n := len(p.read_text().splitlines())) > 1000
     }
     assert long == {}
+
+
+def test_every_folder_fits_into_the_head() -> None:
+    """At most 15 modules. Two folders are lists: of the kinds of state, and of the commands."""
+    counts = Counter(path.parent for path in _sources(PACKAGE) if not path.stem.startswith("__"))
+    large = {str(folder.relative_to(PACKAGE)) for folder, count in counts.items() if count > 15}
+    assert large <= {"machine", "cli"}

@@ -12,7 +12,7 @@ from coordlib.errors import StartError
 from coordlib.settings import SETTINGS, convert, load_client, load_member, make_client_settings, option_of
 
 if TYPE_CHECKING:
-    from coordlib.node.etcd.move import StoredCluster
+    from coordlib.node.process.move import StoredCluster
 
 __all__ = ["client_settings", "member_arguments", "stored_cluster"]
 
@@ -50,7 +50,7 @@ def client_settings(arguments: argparse.Namespace, name: str) -> ClientSettings:
 
 def stored_cluster(url: str, cluster: str, secret: object) -> closing[StoredCluster]:
     with fork.importing_extra("etcd"):
-        from coordlib.node.etcd.move import StoredCluster
+        from coordlib.node.process.move import StoredCluster
 
     return closing(StoredCluster(url, cluster, secret))
 

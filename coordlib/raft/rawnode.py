@@ -235,6 +235,22 @@ class RawNode:
             raise Overloaded("too many reads wait for a quorum", reads=self._reads.pending_count)
         self._reads.ask(context, by_quorum=by_quorum)
 
+    @property
+    def voters(self) -> tuple[str, ...]:
+        return self.configuration.voters
+
+    def successors(self, index: int) -> dict[str, int]:
+        """The voters that answer this leader, and have its log up to `index`. Each with the last index that it has."""
+        return {
+            name: progress.match
+            for name, progress in self.progress.items()
+            if name in self.voters
+            and name != self.node_id
+            and progress.is_recent
+            and progress.state is ProgressState.REPLICATE
+            and progress.match >= index
+        }
+
     def transfer_leadership(self, target: str | None = None) -> bool:
         """
         Hand leadership to `target`, or to the most caught-up voter (Thesis §3.10).

@@ -16,6 +16,7 @@ from coordlib.machine.members import MemberRecord
 from coordlib.raft.messages import SnapshotMeta
 
 __all__ = [
+    "BODY_SIZE_BYTES_MAX",
     "NOTICE_ID",
     "WAIT_MS",
     "Announce",
@@ -97,6 +98,9 @@ class Requests(NamedTuple):
     requests: tuple[WireRequest, ...]
     client: bytes = b""  # the route to the client for which a member passes them on; b"": the sender's own
 
+
+BODY_SIZE_BYTES_MAX: Final = 4 * 1024 * 1024
+"""Of one request, call, or answer to a call."""
 
 NOTICE_ID: Final = 0
 """

@@ -22,12 +22,11 @@ from coordlib.errors import (
 )
 from coordlib.machine import commands
 from coordlib.node.client.driver import ClientDriver
-from coordlib.node.client.session import BODY_SIZE_BYTES_MAX
 from coordlib.node.common.driver import monotonic_ms
 from coordlib.node.common.effects import InboundCall
 from coordlib.ops.request import Request, run
 from coordlib.ops.tasks import arun
-from coordlib.wire.messages import CallStatus, RequestKind
+from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, CallStatus, RequestKind
 from tests.contract.conftest import SECRET, Trio, free_ports
 
 

@@ -26,7 +26,8 @@ from functools import partial, wraps
 from typing import Any, Final, ParamSpec, TypeVar, cast
 
 from coordlib.api.core.base import LockNode, Runner
-from coordlib.api.locks.grants import EncodedGuard, Grant, OpenGuard
+from coordlib.api.core.guards import EncodedGuard, OpenGuard
+from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import (
     AsyncLock,
     Lock,

@@ -17,13 +17,12 @@ from contextlib import suppress
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Protocol
 
-from coordlib.api.core.base import LockNode, Node, Token, ask_gen
-from coordlib.api.core.routing import root_of, together
-from coordlib.errors import ClusterClosed, FlavourError, LockLost, UsageError, invariant
+from coordlib.api.core.base import LockNode, Token
+from coordlib.api.core.guards import EncodedGuard
+from coordlib.errors import FlavourError, LockLost, UsageError, invariant
 from coordlib.machine import commands
 from coordlib.machine.locks import AcquisitionState, Demand, Locks
-from coordlib.ops.request import FOREVER_MS, OpGen, PiggybackedCommand, Request, SessionState, SessionView
-from coordlib.wire.messages import RequestKind
+from coordlib.ops.request import FOREVER_MS, PiggybackedCommand, Request, SessionState, SessionView
 
 if TYPE_CHECKING:
     from asyncio import Task
@@ -31,21 +30,15 @@ if TYPE_CHECKING:
     Owner = threading.Thread | Task[Any]
 
 __all__ = [
-    "EncodedGuard",
     "Grant",
     "GrantCallback",
     "GrantCallbacks",
     "GrantState",
-    "Guard",
-    "OpenGuard",
     "cancel_task",
-    "guard_of",
-    "write_gen",
 ]
 
 log = logging.getLogger("coordlib")
 GrantCallback = Callable[["Grant"], Any]
-EncodedGuard = tuple[bytes, int] | None
 
 
 class _Handle(Protocol):
@@ -280,61 +273,6 @@ class _Limit:
         """The release is on its way. Called in the node thread."""
         if self.grant is not None:
             self.grant._node.grant_ended(self.grant)
-
-
-class Guard(Protocol):
-    """A grant of a lock of the same cluster."""
-
-    @property
-    def token(self) -> int: ...
-
-    @property
-    def _lock_name(self) -> bytes: ...
-
-    @property
-    def _node(self) -> Node: ...
-
-
-def guard_of(guard: Guard | None, node: Node) -> EncodedGuard:
-    """
-    Encode the guard of a write: (lock, token). The write is refused unless the lock still has this token.
-
-    Raises:
-        UsageError: It is no grant, or one of another cluster, whose locks may have the same names and tokens.
-        LockLost: Its handle was closed.
-        NoQuorum: It is a grant of another handle, and this one does not know its cluster yet.
-    """
-    if guard is None:
-        return None
-    try:
-        encoded = guard._guard() if isinstance(guard, Grant) else (guard._lock_name, guard.token)
-        other = guard._node
-    except AttributeError:
-        raise UsageError(f"guard must be the grant of a lock; got {type(guard).__name__}") from None
-    if root_of(other) is not root_of(node):
-        try:
-            theirs = other.cluster_uuid
-        except ClusterClosed as error:
-            message = "the handle that held the lock was closed, which released it"
-            raise LockLost(message, token=guard.token) from error
-        if theirs != node.cluster_uuid:
-            raise UsageError("guard is a grant of another cluster: its lock protects nothing here")
-    together(node, other)  # raises if the lock may be on another shard
-    return encoded
-
-
-class OpenGuard(tuple[bytes, int]):
-    """The guard of a kept lock. Its process lends the lock again only if `resolve` was called."""
-
-    resolve: Callable[[], object]
-
-
-def write_gen(node: Node, body: bytes, guard: EncodedGuard) -> OpGen[list[Any]]:
-    """Send the only command that has this guard. Returns the fields of the reply."""
-    results = yield from ask_gen(node, RequestKind.COMMAND, body)
-    if isinstance(guard, OpenGuard):
-        guard.resolve()
-    return results
 
 
 class GrantCallbacks:

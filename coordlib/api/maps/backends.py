@@ -10,8 +10,8 @@ from typing import Any, NamedTuple, Protocol
 
 from coordlib.api.core.base import Node, ReadableNode, ask_gen
 from coordlib.api.core.codec import EVERYTHING, Span, decode_key, decode_value, encode_value
+from coordlib.api.core.guards import EncodedGuard, write_gen
 from coordlib.api.core.write_buffer import WriteBuffer, scan_gen
-from coordlib.api.locks.grants import EncodedGuard, write_gen
 from coordlib.errors import CommitTimeout, CoordError, KeyExists, UsageError
 from coordlib.machine.commands import Part
 from coordlib.machine.maps import Maps

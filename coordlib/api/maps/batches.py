@@ -20,9 +20,9 @@ from typing import Any, Final, NamedTuple, Self
 
 from coordlib.api.core.base import ReadableNode, Revision, Runner, ask_gen
 from coordlib.api.core.codec import encode_key
+from coordlib.api.core.guards import Guard, guard_of
 from coordlib.api.core.routing import root_of, together
 from coordlib.api.core.write_buffer import enclosing
-from coordlib.api.locks.grants import Guard, guard_of
 from coordlib.api.maps.backends import reach_writes_gen
 from coordlib.api.maps.map import ABSENT, AsyncMap, Map
 from coordlib.errors import LockLost, QuotaExceeded, UsageError, invariant

@@ -6,9 +6,9 @@ from typing import Any, Protocol
 
 from coordlib.api.core.base import Node, Runner, ask_gen
 from coordlib.api.core.codec import encode_name
+from coordlib.api.core.guards import EncodedGuard, Guard, guard_of, write_gen
 from coordlib.api.core.routing import shard_for
 from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, enclosing
-from coordlib.api.locks.grants import EncodedGuard, Guard, guard_of, write_gen
 from coordlib.errors import UsageError
 from coordlib.machine.commands import Part
 from coordlib.machine.counters import Counters

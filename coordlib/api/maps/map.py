@@ -26,10 +26,10 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypedDict, Un
 
 from coordlib.api.core.base import ABSENT, Absent, Node, Revision, Runner, ask_gen
 from coordlib.api.core.codec import CANONICAL, Codec, Span, decode_key, encode_key, encode_name, key_range
+from coordlib.api.core.guards import Guard, guard_of
 from coordlib.api.core.routing import shard_for
 from coordlib.api.core.values import NOT_GIVEN, HasValues, K, V
 from coordlib.api.core.write_buffer import Enclosing, enclosing
-from coordlib.api.locks.grants import Guard, guard_of
 from coordlib.api.maps.backends import (
     KeyExpiry,
     MapBackend,

@@ -16,8 +16,9 @@ from typing import Any, ClassVar, Final, NamedTuple, ParamSpec, TypeVar, overloa
 
 from coordlib.api.core.base import AsyncBlock, Node, Runner, Token, ask_gen
 from coordlib.api.core.codec import decode_value, encode_key, encode_name, encode_value
+from coordlib.api.core.guards import guard_of
 from coordlib.api.core.routing import shard_for
-from coordlib.api.locks.grants import Grant, GrantCallback, GrantState, cancel_task, check_callback, guard_of
+from coordlib.api.locks.grants import Grant, GrantCallback, GrantState, cancel_task, check_callback
 from coordlib.api.locks.lock import AsyncLock, Lock
 from coordlib.api.maps.backends import KeyExpiry, ReplicatedMap
 from coordlib.api.recipes.prefixes import AsyncObserver, EphemeralKey, Items, KeyPrefix, Observer

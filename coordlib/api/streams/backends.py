@@ -11,10 +11,10 @@ from uuid import UUID
 
 from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import decode_value, encode_name, encode_value
+from coordlib.api.core.guards import EncodedGuard
 from coordlib.api.core.positions import join, with_part
 from coordlib.api.core.routing import Shard, each_shard_gen
 from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, enclosing
-from coordlib.api.locks.grants import EncodedGuard
 from coordlib.api.streams.events import NewEvent, RecordedEvent
 from coordlib.errors import UsageError, VersionConflict
 from coordlib.ids.uuid7 import uuid7

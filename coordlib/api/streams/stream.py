@@ -15,10 +15,10 @@ from uuid import UUID
 
 from coordlib.api.core.base import Node, Runner, ask_gen
 from coordlib.api.core.codec import encode_name, encode_value
+from coordlib.api.core.guards import Guard, guard_of
 from coordlib.api.core.positions import part_of, with_part
 from coordlib.api.core.routing import count_gen, each_shard_gen, on_shard_gen, stream_shard
 from coordlib.api.core.write_buffer import Enclosing, enclosing
-from coordlib.api.locks.grants import Guard, guard_of
 from coordlib.api.streams.backends import ReplicatedStreams, streams_of, unpack
 from coordlib.api.streams.events import NewEvent, RecordedEvent, reader_of, type_of
 from coordlib.config import milliseconds

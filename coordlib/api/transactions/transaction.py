@@ -28,10 +28,11 @@ from typing import Any, Final, NamedTuple, ParamSpec, Self, TypedDict, TypeVar, 
 from coordlib import fork
 from coordlib.api.core.base import AsyncBlock, Node, Revision, Runner, ask_gen
 from coordlib.api.core.codec import Codec
+from coordlib.api.core.guards import Guard, guard_of
 from coordlib.api.core.routing import routed
 from coordlib.api.core.values import K, V
 from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, current_transaction, enclosing
-from coordlib.api.locks.grants import Grant, Guard, guard_of
+from coordlib.api.locks.grants import Grant
 from coordlib.api.maps.backends import reach_writes_gen
 from coordlib.api.maps.counters import AsyncCounter, Counter, _CounterBase
 from coordlib.api.maps.map import AsyncMap, Map, _MapBase

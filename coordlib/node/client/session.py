@@ -47,11 +47,17 @@ from coordlib.ops.request import (
     SessionView,
     Withdrawal,
 )
-from coordlib.wire.messages import NOTICE_ID, Reply, ReplyStatus, RequestKind, WireRequest
+from coordlib.wire.messages import (
+    BODY_SIZE_BYTES_MAX,
+    NOTICE_ID,
+    Reply,
+    ReplyStatus,
+    RequestKind,
+    WireRequest,
+)
 
-__all__ = ["BODY_SIZE_BYTES_MAX", "SessionClient"]
+__all__ = ["SessionClient"]
 
-BODY_SIZE_BYTES_MAX: Final = 4 * 1024 * 1024
 FLUSH_MAX: Final = 512
 FLUSH_SIZE_BYTES_MAX: Final = 4 * 1024 * 1024
 RESEND_MS: Final = 1000

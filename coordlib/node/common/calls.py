@@ -34,10 +34,9 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine import commands
-from coordlib.node.client.session import BODY_SIZE_BYTES_MAX
 from coordlib.node.common.effects import Effects, InboundCall, Source
 from coordlib.ops.request import Request
-from coordlib.wire.messages import CallStatus, ServiceCall, ServiceReply, Serving
+from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, CallStatus, ServiceCall, ServiceReply, Serving
 
 __all__ = ["CallHandler", "CallNode", "CallRouter", "Calls", "check_answer"]
 

@@ -5,19 +5,20 @@ The contract between a group and its consensus: an ordered, durable log with a l
 `ReplicatedLog` keeps it by Raft on the members' own disks. Before there is a cluster, `Formation` stands in: a log without a
 leader.
 
-`EtcdLog` keeps it in etcd. To add another log, make it in `MemberKernel._enter_cluster`. The kernel also gives it
-time, and the messages of other members. `Formation` is the shortest example of all these methods.
+`EtcdLog` keeps it in etcd. To add another log, make it in `MemberKernel._enter_cluster`. The kernel needs a
+`MemberLog`, of which `Formation` is the shortest example, and its `Consensus`.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from typing import Protocol
+from collections.abc import Mapping, Sequence
+from typing import Any, Protocol
 
 from coordlib.machine.snapshots import SnapshotSink, SnapshotSource
 from coordlib.raft.messages import Entry
 
-__all__ = ["OrderedLog"]
+__all__ = ["Consensus", "MemberLog", "OrderedLog"]
 
 
 class OrderedLog(Protocol):
@@ -98,3 +99,54 @@ class OrderedLog(Protocol):
 
     def save_snapshot(self, index: int, state: SnapshotSource) -> None:
         """Save the state as of `index`, a piece in each turn, and then drop the entries that it stands for."""
+
+
+class MemberLog(OrderedLog, Protocol):
+    """The log as the member's kernel drives it: with time, and with the messages of other members."""
+
+    @property
+    def deadline(self) -> int:
+        """When `tick` must be called at the latest."""
+
+    def tick(self, now: int) -> None: ...
+
+    def remind(self) -> None:
+        """Called once a second: repeat what may have been lost."""
+
+    def advance(self, now: int) -> bool:
+        """Turn the input so far into effects. Returns whether it has done anything."""
+
+    def peer_up(self, name: str, *, is_same_run: bool) -> None: ...
+
+    def peer_down(self, name: str) -> None: ...
+
+    def receive(self, name: str, message: Any, now: int) -> bool:
+        """Returns whether the message was for the log."""
+
+    @property
+    def counters(self) -> Mapping[str, int]: ...
+
+    def status(self) -> dict[str, Any]: ...
+
+    def problems(self) -> list[str]: ...
+
+
+class Consensus(Protocol):
+    """What `Leadership` needs to choose the next leader, and to hand over to it."""
+
+    @property
+    def node_id(self) -> str: ...
+    @property
+    def term(self) -> int: ...
+    @property
+    def commit_index(self) -> int: ...
+    @property
+    def is_transferring(self) -> bool: ...
+    @property
+    def voters(self) -> Sequence[str]:
+        """Empty if the members do not elect their leader themselves."""
+
+    def successors(self, index: int) -> dict[str, int]:
+        """The members that have the log up to `index`, and could take over from this leader. Each with its last index."""
+
+    def transfer_leadership(self, name: str, /) -> object: ...

@@ -127,6 +127,9 @@ class EtcdKernel(MemberKernel):
     def _answers(self, name: str) -> bool:
         return name == self.node_id or self.can_reach(name)
 
+    def _is_staying(self, name: str) -> bool:
+        return True  # no member is ever removed
+
     def _reconfigure(self, now: int) -> None:
         """Do nothing: the members have no votes."""
 

@@ -199,7 +199,7 @@ class EtcdLog:
 
     def hand_over(self) -> bool:
         if self.is_leader and not self._successor:
-            self.transfer_leadership(next(iter(self.followers), ""))
+            self.transfer_leadership(next(iter(self.successors(0)), ""))
         return self._successor != ""
 
     def save_snapshot(self, index: int, state: SnapshotSource) -> None:
@@ -216,10 +216,11 @@ class EtcdLog:
     def commit_index(self) -> int:
         return self._records.index
 
-    @property
-    def followers(self) -> list[str]:
-        """The members that could take over from this one. Each has caught up before it registered."""
-        return self._peers.connected() if self.is_leader else []
+    voters = ()
+
+    def successors(self, index: int) -> dict[str, int]:
+        """Each member has caught up before it registered, and reads the rest from etcd."""
+        return dict.fromkeys(self._peers.connected(), index) if self.is_leader else {}
 
     def transfer_leadership(self, name: str) -> None:
         if name:

@@ -279,6 +279,7 @@ class Formation:
     leader = ""
     is_leader = is_handing_over = is_saving_snapshot = False
     deadline = _NEVER
+    counters: dict[str, int] = {}
 
     def _refuse(self, *_: object, **__: object) -> NoReturn:
         raise NotLeader("this member belongs to no cluster yet", leader_hint="")

@@ -23,9 +23,9 @@ from coordlib.config import Timing, Tuning
 from coordlib.errors import StorageCorrupt
 from coordlib.machine.snapshots import SnapshotSink, SnapshotSource
 from coordlib.node.common.effects import OWN, CompactLog, Effects
+from coordlib.node.log.configuration import ConfigurationEntry
 from coordlib.node.log.peers import Peers
 from coordlib.node.log.transfer import CHUNKS_IN_FLIGHT_MAX, SnapshotReceiver, SnapshotSaver, SnapshotSenders
-from coordlib.node.member.reconfiguration import ConfigurationEntry
 from coordlib.raft import RaftConfig, RawNode, Ready
 from coordlib.raft.messages import (
     AppendReply,

@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from coordlib import cbor
 from coordlib.compiled import mypyc_attr
@@ -31,6 +31,7 @@ from coordlib.node.common.calls import CallRouter
 from coordlib.node.common.effects import Effects, Source
 from coordlib.node.common.gossip import Gossip, SavedMaps
 from coordlib.node.common.membership import Membership
+from coordlib.node.common.ordered_log import Consensus, MemberLog
 from coordlib.node.log.formation import Formation
 from coordlib.node.log.own_disk import OwnDisk
 from coordlib.node.log.peers import Peers
@@ -68,9 +69,6 @@ from coordlib.wire.messages import (
     WireRequest,
 )
 
-if TYPE_CHECKING:
-    from coordlib.node.etcd.log import EtcdLog
-
 __all__ = ["MemberKernel"]
 
 STATUS_EVERY_MS: Final = 1000
@@ -97,7 +95,7 @@ class MemberKernel:
     """
 
     raft_log: ReplicatedLog  # as soon as this member belongs to a cluster
-    _consensus: RawNode | EtcdLog  # the same
+    _consensus: Consensus  # the same
 
     def __init__(
         self,
@@ -164,7 +162,7 @@ class MemberKernel:
         self.counters = dict.fromkeys(
             ("leader_changes", "requests_passed_on", "stale_refusals", "untrusted_messages"), 0
         )
-        self.log: Formation | ReplicatedLog | EtcdLog
+        self.log: MemberLog
         self.group: ConsensusGroup
         if identity.cluster_uuid:
             self._enter_cluster(recovered, snapshot)
@@ -216,7 +214,7 @@ class MemberKernel:
             events=self._events,
         )
 
-    def _make_group(self, log: Formation | ReplicatedLog | EtcdLog, machine: Machine) -> ConsensusGroup:
+    def _make_group(self, log: MemberLog, machine: Machine) -> ConsensusGroup:
         return ConsensusGroup(
             log,
             machine,

@@ -12,19 +12,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from coordlib.config import Timing
 from coordlib.errors import ConditionFailed
 from coordlib.machine.commands import Reply
 from coordlib.node.common.effects import Effects
+from coordlib.node.common.ordered_log import Consensus
 from coordlib.node.member.profiles import Profiles
-from coordlib.raft import RawNode
-from coordlib.raft.progress import ProgressState
 from coordlib.sharding import place_of
-
-if TYPE_CHECKING:
-    from coordlib.node.etcd.log import EtcdLog
 
 __all__ = ["Leadership", "succession"]
 
@@ -88,7 +84,7 @@ class Leadership:
         if late_ms >= self._stall_ms:
             self._stalls = [*self._stalls, now][-STALLS_MAX:]
 
-    def review(self, raft: RawNode | EtcdLog, now: int) -> None:
+    def review(self, raft: Consensus, now: int) -> None:
         """Once a second: judge this member's fitness. If it leads, and a better member has caught up, hand over."""
         profiles = self._profiles
         is_fit = len(self._stalls) < STALLS_MAX or now - self._stalls[0] > STALLS_MS
@@ -107,12 +103,12 @@ class Leadership:
                 break
         self._committed = raft.commit_index
 
-    def leave(self, raft: RawNode | EtcdLog) -> None:
+    def leave(self, raft: Consensus) -> None:
         """This member is closing, or being removed. If it leads, hand over to the best successor."""
         if not raft.is_transferring and (successors := self._successors(raft)):
             self._begin(raft, successors[0], "this member is leaving")
 
-    def transfer(self, raft: RawNode | EtcdLog, term: int, target: str) -> Reply:
+    def transfer(self, raft: Consensus, term: int, target: str) -> Reply:
         """
         Begin to hand over to `target`, or to the best successor if it is "". Does nothing unless this is `term`.
 
@@ -142,30 +138,24 @@ class Leadership:
             self._begin(raft, target, "a transfer was requested")
         return raft.term, raft.node_id, raft.is_transferring
 
-    def _successors(self, raft: RawNode | EtcdLog) -> list[str]:
+    def _successors(self, raft: Consensus) -> list[str]:
         """The other voters that could take over from this leader at once, the best one first."""
-        if not isinstance(raft, RawNode):
-            return sorted(raft.followers, key=lambda name: self._profiles.of(name).rank, reverse=True)
         ranks = {
-            name: (self._rank(raft, name), progress.match)
-            for name, progress in raft.progress.items()
-            if name in raft.configuration.voters
-            and self._is_staying(name)
-            and progress.is_recent
-            and progress.state is ProgressState.REPLICATE
-            and progress.match >= self._committed
+            name: (self._rank(raft, name), last_index)
+            for name, last_index in raft.successors(self._committed).items()
+            if self._is_staying(name)
         }
         return sorted(ranks, key=ranks.__getitem__, reverse=True)
 
-    def _rank(self, raft: RawNode | EtcdLog, name: str) -> tuple[tuple[bool, bool, int], int]:
+    def _rank(self, raft: Consensus, name: str) -> tuple[tuple[bool, bool, int], int]:
         """A member with a higher rank is the better leader. Between equal profiles, the shard's `succession` decides."""
         profile = self._profiles.own if name == raft.node_id else self._profiles.of(name)
-        if self._shards == 1 or not isinstance(raft, RawNode):
+        if self._shards == 1 or not raft.voters:
             return profile.rank, 0
-        order = succession(raft.configuration.voters, self._shard, self._shards)
+        order = succession(raft.voters, self._shard, self._shards)
         return profile.rank, len(order) - order.index(name) if name in order else 0
 
-    def _begin(self, raft: RawNode | EtcdLog, name: str, reason: str) -> None:
+    def _begin(self, raft: Consensus, name: str, reason: str) -> None:
         raft.transfer_leadership(name)
         self._out.say(
             logging.INFO, "leader.transfer", f"handing the leadership to {name!r}: {reason}", peer=name

@@ -19,36 +19,20 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final
 
 from coordlib import cbor
 from coordlib.errors import Overloaded
 from coordlib.machine.members import REPLACED, MemberRecord, Members
 from coordlib.node.common.effects import Effects
+from coordlib.node.log.configuration import ConfigurationEntry
 from coordlib.node.member.group import ConsensusGroup
 from coordlib.raft import RawNode
 from coordlib.raft.messages import Configuration, EntryKind
 
-__all__ = ["ConfigurationEntry", "Reconfiguration", "next_configuration"]
+__all__ = ["Reconfiguration", "next_configuration"]
 
 STEP_EVERY_MS: Final = 20
-
-
-class ConfigurationEntry(NamedTuple):
-    """
-    The data of a CONFIGURATION entry. It has the committed list of members that says which disks its names stand for.
-
-    Disk, Wire: CBOR [[voters, learners, outgoing], version, [seat, ...]].
-    """
-
-    configuration: Configuration
-    version: int
-    records: Sequence[MemberRecord]
-
-    @classmethod
-    def decode(cls, data: bytes) -> ConfigurationEntry:
-        names, version, records = cbor.decode(data)
-        return cls(Configuration(*map(tuple, names)), version, [MemberRecord(*record) for record in records])
 
 
 def next_configuration(

@@ -29,9 +29,9 @@ from coordlib.machine.streams import Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.node.common.gossip import SavedMaps
 from coordlib.node.common.lineage import successor_of
+from coordlib.node.log.configuration import ConfigurationEntry
 from coordlib.node.member.backup import Piece
 from coordlib.node.member.disk import READ_SIZE_BYTES, DiskAgent
-from coordlib.node.member.reconfiguration import ConfigurationEntry
 from coordlib.raft.messages import Configuration, EntryKind, HardState, SnapshotMeta
 from coordlib.raft.quorum import VoteResult, vote_result
 from coordlib.sharding import counts_in, directory_of, group_of

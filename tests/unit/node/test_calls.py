@@ -24,7 +24,6 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine import commands
-from coordlib.node.client.session import BODY_SIZE_BYTES_MAX
 from coordlib.node.common import calls as module
 from coordlib.node.common.calls import CallRouter, Calls, check_answer
 from coordlib.node.common.driver import monotonic_ms
@@ -34,7 +33,14 @@ from coordlib.testing import Simulation
 from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World
-from coordlib.wire.messages import CallStatus, RequestKind, ServiceCall, ServiceReply, Serving
+from coordlib.wire.messages import (
+    BODY_SIZE_BYTES_MAX,
+    CallStatus,
+    RequestKind,
+    ServiceCall,
+    ServiceReply,
+    Serving,
+)
 
 ME, OTHER, NOBODY = 11, 22, 99
 ROUTE, ANOTHER = b"route", b"another"

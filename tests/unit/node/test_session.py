@@ -26,7 +26,7 @@ from coordlib.machine.sessions import Sessions
 from coordlib.node.client import session as module
 from coordlib.node.client.session import SessionClient
 from coordlib.ops.request import FOREVER_MS, Expiry, Request, SessionState, SessionView, Withdrawal
-from coordlib.wire.messages import Reply, ReplyStatus, RequestKind, WireRequest
+from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, Reply, ReplyStatus, RequestKind, WireRequest
 
 TIMING = Timing(session_ttl_ms=8000)
 DEFAULTS = Tuning()
@@ -415,23 +415,23 @@ def test_no_request_is_taken_after_a_close(client: Client, is_detached: bool) ->
 
 def test_a_too_large_request_is_refused_before_it_is_sent(client: Client) -> None:
     """A request above `BODY_SIZE_BYTES_MAX` raises `QuotaExceeded`, and one of exactly this size is sent."""
-    fits = Request(RequestKind.COMMAND, b"x" * module.BODY_SIZE_BYTES_MAX, client.now + 1000)
-    large = Request(RequestKind.COMMAND, b"x" * (module.BODY_SIZE_BYTES_MAX + 1), client.now + 1000)
+    fits = Request(RequestKind.COMMAND, b"x" * BODY_SIZE_BYTES_MAX, client.now + 1000)
+    large = Request(RequestKind.COMMAND, b"x" * (BODY_SIZE_BYTES_MAX + 1), client.now + 1000)
     for call in (fits, large):
         client.session.submit(call, client.now)
     assert isinstance(large.error, QuotaExceeded)
     assert "entry_size_bytes_max" in str(large.error)
     assert client.session.completed == [large]
-    assert [len(request.body) for request in client.flush()] == [module.BODY_SIZE_BYTES_MAX]
+    assert [len(request.body) for request in client.flush()] == [BODY_SIZE_BYTES_MAX]
 
 
 def test_large_requests_are_sent_in_separate_flushes(client: Client) -> None:
     """Large requests leave in order, each in its own flush."""
-    sizes = [1000, module.BODY_SIZE_BYTES_MAX, 2000]
+    sizes = [1000, BODY_SIZE_BYTES_MAX, 2000]
     for size in sizes:
         client.session.submit(Request(RequestKind.COMMAND, b"x" * size, client.now + 1000), client.now)
     flushes = [[len(request.body) for request in client.flush()] for _ in range(4)]
-    assert flushes == [[1000], [module.BODY_SIZE_BYTES_MAX], [2000], []]
+    assert flushes == [[1000], [BODY_SIZE_BYTES_MAX], [2000], []]
 
 
 def test_a_detached_request_is_repeated_after_an_overload(client: Client) -> None:
