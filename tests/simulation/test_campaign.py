@@ -250,7 +250,7 @@ def test_the_history_of_a_run_can_be_written_to_a_file(
 
 
 def test_a_run_with_encryption_keeps_its_promises() -> None:
-    """With the real cryptography, which the first forty seeds may not use."""
+    """With the real cryptography, which only some seeds use."""
     plan = replace(shortened(SEED), is_sealed=True)
     report = simulate(SEED, plan)
     assert report.operations > 10

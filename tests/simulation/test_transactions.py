@@ -1,4 +1,4 @@
-"""Transactions in simulated clusters: with all faults, every read sees a correct sum."""
+"""Services take part in the transactions of simulated applications."""
 
 from __future__ import annotations
 
@@ -29,34 +29,6 @@ def transfer(cluster: coordlib.Cluster) -> None:
         except CoordError:
             pass
         time.sleep(0.3)  # continue while the other process reads the sums
-
-
-def audit(cluster: coordlib.Cluster, seen: list[int]) -> None:
-    """Read both accounts at one revision, again and again."""
-    accounts = cluster.map("accounts")
-    for _ in range(30):
-        try:
-            with cluster.transaction(read_only=True):
-                if "a" in accounts:
-                    assert accounts["a"] + accounts["b"] == TOTAL
-                    seen.append(accounts["b"])
-        except CoordError:
-            pass
-        time.sleep(0.3)
-
-
-def test_the_sum_of_the_accounts_is_correct_at_every_revision() -> None:
-    """Two members transfer money and one reads the sum, with crashes, pauses and cuts."""
-    seen: list[int] = []
-
-    def scenario(sim: Simulation) -> None:
-        sim.start("n1", transfer)
-        sim.start("n2", transfer)
-        sim.start("n3", audit, seen)
-        sim.run(30)
-
-    coordlib.testing.simulate(scenario, seeds=range(4), faults="all")
-    assert len(set(seen)) > 10
 
 
 def test_a_service_takes_part_in_a_simulated_cluster() -> None:

@@ -140,7 +140,7 @@ MUTANTS = (
         "horizon-moves-back",
         "a transaction that began early and finishes late: newer forgotten outcomes count as aborted again",
         unit_test(
-            "machine/test_transactions.py", "test_a_commit_that_was_not_obeyed_by_all_is_never_forgotten"
+            "machine/test_transactions.py", "test_the_horizon_stays_when_an_early_commit_finishes_late"
         ),
         [
             Edit(

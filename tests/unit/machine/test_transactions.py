@@ -506,8 +506,18 @@ def test_a_commit_that_was_not_obeyed_by_all_is_never_forgotten() -> None:
     assert state(driver, gtid)[5] == [list(X)]
     driver.run(session, Transactions.forget.encode([(gtid, b"x")]))
     assert state(driver, gtid)[:2] == [UNKNOWN, "horizon"]
-    later = minted(START_MS + RETENTION_MS, counter=1)
-    assert state(driver, later)[:2] == [UNKNOWN, "horizon"], "the horizon has not moved back"
+
+
+def test_the_horizon_stays_when_an_early_commit_finishes_late() -> None:
+    """Otherwise later commits that are already forgotten would count as aborted."""
+    driver, session = ready(Limits(tx_outcomes_max=3, tx_finished_max=3))
+    decide(driver, session, minted(), participants=[X])
+    for number in range(1, 6):
+        decide(driver, session, minted(START_MS + number))
+    forgotten = minted(START_MS + 2)
+    assert state(driver, forgotten)[:2] == [UNKNOWN, "horizon"]
+    driver.run(session, Transactions.forget.encode([(minted(), b"x")]))
+    assert state(driver, forgotten)[:2] == [UNKNOWN, "horizon"]
 
 
 def test_of_too_many_commits_the_oldest_are_forgotten_first() -> None:

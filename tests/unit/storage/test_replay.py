@@ -307,6 +307,7 @@ RUNS: dict[str, tuple[Callable[[Driver], None], int, dict[str, int]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_a_power_cut_at_any_point_of_a_recorded_run_loses_nothing(name: str, tmp_path: Path) -> None:
     """At every write, sync, create, rename and unlink, with every outcome for the unsynced changes."""

@@ -16,14 +16,11 @@ from pymysql.cursors import DictCursor
 from coordlib.errors import ConfigError, FlavourError, InvariantViolation, UsageError
 from coordlib.testing.databases import MariaDBServer
 from coordlib.txn.branches import (
-    AsyncBranch,
-    Branch,
     BranchFailed,
     BranchHeuristic,
     BranchUnknown,
     Finish,
     PreparedBranch,
-    Resource,
     Vote,
 )
 from coordlib.txn.gtid import BranchName, cluster_tag, join_gtid, node_tag
@@ -103,10 +100,6 @@ def _rows(look: Connection) -> list[str]:
     return [name for (name,) in _sql(look, "SELECT name FROM account ORDER BY name")]
 
 
-def _markers(look: Connection, branch: MariaDBBranch) -> int:
-    return int(_sql(look, f"SELECT COUNT(*) FROM {MARKER_TABLE} WHERE gtid = %s", branch._gtid)[0][0])
-
-
 def _until_detached(work: Callable[[], T]) -> T:
     """Repeat a call until the branch's connection counts as closed."""
     while True:
@@ -116,15 +109,17 @@ def _until_detached(work: Callable[[], T]) -> T:
             continue
 
 
-def test_the_classes_match_their_protocols(stock: MariaDB, names: Names) -> None:
-    """A blocking branch does not pass for an asynchronous one."""
-    resource: Resource = stock
-    blocking = _begin(stock, names)
-    branch: Branch = blocking
-    assert resource is branch.resource
-    assert not isinstance(branch, AsyncBranch)
-    assert not branch.is_last_resource
-    branch.rollback()
+def test_only_a_committed_branch_leaves_a_marker(stock: MariaDB, names: Names, look: Connection) -> None:
+    committed, rolled_back = _written(stock, names, "a"), _written(stock, names, "b")
+    committed.prepare()
+    rolled_back.prepare()
+    committed.commit()
+    rolled_back.rollback()
+    assert [_markers(look, committed), _markers(look, rolled_back)] == [1, 0]
+
+
+def _markers(look: Connection, branch: MariaDBBranch) -> int:
+    return int(_sql(look, f"SELECT COUNT(*) FROM {MARKER_TABLE} WHERE gtid = %s", branch._gtid)[0][0])
 
 
 def test_a_branch_seems_read_only_until_a_statement_may_write(stock: MariaDB, names: Names) -> None:
@@ -137,46 +132,6 @@ def test_a_branch_seems_read_only_until_a_statement_may_write(stock: MariaDB, na
     branch = _written(stock, names)
     assert not branch.seems_read_only
     branch.rollback()
-
-
-def test_a_branch_is_prepared_and_committed(stock: MariaDB, names: Names, look: Connection) -> None:
-    """It is listed while it is prepared, and invisible until it is committed. `commit` is idempotent."""
-    branch = _written(stock, names)
-    assert branch.prepare() is Vote.YES
-    assert _rows(look) == []
-    (found,) = stock.prepared()
-    assert (found.gtid, found.bqual) == (branch._gtid, branch.bqual)
-    branch.commit()
-    branch.commit()
-    assert _rows(look) == ["a"]
-    assert _markers(look, branch) == 1
-    assert stock.prepared() == []
-
-
-def test_a_branch_is_prepared_and_rolled_back(stock: MariaDB, names: Names, look: Connection) -> None:
-    """`rollback` is idempotent."""
-    branch = _written(stock, names)
-    branch.prepare()
-    branch.rollback()
-    branch.rollback()
-    assert _rows(look) == []
-    assert _markers(look, branch) == 0
-
-
-def test_one_phase_commit_prepares_nothing(stock: MariaDB, names: Names, look: Connection) -> None:
-    branch = _written(stock, names)
-    branch.commit_one_phase()
-    assert _rows(look) == ["a"]
-
-
-def test_a_branch_is_rolled_back_before_its_vote(stock: MariaDB, names: Names, look: Connection) -> None:
-    """Its connection serves the next branch."""
-    branch = _written(stock, names)
-    branch.rollback()
-    assert _rows(look) == []
-    again = _begin(stock, names)
-    assert again.connection is branch.connection
-    again.rollback()
 
 
 @pytest.mark.parametrize(
@@ -281,20 +236,6 @@ def test_the_victim_of_a_deadlock_votes_no(stock: MariaDB, names: Names, look: C
     assert branches[1 - victim].prepare() is Vote.YES
     branches[1 - victim].commit()
     assert not stock.is_conflict(ValueError("x"))
-
-
-def test_waiting_for_a_lock_ends_at_the_timeout(stock: MariaDB, names: Names, look: Connection) -> None:
-    """This also ends deadlocks between databases. The branch votes NO."""
-    _sql(look, "INSERT INTO account VALUES ('a', 1)")
-    holder = _begin(stock, names)
-    _sql(holder.connection, "UPDATE account SET amount = 2")
-    names.remaining = 0.05
-    waiter = _begin(stock, names)
-    with pytest.raises(pymysql.OperationalError):
-        _sql(waiter.connection, "UPDATE account SET amount = 3")
-    with pytest.raises(BranchFailed):
-        waiter.prepare()
-    holder.rollback()
 
 
 def test_timeouts_are_only_shortened_and_then_restored(
@@ -612,26 +553,6 @@ def test_a_server_that_hangs_does_not_block_its_callers(
             promised.commit()
     _until_detached(promised.commit)
     assert _rows(look) == ["c"]
-
-
-def test_an_idle_connection_that_the_server_closed_is_replaced(
-    stock: MariaDB, names: Names, look: Connection
-) -> None:
-    branch = _begin(stock, names)
-    branch.rollback()
-    _sql(look, "KILL %s", _thread(branch.connection))
-    again = _written(stock, names)
-    again.commit_one_phase()
-    assert _rows(look) == ["a"]
-
-
-def test_a_lost_connection_before_the_vote_is_a_no(stock: MariaDB, names: Names, look: Connection) -> None:
-    """The server has rolled the branch back."""
-    branch = _written(stock, names)
-    _sql(look, "KILL %s", _thread(branch.connection))
-    with pytest.raises(BranchFailed):
-        branch.prepare()
-    branch.rollback()
 
 
 # -- checks at registration

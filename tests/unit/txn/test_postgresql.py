@@ -18,14 +18,12 @@ from coordlib.ops import polling
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.txn.branches import (
     AsyncBranch,
-    Branch,
     BranchFailed,
     BranchHeuristic,
     BranchUnknown,
     Finish,
     PolledBranch,
     PreparedBranch,
-    Resource,
     Vote,
 )
 from coordlib.txn.gtid import BranchName, cluster_tag
@@ -88,44 +86,6 @@ def _backend(branch: PostgreSQLBranch) -> int:
     return branch.connection.info.backend_pid
 
 
-def test_the_classes_match_their_protocols(orders: PostgreSQL, names: Names) -> None:
-    """A blocking branch does not pass for an asynchronous one."""
-    resource: Resource = orders
-    blocking = _begin(orders, names)
-    branch: Branch = blocking
-    assert resource is branch.resource
-    assert not isinstance(branch, AsyncBranch)
-    assert not branch.is_last_resource
-    branch.rollback()
-
-
-def test_a_branch_is_prepared_and_committed(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
-    """It is listed while it is prepared, and invisible until it is committed. `commit` is idempotent."""
-    branch = _written(orders, names)
-    assert branch.prepare() is Vote.YES
-    assert _rows(look) == []
-    (found,) = orders.prepared()
-    assert found.bqual == branch.bqual
-    branch.commit()
-    branch.commit()
-    assert _rows(look) == ["a"]
-    assert orders.prepared() == []
-
-
-def test_a_branch_is_prepared_and_rolled_back(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
-    """`rollback` is idempotent."""
-    branch = _written(orders, names)
-    branch.prepare()
-    branch.rollback()
-    branch.rollback()
-    assert _rows(look) == []
-    assert orders.prepared() == []
-
-
 def test_a_branch_seems_read_only_until_a_statement_may_write(
     orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
 ) -> None:
@@ -185,27 +145,6 @@ def test_an_asynchronous_branch_seems_read_only_until_a_statement_may_write(
         await branch.arollback()
 
     asyncio.run(work())
-
-
-def test_one_phase_commit_prepares_nothing(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
-    branch = _written(orders, names)
-    branch.commit_one_phase()
-    assert _rows(look) == ["a"]
-
-
-def test_a_branch_is_rolled_back_before_its_vote(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
-    """Its connection serves the next branch."""
-    branch = _written(orders, names)
-    connection = branch.connection
-    branch.rollback()
-    assert _rows(look) == []
-    again = _begin(orders, names)
-    assert again.connection is connection
-    again.rollback()
 
 
 def test_a_branch_that_only_read_ends_with_its_vote(
@@ -322,18 +261,6 @@ def test_temporary_tables_cannot_be_prepared(
     assert _rows(look) == []
 
 
-def test_a_lost_connection_before_the_vote_is_a_no(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
-    """The server has rolled the branch back."""
-    branch = _written(orders, names)
-    look.execute("SELECT pg_terminate_backend(%s, 10000)", (_backend(branch),))
-    with pytest.raises(BranchFailed):
-        branch.prepare()
-    branch.rollback()
-    assert _rows(look) == []
-
-
 def test_only_conflicts_count_as_conflicts(orders: PostgreSQL) -> None:
     """A serialization failure may succeed the next time; a constraint does not."""
     assert not orders.is_conflict(psycopg.errors.UniqueViolation("x"))
@@ -360,23 +287,6 @@ def test_serializable_reads_are_validated_by_the_vote(
         branches[1].prepare()
     assert orders.is_conflict(failed.value)
     branches[0].commit()
-
-
-def test_waiting_for_a_lock_ends_at_the_timeout(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
-    """This also ends deadlocks between databases. The branch votes NO."""
-    look.execute("INSERT INTO account VALUES ('a', 1)")
-    holder = _begin(orders, names)
-    holder.connection.execute("UPDATE account SET amount = 2")
-    names.remaining = 0.05
-    waiter = _begin(orders, names)
-    with pytest.raises(psycopg.errors.QueryCanceled):
-        waiter.connection.execute("UPDATE account SET amount = 3")
-    with pytest.raises(BranchFailed):
-        waiter.prepare()
-    names.remaining = 30
-    holder.rollback()
 
 
 def test_a_shorter_statement_timeout_of_the_application_stays(orders: PostgreSQL, names: Names) -> None:
@@ -808,18 +718,6 @@ def test_two_branches_are_polled_by_one_thread(
     assert polling.poll_all([told]) == [(None, None)]
     first.commit()
     assert _rows(look) == ["a", "b"]
-
-
-def test_an_idle_connection_that_the_server_closed_is_replaced(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
-    branch = _begin(orders, names)
-    pid = _backend(branch)
-    branch.rollback()
-    look.execute("SELECT pg_terminate_backend(%s, 10000)", (pid,))
-    again = _written(orders, names)
-    again.commit_one_phase()
-    assert _rows(look) == ["a"]
 
 
 def test_no_room_for_prepared_transactions_is_a_no(

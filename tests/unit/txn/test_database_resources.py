@@ -1,0 +1,144 @@
+"""What holds for PostgreSQL and for MariaDB as resources, with real servers. Each has its own module for the rest."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+import psycopg
+import pymysql
+import pytest
+
+from coordlib.txn.branches import AsyncBranch, Branch, BranchFailed, Resource, Vote
+from coordlib.txn.resources.mariadb import MariaDB
+from coordlib.txn.resources.postgresql import PostgreSQL
+from tests.unit.txn.conftest import Names
+
+
+def sql(connection: Any, text: str, *parameters: object) -> list[Any]:
+    with connection.cursor() as cursor:
+        cursor.execute(text, parameters)
+        return list(cursor.fetchall()) if cursor.description else []
+
+
+class Database:
+    """A resource with an empty table, and an observer's connection."""
+
+    def __init__(self, resource: PostgreSQL | MariaDB, look: Any, names: Names) -> None:
+        self.resource, self.look, self.names = resource, look, names
+        sql(look, "CREATE TABLE IF NOT EXISTS item (name VARCHAR(99) PRIMARY KEY, amount INT NOT NULL)")
+        sql(look, "DELETE FROM item")
+        resource.open(names.cluster)
+
+    def begin(self) -> Any:
+        names = self.names
+        return self.resource.begin(names.gtid(), names.bqual(self.resource.name), names.remaining_s)
+
+    def written(self) -> Any:
+        branch = self.begin()
+        sql(branch.connection, "INSERT INTO item VALUES ('a', 1)")
+        return branch
+
+    def rows(self) -> list[str]:
+        return [name for (name,) in sql(self.look, "SELECT name FROM item ORDER BY name")]
+
+    def disconnect(self, connection: Any) -> None:
+        """Let the server end a connection."""
+        if isinstance(self.resource, PostgreSQL):
+            sql(self.look, "SELECT pg_terminate_backend(%s, 10000)", connection.info.backend_pid)
+        else:
+            sql(self.look, "KILL %s", connection.thread_id())
+
+
+@pytest.fixture(params=["postgresql_server", "mariadb_server"])
+def database(request: pytest.FixtureRequest, names: Names) -> Iterator[Database]:
+    """After each test, nothing is prepared."""
+    server = request.getfixturevalue(request.param)
+    look: Any
+    make: Any
+    if request.param == "postgresql_server":
+        look = psycopg.connect(server.dsn(), autocommit=True)
+        make = partial(PostgreSQL, "orders", server.dsn())
+    else:
+        look = pymysql.connect(**server.options(), autocommit=True)
+        sql(look, "CREATE DATABASE IF NOT EXISTS shop")
+        sql(look, "USE shop")
+        make = partial(MariaDB, "orders", **server.options("shop"))
+    with look, contextlib.closing(make(is_durable=False)) as resource:
+        yield Database(resource, look, names)
+        assert resource.prepared() == []
+
+
+def test_the_classes_match_their_protocols(database: Database) -> None:
+    """A blocking branch does not pass for an asynchronous one."""
+    resource: Resource = database.resource
+    names = database.names
+    branch: Branch = database.resource.begin(names.gtid(), names.bqual("orders"), names.remaining_s)
+    assert resource is branch.resource
+    assert not isinstance(branch, AsyncBranch)
+    assert not branch.is_last_resource
+    branch.rollback()
+
+
+@pytest.mark.parametrize(("end", "rows"), [("commit", ["a"]), ("rollback", [])])
+def test_a_branch_is_prepared_and_ended(database: Database, end: str, rows: list[str]) -> None:
+    """It is listed while it is prepared, and invisible until it is committed. Both ends are idempotent."""
+    branch = database.written()
+    assert branch.prepare() is Vote.YES
+    assert database.rows() == []
+    (found,) = database.resource.prepared()
+    assert (found.gtid, found.bqual) == (branch._gtid, branch.bqual)
+    for _ in range(2):
+        getattr(branch, end)()
+        assert database.rows() == rows
+
+
+def test_one_phase_commit_prepares_nothing(database: Database) -> None:
+    database.written().commit_one_phase()
+    assert database.rows() == ["a"]
+
+
+def test_a_branch_is_rolled_back_before_its_vote(database: Database) -> None:
+    """Its connection serves the next branch."""
+    branch = database.written()
+    connection = branch.connection
+    branch.rollback()
+    assert database.rows() == []
+    again = database.begin()
+    assert again.connection is connection
+    again.rollback()
+
+
+def test_waiting_for_a_lock_ends_at_the_timeout(database: Database) -> None:
+    """This also ends deadlocks between databases. The branch votes NO."""
+    sql(database.look, "INSERT INTO item VALUES ('a', 1)")
+    holder = database.begin()
+    sql(holder.connection, "UPDATE item SET amount = 2")
+    database.names.remaining = 0.05
+    waiter = database.begin()
+    with pytest.raises((psycopg.errors.QueryCanceled, pymysql.OperationalError)):
+        sql(waiter.connection, "UPDATE item SET amount = 3")
+    with pytest.raises(BranchFailed):
+        waiter.prepare()
+    database.names.remaining = 30
+    holder.rollback()
+
+
+def test_an_idle_connection_that_the_server_closed_is_replaced(database: Database) -> None:
+    branch = database.begin()
+    branch.rollback()
+    database.disconnect(branch.connection)
+    database.written().commit_one_phase()
+    assert database.rows() == ["a"]
+
+
+def test_a_lost_connection_before_the_vote_is_a_no(database: Database) -> None:
+    """The server has rolled the branch back."""
+    branch = database.written()
+    database.disconnect(branch.connection)
+    with pytest.raises(BranchFailed):
+        branch.prepare()
+    branch.rollback()
+    assert database.rows() == []
