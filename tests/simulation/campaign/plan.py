@@ -92,11 +92,11 @@ SMALL_LIMITS: Final = {
 
 FOCUS_SHARES: Final = {
     "bank": 0.2,
-    "shelves": 0.15,
-    "flags": 0.1,
-    "replicas": 0.1,
-    "meetings": 0.05,
-    "journals": 0.05,
+    "map_transactions": 0.15,
+    "sequential_maps": 0.1,
+    "eventual_maps": 0.1,
+    "recipes": 0.05,
+    "event_streams": 0.05,
 }
 """The share of the plans in which this service does almost all operations."""
 FOCUS_WEIGHT = 4.0  # relative to all other services together
@@ -286,7 +286,7 @@ def _move_to_etcd(chance: Stream, plan: Plan) -> Plan:
         draw_fault(chance, chance.choice(list(ETCD_KINDS)), chance.randint(FAULTS_FROM_MS, SAFETY_MS))
         for _ in range(ETCD_FAULTS)
     ]
-    weights = {**plan.load.weights, "journals": 0.0}
+    weights = {**plan.load.weights, "event_streams": 0.0}
     return replace(
         plan, has_etcd=True, faults=tuple(sorted(faults)), load=replace(plan.load, weights=weights)
     )

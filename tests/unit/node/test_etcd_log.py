@@ -29,7 +29,7 @@ from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, 
 from coordlib.testing.simulation.world import World
 from coordlib.wire.keys import ClusterKeys, generate_secret
 from coordlib.wire.messages import RequestKind
-from tests.simulation.campaign.workload.replicas import _Map, _Node
+from tests.simulation.campaign.workload.eventual_maps import _Map, _Node
 from tests.simulation.etcd import EtcdProcess, SimulatedEtcd
 
 

@@ -20,7 +20,7 @@ from coordlib.raft.messages import Configuration
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.processes import MemberProcess
 from coordlib.testing.simulation.world import NetworkProfile, World
-from tests.simulation.campaign.workload.replicas import _Map
+from tests.simulation.campaign.workload.eventual_maps import _Map
 from tests.simulation.checks.invariants import Invariants
 from tests.simulation.checks.marks import Marks
 

@@ -21,35 +21,35 @@ from coordlib.testing.history import HistoryWriter
 from coordlib.testing.simulation.choices import Stream
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
 from coordlib.testing.simulation.world import World
-from tests.simulation.campaign.workload.archive import Archive
 from tests.simulation.campaign.workload.bank import Bank
+from tests.simulation.campaign.workload.batch_writes import BatchWrites
 from tests.simulation.campaign.workload.counters import Counters
-from tests.simulation.campaign.workload.flags import Flags
-from tests.simulation.campaign.workload.followers import Followers
-from tests.simulation.campaign.workload.groups import Groups
+from tests.simulation.campaign.workload.event_streams import EventStreams
+from tests.simulation.campaign.workload.eventual_maps import EventualMaps
+from tests.simulation.campaign.workload.expiring_keys import ExpiringKeys
 from tests.simulation.campaign.workload.ids import Ids
 from tests.simulation.campaign.workload.inserts import Inserts
-from tests.simulation.campaign.workload.journals import Journals
-from tests.simulation.campaign.workload.leases import Leases
 from tests.simulation.campaign.workload.load import Load
 from tests.simulation.campaign.workload.load import draw_load as _draw_load
+from tests.simulation.campaign.workload.lock_kinds import LockKinds
 from tests.simulation.campaign.workload.locks import Locks
-from tests.simulation.campaign.workload.meetings import Meetings
+from tests.simulation.campaign.workload.map_history import MapHistory
+from tests.simulation.campaign.workload.map_transactions import MapTransactions
 from tests.simulation.campaign.workload.operators import Operators
+from tests.simulation.campaign.workload.recipes import Recipes
 from tests.simulation.campaign.workload.registers import Registers
-from tests.simulation.campaign.workload.replicas import Replicas
-from tests.simulation.campaign.workload.rooms import Rooms
-from tests.simulation.campaign.workload.shelves import Shelves
+from tests.simulation.campaign.workload.sequential_maps import SequentialMaps
 from tests.simulation.campaign.workload.site import Marks, PromiseBroken, Service, Site, Worker
 from tests.simulation.campaign.workload.sums import Sums
 from tests.simulation.campaign.workload.tickets import Tickets
+from tests.simulation.campaign.workload.watches import Watches
 
 __all__ = ["SERVICES", "SOMETIMES", "Load", "Marks", "PromiseBroken", "Service", "Workload", "draw_load"]
 
 SERVICES: Final[tuple[type[Service], ...]] = (
-    Registers, Locks, Counters, Inserts, Groups, Tickets, Ids, Bank, Shelves, Sums, Flags, Followers,
-    Archive, Leases, Replicas, Journals,
-    Operators, Meetings, Rooms,
+    Registers, Locks, Counters, Inserts, BatchWrites, Tickets, Ids, Bank, MapTransactions, Sums, SequentialMaps, Watches,
+    MapHistory, ExpiringKeys, EventualMaps, EventStreams,
+    Operators, Recipes, LockKinds,
 )  # fmt: skip
 
 SOMETIMES: Final[dict[str, str]] = {
@@ -88,7 +88,7 @@ SOMETIMES: Final[dict[str, str]] = {
     "journal_append_repeated": "an append with an unknown outcome was repeated with the same id",
     "journal_conflict": "a stream had another version than an append expected",
     "journal_reader_too_slow": "the next events of a subscription were dropped before it came to them",
-    "kept_lock_lent_again": "a process took a lock that it had kept, and asked nobody",
+    "kept_lock_reused": "a process took a lock that it had kept, and asked nobody",
     "lock_broken": "a holder confirmed that its lock was broken",
     "lock_downgraded": "the writer became a reader",
     "lock_shared": "several readers, or holders of a semaphore, relied on one lock",
@@ -102,7 +102,7 @@ SOMETIMES: Final[dict[str, str]] = {
     "session_suspended": "a process heard nothing from the cluster for half of its session TTL",
     "shards_step_refused": "an atomic step was refused, because its names may be on different shards",
     "shards_tx_recovered_by_another": "recovery asked all shards for an outcome, and ended a branch",
-    "shelf_conflict": "a transaction that moves keys between maps failed because of a conflict",
+    "map_move_conflict": "a transaction that moves keys between maps failed because of a conflict",
     "stale_write_refused": "a write with the token of a lost grant was refused",
     "tx_aborted_conflict": "a decision aborted because a value that was read had changed",
     "tx_aborted_deadline": "a decision aborted because it came after the deadline",
@@ -170,7 +170,7 @@ class Workload:
         self._world = world
         self._load = load
         self._services = [
-            service(self._site) for service in SERVICES if not (world.etcd and service is Journals)
+            service(self._site) for service in SERVICES if not (world.etcd and service is EventStreams)
         ]
         self._checked = [s for s in self._services if type(s).check is not Service.check]
         self._used_services = [s for s in self._services if load.weights.get(s.name, 0) > 0]

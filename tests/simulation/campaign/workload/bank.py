@@ -15,7 +15,7 @@ The checks, during the run or at its end:
 * A call runs once. Reserved money is not reserved twice. The total stays the same.
 * At the end nothing is in doubt and nothing is pending.
 
-The stores are in `stores`, the part of each process in `office`, and the model of the log in
+The stores are in `stores`, the part of each process in `bank_process`, and the model of the log in
 `tests.simulation.checks.decisions`.
 """
 
@@ -33,7 +33,13 @@ from coordlib.ops.request import OpGen, Request
 from coordlib.testing.simulation.choices import Stream
 from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.wire.messages import RequestKind
-from tests.simulation.campaign.workload.office import VAULT_NAMES, VAULTS, Deal, Office, Settings
+from tests.simulation.campaign.workload.bank_process import (
+    VAULT_NAMES,
+    VAULTS,
+    BankProcess,
+    Settings,
+    Transfer,
+)
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 from tests.simulation.campaign.workload.stores import (
     BALANCE,
@@ -74,8 +80,8 @@ class Bank(Service):
         self.databases = [Book(self, "db/a"), Book(self, "db/b")]
         self.ledgers: dict[str, Ledger] = {}  # by machine
         self.locals: dict[str, LastBook] = {}
-        self.offices: dict[Worker, Office] = {}
-        self.deals: dict[bytes, Deal] = {}
+        self.bank_processes: dict[Worker, BankProcess] = {}
+        self.transfers: dict[bytes, Transfer] = {}
         self.runs: dict[tuple[bytes, int], str] = {}  # call -> the process that ran it
         self._is_used = site.load.weights.get(self.name, 0) > 0
         self._total_of_maps = BALANCE * len(ACCOUNTS)
@@ -129,24 +135,26 @@ class Bank(Service):
             journal = FailingJournal(self, self.journals, self.journal_share)
             self.ledgers[machine] = Ledger(self, f"ledger/{machine}", journal)
             self.locals[machine] = LastBook(self, f"local/{machine}")
-        self.offices[worker] = Office(self, worker, self.ledgers[machine], self.locals[machine])
+        self.bank_processes[worker] = BankProcess(self, worker, self.ledgers[machine], self.locals[machine])
 
     def _machine(self, process: ClientProcess) -> str:
         """Return the machine of a process: a member's host is one. A new client may take over that of an ended client."""
         if process.host in self.site.world.members:
             return process.host
-        used = {office.ledger.name for office in self.offices.values()}
+        used = {bank_process.ledger.name for bank_process in self.bank_processes.values()}
         return next(name for place in count(1) if f"ledger/{(name := f'desk{place}')}" not in used)
 
     def worker_ended(self, worker: Worker) -> None:
-        office = self.offices.pop(worker, None)
-        if office is None:
+        bank_process = self.bank_processes.pop(worker, None)
+        if bank_process is None:
             return
-        office.end()
-        for deal in office.deals.values():
-            if self.decision(deal.gtid) is None and any(p.state == State.PREPARED for p in deal.parts):
+        bank_process.end()
+        for transfer in bank_process.transfers.values():
+            if self.decision(transfer.gtid) is None and any(
+                p.state == State.PREPARED for p in transfer.parts
+            ):
                 self.hit("tx_initiator_died_undecided")
-        for part in office.ledger.parts.values():
+        for part in bank_process.ledger.parts.values():
             if part.state == State.PREPARED:
                 self.hit("tx_participant_died_promised")
                 break
@@ -155,52 +163,54 @@ class Bank(Service):
 
     def begin(self, worker: Worker) -> None:
         stream = worker.stream(self.site, self.name)
-        office = self.offices[worker]
+        bank_process = self.bank_processes[worker]
         chance = stream.random()
         if chance < 0.15:
-            self._withdraw(office, stream)
+            self._withdraw(bank_process, stream)
         elif chance < 0.25:
-            self._read_at_one_revision(office, stream)
+            self._read_at_one_revision(bank_process, stream)
         else:
-            self._transfer(office, stream)
+            self._transfer(bank_process, stream)
 
-    def _transfer(self, office: Office, stream: Stream) -> None:
-        worker = office.worker
-        deal = office.draw(stream)
-        what = f"transfer {deal.plan}"
+    def _transfer(self, bank_process: BankProcess, stream: Stream) -> None:
+        worker = bank_process.worker
+        transfer = bank_process.draw(stream)
+        what = f"transfer {transfer.plan}"
 
         def ended(task: Task) -> None:
-            self._record_result(deal, task)
+            self._record_result(transfer, task)
 
-        self.site.begin(worker, self.name, what, lambda task: office.transfer_gen(deal, task), ended)
+        self.site.begin(
+            worker, self.name, what, lambda task: bank_process.transfer_gen(transfer, task), ended
+        )
 
-    def _record_result(self, deal: Deal, task: Task) -> None:
+    def _record_result(self, transfer: Transfer, task: Task) -> None:
         """Record the conclusion of the initiator."""
         error = task.error
         if task.outcome is Outcome.DONE:
-            deal.result = True
+            transfer.result = True
         elif isinstance(error, HeuristicOutcome):
             self.hit("tx_heuristic")
         elif task.outcome is Outcome.REFUSED:
-            deal.result = False
+            transfer.result = False
             if isinstance(error, TransactionConflict):
                 self.hit("tx_conflict")
             elif isinstance(error, TransactionAborted):
                 self.hit(f"tx_told_{error.reason}")
-        for key in deal.keys:
-            self._touched[key][deal.result is None] += deal.result is not False
-        self._check_agreement(deal.gtid)
+        for key in transfer.keys:
+            self._touched[key][transfer.result is None] += transfer.result is not False
+        self._check_agreement(transfer.gtid)
 
     # -- checks of a transaction -------------------------------------------------------------------------------------
 
     def ending(self, part: Part, commit: bool) -> None:
         """Check the outcome of a prepared part before it ends: it must agree with the decision."""
-        deal = self.deals[part.gtid]
+        transfer = self.transfers[part.gtid]
         if self.decisions is None:
             return  # this world has no observer of the log
         if commit:
             self.hit("tx_branch_committed")
-            if not deal.is_alone(part) and not self._is_committed(deal):
+            if not transfer.is_alone(part) and not self._is_committed(transfer):
                 self.broken("early commit", f"result to commit before the decision: {part}")
             decision = self.decision(part.gtid)
             if decision is not None and decision.is_committed and part.bqual not in decision.pending:
@@ -208,17 +218,17 @@ class Bank(Service):
                     "forgotten", f"the log no longer waits for this branch, which has not ended: {part}"
                 )
         else:
-            deal.rolled_back = part
-            if self._is_committed(deal):
+            transfer.rolled_back = part
+            if self._is_committed(transfer):
                 self.broken(
                     "atomic",
                     f"rolled back, but the transaction is committed: {part}, {self.decision(part.gtid)}",
                 )
 
-    def _is_committed(self, deal: Deal) -> bool:
-        if deal.decider is not None:
-            return deal.gtid in deal.decider.decided
-        decision = self.decision(deal.gtid)
+    def _is_committed(self, transfer: Transfer) -> bool:
+        if transfer.decider is not None:
+            return transfer.gtid in transfer.decider.decided
+        decision = self.decision(transfer.gtid)
         return decision is not None and decision.is_committed
 
     def ending_of_marker(self, book: LastBook, gtid: bytes) -> None:
@@ -231,11 +241,11 @@ class Bank(Service):
 
     def _check_agreement(self, gtid: bytes, *, is_over: bool = False) -> None:
         """Check that all ended parts and the initiator agree on the outcome."""
-        deal = self.deals.get(gtid)
-        if deal is None:
+        transfer = self.transfers.get(gtid)
+        if transfer is None:
             return
         ends: dict[bool, str] = {}
-        for part in deal.parts:
+        for part in transfer.parts:
             if part.is_by_hand or not any(part.changes.values()):
                 continue
             if part.state == State.COMMITTED:
@@ -243,43 +253,45 @@ class Bank(Service):
             elif part.was_prepared and part.state == State.ROLLED_BACK:
                 ends[False] = str(part)
         decision = self.decision(gtid)
-        if decision is not None and deal.decider is None and (decision.is_committed or deal.keys):
+        if decision is not None and transfer.decider is None and (decision.is_committed or transfer.keys):
             ends[decision.is_committed] = str(decision)
-        if deal.result is not None and (is_over or not deal.result):
-            ends[deal.result] = f"{deal.plan} of {deal.who} got this result"
+        if transfer.result is not None and (is_over or not transfer.result):
+            ends[transfer.result] = f"{transfer.plan} of {transfer.who} got this result"
         if len(ends) > 1:
             self.broken("atomic", f"committed: {ends[True]}; aborted: {ends[False]}")
 
     # -- replicated state only ---------------------------------------------------------------------------------------
 
-    def _withdraw(self, office: Office, stream: Stream) -> None:
+    def _withdraw(self, bank_process: BankProcess, stream: Stream) -> None:
         """Withdraw money. One of the two accounts may be overdrawn, but not their sum, so the transaction must read both."""
         amount = stream.randint(1, 9)
         mine = stream.choice(PAIR)
 
         def withdraw(task: Task) -> OpGen[None]:
-            buffer = WriteBuffer(office, is_read_only=False, is_serializable=True)
+            buffer = WriteBuffer(bank_process, is_read_only=False, is_serializable=True)
             values = {}
             for key in PAIR:
                 value = yield from buffer.get_gen(SKEW, key)
                 values[key] = 0 if value is None else decode(value)
             taken = -amount if sum(values.values()) >= amount else 20
             buffer.put(SKEW, mine, encode(values[mine] + taken))
-            yield from office.state_only_gen(buffer.change(has_branches=False))
+            yield from bank_process.state_only_gen(buffer.change(has_branches=False))
 
         def ended(task: Task) -> None:
             if isinstance(task.error, TransactionConflict):
                 self.hit("tx_conflict")
 
-        self.site.begin(office.worker, self.name, f"withdraw {amount} from {mine!r}", withdraw, ended, cost=2)
+        self.site.begin(
+            bank_process.worker, self.name, f"withdraw {amount} from {mine!r}", withdraw, ended, cost=2
+        )
 
-    def _read_at_one_revision(self, office: Office, stream: Stream) -> None:
+    def _read_at_one_revision(self, bank_process: BankProcess, stream: Stream) -> None:
         """Read some values. One revision must have had all of them."""
         places = stream.sample([(SKEW, key) for key in PAIR] + [(MAP, key) for key in ACCOUNTS], 3)
         since = self.site.revision_min
 
         def look(task: Task) -> OpGen[dict[tuple[bytes, bytes], bytes | None]]:
-            buffer = WriteBuffer(office, is_read_only=True, is_serializable=True)
+            buffer = WriteBuffer(bank_process, is_read_only=True, is_serializable=True)
             found = {}
             for name, key in places:
                 found[name, key] = yield from buffer.get_gen(name, key)
@@ -294,7 +306,7 @@ class Bank(Service):
                 if not contents.were_together(task.result, since):
                     self.broken("one revision", f"{task}: no revision had these values")
 
-        self.site.begin(office.worker, self.name, f"look at {places}", look, ended)
+        self.site.begin(bank_process.worker, self.name, f"look at {places}", look, ended)
 
     def check(self) -> None:
         if self._broken is not None:
@@ -321,7 +333,7 @@ class Bank(Service):
         decisions = self.decisions
         return (
             all(book.is_quiet for book in self.books)
-            and all(office.is_quiet for office in self.offices.values())
+            and all(bank_process.is_quiet for bank_process in self.bank_processes.values())
             and (decisions is None or not any(d.pending for d in decisions.all.values()))
         )
 
@@ -331,7 +343,7 @@ class Bank(Service):
             str(part) for book in self.books for part in book.parts.values() if part.state == State.PREPARED
         ]
         lines += [f"{d} pending {[b.hex() for b in d.pending]}" for d in self._pending()]
-        lines += [f"{o.worker.name}: {o.describe()}" for o in self.offices.values() if not o.is_quiet]
+        lines += [f"{o.worker.name}: {o.describe()}" for o in self.bank_processes.values() if not o.is_quiet]
         return "; ".join(lines)
 
     def _pending(self) -> list[Decision]:
@@ -357,13 +369,13 @@ class Bank(Service):
         self._total_of_maps = total
 
     def judge(self) -> None:
-        for gtid in self.deals:
+        for gtid in self.transfers:
             self._check_agreement(gtid, is_over=True)
         by_hand = sum(
             sum(part.changes.values())
             for book in self.books
             for part in book.parts.values()
-            if part.is_by_hand and self._is_committed(self.deals[part.gtid])
+            if part.is_by_hand and self._is_committed(self.transfers[part.gtid])
         )
         total = self._total_of_maps + by_hand + sum(book.total for book in self.books)
         expected = BALANCE * (len(ACCOUNTS) + sum(len(book.accounts) for book in self.books))

@@ -1,4 +1,4 @@
-"""A consumer group for the events of `journals`. Workers come and go, and some events fail."""
+"""A consumer group for the events of `event_streams`. Workers come and go, and some events fail."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ROUNDS: Final = (1, 3, 8)
 LAST_ROUNDS_MAX: Final = 1000
 
 
-class _Group(consumers._GroupBase):
+class _ConsumerGroup(consumers._GroupBase):
     """Its function is an operation."""
 
     def __init__(self, worker: Worker, type: str, after: int, call: Callable[[Event], OpGen[None]]) -> None:
@@ -66,8 +66,8 @@ class Consumers:
         self._failed: set[int] = set()
         self._handled: set[int] = set()
 
-    def _group(self, worker: Worker) -> _Group:
-        return _Group(worker, self._type, self._after, lambda event: self._handle_gen(worker, event))
+    def _group(self, worker: Worker) -> _ConsumerGroup:
+        return _ConsumerGroup(worker, self._type, self._after, lambda event: self._handle_gen(worker, event))
 
     def _worker(self, worker: Worker) -> consumers.Worker:
         self._workers += 1
@@ -83,7 +83,9 @@ class Consumers:
             operation = (
                 self._replay_gen(worker) if is_replay else self._work_gen(worker, stream.choice(ROUNDS))
             )
-            self._site.begin(worker, "journals", "replay" if is_replay else "consume", operation, self._ended)
+            self._site.begin(
+                worker, "event_streams", "replay" if is_replay else "consume", operation, self._ended
+            )
 
     def _ended(self, task: Task) -> None:
         del self._busy[task.worker]
@@ -104,7 +106,7 @@ class Consumers:
         yield from own.leave_gen()
 
     def _replay_gen(self, worker: Worker) -> OpGen[None]:
-        group = _Group(worker, self._type, 0, self._succeed_gen)
+        group = _ConsumerGroup(worker, self._type, 0, self._succeed_gen)
         for parked in (yield from group._parked_gen())[-1:]:
             yield from group._replay_gen(parked.position)
             self._site.marks.hit("consumer_replayed")
@@ -160,7 +162,7 @@ class Consumers:
                 "consumers", f"the group went on without the events at {sorted(set(self._skipped))}"
             )
 
-    def _check_claims(self, group: _Group, partition: str) -> None:
+    def _check_claims(self, group: _ConsumerGroup, partition: str) -> None:
         site, contents, place = self._site, self._site.contents, group._prefix.place
         if contents is None:
             return

@@ -73,8 +73,8 @@ def draw_load(
         factor = stream.choice((0.0, 0.5, 1.0, 1.0, 1.0, 2.0, 4.0))
         weights[name] = weight * (factor or (0.0 if place else 1.0))
     is_padded = stream.random() < 0.06
-    if is_padded and "groups" in weights:
-        weights["groups"] /= 10
+    if is_padded and "batch_writes" in weights:
+        weights["batch_writes"] /= 10
     return Load(
         operations_per_second=operations_per_second or drawn_rate,
         outstanding_max=stream.choice((4, 8, 16)),

@@ -345,19 +345,19 @@ class Site:
             client: The thread for the operation, if the caller has already taken one. The caller keeps it.
             cost: The number of API operations in it.
         """
-        is_lent = not client
+        is_counted = not client
         task = Task(self, worker, service, what, client or worker.take_client(), cost)
 
         def finished(task: Task) -> None:
-            worker.outstanding -= is_lent
-            if is_lent and task.outcome is not Outcome.UNKNOWN:
+            worker.outstanding -= is_counted
+            if is_counted and task.outcome is not Outcome.UNKNOWN:
                 worker.give_client(task.client)
             ended(task)
 
         task.ended = finished
         if record is not None:
             task.record(*record)
-        worker.outstanding += is_lent
+        worker.outstanding += is_counted
         worker.credit -= cost
         worker.tasks[task] = None
         self.started += cost

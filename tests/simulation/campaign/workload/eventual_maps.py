@@ -20,7 +20,7 @@ from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, 
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 from tests.simulation.etcd import SimulatedEtcd
 
-__all__ = ["Replicas"]
+__all__ = ["EventualMaps"]
 
 KEYS: Final = 4  # of each map
 FLUSH_SHARE: Final = 0.3
@@ -71,14 +71,14 @@ def _strategy(place: Place) -> Strategy:
     return STRATEGIES[place[0][0]]
 
 
-class Replicas(Service):
+class EventualMaps(Service):
     """
     The state of a key at the end must contain every state that was safe, whatever the strategy: merging them changes nothing.
 
     A flushed write is safe while a running member or a disk has it.
     """
 
-    name = "replicas"
+    name = "eventual_maps"
     weight = 1.5
 
     def __init__(self, site: Site) -> None:
@@ -111,7 +111,7 @@ class Replicas(Service):
             self._change(map, key, worker, stream)
             after = contents.entries.get(data, (b"", 0))[0]
             if before and contents.strategy.merge(before, after) != after:
-                self.site.broken("replicas", f"a write of {key} does not win over what it has seen")
+                self.site.broken("eventual_maps", f"a write of {key} does not win over what it has seen")
             written[contents.id, data] = after
             if not is_flushed:
                 return {}
@@ -242,12 +242,12 @@ class Replicas(Service):
         counters = [(place, state) for place, state in final.items() if isinstance(_strategy(place), Counter)]
         total = sum(Counter().value(state) for _, state in counters)
         if not 0 <= total <= self._adds:
-            self.site.broken("replicas", f"the counters have the sum {total} after {self._adds} adds")
+            self.site.broken("eventual_maps", f"the counters have the sum {total} after {self._adds} adds")
         if self._forgets:
             return
         safe = sum(facts.adds for facts in known.values())
         if total < safe:
-            self.site.broken("replicas", f"the counters have the sum {total}, and {safe} adds were safe")
+            self.site.broken("eventual_maps", f"the counters have the sum {total}, and {safe} adds were safe")
         elements = {
             decode_value(value)
             for place, state in final.items()
@@ -259,10 +259,10 @@ class Replicas(Service):
             back = facts.removed.keys() & elements
             if lost or back:
                 what = f"lost the elements {lost}, and elements {back} are there although it had removed them"
-                self.site.broken("replicas", f"{worker.name} has {what}")
+                self.site.broken("eventual_maps", f"{worker.name} has {what}")
 
     def _broken(self, place: Place, what: str, found: bytes, state: bytes) -> None:
-        self.site.broken("replicas", f"{place} {what}: it is {found!r}, and had {state!r}")
+        self.site.broken("eventual_maps", f"{place} {what}: it is {found!r}, and had {state!r}")
 
 
 def _contents(process: Process) -> Iterator[tuple[Place, bytes]]:

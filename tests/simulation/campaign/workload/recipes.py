@@ -19,7 +19,7 @@ from coordlib.testing.simulation.choices import Stream
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 from tests.simulation.checks.contents import Contents, Place
 
-__all__ = ["Meetings"]
+__all__ = ["Recipes"]
 
 NAME: Final = "meeting"
 PARTIES: Final = 3
@@ -49,7 +49,7 @@ class _SlowPrefix(KeyPrefix):
         return (yield from super().write_gen(changes, conditions))
 
 
-class Meetings(Service):
+class Recipes(Service):
     """
     Checked:
 
@@ -61,7 +61,7 @@ class Meetings(Service):
     * In the end the group has exactly the living members, nobody leads, and nobody waits at the barrier.
     """
 
-    name = "meetings"
+    name = "recipes"
     weight = 1.0
 
     def __init__(self, site: Site) -> None:

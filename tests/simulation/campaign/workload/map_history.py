@@ -12,20 +12,20 @@ from coordlib.ops.request import OpGen
 from coordlib.testing.simulation.choices import Stream
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 
-__all__ = ["Archive"]
+__all__ = ["MapHistory"]
 
 MAP: Final = "archive"
 KEYS: Final = ("a", "b", "c", "d")
 CHANGES_KEPT: Final = (0, 3, 10)
 
 
-class Archive(Service):
+class MapHistory(Service):
     """
     Checked: a map that is read at an earlier revision has the values that it had then. The history of a key has all its changes
     from the newest one back to the oldest that is kept, without a gap.
     """
 
-    name = "archive"
+    name = "map_history"
     weight = 1.0
 
     def __init__(self, site: Site) -> None:

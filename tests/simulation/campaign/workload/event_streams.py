@@ -15,7 +15,7 @@ from coordlib.testing.simulation.choices import Stream
 from tests.simulation.campaign.workload.consumers import Consumers
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 
-__all__ = ["Journals"]
+__all__ = ["EventStreams"]
 
 STREAMS: Final = ("order-0", "order-1", "order", "user-0")
 CATEGORIES: Final = (None, "order", "user")
@@ -35,7 +35,7 @@ class _Place(NamedTuple):
     value: int
 
 
-class _Follower:
+class _Subscriber:
     """A subscription of one application. It outlives the processes in which the application runs."""
 
     def __init__(self, category: str | None, position: int) -> None:
@@ -58,14 +58,14 @@ def _read_gen(reading: _Reading) -> OpGen[list[Event]]:
     return found
 
 
-class Journals(Service):
+class EventStreams(Service):
     """
     Checked: an event has one position, version and content for ever, whoever reads it, and wherever. Positions and versions
     have no gaps. Each event is appended once, even if its append was repeated. What was acknowledged is there at the end,
     unless it was dropped. A subscription has returned every event of its category, in order.
     """
 
-    name = "journals"
+    name = "event_streams"
     weight = 2.0
 
     def __init__(self, site: Site) -> None:
@@ -76,7 +76,7 @@ class Journals(Service):
         self._versions = dict.fromkeys(STREAMS, 0)  # at least
         self._drafts: list[str] = []  # streams with one event, to be deleted
         self._is_dropping = False  # perhaps: then a stream may begin anew
-        self._followers: dict[str, _Follower] = {}  # by the application
+        self._subscribers: dict[str, _Subscriber] = {}  # by the application
         self._following: set[str] = set()
         self._final: list[Event] = []
         self._consumers = Consumers(
@@ -233,13 +233,13 @@ class Journals(Service):
     def _follow(self, worker: Worker, stream: Stream) -> None:
         """Take what the subscription of this application has next."""
         site, name = self.site, worker.name
-        follower = self._followers.get(name)
-        if follower is None:
-            follower = self._followers[name] = _Follower(stream.choice(CATEGORIES), 0)
+        subscriber = self._subscribers.get(name)
+        if subscriber is None:
+            subscriber = self._subscribers[name] = _Subscriber(stream.choice(CATEGORIES), 0)
         if name in self._following:
             return
         self._following.add(name)
-        subscription = _subscribe(worker, follower.position, follower.category)
+        subscription = _subscribe(worker, subscriber.position, subscriber.category)
 
         def follow_gen() -> OpGen[list[Event]]:
             found = yield from subscription._feed.fetch_gen()
@@ -250,22 +250,22 @@ class Journals(Service):
             self._following.discard(name)
             if isinstance(task.error, RevisionCompacted):
                 site.marks.hit("journal_reader_too_slow")
-                follower.skipped.append(range(follower.position + 1, task.error.oldest))
-                follower.position = task.error.oldest - 1
+                subscriber.skipped.append(range(subscriber.position + 1, task.error.oldest))
+                subscriber.position = task.error.oldest - 1
             elif task.outcome is Outcome.DONE:
-                if not follower.position and self._is_dropping:
-                    follower.first = task.result[0].position if task.result else subscription.position + 1
+                if not subscriber.position and self._is_dropping:
+                    subscriber.first = task.result[0].position if task.result else subscription.position + 1
                 for event in task.result:
-                    if event.position <= follower.position:
+                    if event.position <= subscriber.position:
                         site.broken(
-                            "events", f"{task} goes back from {follower.position} to {event.position}"
+                            "events", f"{task} goes back from {subscriber.position} to {event.position}"
                         )
                     self._saw_event(event, task)
-                    follower.seen.append(event.position)
-                    follower.position = event.position
-                follower.position = subscription.position
+                    subscriber.seen.append(event.position)
+                    subscriber.position = event.position
+                subscriber.position = subscription.position
 
-        site.begin(worker, self.name, f"follow {follower.category}", follow_gen(), ended)
+        site.begin(worker, self.name, f"follow {subscriber.category}", follow_gen(), ended)
 
     # -- the end -----------------------------------------------------------------------------------------------------
 
@@ -300,21 +300,21 @@ class Journals(Service):
             broken(
                 "events", f"events behind position {newest} are gone; acknowledged values among them: {lost}"
             )
-        for name, follower in self._followers.items():
+        for name, subscriber in self._subscribers.items():
             wanted = [
                 position
                 for position, place in sorted(self._events.items())
-                if follower.first <= position <= follower.position
-                and follower.category in (None, place.stream.partition("-")[0])
-                and not any(position in skipped for skipped in follower.skipped)
+                if subscriber.first <= position <= subscriber.position
+                and subscriber.category in (None, place.stream.partition("-")[0])
+                and not any(position in skipped for skipped in subscriber.skipped)
             ]
-            if follower.seen != wanted:
-                missing = sorted(set(wanted) ^ set(follower.seen))
+            if subscriber.seen != wanted:
+                missing = sorted(set(wanted) ^ set(subscriber.seen))
                 broken(
                     "events",
-                    f"the subscription of {name} to {follower.category} has missed events: {missing}",
+                    f"the subscription of {name} to {subscriber.category} has missed events: {missing}",
                 )
-            if follower.skipped and follower.skipped[-1].stop > first:
+            if subscriber.skipped and subscriber.skipped[-1].stop > first:
                 broken(
                     "events",
                     f"the subscription of {name} was told that events are gone which are still there",

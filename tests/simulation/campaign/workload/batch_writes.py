@@ -10,19 +10,19 @@ from coordlib.testing.simulation.choices import Stream
 from tests.simulation.campaign.workload.keys import Keys
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 
-__all__ = ["Groups"]
+__all__ = ["BatchWrites"]
 
 FIRST: Final = "k0"
 
 
-class Groups(Service):
+class BatchWrites(Service):
     """
     update, clear and len of whole maps, and scans of all or some keys. Each command and each scan uses one revision.
 
     The history has one register for each map: an update is a put, a clear a delete, and a scan a get.
     """
 
-    name = "groups"
+    name = "batch_writes"
     weight = 2.0
 
     def __init__(self, site: Site) -> None:
@@ -70,7 +70,7 @@ class Groups(Service):
             if task.outcome is Outcome.DONE:
                 if task.result not in (0, self.site.load.group_keys):
                     self.site.broken(
-                        "groups", f"{task}: {task.result} keys, but all keys are written together"
+                        "batch_writes", f"{task}: {task.result} keys, but all keys are written together"
                     )
                 task.answered(task.result > 0)
             elif task.outcome is Outcome.REFUSED:
@@ -86,7 +86,9 @@ class Groups(Service):
         def ended(task: Task) -> None:
             group.ended_one(task, is_read=True)
             if task.outcome is Outcome.DONE and task.result not in (0, self.site.load.group_keys):
-                self.site.broken("groups", f"{task}: {task.result} keys, but all keys are written together")
+                self.site.broken(
+                    "batch_writes", f"{task}: {task.result} keys, but all keys are written together"
+                )
 
         operation = self.site.map(group.name, worker, stream)._len_gen()
         self.site.begin(worker, self.name, f"len of {group.name}", operation, ended)
@@ -135,7 +137,9 @@ class Groups(Service):
             return None
         seen = {key: item[0] if type(item) is list else item for key, item in found}
         if len(set(seen.values())) != 1 or [key for key, _ in found] != expected:
-            site.broken("groups", f"{who} sees {seen}, which is not the state of {expected} at any revision")
+            site.broken(
+                "batch_writes", f"{who} sees {seen}, which is not the state of {expected} at any revision"
+            )
         value = seen[expected[0]]
         site.saw(value, name, who)
         return int(value)

@@ -62,7 +62,7 @@ from tests.simulation.campaign.workload.stores import (
 )
 from tests.simulation.checks.decisions import Decision, Decisions
 
-__all__ = ["VAULTS", "VAULT_NAMES", "Deal", "Leg", "Office", "Settings"]
+__all__ = ["VAULTS", "VAULT_NAMES", "BankProcess", "Leg", "Settings", "Transfer"]
 
 MAP: Final = b"bank"
 MAP_KEYS: Final = tuple(b"m%d" % place for place in range(3))
@@ -113,7 +113,7 @@ class Leg(NamedTuple):
     amount: int
 
 
-class Deal:
+class Transfer:
     """A transaction, with the facts that the checks need."""
 
     __slots__ = (
@@ -153,13 +153,13 @@ class Deal:
 
 
 class Bank(Protocol):
-    """The bank, as the offices see it."""
+    """The bank, as its processes see it."""
 
     site: Site
     settings: Settings
     databases: list[Book]
-    offices: dict[Worker, Office]
-    deals: dict[bytes, Deal]
+    bank_processes: dict[Worker, BankProcess]
+    transfers: dict[bytes, Transfer]
     runs: dict[tuple[bytes, int], str]
     operators: Stream
     skip_share: float
@@ -174,7 +174,7 @@ class Bank(Protocol):
     def hit(self, mark: str) -> None: ...
 
 
-class Office:
+class BankProcess:
     """See the module's docstring. It is the `Recovery` of its process."""
 
     def __init__(self, bank: Bank, worker: Worker, ledger: Ledger, local: LastBook) -> None:
@@ -183,11 +183,11 @@ class Office:
         self.process = worker.process
         self.process_name = worker.name
         self.request_timeout_ms = worker.process.timing.request_timeout_ms
-        self.stream = stream = worker.stream(bank.site, "bank office")
+        self.stream = stream = worker.stream(bank.site, "bank process")
         self._vault_stream = worker.stream(bank.site, "bank vaults")
         settings = self.settings = bank.settings
         self.is_ended = False
-        self.deals: dict[bytes, Deal] = {}  # unfinished transactions of this process
+        self.transfers: dict[bytes, Transfer] = {}  # unfinished transactions of this process
         self.counters: dict[str, int] = {}
         self._minter = GtidMinter()
         self.node = ledger.name.partition("/")[2]  # the machine: a journal survives the processes that use it
@@ -230,12 +230,12 @@ class Office:
 
     @property
     def is_quiet(self) -> bool:
-        return not (self._forgets or self._is_forgetting or self.service_branches.live or self.deals)
+        return not (self._forgets or self._is_forgetting or self.service_branches.live or self.transfers)
 
     def describe(self) -> str:
         left = [unfinished.gtid.hex() for unfinished in self._left]
         works = [f"{work.state.value} {work.gtid.hex()}" for work in self.service_branches.live.values()]
-        return f"unfinished {left}, to forget {len(self._forgets)}, works {works}, deals {len(self.deals)}"
+        return f"unfinished {left}, to forget {len(self._forgets)}, works {works}, transfers {len(self.transfers)}"
 
     # -- running operations ------------------------------------------------------------------------------------------
 
@@ -301,19 +301,19 @@ class Office:
     # -- recovery ----------------------------------------------------------------------------------------------------
 
     def is_live(self, gtid: bytes) -> bool:
-        return gtid in self.deals or self.service_branches.is_live(gtid)
+        return gtid in self.transfers or self.service_branches.is_live(gtid)
 
     def decider(self, tag: bytes) -> DecidingResource | None:
         return self.local if tag == self.local.tag else None
 
     def ask_decider_gen(self, tag: bytes, gtid: bytes) -> OpGen[bool | None]:
-        office = next((o for o in self.bank.offices.values() if o.local.tag == tag), None)
-        if office is None or not office.session:
+        bank_process = next((o for o in self.bank.bank_processes.values() if o.local.tag == tag), None)
+        if bank_process is None or not bank_process.session:
             return None
         call = ServiceCall(Verb.OUTCOME, "last", gtid, payload=tag)
         deadline_ms = self.clock() + self.request_timeout_ms
         try:
-            reply = yield Request(RequestKind.CALL, call.encode(), deadline_ms, target=office.session)
+            reply = yield Request(RequestKind.CALL, call.encode(), deadline_ms, target=bank_process.session)
         except CoordError:
             return None
         answer = decode_service_reply(reply)
@@ -512,7 +512,7 @@ class Office:
             if part is None:
                 part = self._join(work, operation)
                 work.notes[operation] = part
-                bank.deals[work.gtid].parts.append(part)
+                bank.transfers[work.gtid].parts.append(part)
             part.add(account, amount)
             return b""
 
@@ -534,7 +534,7 @@ class Office:
 
     # -- transfers ---------------------------------------------------------------------------------------------------
 
-    def draw(self, stream: Stream) -> Deal:
+    def draw(self, stream: Stream) -> Transfer:
         """Draw the accounts and amounts of a transfer."""
         chance = stream.random()
         places: list[tuple[str, str, str]] = []
@@ -563,15 +563,17 @@ class Office:
         if stream.random() < 0.5:
             signed = [-amount for amount in signed]
         plan = tuple(Leg(*place, amount) for place, amount in zip(places, signed, strict=True))
-        return Deal(plan, self.process_name, stream.random() < 0.7)
+        return Transfer(plan, self.process_name, stream.random() < 0.7)
 
     def _places(self, stream: Stream) -> list[tuple[str, str, str]]:
         bank = self.bank
         places = [("map", "", stream.choice(MAP_KEYS).decode())]
         places += [("book", book.name, stream.choice(list(book.accounts))) for book in bank.databases]
-        offices = list(bank.offices.values())
-        for office in stream.sample(offices, min(2, len(offices))):
-            places.append(("service", office.process_name, stream.choice(list(office.ledger.accounts))))
+        bank_processes = list(bank.bank_processes.values())
+        for bank_process in stream.sample(bank_processes, min(2, len(bank_processes))):
+            places.append(
+                ("service", bank_process.process_name, stream.choice(list(bank_process.ledger.accounts)))
+            )
         return places
 
     def _estimate_gen(self) -> OpGen[tuple[int, int]]:
@@ -603,7 +605,7 @@ class Office:
         tx.change = change
         yield from commit_gen(tx, self.context)
 
-    def transfer_gen(self, deal: Deal, task: Task) -> OpGen[None]:
+    def transfer_gen(self, transfer: Transfer, task: Task) -> OpGen[None]:
         """
         Run a transfer.
 
@@ -611,49 +613,49 @@ class Office:
             CoordError: As for `commit_gen`, or the transfer was given up earlier.
         """
         try:
-            yield from self._transfer_gen(deal)
+            yield from self._transfer_gen(transfer)
         except GeneratorExit:
             raise
         except BaseException:
-            yield from self._release_gen(deal)
+            yield from self._release_gen(transfer)
             raise
-        if not deal.is_releasing:
-            yield from self._release_gen(deal)
-        elif deal.grant is not None:
+        if not transfer.is_releasing:
+            yield from self._release_gen(transfer)
+        elif transfer.grant is not None:
             self.bank.hit("tx_lock_released")
-            deal.grant._released()
+            transfer.grant._released()
 
-    def _take_vault_gen(self, deal: Deal, buffer: WriteBuffer) -> OpGen[None]:
+    def _take_vault_gen(self, transfer: Transfer, buffer: WriteBuffer) -> OpGen[None]:
         """Change a vault under its lock. The token must stop a former holder, because the vault is not read first."""
         stream = self._vault_stream
         name = stream.choice(VAULT_NAMES)
         lock = _LockBase(self.process, name.decode())
-        grant = deal.grant = yield from lock._acquire_gen(VAULT_SECONDS)
+        grant = transfer.grant = yield from lock._acquire_gen(VAULT_SECONDS)
         guard = (grant._lock_name, grant._token)
         buffer.put(VAULTS, name, encode(grant._token), guard)
-        deal.is_releasing = stream.random() < 0.6
-        if deal.is_releasing:
+        transfer.is_releasing = stream.random() < 0.6
+        if transfer.is_releasing:
             buffer.release(grant._lock_name, grant._sequence)
         if stream.random() < 0.15:
             # Continue without noticing that the lock has another holder.
-            yield from self._release_gen(deal)
+            yield from self._release_gen(transfer)
             yield Pause(stream.randint(1, 400) / 1000)
 
-    def _release_gen(self, deal: Deal) -> OpGen[None]:
-        grant = deal.grant
+    def _release_gen(self, transfer: Transfer) -> OpGen[None]:
+        grant = transfer.grant
         if grant is not None and not grant._is_released:
             grant._released()
             body = Locks.release.encode(grant._lock_name, grant._sequence)
             yield Request(RequestKind.COMMAND, body, FOREVER_MS, view=grant._view, is_detached=True)
 
-    def _transfer_gen(self, deal: Deal) -> OpGen[None]:
+    def _transfer_gen(self, transfer: Transfer) -> OpGen[None]:
         tx = yield from self._begin_gen(self.stream.choice(self.settings.timeouts_ms))
-        deal.gtid = tx.gtid
-        self.bank.deals[tx.gtid] = self.deals[tx.gtid] = deal
+        transfer.gtid = tx.gtid
+        self.bank.transfers[tx.gtid] = self.transfers[tx.gtid] = transfer
         is_kept = False
         try:
             try:
-                yield from self._work_gen(tx, deal)
+                yield from self._work_gen(tx, transfer)
             except CoordError as error:
                 yield from self.slow(abort_gen(tx, self.context))
                 if isinstance(error, TransactionAborted):
@@ -662,34 +664,34 @@ class Office:
             except BaseException:
                 self.finish_later(Unfinished(tx.gtid, False, tuple(tx.participants)))
                 raise
-            yield from self.slow(commit_gen(tx, self.context, until_applied=deal.waits))
-            if tx.state is State.COMMITTED and not deal.waits:
+            yield from self.slow(commit_gen(tx, self.context, until_applied=transfer.waits))
+            if tx.state is State.COMMITTED and not transfer.waits:
                 is_kept = True
                 self._start(self._finish_gen(tx))
         finally:
             if not is_kept and self.process.is_up:  # otherwise the end of the process handles it
-                self.deals.pop(tx.gtid, None)
+                self.transfers.pop(tx.gtid, None)
 
     def _finish_gen(self, tx: Transaction) -> OpGen[None]:
         try:
             yield from finish_gen(tx, self.context)
         finally:
-            self.deals.pop(tx.gtid, None)
+            self.transfers.pop(tx.gtid, None)
 
-    def _work_gen(self, tx: Transaction, deal: Deal) -> OpGen[None]:
-        if any(leg.kind == "last" for leg in deal.plan):
+    def _work_gen(self, tx: Transaction, transfer: Transfer) -> OpGen[None]:
+        if any(leg.kind == "last" for leg in transfer.plan):
             tx.set_decider(self.local.tag)
-            deal.decider = self.local.book
+            transfer.decider = self.local.book
         buffer = WriteBuffer(self, is_read_only=False, is_serializable=True)
-        if deal.decider is None and self._vault_stream.random() < self.bank.vault_share:
-            yield from self._take_vault_gen(deal, buffer)
-        for number, leg in enumerate(deal.plan):
+        if transfer.decider is None and self._vault_stream.random() < self.bank.vault_share:
+            yield from self._take_vault_gen(transfer, buffer)
+        for number, leg in enumerate(transfer.plan):
             if leg.kind == "map":
-                yield from self._change_map_gen(deal, leg, buffer)
+                yield from self._change_map_gen(transfer, leg, buffer)
             elif leg.kind == "service":
                 yield from self._call_gen(tx, leg, number)
             else:
-                self._change_book(tx, deal, leg)
+                self._change_book(tx, transfer, leg)
         tx.change = buffer.change(has_branches=bool(tx.participants))
         think_ms = self.stream.choice((0, 0, 5, 100))
         if think_ms:
@@ -697,31 +699,31 @@ class Office:
         if self.stream.random() < 0.05:
             raise TransactionAborted("the caller rolled back", reason="rollback", gtid=tx.gtid)
 
-    def _change_map_gen(self, deal: Deal, leg: Leg, buffer: WriteBuffer) -> OpGen[None]:
+    def _change_map_gen(self, transfer: Transfer, leg: Leg, buffer: WriteBuffer) -> OpGen[None]:
         key = leg.account.encode()
         value = yield from buffer.get_gen(MAP, key)
         balance, touched = (BALANCE, 0) if value is None else decode(value)
         if balance + leg.amount < 0:
-            raise TransactionAborted("not enough money", reason="rollback", gtid=deal.gtid)
+            raise TransactionAborted("not enough money", reason="rollback", gtid=transfer.gtid)
         if leg.amount:
             buffer.put(MAP, key, encode([balance + leg.amount, touched + 1]))
-            deal.keys += (key,)
+            transfer.keys += (key,)
 
-    def _change_book(self, tx: Transaction, deal: Deal, leg: Leg) -> None:
+    def _change_book(self, tx: Transaction, transfer: Transfer, leg: Leg) -> None:
         if leg.kind == "last":
             last = LastPart(self.local.book, self.local, tx.gtid, tx.name_branch(self.local.tag))
             part = last.part
             tx.enlist(last)
         else:
             connection = self.connections[leg.place]
-            part = next((p for p in deal.parts if p.book is connection.book), None)  # type: ignore[assignment]
+            part = next((p for p in transfer.parts if p.book is connection.book), None)  # type: ignore[assignment]
             if part is None:
                 branch = connection.branch(tx.gtid, tx.name_branch(connection.tag))
                 part = branch.part
                 tx.enlist(branch).expects_read_only = not leg.amount or self.stream.random() < 0.1
         part.add(leg.account, leg.amount)
-        if part not in deal.parts:
-            deal.parts.append(part)
+        if part not in transfer.parts:
+            transfer.parts.append(part)
 
     def _call_gen(self, tx: Transaction, leg: Leg, number: int) -> OpGen[None]:
         participant = next(

@@ -15,7 +15,7 @@ from coordlib.ops.request import OpGen, Pause
 from coordlib.testing.simulation.choices import Stream
 from tests.simulation.campaign.workload.site import Service, Site, Task, Worker
 
-__all__ = ["Rooms"]
+__all__ = ["LockKinds"]
 
 MAP: Final = "rooms"
 NAMES: Final = ("room-a", "room-b", "room-c")
@@ -25,7 +25,7 @@ KINDS: Final = ("read", "read", "write", "semaphore", "multi", "kept", "kept")
 DELAY_SECONDS: Final = 1.5
 
 
-class _Stay(NamedTuple):
+class _Hold(NamedTuple):
     worker: Worker
     lock: _LockBase
     grant: Grant
@@ -38,19 +38,19 @@ class _Stay(NamedTuple):
         return self.worker.process.is_up and self.grant.state in (GrantState.HELD, GrantState.SUSPENDED)
 
 
-class Rooms(Service):
+class LockKinds(Service):
     """
     Checked from outside: no more holders rely on a lock than each of them permits. The tokens of a lock rise. A guarded write
     is not applied after the next exclusive holder has the lock. After a break, no earlier holder relies on the lock. In the end
     every lock is free.
     """
 
-    name = "rooms"
+    name = "lock_kinds"
     weight = 2.0
 
     def __init__(self, site: Site) -> None:
         super().__init__(site)
-        self._stays: defaultdict[bytes, list[_Stay]] = defaultdict(list)
+        self._stays: defaultdict[bytes, list[_Hold]] = defaultdict(list)
         self._tokens: defaultdict[bytes, int] = defaultdict(int)  # the greatest so far
         # For each lock: token -> the revision of the maps when its exclusive holder got it.
         self._seen: defaultdict[bytes, dict[int, int]] = defaultdict(dict)
@@ -112,7 +112,7 @@ class Rooms(Service):
             )
         timeout = stream.choice((0, 0.05, 2.0, 2.0, 5.0))
         grant = lock._take_at_once(_Attempt()) or (yield from lock._acquire_gen(timeout))
-        stay = _Stay(worker, lock, grant)
+        stay = _Hold(worker, lock, grant)
         try:
             self._entered(stay, floor)
             yield from self._use_gen(stay, stream)
@@ -126,7 +126,7 @@ class Rooms(Service):
         if stream.random() < 0.1:  # a careless write, too late
             site.world.after(stream.randint(0, 50), lambda: self._write(stay, stream))
 
-    def _use_gen(self, stay: _Stay, stream: Stream) -> OpGen[None]:
+    def _use_gen(self, stay: _Hold, stream: Stream) -> OpGen[None]:
         worker, lock, grant = stay
         permits, chance = lock._terms.permits, stream.random()
         if chance < 0.1:
@@ -150,11 +150,11 @@ class Rooms(Service):
                     yield from self._visit_gen(worker, stream, other)
                     self.site.marks.hit("lock_downgraded" if permits == 1 else "lock_upgraded")
 
-    def _entered(self, stay: _Stay, floor: int) -> None:
+    def _entered(self, stay: _Hold, floor: int) -> None:
         site, (_, lock, grant) = self.site, stay
-        is_lent = isinstance(grant, _LocalGrant) and grant.token > grant._cached.token
-        if is_lent:
-            site.marks.hit("kept_lock_lent_again")
+        is_reused = isinstance(grant, _LocalGrant) and grant.token > grant._cached.token
+        if is_reused:
+            site.marks.hit("kept_lock_reused")
         # The cluster does not see a loan: only the clock of its process tells that the session is alive.
         if grant.token <= floor and (site.are_clocks_bounded or not isinstance(lock, _Kept)):
             site.broken("lock tokens", f"{stay} got {lock.name}, but {floor} was given before it asked")
@@ -169,14 +169,14 @@ class Rooms(Service):
             if site.are_clocks_bounded and any(len(counted) > each.lock._terms.permits for each in counted):
                 site.broken("lock holders", f"{counted} all rely on {name!r}")
 
-    def _write(self, stay: _Stay, stream: Stream) -> None:
+    def _write(self, stay: _Hold, stream: Stream) -> None:
         process = stay.worker.process
         if process.is_up and not process.is_paused and not self.site.is_stopped:
             self.site.begin(
                 stay.worker, self.name, f"write of {stay}", self._write_gen(stay, stream), self._ended
             )
 
-    def _write_gen(self, stay: _Stay, stream: Stream) -> OpGen[None]:
+    def _write_gen(self, stay: _Hold, stream: Stream) -> OpGen[None]:
         site, (worker, lock, grant) = self.site, stay
         try:
             revision = yield from site.map(MAP, worker, stream)._put_gen(lock.name, grant.token, grant)

@@ -13,7 +13,7 @@ from coordlib.testing.simulation.choices import Stream
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 from tests.simulation.checks.contents import Place
 
-__all__ = ["Flags"]
+__all__ = ["SequentialMaps"]
 
 MAPS: Final = ("flags-0", "flags-1")
 KEYS: Final = ("a", "b", "c")
@@ -40,7 +40,7 @@ class _Flags(AsyncSequentialMap[str, int]):
         return self._local.name, encode_key(key)
 
 
-class Flags(Service):
+class SequentialMaps(Service):
     """
     Checked: what a process reads, one key after the other, was there in this order, as if it asked one state that moves
     forward through the revisions of the log. So its reads never go back, and never show a part of an entry.
@@ -48,7 +48,7 @@ class Flags(Service):
     That state has the process's own writes, and everything that was committed before the `age` that the map told.
     """
 
-    name = "flags"
+    name = "sequential_maps"
     weight = 3.0
 
     def __init__(self, site: Site) -> None:

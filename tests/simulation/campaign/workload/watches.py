@@ -13,7 +13,7 @@ from coordlib.ops.request import OpGen
 from coordlib.testing.simulation.choices import Stream
 from tests.simulation.campaign.workload.site import Service, Site, Task, Worker
 
-__all__ = ["Followers"]
+__all__ = ["Watches"]
 
 MAPS: Final = {"registers": "r", "counters": "c", "flags-0": "a"}
 """With the beginning of some keys."""
@@ -22,13 +22,13 @@ FOLLOW_MS_MAX: Final = 12_000
 WATCHES_MAX: Final = 3  # in one process
 
 
-class Followers(Service):
+class Watches(Service):
     """
     Checked: a watch returns exactly the changes that the log has made to its keys, each once and in order, whichever members
     answer. Its revision never falls. If the history lacks some changes, it says so.
     """
 
-    name = "followers"
+    name = "watches"
     weight = 0.5
 
     def __init__(self, site: Site) -> None:

@@ -1,4 +1,4 @@
-"""Keys that end by themselves: after some time, or with the process that has put them."""
+"""Keys with a ttl, and ephemeral keys: they expire after some time, or with the process that has put them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from coordlib.api.maps.backends import KeyExpiry
 from coordlib.ops.request import OpGen, Pause
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 
-__all__ = ["Leases"]
+__all__ = ["ExpiringKeys"]
 
 MAP: Final = "leases"
 TTLS_MS: Final = (100, 1000, 5000, 20_000)
@@ -24,14 +24,14 @@ class _Lease(NamedTuple):
     expiry: KeyExpiry
 
 
-class Leases(Service):
+class ExpiringKeys(Service):
     """
     Checked: no key ends before its time. In the end there is none whose time is over or whose process has ended.
 
     The time between a write and the end of its key is that of the history of the key: the cluster's own.
     """
 
-    name = "leases"
+    name = "expiring_keys"
     weight = 0.5
 
     def __init__(self, site: Site) -> None:
@@ -75,7 +75,9 @@ class Leases(Service):
             self.site.marks.hit("lease_over")
             lasted_ms = (end.time - begin.time).total_seconds() * 1000
             if end.value is not ABSENT or (not lease.expiry.with_session and lasted_ms < lease.expiry.ttl_ms):
-                self.site.broken("leases", f"{lease.key} lasted {lasted_ms} ms, and it was {lease.expiry}")
+                self.site.broken(
+                    "expiring_keys", f"{lease.key} lasted {lasted_ms} ms, and it was {lease.expiry}"
+                )
 
         operation = self.site.map(MAP, worker)._history_gen(lease.key, None)
         self.site.begin(worker, self.name, f"history of {lease.key}", operation, ended)
@@ -95,4 +97,4 @@ class Leases(Service):
 
     def judge(self) -> None:
         if self._left:
-            self.site.broken("leases", f"these keys do not end: {self._left}")
+            self.site.broken("expiring_keys", f"these keys do not end: {self._left}")
