@@ -13,7 +13,7 @@ RUN_pure := $(PY)
 RUN_compiled := cd build/compiled && PYTHONPATH="$$PWD:$$PWD/transports" "$(CURDIR)/$(PY)"
 RUN := $(RUN_$(CORE))
 
-.PHONY: pure compiled wheels demo test test-slow lint docs bench bench-peers simulate mutants kill9 bank duplicates nemesis powercuts clean
+.PHONY: pure compiled wheels demo test test-slow lint docs bench bench-peers simulate mutants conditions kill9 bank duplicates nemesis powercuts clean
 
 # LOG=etcd runs demo, test, kill9 or nemesis with the log in three etcd servers, from the installed program.
 LOG ?=
@@ -69,6 +69,10 @@ simulate: $(CORE)
 # Do the tests find planted bugs? See docs/planted-bugs.md.
 mutants: $(STAMP)
 	$(PY) -m tests.mutants $(ARGS)
+
+# Has each condition of a module a test? ARGS="--mutate=coordlib/machine/locks.py tests/unit/machine"
+conditions: $(STAMP)
+	$(PY) -m pytest -q -p tests.mutants.conditions --timeout 0 -m "not slow" $(ARGS)
 
 kill9: $(STAMP)
 	$(PY) benchmarks/kill9.py $(WITH_SHARDS) $(WITH_LOG)

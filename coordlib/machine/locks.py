@@ -155,11 +155,11 @@ class Lock:
 
     def has_room(self, permits: int, ignored: Acquisition | None = None) -> bool:
         """Whether a newcomer with these permits, and all holders but the ignored one, permit one more."""
-        count = len(self.holders) - (ignored is not None)
-        for permitted, holders in self.permits.items():
-            if ignored is None or permitted != ignored.terms.permits or holders > 1:
-                permits = min(permits, permitted)
-        return count < permits
+        if ignored is not None:
+            # An upgrade permits no other holder. In a downgrade all other holders are readers.
+            return len(self.holders) - 1 < permits
+        limit = min([permits, *self.permits])
+        return len(self.holders) < limit
 
     def add(self, acquisition: Acquisition) -> None:
         if acquisition.token:
@@ -395,8 +395,7 @@ class Locks(Kind):
         """
         holders = self._holders(lock)
         for holder in holders:
-            if not holder.until_ms:
-                self._demand(holder, Demand.BREAK)
+            self._demand(holder, Demand.BREAK)
         self._evict([holder for holder in holders if holder.until_ms])
         return (holders[-1].token if holders else 0,)
 

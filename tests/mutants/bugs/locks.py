@@ -81,8 +81,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.machine.locks:Lock.has_room",
-                "count < permits",
-                "count < permits or (count == permits > 1 and _mutant_hit())",
+                "len(self.holders) < limit",
+                "len(self.holders) < limit or (len(self.holders) == limit > 1 and _mutant_hit())",
             )
         ],
     ),
@@ -90,7 +90,13 @@ MUTANTS = (
         "reader-ignores-the-permits-of-holders",
         "a reader joins a writer",
         Seeds(0),
-        [Edit("coordlib.machine.locks:Lock.has_room", "permits = min(permits, permitted)", "_mutant_hit()")],
+        [
+            Edit(
+                "coordlib.machine.locks:Lock.has_room",
+                "min([permits, *self.permits])",
+                "_mutant_hit() and permits",
+            )
+        ],
     ),
     Mutant(
         "block-of-tokens-is-not-reserved",

@@ -11,6 +11,7 @@ from coordlib.errors import QuotaExceeded, RevisionCompacted, UsageError
 from coordlib.machine import Limits, commands, history
 from coordlib.machine.history import CHANGE_OVERHEAD_BYTES, DROPS_MAX
 from coordlib.machine.maps import Maps
+from coordlib.machine.table import CHUNK_BYTES
 from coordlib.machine.transactions import Transactions
 from tests.unit.machine.driver import Driver, restore, snapshot
 
@@ -346,6 +347,30 @@ def test_a_map_that_was_deleted_can_be_read_as_it_was() -> None:
             driver.ask(query)
     with pytest.raises(UsageError):
         driver.ask(Maps.past_size.encode(M, 5))
+
+
+def test_reading_an_old_revision_fails_if_its_history_is_dropped_between_two_steps(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(history, "REWOUND_MAX", 1)
+    driver, session = ready(history_changes_max=4)
+    for number in range(4):
+        driver.run(session, Maps.put.encode(M, b"%d" % number, b""))
+    assert driver.ask(Maps.past_size.encode(M, 2)) == [None]
+    for number in range(4):
+        driver.run(session, Maps.put.encode(M, b"%d" % number, b"new"))
+    with pytest.raises(RevisionCompacted):
+        driver.ask(Maps.past_size.encode(M, 2))
+
+
+def test_a_history_keeps_no_room_for_dropped_changes_and_is_saved_in_chunks() -> None:
+    kept = history.History(0, 0, 0)
+    for revision in range(1, 101):
+        kept.add(revision, 0, b"k", None, bytes(CHUNK_BYTES))
+    kept.drop(97)
+    assert sum(map(len, kept.parts())) == 3
+    assert [len(chunk) for chunk in kept.view().chunks()] == [4, 2, 2]
+    assert list(kept.since(97, b"other", b"other\0")) == []
 
 
 # --- how much is kept -------------------------------------------------------------------------------------

@@ -9,6 +9,7 @@ import pytest
 
 from coordlib.cbor import decode
 from coordlib.errors import LockLost, UpgradeConflict, UsageError
+from coordlib.machine import decode_reply
 from coordlib.machine.effects import Applied, LockDemanded, LockGranted
 from coordlib.machine.locks import SHARED, TOKENS_MAX, Demand, Lock, Locks, _freeze, _LockTable
 from coordlib.machine.sessions import Sessions
@@ -16,6 +17,9 @@ from coordlib.raft.messages import Entry, EntryKind
 from tests.simulation.checks.marks import Marks
 from tests.simulation.checks.model import LogModel
 from tests.unit.machine.driver import Driver, restore, snapshot
+
+PLAIN, KEPT = Locks.acquire.encode(b"a"), Locks.claim.encode([b"a"], tokens=16)
+READER, BOTH = Locks.claim.encode([b"a"], permits=SHARED), Locks.claim.encode([b"a", b"b"])
 
 
 def states(driver: Driver) -> list[str]:
@@ -105,7 +109,73 @@ def test_an_upgrade_goes_before_writers_and_a_second_one_is_refused() -> None:
         driver.run(second, upgrade)
     with pytest.raises(LockLost):
         driver.run(writer, upgrade)
+    driver.machine.kind(Locks).check_guard(b"a", 2)  # not only the oldest reader is a guard
     assert driver.effects(second, Locks.release.encode(b"a", 1)) == [LockGranted(first, 2, b"a", 3)]
+    assert driver.run(first, upgrade) == [False, 0, 1]
+    assert driver.run(first, Locks.claim.encode([b"a"], permits=SHARED, beside=2))[0], (
+        "a downgrade never waits"
+    )
+
+
+@pytest.mark.parametrize(
+    ("permits", "meanwhile", "error"),
+    [
+        (SHARED, Locks.release.encode(b"a", 1), LockLost),
+        (SHARED, Locks.revoke.encode(b"a"), LockLost),
+        (2, Locks.acquire.encode(b"b"), UsageError),
+    ],
+    ids=["released", "broken", "semaphore"],
+)
+def test_only_a_reader_that_still_holds_is_upgraded(
+    permits: int, meanwhile: bytes, error: type[Exception]
+) -> None:
+    driver = Driver()
+    session = driver.open()
+    driver.run(session, Locks.claim.encode([b"a"], permits=permits))
+    driver.run(session, meanwhile)
+    with pytest.raises(error):
+        driver.run(session, Locks.claim.encode([b"a"], beside=1))
+
+
+@pytest.mark.parametrize(
+    ("commands", "age_ms", "permits", "expected"),
+    [
+        ([], 0, 1, [False, []]),
+        ([PLAIN], 99, 1, [False, [[b"a", 1, False]]]),
+        ([PLAIN], 100, 1, [True, []]),
+        ([PLAIN, PLAIN], 0, 1, [True, []]),
+        ([KEPT], 100, 1, [False, [[b"a", 1, True]]]),
+        ([KEPT, Locks.acquire.encode(b"a", False)], 100, 1, [False, [[b"a", 1, False]]]),
+        ([BOTH], 0, 1, [True, []]),
+        ([READER], 0, 1, [True, []]),
+        ([READER], 0, SHARED, [False, []]),
+        ([READER, PLAIN], 0, SHARED, [True, []]),
+    ],
+)
+def test_only_a_young_or_kept_lock_without_waiters_is_in_doubt(
+    commands: list[bytes], age_ms: int, permits: int, expected: list[Any]
+) -> None:
+    """The age is that by the leader's clock: the time of the log stands still while nothing is written."""
+    driver = Driver()
+    for command in commands:
+        driver.run(driver.open(), command)
+    reply = driver.machine.query(
+        Locks.pending_releases.encode([b"a"], permits), lambda: driver.now_ms + age_ms
+    )
+    assert decode_reply(reply) == expected
+    assert driver.ask(Locks.is_taken.encode([b"a"], permits)) == [any(expected)]
+
+
+@pytest.mark.parametrize("command", [Locks.revoke, Locks.seize], ids=["revoke", "seize"])
+def test_a_dead_holder_is_not_asked_for_its_lock(command: Any) -> None:
+    """It could never answer. A break ends its delay."""
+    driver = Driver()
+    dead, other = driver.open(), driver.open()
+    driver.run(dead, Locks.claim.encode([b"a"], delay_ms=500, tokens=16))
+    driver.run(0, Sessions.expire.encode([dead]))
+    assert driver.run(other, Locks.acquire.encode(b"a", False)) == [False, 0, 0]
+    assert driver.run(other, command.encode(b"a"))[-1] == 1
+    assert (states(driver), driver.machine.kind(Locks).demands(dead)) == ([], [])
 
 
 def test_a_dead_holder_blocks_for_its_delay_and_guards_nothing() -> None:
@@ -115,7 +185,10 @@ def test_a_dead_holder_blocks_for_its_delay_and_guards_nothing() -> None:
     for session in (closing, dying, waiter):
         driver.run(session, Locks.claim.encode([b"a"], delay_ms=500))
     driver.run(closing, Sessions.close.encode())
+    assert states(driver) == ["holding", "waiting"]
     driver.run(0, Sessions.expire.encode([dying]))
+    assert driver.ask(Locks.acquisition.encode(b"a", dying, 1)) == ["none", 0, 0]
+    assert driver.machine.kind(Locks).due_ms() == 1500
     with pytest.raises(LockLost):
         driver.machine.kind(Locks).check_guard(b"a", 2)
     for driver.now_ms, expected in ((1499, ["delayed", "waiting"]), (1500, ["holding"])):
@@ -127,6 +200,7 @@ def test_a_kept_lock_has_a_block_of_tokens_and_is_recalled_once() -> None:
     driver = Driver()
     keeper, other, locks = driver.open(), driver.open(), driver.machine.kind(Locks)
     driver.run(keeper, Locks.claim.encode([b"a"], tokens=16))
+    assert (states(driver), locks.demands(keeper)) == (["keeping"], [])
     locks.check_guard(b"a", 16)
     with pytest.raises(LockLost):
         locks.check_guard(b"a", 17)
@@ -145,6 +219,7 @@ def test_a_kept_lock_has_a_block_of_tokens_and_is_recalled_once() -> None:
         {"tokens": 0},
         {"tokens": TOKENS_MAX + 1},
         {"tokens": 2, "permits": 2},
+        {"tokens": 2, "beside": 1},
         {"delay_ms": 1 << 40},
     ],
     ids=str,
@@ -159,13 +234,30 @@ def test_impossible_terms_are_refused_before_append_and_when_applied(wrong: dict
         driver.run(session, command)
 
 
-def test_a_snapshot_has_a_forced_break_until_the_holder_confirms() -> None:
+def test_a_snapshot_has_a_break_until_the_holder_confirms() -> None:
     driver = Driver()
     holder = driver.open()
-    driver.run(holder, Locks.acquire.encode(b"a"))
-    sequence = driver.last(holder)
-    driver.run(driver.open(), Locks.seize.encode(b"a"))
+    driver.run(holder, PLAIN)
+    driver.run(driver.open(), Locks.revoke.encode(b"a"))
+    assert states(driver) == ["broken"]
     restored = restore(snapshot(driver.machine)).kind(Locks)
-    assert restored.demands(holder) == [LockDemanded(holder, sequence, 1, Demand.BREAK)]
-    driver.run(holder, Locks.release.encode(b"a", sequence))
+    assert restored.demands(holder) == [LockDemanded(holder, 1, 1, Demand.BREAK)]
+
+
+@pytest.mark.parametrize(
+    "end", [Locks.release.encode(b"a", 1), Sessions.close.encode()], ids=["confirms", "closes"]
+)
+def test_a_snapshot_has_a_forced_break_for_each_holder_until_it_leaves(end: bytes) -> None:
+    driver = Driver()
+    first, second = driver.open(), driver.open()
+    for reader in (first, second):
+        driver.run(reader, READER)
+    driver.run(driver.open(), Locks.seize.encode(b"a"))
+    driver.run(first, end)
+    restored = restore(snapshot(driver.machine)).kind(Locks)
+    assert (restored.demands(first), restored.demands(second)) == (
+        [],
+        [LockDemanded(second, 1, 2, Demand.BREAK)],
+    )
+    driver.run(second, end)
     assert b"seized" not in snapshot(driver.machine)

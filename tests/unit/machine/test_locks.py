@@ -94,6 +94,7 @@ def test_a_late_release_does_not_free_a_later_acquisition() -> None:
     second, token = acquire(driver, session)
     assert driver.run(session, Locks.release.encode(LOCK, first)) == ["none"]
     assert driver.run(other, Locks.release.encode(LOCK, second)) == ["none"]
+    assert driver.run(session, Locks.release.encode(b"another lock", second)) == ["none"]
     assert ["held", token, 0] == state(driver, session, second)
 
 
@@ -104,7 +105,11 @@ def test_a_release_withdraws_a_waiting_acquisition() -> None:
     for session in sessions:
         driver.run(session, ACQUIRE)
     assert state(driver, sessions[2], 1) == ["queued", 0, 2]
-    assert driver.run(sessions[1], Locks.release.encode(LOCK, 1)) == ["queued"]
+    applied = driver.apply(sessions[1], Locks.release.encode(LOCK, 1))
+    assert (commands.decode_reply(applied.reply), applied.effects) == (
+        ["queued"],
+        (LockWithdrawn(sessions[1], 1),),
+    )
     assert state(driver, sessions[2], 1) == ["queued", 0, 1]
     assert [LockGranted(sessions[2], 1, LOCK, 2)] == driver.effects(
         sessions[0], Locks.release.encode(LOCK, 1)
@@ -349,8 +354,15 @@ def test_locks_are_listed_page_by_page() -> None:
     after, more = None, True
     while more:
         page, more = driver.ask(Locks.listing.encode(after, 10))
+        assert len(page) == (10 if more else 5)
         rows += page
         after = page[-1][0]
     assert sorted(names) == sorted(row[0] for row in rows)
     assert [[names[3], first, "one", 4, 1000, 1]] == [row for row in rows if row[0] == names[3]]
     assert [[first, "one", 4, 1000], [[second, "two"]], 1] == driver.ask(Locks.info.encode(names[3]))
+    driver.run(second, Locks.claim.encode([b"has only a waiter", names[3]]))
+    driver.run(second, Locks.claim.encode([b"kept"], tokens=16))
+    assert driver.ask(Locks.listing.encode(None, 1)) == [
+        [[b"kept", second, "two (keeping)", 26, 1000, 0]],
+        True,
+    ]

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from coordlib.errors import ConditionFailed
+from coordlib.errors import ConditionFailed, QuotaExceeded
 from coordlib.machine import commands
 from coordlib.machine.effects import MembersChanged
-from coordlib.machine.members import Members
+from coordlib.machine.members import MEMBERS_MAX, Members
 from tests.unit.machine.driver import Driver
 
 DISK = bytes(range(16))
@@ -37,3 +37,22 @@ def test_a_stranger_has_no_disk() -> None:
     """A disk is recorded only for a member."""
     with pytest.raises(ConditionFailed):
         Driver().run(0, Members.record_disk.encode("z", DISK))
+
+
+@pytest.mark.parametrize(
+    ("new", "taken", "free"), [("", "tcp://b:1", "tcp://c:1"), ("tcp://c:1", "tcp://c:1", "tcp://b:1")]
+)
+def test_a_replaced_member_holds_only_the_endpoint_of_its_successor(new: str, taken: str, free: str) -> None:
+    driver = Driver()
+    session = driver.open()
+    driver.run(session, Members.request.encode((), (), [("b", new)], ()))
+    with pytest.raises(ConditionFailed, match="would both listen"):
+        driver.run(session, Members.request.encode([("c", taken, True)], (), (), ()))
+    driver.run(session, Members.request.encode([("c", free, True)], (), (), ()))
+
+
+def test_the_number_of_members_is_limited() -> None:
+    driver = Driver()
+    add = [(f"n{number}", f"tcp://n{number}:1", False) for number in range(MEMBERS_MAX - 1)]
+    with pytest.raises(QuotaExceeded):
+        driver.run(driver.open(), Members.request.encode(add, (), (), ()))

@@ -12,11 +12,9 @@ from coordlib.api.admin.members import _MembersBase
 from coordlib.api.maps.map import _MapBase
 from coordlib.config import Tuning
 from coordlib.errors import CommitTimeout, ConditionFailed, MemberRemoved, StartError, UsageError
-from coordlib.machine.members import LEAVING, MemberRecord, Members
+from coordlib.machine.members import Members
 from coordlib.node.common.membership import Membership
-from coordlib.node.member.reconfiguration import next_configuration
 from coordlib.ops.request import OpGen
-from coordlib.raft.messages import Configuration
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.processes import MemberProcess
 from coordlib.testing.simulation.world import NetworkProfile, World
@@ -380,14 +378,3 @@ def test_wrong_changes_change_nothing(site: Site) -> None:
         with pytest.raises(error, match=words):
             site.do(site.api._change_gen(add, remove, False, 1))
     assert site.member("n1").kernel.membership.version == 0
-
-
-def test_members_that_were_added_together_get_their_votes_together() -> None:
-    """And no voter leaves before."""
-    present = Configuration(("a",), ("b", "c"))
-    records = [
-        MemberRecord("a", removal=LEAVING),
-        *(MemberRecord(name, "", b"disk", 7, "learner") for name in "bc"),
-    ]
-    assert present == next_configuration(present, records, ["a", "b"])
-    assert Configuration(("b", "c"), (), ("a",)) == next_configuration(present, records, ["a", "b", "c"])

@@ -1,0 +1,140 @@
+"""Mechanical mutation: is there a test for each condition of a module? A plugin for pytest; see docs/planted-bugs.md.
+
+A *mutant* forces one condition to be true or false, or drops one operand of `and` or `or`. The modules are compiled once,
+with a probe around each condition. A first run notes the values that each test sees. Then a forked child for each mutant
+runs only the tests that it would affect, until one fails. A mutant that *survives* needs a test, or its check is needless.
+"""
+
+from __future__ import annotations
+
+import ast
+import gc
+import os
+import pickle
+import signal
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
+from types import CodeType
+from typing import Any
+
+import hypothesis
+import pytest
+from _pytest.runner import runtestprotocol
+
+Report = Callable[[object], None]
+Mutant = tuple[str, bool]  # the place and text of a condition, and the value that it is forced to
+
+mutants: list[Mutant] = []
+affecting: set[Mutant] = set()  # these would have changed a value in the present test
+active: dict[str, bool] = {}
+
+
+def probe(place: str, value: object) -> object:
+    truth = bool(value)
+    affecting.add((place, not truth))
+    return value if active.get(place, truth) == truth else not truth
+
+
+def with_probes(path: str) -> CodeType:
+    """Compile a module with a probe around each condition, and list its mutants."""
+
+    def wrap(node: ast.expr, *values: bool) -> ast.expr:
+        if isinstance(node, ast.Constant) or (text := ast.unparse(node)) == "TYPE_CHECKING":
+            return node
+        place = f"{path}:{node.lineno}:{node.col_offset} {text}"
+        mutants.extend((place, value) for value in values)
+        return ast.Call(ast.Name("_probe", ast.Load()), [ast.Constant(place), node], [])
+
+    tree = ast.parse(Path(path).read_text())
+    for node in sorted(ast.walk(tree), key=lambda node: getattr(node, "lineno", 0)):
+        if isinstance(node, ast.If | ast.While | ast.IfExp):
+            node.test = wrap(node.test, True, False)
+        elif isinstance(node, ast.comprehension):
+            node.ifs = [wrap(test, True, False) for test in node.ifs]
+        elif isinstance(node, ast.BoolOp):
+            node.values = [wrap(operand, isinstance(node.op, ast.And)) for operand in node.values]
+    return compile(ast.fix_missing_locations(tree), os.path.abspath(path), "exec", dont_inherit=True)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--mutate", action="append", help="the path of a module to mutate; may be repeated")
+    parser.addoption("--only", type=Path, help="the output of an earlier run: try only its survivors")
+    parser.addoption("--seconds", type=float, default=5.0, help="processor time for the tests of one mutant")
+
+
+def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
+    """Runs before coordlib is imported."""
+    codes = {os.path.abspath(path): with_probes(path) for path in early_config.known_args_namespace.mutate}
+    patch, load = pytest.MonkeyPatch(), SourceFileLoader.get_code
+    patch.setattr(SourceFileLoader, "get_code", lambda self, name: codes.get(self.path) or load(self, name))
+    patch.setattr("builtins._probe", probe, raising=False)
+    # The same examples in each run, and no time for shrinking.
+    hypothesis.settings.register_profile("mutants", derandomize=True, phases=["explicit", "generate"])
+    hypothesis.settings.load_profile("mutants")
+
+
+def in_child(work: Callable[[Report], None]) -> list[Any]:
+    """Fork, and return the results that `work` has reported until it ended or was killed."""
+    with tempfile.TemporaryFile(buffering=0) as file:
+        if not (pid := os.fork()):
+            try:
+                work(partial(pickle.dump, file=file))
+            finally:
+                os._exit(0)
+        os.waitpid(pid, 0)
+        size, results = file.tell(), []
+        file.seek(0)
+        while file.tell() < size:
+            results.append(pickle.load(file))
+        return results
+
+
+def passes(item: pytest.Item) -> bool:
+    return not any(report.failed for report in runtestprotocol(item, log=False))
+
+
+def trace(items: list[pytest.Item], report: Report) -> None:
+    for number, item in enumerate(items):
+        affecting.clear()
+        start, start_cpu = time.monotonic(), time.process_time()
+        if passes(item):
+            report((number, time.process_time() - start_cpu, time.monotonic() - start, affecting))
+
+
+def attack(mutant: Mutant, tests: list[tuple[pytest.Item, float, float]], report: Report) -> None:
+    """Reports before each test, and once more if all have passed. A test that takes far too long counts as failed."""
+    active.update([mutant])
+    for item, cpu_s, real_s in tests:
+        report(item.nodeid)
+        signal.setitimer(signal.ITIMER_PROF, 0.5 + 4 * cpu_s)
+        signal.setitimer(signal.ITIMER_REAL, 5 + 5 * real_s)
+        item.repr_failure = lambda *_, **__: os._exit(0)  # type: ignore[method-assign]  # a traceback takes long
+        if not passes(item):
+            return
+    report(None)
+
+
+def pytest_runtestloop(session: pytest.Session) -> bool:
+    options, items, say = session.config.option, session.items, partial(print, flush=True)
+    gc.freeze()  # otherwise each child copies all memory
+    traces = in_child(partial(trace, items))
+    say(f"\n{len(traces)} of {len(items)} tests pass without a mutant")
+    kills: Counter[str] = Counter()
+    for mutant in mutants:
+        text = f"{mutant[0]} -> {mutant[1]}"
+        if options.only and f" tests: {text}\n" not in options.only.read_text():
+            continue
+        tests = [(items[number], cpu_s, real_s) for number, cpu_s, real_s, seen in traces if mutant in seen]
+        # Cheap tests first, and those that have killed before.
+        tests.sort(key=lambda test: (test[1] + 0.005) / (1 + kills[test[0].nodeid]))
+        spent = 0.0
+        chosen = [test for test in tests if (spent := spent + test[1]) <= options.seconds] or tests[:1]
+        killer = in_child(partial(attack, mutant, chosen))[-1] if chosen else None
+        kills[killer or ""] += 1
+        say(f"killed by {killer}:" if killer else f"survived {len(chosen)} of {len(tests)} tests:", text)
+    return True

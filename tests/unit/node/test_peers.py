@@ -1,0 +1,156 @@
+"""What one member concludes from the announcements and member lists of the others. `test_formation.py` has whole clusters."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from typing import Any
+
+import pytest
+
+from coordlib.errors import MemberRemoved, StartError
+from coordlib.machine.members import MemberRecord
+from coordlib.node.common.effects import Effects, Redirect
+from coordlib.node.common.membership import Membership
+from coordlib.node.log.own_disk import OwnDisk
+from coordlib.node.log.peers import SEARCH_SECONDS, Peers
+from coordlib.storage.base import DiskIdentity
+from coordlib.wire.messages import Announce, Form, MemberList, Refusal
+
+OURS, OTHER = b"our cluster", b"other cluster"
+FOUNDERS = (("a", b"A"), ("b", b"B"), ("c", b""))
+A, B, C = (MemberRecord(name, "", disk) for name, disk in FOUNDERS)
+LIST = MemberList(OURS, FOUNDERS, 5, (A, B, C), (("a", "at a"), ("b", "at b"), ("c", "at c")))
+
+
+def member(*records: MemberRecord, identity: DiskIdentity | None = None, names: str = "abc") -> Peers:
+    """Member "a" of our cluster. With records, the members have changed."""
+    out, identity = Effects(0), identity or DiskIdentity(1, "a", b"A", "shop", OURS, FOUNDERS)
+    peers = Peers(Membership("a", {name: f"at {name}" for name in names}), OwnDisk(identity, out), out)
+    if identity.cluster_uuid:
+        peers.enter_cluster()
+    if records:
+        peers.membership.learn(5, records)
+        peers.follow()
+    return peers
+
+
+def word(disk: bytes, cluster: bytes = OURS, mine: bytes = b"A") -> Announce:
+    """Of another member, which knows "a" by the disk `mine`."""
+    return Announce(cluster, disk, b"digest", False, 0, 0, (("a", mine),), 0, 0, False, "")
+
+
+@pytest.mark.parametrize(
+    ("records", "announce", "answer", "is_trusted", "knows_this_disk"),
+    [
+        ((), word(b"B"), type(None), True, True),
+        ((), word(b"wiped"), Refusal, False, True),
+        ((), word(b"B", OTHER), type(None), False, False),
+        ((), word(b"B", b"", b"old"), Form, False, False),
+        ((A, B), word(b"B", b""), MemberList, False, False),
+        ((A, B), word(b"B", OURS, b"old"), type(None), True, False),  # it has missed a replacement
+    ],
+)
+def test_a_peer_is_trusted_with_the_right_cluster_and_disk(
+    records: tuple[MemberRecord, ...],
+    announce: Announce,
+    answer: type,
+    is_trusted: bool,
+    knows_this_disk: bool,
+) -> None:
+    peers = member(*records)
+    assert not peers.knows_this_disk("b")
+    assert peers.heard("b", announce), "the lists of members may differ once there is a cluster"
+    assert type(peers.judge("b")) is answer
+    assert (peers.known["b"].is_trusted, peers.knows_this_disk("b")) == (is_trusted, knows_this_disk)
+
+
+def test_a_member_stops_if_its_cluster_knows_it_by_another_disk() -> None:
+    peers = member()
+    peers.heard("b", word(b"B", OURS, b"old"))
+    with pytest.raises(StartError, match="wiped, copied or swapped"):
+        peers.judge("b")
+
+
+@pytest.mark.parametrize(
+    ("disk", "since", "is_removed"), [(b"", 0, False), (b"", 4, True), (b"new", 0, True)]
+)
+def test_only_a_founder_keeps_a_record_without_its_disk(disk: bytes, since: int, is_removed: bool) -> None:
+    with pytest.raises(MemberRemoved) if is_removed else nullcontext():
+        member(MemberRecord("a", "", disk, since), B).check_membership()
+
+
+def test_an_empty_record_takes_an_offer_until_its_disk_is_recorded() -> None:
+    peers = member()
+    assert not peers.take_offer("b", word(b"new")) and not peers.take_offer("c", word(b"C", OTHER))
+    assert peers.unrecorded_disks() == []
+    assert [peers.take_offer("c", word(b"C")) for _ in range(2)] == [True, False]
+    assert peers.unrecorded_disks() == [("c", b"C")]
+    news = [("b", b""), ("c", b"C"), ("stranger", b"S")]
+    assert [peers.membership.learn_disks(news) for _ in range(2)] == [True, False]
+    assert (peers.unrecorded_disks(), peers.membership.disks) == ([], {"a": b"A", "b": b"B", "c": b"C"})
+
+
+@pytest.mark.parametrize(
+    ("change", "version", "is_answered"),
+    [
+        ({"version": 6}, 6, False),
+        ({"version": 4}, 5, True),
+        ({"version": 6, "cluster_uuid": OTHER}, 5, False),
+    ],
+)
+def test_the_newest_member_list_of_this_cluster_wins(
+    change: dict[str, Any], version: int, is_answered: bool
+) -> None:
+    peers = member(A, B, C)
+    assert (peers.take_member_list(LIST._replace(**change)), peers.membership.version) == (
+        is_answered,
+        version,
+    )
+
+
+def test_a_newcomer_keeps_to_the_first_cluster_that_it_hears_of() -> None:
+    """It has no member list to pass on before it has joined."""
+    peers = member(identity=DiskIdentity(1, "a", b"A", "shop", b"", ()))
+    for cluster, version in ((b"", 9), (OURS, 5), (OTHER, 9), (OURS, 4)):
+        assert not peers.take_member_list(LIST._replace(cluster_uuid=cluster, version=version))
+    assert (peers.membership.cluster_uuid, peers.membership.version) == (OURS, 5)
+
+
+def test_an_endpoint_that_only_others_knew_is_written_once_and_outlasts_a_restart() -> None:
+    peers = member(names="ab")
+    peers.take_member_list(LIST._replace(version=0))
+    peers.membership.learn_endpoints([("c", "elsewhere")])
+    peers.record_members()
+    identity = peers.disk.identity
+    peers.record_members()
+    assert peers.disk.identity is identity
+    assert member(identity=identity, names="ab").known["c"].endpoint == "at c"
+
+
+@pytest.mark.parametrize("is_up", [False, True])
+def test_only_a_member_that_stays_away_is_looked_for_at_its_other_endpoint(is_up: bool) -> None:
+    peers = member(A, B._replace(endpoint="moved", since=4), C)
+    peers.known["b"].is_up = is_up
+    peers._out.links.clear()
+    for _ in range(SEARCH_SECONDS + 1):
+        assert peers._out.links == {}
+        peers.search()
+        peers.follow()
+    assert peers._out.links == ({} if is_up else {"b": Redirect("moved", is_new_member=False)})
+
+
+def test_a_new_record_stays_new_if_its_endpoint_changes_before_the_links_are_told() -> None:
+    peers = member(A, B._replace(endpoint="moved", since=4))
+    peers.membership.look_elsewhere("b")
+    peers.follow()
+    assert peers._out.links["b"] == Redirect("moved", is_new_member=True)
+
+
+@pytest.mark.parametrize("cluster", [b"", OURS])
+def test_a_decision_of_a_founder_is_announced_only_when_it_is_durable(cluster: bytes) -> None:
+    """Once the cluster is formed, a write holds nothing back."""
+    peers = member(identity=DiskIdentity(1, "a", b"A", "shop", cluster, FOUNDERS))
+    peers.known["b"].is_up = True
+    peers.disk.change(backs="b")
+    peers.announce_to_all()
+    assert peers._out.sends == ({"b": [(0, peers.announcement("b"))]} if cluster else {})
