@@ -118,6 +118,7 @@ nav:
           - recovery.md
           - stuck-transactions.md
   - Reference:
+      - glossary.md
       - configuration.md
       - reference/command.md
       - stability.md

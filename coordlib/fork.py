@@ -1,8 +1,8 @@
 """
 Forks: the only module that has fork hooks or compares process ids.
 
-gunicorn, Celery and multiprocessing fork. Threads do not come along, but descriptors, locks and keys do. So state that
-belongs to one process is either made anew in the child (`PerProcess`), or is let go there (`register`).
+gunicorn, Celery and multiprocessing fork. A child inherits descriptors, locks and keys, but no threads. So state that
+belongs to one process is either made anew in the child (`PerProcess`), or is released there (`register`).
 
 Some servers (uWSGI) fork in C and call no hooks. `process` notices such a fork at the child's first call, and runs the hooks
 then.

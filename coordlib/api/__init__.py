@@ -1,7 +1,7 @@
 """
 What users hold: one folder for each feature, and `core` for what they share.
 
-Begin with `cluster`: `Cluster`, and the node behind it. Then read `locks.lock`: all handles are built like `Lock`.
+Begin with `cluster`: `Cluster`, and the client behind it. Then read `locks.lock`: all handles are built like `Lock`.
 
 * Each operation is a generator of requests (`coordlib.ops.request`), written once. Its name ends in `_gen`.
 * Two thin classes run it: `Lock` on threads, `AsyncLock` in tasks.

@@ -392,7 +392,7 @@ class _IdsBase:
         try:
             yield Request(RequestKind.COMMAND, body, deadline_ms)
         except CoordError as error:
-            # The window ends by itself, and frees the worker number.
+            # The window expires, and frees the worker number.
             log.debug("ids %r: the rest of the window was not given back: %s", self.name, error)
 
     # -- reading
@@ -491,7 +491,7 @@ class Ids(_IdsBase):
         """
         The time, worker and sequence of an id of this generator, and the process that minted it.
 
-        `node` is the name of the member or client that had the worker then. It is None if the cluster does not know any
+        `node` is the name of the client that had the worker then. It is None if the cluster does not know any
         more: it remembers the last 8 windows of each worker.
 
         Raises:

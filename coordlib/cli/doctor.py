@@ -309,7 +309,10 @@ def _disk(values: dict[str, Any], surveys: list[Survey]) -> list[Finding]:
     )
     speed = (OK, text)
     if worst > SLOW_SYNC_MS:
-        speed = (WARN, f"{text}: a leader loses its office if a write takes longer than an election timeout")
+        speed = (
+            WARN,
+            f"{text}: a member loses the leadership if a write takes longer than an election timeout",
+        )
     problems = [disk_problem(shutil.disk_usage(existing).free), _file_system_problem(existing)]
     record = surveys[0].newest.get("members", {}).get(values["node"])
     if record and record.get("state") not in ("joining", "replaced") and not has_joined:

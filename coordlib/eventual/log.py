@@ -1,4 +1,4 @@
-"""The order in which the keys of a replica have last changed, so that others can ask for all that is newer than a number."""
+"""A replica's change log: its keys in the order of their last change. Other replicas read it from a cursor."""
 
 from __future__ import annotations
 

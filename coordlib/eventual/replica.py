@@ -1,9 +1,9 @@
 """
-One process's copy of the eventual maps. It is read and written without asking anybody.
+One process's copy of the eventual maps. It is read and written locally.
 
 Each change of a key gets the next number of this replica. Another replica asks for all changes after the last number that it
-has, and merges them (`coordlib.node.common.gossip`). A key has one number, that of its latest change: who was away gets it
-once.
+has, and merges them (`coordlib.node.common.gossip`). A key has one number, that of its latest change: a replica that was away
+gets it once.
 
 A deletion is remembered as the state of its key. After some days it is forgotten, see `coordlib.node.common.gossip`.
 """

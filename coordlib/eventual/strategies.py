@@ -1,5 +1,5 @@
 """
-The states of keys, and how two of them become one.
+The states of keys, and how two of them are merged (state-based CRDTs).
 
 A state is some bytes. `merge` is commutative, associative and idempotent. So replicas that got the same states, in any order
 and any number of times, have the same bytes.

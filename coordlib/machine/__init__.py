@@ -1,7 +1,7 @@
 """The replicated state, and the machine that applies the log to it.
 
-Begin with `machine.Machine`. Each kind of state is one module: sessions, members, locks, maps, ids, transactions, services,
-counters. `kind` says what a kind consists of, `commands` how its commands become bytes.
+Begin with `Machine`. Each kind of state is one module: sessions, members, locks, maps, ids, transactions, services,
+counters, streams. `kind` says what a kind consists of, `commands` how its commands become bytes.
 """
 
 from coordlib.machine.commands import StaleRequest, UnknownCommand, decode_reply, encode_error, pack_entry

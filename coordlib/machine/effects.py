@@ -1,4 +1,4 @@
-"""Effects: what applying a command has made true. The machine does not act on them, the node does."""
+"""Effects: what a command has caused, as data. The machine does not act on them, the member does."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which keys of maps end by themselves: when their time is over, or with the session that has put them."""
+"""The expiry index: the keys with a ttl, by deadline, and the ephemeral keys, by session."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ __all__ = ["EXPIRY_BYTES", "ExpiryIndex", "KeyExpiry"]
 
 _RECORD = struct.Struct(">QQQ")
 _NAME_SIZE = struct.Struct(">I")
-EXPIRY_BYTES = _RECORD.size + _NAME_SIZE.size  # of an ending, beside name and key
+EXPIRY_BYTES = _RECORD.size + _NAME_SIZE.size  # of an expiry, beside name and key
 _ORDER = struct.Struct(">BQ")
 _TIME, _SESSION = 0, 1
 
 
 class KeyExpiry(NamedTuple):
-    """When the value ends that a key got at `revision`. If the key has changed since, this means nothing."""
+    """When the value expires that a key got at `revision`. If the key has changed since, this is obsolete."""
 
     revision: int
     deadline_ms: int  # in log_time; 0: none
@@ -29,17 +29,17 @@ class KeyExpiry(NamedTuple):
 
 class ExpiryIndex:
     """
-    The endings of all maps.
+    The expiries of all maps.
 
     Attributes:
-        table: Name and key -> ending. For snapshots.
+        table: Name and key -> expiry. For snapshots.
     """
 
     def __init__(self, space: Space) -> None:
         self.table = BytesTable(space)
-        # Derived: time and session of each ending, in order. It has a space of its own, for it is no part of the state.
+        # Derived: time and session of each expiry, in order. It has a space of its own, for it is not in snapshots.
         self._order = BytesTable(Space(space.reclaimer))
-        self._counts: dict[int, int] = {}  # session -> its endings
+        self._counts: dict[int, int] = {}  # session -> its expiries
 
     def __len__(self) -> int:
         return len(self.table)
@@ -63,7 +63,7 @@ class ExpiryIndex:
             self._counts[session] = self._counts.get(session, 0) + 1
 
     def discard(self, name: bytes, key: bytes) -> None:
-        """Forget an ending, if there is one."""
+        """Forget an expiry, if there is one."""
         place = _place(name, key)
         record = self.table.delete(place)
         if record is None:
@@ -82,17 +82,17 @@ class ExpiryIndex:
         return self._counts.get(session, 0)
 
     def of_session(self, session: int) -> list[tuple[bytes, bytes]]:
-        """Name and key of all that end with a session."""
+        """Map and key of all ephemeral keys of a session."""
         if session not in self._counts:
             return []
         return list(self._places(_ORDER.pack(_SESSION, session), _ORDER.pack(_SESSION, session + 1)))
 
     def due(self, now_ms: int, limit: int) -> list[tuple[bytes, bytes]]:
-        """Name and key of the first ones whose time is over."""
+        """Map and key of the first keys whose ttl is over."""
         return list(islice(self._places(b"", _ORDER.pack(_TIME, now_ms + 1)), limit))
 
     def first_ms(self) -> int | None:
-        """The earliest time at which one ends."""
+        """The earliest time at which a key expires."""
         if not len(self._order):
             return None
         kind, deadline_ms = _ORDER.unpack_from(next(self._order.items())[0])
@@ -109,8 +109,8 @@ class ExpiryIndex:
         other = ExpiryIndex(Space(self.table._space.reclaimer))
         for place, record in self.table.items():
             other.load(place, record)
-        invariant(dict(other._order.items()) == dict(self._order.items()), "the order of the endings")
-        invariant(other._counts == self._counts, "the number of endings of a session")
+        invariant(dict(other._order.items()) == dict(self._order.items()), "the order of the expiries")
+        invariant(other._counts == self._counts, "the number of expiries of a session")
 
 
 def _place(name: bytes, key: bytes) -> bytes:

@@ -1,4 +1,4 @@
-"""The changes of one map, newest last. Watches and copies follow them, and old revisions are read from them.
+"""The changes of one map, newest last. Watches and clients' copies follow them, and old revisions are read from them.
 
 A change holds the record that it made and the one that it replaced. Both belong to the table of the map or to the key's next
 change as well, so no value is copied. `Maps` decides when the oldest changes are dropped.

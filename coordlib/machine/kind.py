@@ -1,6 +1,6 @@
 """What a kind of replicated state consists of, and what the machine tells it.
 
-A kind is one module with one subclass of `Kind`, and an entry in `machine.KINDS`. It does not import other kinds: what
+A kind is one module with one subclass of `Kind`, and an entry in `machine.machine.KINDS`. It does not import other kinds: what
 it may know of them is in its `Context`.
 """
 

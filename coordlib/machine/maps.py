@@ -230,7 +230,7 @@ class Maps(Kind):
         is_new: bool = False,
     ) -> Reply:
         """
-        Set a key that ends by itself: after some time, with the session that sends this, or with whatever comes first.
+        Set a key that expires: after some time, with the session that sends this, or with whatever comes first.
 
         Any other command that sets the key makes it last, except `add`. Reply: revision.
 
@@ -339,7 +339,7 @@ class Maps(Kind):
                 self._end(*place)
 
     def _expiry(self, name: bytes, key: bytes) -> KeyExpiry | None:
-        """When a key ends. `clear` leaves the endings of a large map: they mean nothing, and are of earlier revisions."""
+        """When a key expires. `clear` leaves the expiries of a large map: they are of earlier revisions, so obsolete."""
         expiry, record = self.expiries.get(name, key), self._record(name, key)
         if expiry is None or record is None or _unpack_from(record)[1] != expiry.revision:
             return None
@@ -786,7 +786,7 @@ class Maps(Kind):
     # --- state --------------------------------------------------------------------------------------------
 
     def tables(self) -> Mapping[Any, Table[Any] | Ledger | History]:
-        """The maps by name, their histories by (name,), and the endings."""
+        """The maps by name, their histories by (name,), and the expiry index."""
         histories = {(name,): history for name, history in sorted(self.histories.items())}
         return {**dict(sorted(self.maps.items())), **histories, "endings": self.expiries.table}
 

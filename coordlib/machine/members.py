@@ -5,12 +5,12 @@ with `settle`::
 
    request ──▶ no role ──record_disk, settle──▶ learner ──settle──▶ voter
                   ▲                                └──── settle ──────┤
-                  └── replaced: the name gets a new seat ─────────────┴──▶ leaving: the seat is deleted
+                  └── replaced: the name gets a new record ───────────┴──▶ leaving: the record is deleted
 
-The disk id of a seat is empty until the disk is first seen. From then on it never changes: a member that comes back with
+The disk id of a record is empty until the disk is first seen. From then on it never changes: a member that comes back with
 another disk has lost its promises, and must not count.
 
-Invariant: a name gets a new seat only after a configuration without this name is committed.
+Invariant: a name gets a new record only after a configuration without this name is committed.
 """
 
 from collections.abc import Iterable, Sequence
@@ -41,11 +41,11 @@ class MemberRecord(NamedTuple):
     name: str
     endpoint: str = ""  # "": the settings of each member tell it
     disk_id: bytes = b""  # b"": not seen yet
-    since: int = 0  # index of the entry that made the seat
+    since: int = 0  # index of the entry that made the record
     role: str = VOTER  # in the configuration of consensus; "": not in it
     goal: str = VOTER  # the role that was asked for
     removal: str = ""  # LEAVING or REPLACED; "": it stays
-    next_endpoint: str = ""  # of the seat that replaces this one
+    next_endpoint: str = ""  # of the record that replaces this one
 
     @property
     def state(self) -> str:
@@ -62,14 +62,14 @@ class Members(Kind):
     All members.
 
     Attributes:
-        version: Index of the entry that last changed the seats. 0: the cluster has its founding members, as it always had.
+        version: Index of the entry that last changed the records. 0: the cluster has its founding members, as it always had.
     """
 
     TABLES = ("table",)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        # Disk: name -> endpoint, disk id. After the first change the other fields of the seat follow, and the version.
+        # Disk: name -> endpoint, disk id. After the first change the other fields of the record follow, and the version.
         self.table: Table[tuple[Any, ...]] = Table(context, encode)
         self.version = 0
 
@@ -78,7 +78,7 @@ class Members(Kind):
         self._store([MemberRecord(*member) for member in members], 0)
 
     def records(self) -> dict[str, MemberRecord]:
-        """The seats by name, sorted."""
+        """The records by name, sorted."""
         return {key.decode(): MemberRecord(key.decode(), *record[:7]) for key, record in self.table.items()}
 
     def all(self) -> list[tuple[str, str, bytes]]:
@@ -166,7 +166,7 @@ class Members(Kind):
         return self._update(self.settled(voters, learners), self.context.index)
 
     def settled(self, voters: Sequence[str], learners: Sequence[str]) -> dict[str, MemberRecord]:
-        """The seats as `settle` would leave them."""
+        """The records as `settle` would leave them."""
         records = {}
         for name, record in self.records().items():
             role = VOTER if name in voters else LEARNER if name in learners else ""
@@ -185,9 +185,9 @@ class Members(Kind):
 
     @query(106)
     def member_list(self) -> Reply:
-        """Reply: [seat, ...] sorted by name, and `Context.contacts` of the member that answers."""
+        """Reply: [record, ...] sorted by name, and `Context.contacts` of the member that answers."""
         contacts = self.context.contacts()
-        # A cluster with its log in etcd has no seats: its members are the processes that run.
+        # A cluster with its log in etcd has no records: its members are the processes that run.
         return (list(self.records().values()) or [MemberRecord(name) for name in contacts], contacts)
 
 

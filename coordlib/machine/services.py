@@ -1,4 +1,4 @@
-"""Services: which session hosts which. A registration ends with its session."""
+"""The registry of services: the sessions that host each one. A registration ends with its session."""
 
 import struct
 from typing import Any

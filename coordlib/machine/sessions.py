@@ -1,4 +1,4 @@
-"""Sessions: which are alive, and the replies to their requests.
+"""The live sessions, and the replies to their requests.
 
 Exactly once: a request is known by its session and sequence. Its reply is kept, and is sent again if the request comes
 again. Each request also carries the session's *mark*: the session has the replies to all sequences below it, so they are

@@ -3,11 +3,11 @@
 An event has a *version*, which counts the events of its stream, and a *position*, which counts those of all streams. Both
 begin with 1 and have no gaps.
 
-Events themselves are no part of the state. Applying a command gives them away as an effect (`EventsAppended`). The member
+Events themselves are not in the state. Applying a command emits them as an effect (`EventsAppended`). The member
 keeps them in files, where queries read them (`Context.events`). So memory holds only the end of each stream: its version, the
 id of its last event, and its *trail*.
 
-A trail leads back through a stream. It has the position of the last event; that of the last event whose version is a
+A trail is a backward skip list. It has the position of the last event; that of the last event whose version is a
 multiple of 32; of 1024; and so on. Each stored event has the trail of the events before it. So any version is found with few
 reads, and nothing has to list all events.
 

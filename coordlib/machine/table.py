@@ -1,4 +1,4 @@
-"""Ordered maps from bytes to values that never stall, and that views show as they were while they go on changing.
+"""Ordered maps with keys of bytes, without long pauses. A *view* is a copy-on-write snapshot of one.
 
 The keys are in small dicts, the leaves: each has a range of them. So sorting, copying and freeing a leaf takes little time, and
 long work on a whole table is done leaf by leaf. The garbage collector does not track dicts of bytes.

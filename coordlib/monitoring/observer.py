@@ -1,4 +1,4 @@
-"""A client that only looks. It opens no session, so it writes nothing to the log and needs no quorum."""
+"""A client that only asks for statuses. It opens no session, so it writes nothing to the log and needs no quorum."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The program of a member's process. `supervisor` starts it; its arguments only tell `ps` what it is. See `server.main`."""
+"""The program of a member's process. Its arguments only label it for `ps`. See `process.server.main`."""
 
 import os
 

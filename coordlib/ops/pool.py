@@ -46,7 +46,7 @@ class WorkerPool:
         return self._unfinished
 
     def submit(self, work: Work) -> None:
-        """Dropped when the crew is closed."""
+        """Dropped when the pool is closed."""
         with self._lock:
             if self._is_closed:
                 return

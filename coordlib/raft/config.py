@@ -31,7 +31,7 @@ class RaftConfig:
     uncommitted_size_bytes_max: int = 32 << 20  # beyond: Overloaded
     committed_entries_max: int = 4096  # in one Ready, so that a long log does not stall the caller
     reads_pending_max: int = 100_000  # beyond: Overloaded
-    commit_notice_ticks: int = 5  # how long a commit index waits for an AppendEntries to ride on
+    commit_notice_ticks: int = 5  # how long a commit index waits for an AppendEntries to piggyback on
     spare_batch_ticks: int = 0  # how long entries gather for a follower that the last commit did not need
     reads_by_lease: bool = False
     drift_percent: int = 1  # by how much the rates of two members' clocks may differ; for leases only

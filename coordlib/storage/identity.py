@@ -9,7 +9,7 @@ Disk::
               20  body          canonical CBOR [node_id, disk_id, cluster_name, cluster_uuid, disks, backs, recorded, cut]
                                 disks, recorded = [[node_id, disk_id], ...]
                                 cut = [[term, index], [term, index]], or [] for none
-                                a ninth field, roster, follows unless it is empty
+                                a ninth field, member_list, follows unless it is empty
 """
 
 from __future__ import annotations

@@ -179,7 +179,7 @@ class Form(NamedTuple):
 
 class MemberList(NamedTuple):
     """
-    The members as the sender knows them. It is also the only answer that a node without a seat gets.
+    The members as the sender knows them. It is also the only answer that a node without a member record gets.
 
     Wire: the first release does not know it. So members send it to each other only after a change of members, or if one of
     them lacks an endpoint.

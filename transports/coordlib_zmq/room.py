@@ -1,4 +1,4 @@
-"""How many accepted connections there may be. libzmq accepts all of them, on a thread of its own."""
+"""The limit on accepted connections. libzmq accepts all of them, on a thread of its own."""
 
 from __future__ import annotations
 

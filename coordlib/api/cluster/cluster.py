@@ -1,6 +1,6 @@
 """
-`Cluster`, the handle of an application for threads. `async_cluster` has the handle for tasks, `cluster_base` the constructors
-of both, and `cluster_node` the node behind them.
+`Cluster`, the handle of an application for threads. `async_cluster` has the handle for tasks, `base` the constructors
+of both, and `runtime` the client behind them.
 
 This module imports only the code that the first lock needs. It imports the rest where it is used.
 """

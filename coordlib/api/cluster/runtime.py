@@ -1,7 +1,7 @@
 """
-The node behind a `Cluster` or an `AsyncCluster`: a lasting description, plus a runtime that can be thrown away.
+The node behind a `Cluster` or an `AsyncCluster`: settings that last, and a runtime that can be replaced.
 
-The description has the settings, what its drivers have learnt, and what was registered. The `_Runtime` has the client and
+`ClusterNode` keeps the settings, what earlier clients have learnt, and the registrations. The `_Runtime` has the client and
 all that depends on its session. A forked child makes a new runtime at its first use, and so does `start()` after `close()`.
 
 This module imports only the code that the first lock needs. It imports the rest where it is used.

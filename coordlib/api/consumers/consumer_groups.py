@@ -1,14 +1,14 @@
 """
 Consumer groups: workers share out the streams, and handle each event at least once.
 
-A stream belongs to one of 32 partitions. A group is a `KeyPrefix` with a presence for each worker and a `Claim` for each
-partition. In each round a worker reads the folder, gives up and takes partitions, handles events, and acknowledges them.
+A stream belongs to one of 32 partitions. A group is a `KeyPrefix` with an ephemeral key for each worker and a `Claim` for
+each partition. In each round a worker reads these keys, gives up and takes partitions, handles events, and acknowledges them.
 
 Invariants:
 
 - All events of a partition up to the position of its claim were handled or parked. This position never goes back.
-- A worker takes a partition only if the owner has given it up or has lost its presence. A lost presence never comes back.
-- A worker writes only while it has its presence, and only if the claims are as it has read them.
+- A worker takes a partition only if the owner has given it up or has lost its ephemeral key. A lost key never comes back.
+- A worker writes only while it has its ephemeral key, and only if the claims are as it has read them.
 
 Disk: the items of a group are "worker/<name>" and "<partition>". Those of its parked events are "<position>".
 """
@@ -205,7 +205,7 @@ class Worker:
         yield from self._claim_gen(dict.fromkeys(mine, self._name))
 
     def poll_once_gen(self) -> OpGen[None]:
-        """`round_gen`, which logs the errors of the cluster."""
+        """One round. After an error of the cluster it logs the error and backs off."""
         group = self._group
         try:
             yield from self.round_gen()
@@ -220,7 +220,7 @@ class Worker:
             group.error = None
 
     def leave_gen(self) -> OpGen[None]:
-        """Give up the presence, and with it all partitions. This goes on in the background."""
+        """Delete the ephemeral key, and so give up all partitions. This goes on in the background."""
         ephemeral, self._ephemeral = self._ephemeral, None
         if ephemeral is not None:
             yield ephemeral.withdrawal()
@@ -255,7 +255,7 @@ class Worker:
 
     @property
     def _is_present(self) -> bool:
-        """Whether the presence was written, and its session still lives by this process's clock."""
+        """Whether the ephemeral key was written, and its session still lives by this process's clock."""
         if self._ephemeral is None:
             return False
         request = self._ephemeral.request

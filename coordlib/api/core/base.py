@@ -1,6 +1,6 @@
-"""What all parts of the API need from a cluster: this process's node.
+"""What all parts of the API need from a cluster: the handle's client.
 
-An operation needs a `Node`, and a handle (`Lock`, `Map`, `Ids`, ...) a `Runner`. `cluster_node.ClusterNode` is the real one;
+An operation needs a `Node`, and a handle (`Lock`, `Map`, `Ids`, ...) a `Runner`. `cluster.runtime.ClusterNode` is the real one;
 the simulator's processes are nodes, too.
 """
 
@@ -78,7 +78,7 @@ class AsyncBlock:
 
 
 class Node(Protocol):
-    """This process's node, as an operation sees it."""
+    """The client of a handle, as an operation sees it."""
 
     @property
     def request_timeout_ms(self) -> int: ...
@@ -120,7 +120,7 @@ class LockNode(Node, Protocol):
 
     @property
     def kept_locks(self) -> OrderedDict[Any, Any]:
-        """For `kept_locks` alone. It is no part, because finding a part calls `getpid()`."""
+        """For `locks.cache` alone. A plain attribute, because looking up a component calls `getpid()`."""
 
     @property
     def is_worker(self) -> bool:
@@ -239,7 +239,7 @@ class Runner(LockNode, ReadableNode, Protocol):
         """What must go on in a forked child and after a restart. Each adds and removes itself."""
 
     def register_now(self, what: object) -> None:
-        """Do the registration of `what` if it is still due: see `cluster_node.ClusterNode.register`. Raises as it does."""
+        """Do the registration of `what` if it is still due: see `ClusterNode.register`. Raises as it does."""
 
 
 def ask_gen(node: Node, kind: RequestKind, body: bytes, sequence: int = 0) -> OpGen[list[Any]]:

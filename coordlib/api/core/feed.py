@@ -1,9 +1,9 @@
 """
-Following what goes on: the changes of a map, or the events of streams; each once and in order.
+How a watch or a subscription resumes: it gets the changes of a map, or the events of streams, each once and in order.
 
-A follower asks a member for what comes after the last place that it knows, and waits there until there is something (see
-`node.member.local_queries`). Any member can answer. So it goes on where it was after a reconnect, a change of leader or a
-restart. What the members keep anyway is the only buffer: a slow consumer costs no memory.
+A `Feed` long-polls a member from its cursor: the last revision or position that it has seen (see `node.member.local_queries`).
+Any member can answer. So it resumes from its cursor after a reconnect, a change of leader or a restart. The history that the
+members keep anyway is the only buffer: a slow consumer costs no memory.
 """
 
 from __future__ import annotations
@@ -173,7 +173,7 @@ class ShardsFeed(Feed):
 
 
 class FeedIteratorBase(Generic[T]):
-    """What followers for threads and for tasks share. `since` is None: from now on."""
+    """What the iterators for threads and for tasks share. `since` is None: from now on."""
 
     def __init__(self, node: Runner, question: Callable[[int], bytes], since: int | None) -> None:
         self._node = node

@@ -47,7 +47,7 @@ T = TypeVar("T")
 
 
 class Root(Runner, Protocol):
-    """A `cluster_node.ClusterNode`, as far as shards need it."""
+    """A `ClusterNode`, as far as shards need it."""
 
     @property
     def shard_count(self) -> int: ...

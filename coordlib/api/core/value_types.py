@@ -8,8 +8,8 @@ union of such types. An object is stored as the dict of its fields. Therefore:
 * Equal objects have the same bytes, so `compare_and_set` finds them.
 * Without a `value_type` the values of the same map are dicts.
 
-pydantic and msgspec convert and check their own objects. This module does not import them: whoever has such a class has
-imported its library.
+pydantic and msgspec convert and check their own objects. This module does not import them: an application with such a class
+has imported its library.
 """
 
 from __future__ import annotations

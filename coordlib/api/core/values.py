@@ -1,4 +1,4 @@
-"""What the handles of all maps share: how they store their values, and the variables for type checkers."""
+"""What the handles of all maps share: how they store their values, and their type variables."""
 
 from __future__ import annotations
 

@@ -5,7 +5,7 @@ All reads are at one revision, which the first read pins. A later read of a key 
 conflict: the application never sees values of different revisions. A second read of a key needs no request, and a
 transaction reads its own writes.
 
-Keys and values are encoded here: see `maps`. The commit is in `transactions`.
+Keys and values are encoded here: see `codec`. The commit is in `api.transactions`.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Enclosing(NamedTuple):
 
     node: Node
     buffer: WriteBuffer
-    transaction: Any  # see `transactions`
+    transaction: Any  # see `api.transactions`
     outer: Enclosing | None
 
 

@@ -1,16 +1,17 @@
-"""`cluster.lock(name)`: nobody waits for the release after a brief use, and a process keeps a lock that it takes often.
+"""
+Lock caching for `cluster.lock(name)`: a process keeps a lock that it takes often, and a brief use waits for no release.
 
-The cluster grants the lock with a block of tokens: a `_CachedGrant`. The process lends it to one thread after the other,
-each time with the next token, and asks nobody. It closes the stock when the cluster recalls it, when its tokens are used up,
-or after a second without use. A closed stock is released as soon as it has no user. The first stock of a name has one
-token: to the cluster it is a plain lock.
+The cluster grants the lock with a range of tokens: a `_CachedGrant`. From it, one thread or task after the other gets a
+`_LocalGrant` with the next token, without a request. The cached grant is *closed* when the cluster recalls it, when its tokens
+are used up, or after a second without use. Then it is released as soon as it has no user. The first cached grant of a name
+has one token: to the cluster it is a plain lock.
 
-A hand-over between processes costs a round of the cluster. So a process in a tight loop gets a short *turn* after it has
-waited: a stock that ignores recalls, and is closed after `TURN_MS`.
+A hand-over between processes costs a round trip. So a process in a tight loop gets a short *turn* after it has waited: a
+cached grant that ignores recalls, and is closed after `TURN_MS`.
 
-Invariants: a stock has one user at a time. It is released only without a user, or after its user was marked as lost. The
-cluster accepts every token of the block as a guard. So a released grant makes no new guard, and a stock is not lent again
-while a guarded write of its last user may still be applied.
+Invariants: a cached grant has one user at a time. It is released only without a user, or after its user was marked as lost.
+The cluster accepts every token of the range as a guard. So a released grant makes no new guard, and there is no next local
+grant while a guarded write of the last one may still be applied.
 
 There is no mutex here: the node thread must not block, and a signal handler can raise anywhere. Each race is decided by one
 step of the interpreter, and each clean-up may be repeated. The `_Queue` only gives the order: safety does not rest on it.
@@ -124,7 +125,7 @@ class _Queue:
 
 
 class _CachedGrant(Grant):
-    """A grant of the cluster with a block of tokens. The application never sees it."""
+    """A grant of the cluster with a range of tokens. The application never sees it."""
 
     def __init__(
         self, lock: _Kept, queue: _Queue, granted: tuple[SessionView, int, int], tokens: int
@@ -137,7 +138,7 @@ class _CachedGrant(Grant):
         self.turn_until_ms = FOREVER_MS
         self.is_closed = False
         self.is_wanted = False  # by others
-        # `setdefault` decides who gets it. In the end the stock takes it itself.
+        # `setdefault` decides who gets it. In the end `close` puts this grant itself here.
         self.slot: dict[int, Grant] = {}
 
     @property
@@ -146,11 +147,11 @@ class _CachedGrant(Grant):
         return None if user is self else user
 
     def grant_locally(self, lock: _Kept, attempt: _Attempt, now: int) -> _LocalGrant | None:
-        """The next grant. None if the stock is in use or closed."""
+        """The next grant. None if this one is in use or closed."""
         local = attempt.grant = _LocalGrant(lock, self, attempt, now)
         if self.slot.setdefault(_USER, local) is not local:
             return None
-        # After the seat is taken: from now on, the node thread marks the loan if the stock is lost.
+        # After the slot is taken: from now on, the node thread marks the local grant if this one is lost.
         if self.is_closed or self.next_token == self.end_token:
             local._released()
             return None
@@ -160,7 +161,7 @@ class _CachedGrant(Grant):
         return local
 
     def close(self) -> None:
-        """Lend it no more. Release it, now or when its user leaves."""
+        """Make no more local grants. Release it, now or when its user leaves."""
         self.is_closed = True
         if self.slot.setdefault(_USER, self) is self and not self._is_released:
             self._send_release()
@@ -196,7 +197,7 @@ class _CachedGrant(Grant):
 
 
 class _LocalGrant(Grant):
-    """One use of a stock."""
+    """One use of a cached grant."""
 
     def __init__(self, lock: _Kept, cached: _CachedGrant, attempt: _Attempt, now: int) -> None:
         # As `Grant.__init__`: each call counts in a use of five microseconds.
@@ -313,7 +314,7 @@ class _Kept(_LockBase):
     def _refill_gen(
         self, queue: _Queue, attempt: _Attempt, timeout: float | None, start: int
     ) -> OpGen[Grant]:
-        """Get a new stock from the cluster, and be its first user."""
+        """Get a new cached grant from the cluster, and be its first user."""
         now, tokens = self._node.clock(), 1
         if queue.cached is not None:
             queue.cached.close()
@@ -330,7 +331,7 @@ class _Kept(_LockBase):
             return (yield from self._refill_gen(queue, attempt, timeout, start))
         cached = _CachedGrant(self, queue, granted, tokens)
         grant = cached.grant_locally(self, attempt, cached.used_ms)
-        assert grant is not None  # no other thread knows the stock yet
+        assert grant is not None  # no other thread knows the cached grant yet
         if attempt.wait is not None:
             cached.is_wanted, cached.turn_until_ms = True, cached.used_ms + TURN_MS
         elif tokens == 1:
@@ -339,7 +340,7 @@ class _Kept(_LockBase):
             _set_timer(self._node, cached.idle_at, cached.close)
         if self._register(cached) == Demand.RECALL:
             cached._demanded(Demand.RECALL)
-        attempt.ask = None  # before others can borrow the stock: an interrupt must not withdraw it then
+        attempt.ask = None  # before others can use the cached grant: an interrupt must not withdraw it then
         queue.cached = cached
         return grant
 
@@ -351,7 +352,7 @@ class _Kept(_LockBase):
         if cached._user is not grant:  # another thread has released it meanwhile
             return False
         try:
-            cached._released()  # so the loan sends no release of its own
+            cached._released()  # so the local grant sends no release of its own
             grant._released()
             return (yield from super()._return_gen(cached))
         except BaseException:

@@ -191,7 +191,7 @@ class Grant:
         self._send_release()
 
     def _leave_briefly(self) -> bool:
-        """Release it, if nobody needs to wait for that by default. Returns whether it did. See `kept_locks`."""
+        """Release it, if nobody needs to wait for that by default. Returns whether it did. See `cache`."""
         return False
 
     def _send_release(self) -> None:

@@ -1,6 +1,6 @@
 """Reentrant locks, semaphores, and locks for readers and writers.
 
-The cluster has one rule for all of them: see `machine.locks`. Here they differ only in which grant a `release` means.
+The cluster has one rule for all of them: see `machine.locks`. Here they differ only in which grant a `release` gives up.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Locks: first come, first served; fenced by tokens; bound to the session of this process.
 
-`_LockBase` has the operations of every kind of lock. `Lock` and `AsyncLock` run them for threads and for tasks. `lock_kinds`
-and `kept_locks` build on these three. `grants` has what a holder gets.
+`_LockBase` has the operations of every kind of lock. `Lock` and `AsyncLock` run them for threads and for tasks. `kinds`
+and `cache` build on these three. `grants` has what a holder gets.
 """
 
 from __future__ import annotations
@@ -173,7 +173,7 @@ class _LockBase:
         if timeout is not None:
             _wait_ms(timeout)
         self._ttl_ms = None
-        self._keep = keep  # for `kept_locks`
+        self._keep = keep  # for `cache`
         if ttl is not None:
             if keep:
                 raise UsageError("a lock with keep=True cannot have a ttl: leave out one of them")

@@ -1,6 +1,7 @@
 """
-What a map asks, in encoded keys and values: `ReplicatedMap` asks the cluster, `TransactionMap` the transaction that the
-caller is in. Both have the methods of `MapBackend`. `maps` has the handles.
+Where a map sends its encoded keys and values: `ReplicatedMap` to the cluster, `TransactionMap` to the caller's transaction.
+
+Both have the methods of `MapBackend`. `map` has the handles.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ __all__ = [
 
 
 class KeyExpiry(NamedTuple):
-    """When a key ends by itself: after some time, with the session of this process, or with whatever comes first."""
+    """When a key expires: after some time, with the session of this process, or with whatever comes first."""
 
     ttl_ms: int | None
     with_session: bool
@@ -188,7 +189,7 @@ class ReplicatedMap:
     def put_expiring_gen(
         self, key: bytes, value: bytes, expiry: KeyExpiry, guard: EncodedGuard, *, is_new: bool
     ) -> OpGen[int]:
-        """Set a key that ends by itself. With `is_new` it must not be there, see `insert_gen`."""
+        """Set a key with a ttl, or an ephemeral key. With `is_new` it must not be there, see `insert_gen`."""
         body = Maps.put_expiring.encode_guarded(guard, self.name, key, value, *expiry, is_new)
         (revision,) = yield from self._command(body, guard)
         return int(revision)

@@ -9,7 +9,7 @@
         .commit()
     )
 
-Code that must read values before it can decide uses a transaction instead (`transactions`), which makes the same log
+Code that must read values before it can decide uses a transaction instead (`api.transactions`), which makes the same log
 entry.
 """
 

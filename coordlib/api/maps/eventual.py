@@ -359,7 +359,7 @@ class _AsyncEventualWatch(_Following[K, V], AsyncWatch[K, V]):
 
 class EventualMap(_EventualMapBase[K, V]):
     """
-    A dict that goes on in every partition: `cluster.map("presence", consistency="eventual")`.
+    A dict that stays available in every partition: `cluster.map("presence", consistency="eventual")`.
 
     Reads and writes use this process's copy, and wait for nobody. When processes can reach each other, their copies become
     equal. If two write the same key at the same time, `resolve=` says what happens: see docs/eventual.md. With "keep-all"

@@ -4,7 +4,7 @@ Replicated maps, linearizable: `Map` is a MutableMapping for threads, `AsyncMap`
 A change is one command. It is executed exactly once, even if it is sent several times. A read asks the leader, which
 confirms that it still leads; it makes no log entry.
 
-The handles encode, ask a backend (see `map_backends`), and decode.
+The handles encode, ask a backend (see `backends`), and decode.
 """
 
 from __future__ import annotations
@@ -564,7 +564,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
 
         A key with `ttl` or `ephemeral` is removed by the cluster. History and watches show this like any other removal. Any
         write without these arguments makes the key last, also one in a batch or a transaction. Only `add` leaves the end as it
-        is. A transaction cannot set keys that end by themselves.
+        is. A transaction cannot set keys with a ttl, or ephemeral keys.
 
         Args:
             guard: A grant. The write is refused unless the lock is still held by it. The check is part of the write.

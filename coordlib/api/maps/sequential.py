@@ -1,9 +1,9 @@
 """
-Sequential maps: `SequentialMap` for threads, `AsyncSequentialMap` for tasks. Reads ask nobody.
+Sequential maps: `SequentialMap` for threads, `AsyncSequentialMap` for tasks. Reads are local.
 
-They are the replicated maps of `maps`; only reads differ. Each process reads its own copy of
-the map. A single key is read in the caller's thread, without a lock: see `node.client.copies`.
-Everything else, and a single key while the node thread is changing the state, is a request to this process's own node.
+They are the replicated maps of `map`; only reads differ. Each process reads its own copy of the map. A single key is read in
+the caller's thread, without a lock: see `node.client.copies`. Everything else, and a single key while the node thread is
+changing the copy, is a request to the handle's node thread.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Watches: all changes of some keys of a map, each once and in order. See `following`."""
+"""Watches: all changes of some keys of a map, each once and in order. `core.feed` resumes them."""
 
 from __future__ import annotations
 

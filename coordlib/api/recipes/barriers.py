@@ -1,7 +1,7 @@
 """
 Barriers and latches: wait for other processes.
 
-A party of a barrier writes a `EphemeralKey`, and follows the folder. The party that fills the barrier runs the action. Then one
+A party of a barrier writes an `EphemeralKey`, and watches the barrier's keys. The last party runs the action. Then one
 conditional batch removes all parties of the round and writes the mark "passed". A timeout writes the mark "broken", on the
 condition that its party is still there.
 
@@ -127,7 +127,7 @@ class _BarrierBase:
                 )
 
     def _follow_gen(self, cache: WatchCache, party: str, until_ms: int) -> OpGen[int]:
-        """Follow the folder, revision by revision, until it shows what has become of this party."""
+        """Watch the keys, revision by revision, until they show what has become of this party."""
         node, prefix = self._node, self._prefix
         give_up_ms = until_ms + node.request_timeout_ms
         items = cache.items
@@ -289,7 +289,7 @@ class AsyncBarrier(_BarrierBase, AsyncBlock):
 
 
 class _LatchBase:
-    """What `Latch` and `AsyncLatch` share. The folder has one lasting item for each finished part."""
+    """What `Latch` and `AsyncLatch` share. The key prefix has one lasting item for each finished part."""
 
     def __init__(self, node: Node, name: str, count: int) -> None:
         self.name = name

@@ -1,7 +1,7 @@
 """
-Only one process does it: elections, `leader_only` and `once_per`.
+Leader election, and work that only one process does: `leader_only` and `once_per`.
 
-An election is a lock, and its holder leads. The leader announces itself with a `EphemeralKey`, which its grant guards.
+An election is a lock, and its holder leads. The leader announces itself with an `EphemeralKey`, which its grant guards.
 
 Invariant: the tokens of the announcements of an election never fall.
 """

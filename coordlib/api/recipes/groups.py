@@ -1,7 +1,7 @@
 """
 Groups of processes: who is there, and who works on which key.
 
-Each join writes a `EphemeralKey` of its own, with [member, payload]. So no late request can overwrite or remove a later join.
+Each join writes an `EphemeralKey` of its own, with [member, payload]. So no late request can overwrite or remove a later join.
 
 Source: keys are shared out by rendezvous hashing (Thaler and Ravishankar, 1998).
 """
@@ -94,8 +94,8 @@ class _Membership:
     """
     One join, over all sessions of this process.
 
-    The node thread renews it while the caller may end it, and neither waits for the other. The node thread adds a presence
-    and then reads `is_over`. The caller sets `is_over` and then reads the presences. So one of them withdraws the new one.
+    The node thread renews it while the caller may end it, and neither waits for the other. The node thread adds a key
+    and then reads `is_over`. The caller sets `is_over` and then reads the keys. So one of them withdraws the new one.
     """
 
     def __init__(self, prefix: KeyPrefix, unique: str, member: str, payload: Any) -> None:

@@ -1,8 +1,8 @@
 """
 What groups, elections, barriers and latches are made of. They have no commands of their own.
 
-Each of them is a `KeyPrefix`: the keys with one prefix, in a map that coordlib keeps for itself. A process takes part with a
-`EphemeralKey`: a key that ends with its session. It waits with a `WatchCache`: a copy of the folder that follows its changes.
+Each of them is a `KeyPrefix`: the keys with one prefix, in a map that coordlib keeps for itself. A process takes part with an
+`EphemeralKey`, which ends with its session. It waits with a `WatchCache`: a copy of the keys that a watch keeps current.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ __all__ = [
 T = TypeVar("T")
 
 Items = dict[str, bytes]
-"""The encoded values of a folder by name, oldest first."""
+"""The encoded values under a key prefix by name, oldest first."""
 
 READ_MS_MIN: Final = 1000
 """Even a wait with `timeout=0` needs time for one read."""
@@ -158,9 +158,9 @@ def _undo(prefix: KeyPrefix, item: str, value: bytes, sequence: int) -> bytes:
 
 class WatchCache:
     """
-    A copy of a folder that follows its changes.
+    A copy of the keys under a prefix. A watch keeps it current.
 
-    Invariant: once it is loaded, `items` are those that the folder had at one revision.
+    Invariant: once it is loaded, `items` are those that the prefix had at one revision.
     """
 
     def __init__(self, prefix: KeyPrefix) -> None:
@@ -170,13 +170,13 @@ class WatchCache:
         self.is_loaded = False
 
     def load_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
-        """Read the whole folder."""
+        """Read all keys."""
         self.feed.since, self.items = yield from self._prefix.read_gen(until_ms)
         self.is_loaded = True
 
     def step_gen(self, until_ms: int = FOREVER_MS) -> OpGen[dict[str, bytes | None]]:
         """
-        Go on to the next revision that changes the folder, and return its changes. After about a second: no changes.
+        Go on to the next revision that changes a key, and return its changes. After about a second: no changes.
 
         Raises:
             RevisionCompacted: The cluster no longer knows the next changes.

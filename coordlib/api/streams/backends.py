@@ -1,7 +1,4 @@
-"""
-What handles of event streams ask: `ReplicatedStreams` asks the cluster, `TransactionStreams` the transaction that the caller
-is in.
-"""
+"""Where a stream sends its requests: `ReplicatedStreams` to the cluster, `TransactionStreams` to the caller's transaction."""
 
 from __future__ import annotations
 

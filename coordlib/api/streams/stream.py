@@ -2,7 +2,7 @@
 Event streams: events are appended, read, and never changed.
 
 An event is an object of a class, such as a dataclass, or a pair of a type's name and a dict. `events` stores and reads it.
-The handles encode, ask a backend (see `stream_backends`), and decode.
+The handles encode, ask a backend (see `backends`), and decode.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Subscriptions: the events of all streams, from the past into the present, each once and in order. See `following`."""
+"""Subscriptions: the past and future events of all streams, each once and in order. `core.feed` resumes them."""
 
 from __future__ import annotations
 

@@ -87,7 +87,7 @@ class Coordinator:
         self._live: dict[bytes, int] = {}  # gtid -> references: the code that began it, the agent
         self.resources: dict[str, Resource] = {}
         self.service_branches: ServiceBranches | None = None  # of the services that this handle hosts
-        # Three crews: a dead participant must not delay the delivery of other decisions.
+        # Three pools: a dead participant must not delay the delivery of other decisions.
         self._notifiers = WorkerPool("coordlib-transactions-tell", NOTIFIERS)
         self._helpers = WorkerPool("coordlib-transactions-help", HELPERS)
         # Work for a dead participant takes up to a minute and a half.

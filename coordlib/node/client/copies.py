@@ -1,9 +1,9 @@
 """
-A client's copy of the maps that its application reads without asking. Sans-I/O.
+A client's copy of the sequential maps, which its application reads locally. Sans-I/O.
 
-The copy is a state of the members' own class. Each map is loaded page by page, beside what is shown. Then one chain of local
-queries follows the log for all maps together, each from where the last one ended. Whatever it brings is shown at once, so
-nobody reads half of a transaction.
+The copy is a `Maps`, as in the members. Each map is loaded page by page, and published when it is complete. Then one long poll
+follows the log for all maps together, from the last revision that it has seen. Each reply is applied as a whole, so nobody
+reads half of a transaction.
 
 Other threads read the copy without a lock: see `Maps.peek`. Invariant: whoever looks something up, and *then* finds
 `Context.is_readable` true, has not read a part of a change. The interpreter runs one thread at a time. So the change that made

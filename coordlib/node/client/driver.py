@@ -1,4 +1,4 @@
-"""The node thread of a client. Every handle of an application has one. See `driver`."""
+"""The node thread of a client. Every handle of an application has one. The loop is in `node.common.driver`."""
 
 from __future__ import annotations
 

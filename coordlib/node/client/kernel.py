@@ -2,7 +2,7 @@
 A client, sans-I/O: a session with the cluster, without a vote or a disk.
 
 Every handle of an application is one. It connects to all members, and sends its requests to the leader. If it cannot reach the
-leader, or the leader is silent, it sends them to another member, which passes them on. The member of its own host is only the
+leader, or the leader is silent, it sends them to another member, which passes them on. The member on its own host is only the
 nearest one: it gets the local queries and the eventual maps for as long as it answers.
 """
 
@@ -49,7 +49,7 @@ LEADERLESS_CLOSE_MS: Final = 1000
 """A client that closes waits so long for a leader. Without one its session ends by its TTL."""
 
 DETOUR_MS: Final = 10_000
-"""After a silent member, requests take another way for so long. Then they go to the leader again."""
+"""After a silent member, requests take another route for so long. Then they go to the leader again."""
 
 STATUS_CALLS_MAX: Final = 1000
 """A question for a status is forgotten after so many newer ones."""

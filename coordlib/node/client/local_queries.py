@@ -1,4 +1,4 @@
-"""The client's side of local queries: which member it asks, and what it does if that is silent. Sans-I/O.
+"""The client's side of local queries: which member it asks, and what it does if that member is silent. Sans-I/O.
 
 See `node.member.local_queries`.
 """

@@ -1,4 +1,4 @@
-"""The application's side of a session: sends requests, matches replies, keeps the session alive. Sans-I/O.
+"""The client's side of a session: sends requests, matches replies, keeps the session alive. Sans-I/O.
 
 One `SessionClient` serves one client. It numbers the commands and keeps each request until it is
 answered. After a change of leader it sends a command again under the same (session, sequence). It counts the session's
@@ -103,7 +103,7 @@ class SessionClient:
         self._expiries: list[Expiry] = []
         self._grant_waits: dict[int, Request] = {}  # by sequence
         self._gets_notices = False  # this leader has sent one, so its version has them
-        self._flush_at = _NEVER  # a rider leaves alone
+        self._flush_at = _NEVER  # a piggybacked command is sent alone
         self._opening: Request | None = None
         self._open_error: CoordError | None = None
         self._reopen_at = _NEVER  # try to open a session again
@@ -587,7 +587,7 @@ class SessionClient:
             leader_hint=self.leader,
         )
 
-    # -- endings -------------------------------------------------------------------------------------------
+    # -- failures ------------------------------------------------------------------------------------------
 
     def _set_state(self, state: SessionState) -> None:
         self.view.state = state

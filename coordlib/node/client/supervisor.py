@@ -2,8 +2,8 @@
 Keeps the member of this host running while a handle needs it.
 
 Each started handle of a member has a `Supervisor`: a thread beside its client, so that a disk that hangs delays no timer of
-the session. `host_supervisor` is the one for members that the processes of a host share, `memory_supervisor` the one for
-members without files.
+the session. `node.process` has the two kinds: `host_supervisor` for a member that the processes of a host share, and
+`memory_supervisor` for a member without files.
 """
 
 from __future__ import annotations

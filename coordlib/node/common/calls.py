@@ -3,13 +3,13 @@ Calls from one application to another, over the connections between the nodes. S
 
 Each client has a `Calls`: it sends the calls of its application, and delivers calls to it. Each member has a `CallRouter`,
 which passes calls on. An application is addressed by its session. If it takes calls, its client says so to every connected
-member (Serving). From then on these members know a *way* to the session::
+member (Serving). From then on these members know a *route* to the session::
 
     caller ───▶ member ───▶ called                the member is connected to both
     caller ───▶ member ───▶ member ───▶ called    no member reaches both
 
-A client asks the leader first, then the other members. A member that knows no way asks the other members. These pass a call
-on to their own clients only, so it cannot go round in circles. A call is tried on another way only if it was certainly not
+A client asks the leader first, then the other members. A member that knows no route asks the other members. These pass a call
+on to their own clients only, so it cannot go round in circles. A call is tried on another route only if it was certainly not
 delivered. A call that may have been delivered is never sent again: only the caller knows whether that would do harm.
 
 Invariant: an application gets a call at most once, and only for its current session. Invariant: a call ends as
@@ -64,15 +64,15 @@ class CallNode(Protocol):
 
 
 class _Pending:
-    """A call of this process's own application."""
+    """A call that this client has made."""
 
-    __slots__ = ("call", "deadline_ms", "via", "ways_tried")
+    __slots__ = ("call", "deadline_ms", "routes_tried", "via")
 
     def __init__(self, call: Request, deadline_ms: int) -> None:
         self.call = call
         self.deadline_ms = deadline_ms
         self.via: Source = ""
-        self.ways_tried: list[Source] = []
+        self.routes_tried: list[Source] = []
 
 
 class _Forward(NamedTuple):
@@ -83,7 +83,7 @@ class _Forward(NamedTuple):
     via: Source
     call: ServiceCall
     deadline_ms: int
-    ways_left: list[Source]  # to try if this one does not deliver it
+    routes_left: list[Source]  # to try if this one does not deliver it
 
 
 def check_answer(status: int, body: bytes) -> None:
@@ -165,13 +165,13 @@ class CallRouter(_Numbered):
         super().__init__(node, out, random_bytes, pending_max)
         self._forwards: dict[int, _Forward] = {}
         self._tables["forwards"] = self._forwards
-        self._way_to: dict[int, Source] = {}  # session -> the route of its client
+        self._route_to: dict[int, Source] = {}  # session -> the route of its client
         self._session_at: dict[Source, int] = {}  # the reverse
         self.counters["calls_forwarded"] = 0
 
     @property
     def sizes(self) -> dict[str, int]:
-        return {**super().sizes, "ways": len(self._way_to)}
+        return {**super().sizes, "ways": len(self._route_to)}
 
     def receive(self, source: Source, message: Serving | ServiceCall | ServiceReply, now: int) -> None:
         """Take a message of a member or a client that belongs to this cluster."""
@@ -181,49 +181,49 @@ class CallRouter(_Numbered):
             self._replied(source, message, now)
         else:
             assert type(message) is Serving
-            self._learn_way(source, message.session)
+            self._learn_route(source, message.session)
 
-    def _learn_way(self, source: Source, session: int) -> None:
+    def _learn_route(self, source: Source, session: int) -> None:
         before = self._session_at.get(source, 0)
         if before == session:
             return
         if before:
-            del self._way_to[before], self._session_at[source]
+            del self._route_to[before], self._session_at[source]
         if not session:
             return
-        other = self._way_to.get(session)
+        other = self._route_to.get(session)
         if other is not None:
             # The application has a new connection. Calls sent on the old one may be lost.
             self.link_down(other)
             del self._session_at[other]
-        self._way_to[session] = source
+        self._route_to[session] = source
         self._session_at[source] = session
 
     def _called(self, source: Source, call: ServiceCall, now: int) -> None:
         if not self._is_new(source, call.call_id):
             return
-        known = self._way_to.get(call.target)
-        ways: list[Source] = [] if known is None else [known]
+        known = self._route_to.get(call.target)
+        routes: list[Source] = [] if known is None else [known]
         if isinstance(source, bytes) and source != known:  # another member's call goes to clients only
-            ways += self._node.reachable_members()
-        ways = [way for way in ways if way != source and self._node.can_reach(way)]
-        if ways and len(self._forwards) >= self._pending_max:
+            routes += self._node.reachable_members()
+        routes = [route for route in routes if route != source and self._node.can_reach(route)]
+        if routes and len(self._forwards) >= self._pending_max:
             why = f"this member already passes on {self._pending_max} calls"
             self._out.send_to(source, self._refusal(call.call_id, why))
         else:
-            self._pass_on(source, call, now + min(call.budget_ms, BUDGET_MS_MAX), ways, now)
+            self._pass_on(source, call, now + min(call.budget_ms, BUDGET_MS_MAX), routes, now)
 
     def _pass_on(
-        self, asker: Source, call: ServiceCall, deadline_ms: int, ways: list[Source], now: int
+        self, asker: Source, call: ServiceCall, deadline_ms: int, routes: list[Source], now: int
     ) -> None:
-        """Send a call on the first of these ways. The others follow while it is certainly not delivered."""
-        if not ways:
+        """Send a call on the first of these routes. The others follow while it is certainly not delivered."""
+        if not routes:
             self._out.send_to(asker, ServiceReply(call.call_id, CallStatus.UNREACHABLE, b""))
             return
         id = self._number(deadline_ms)
-        self._forwards[id] = _Forward(asker, call.call_id, ways[0], call, deadline_ms, ways[1:])
+        self._forwards[id] = _Forward(asker, call.call_id, routes[0], call, deadline_ms, routes[1:])
         self.counters["calls_forwarded"] += 1
-        self._out.send_to(ways[0], call._replace(call_id=id, budget_ms=max(1, deadline_ms - now)))
+        self._out.send_to(routes[0], call._replace(call_id=id, budget_ms=max(1, deadline_ms - now)))
 
     def _replied(self, source: Source, reply: ServiceReply, now: int) -> None:
         forward = self._forwards.get(reply.call_id)
@@ -233,7 +233,7 @@ class CallRouter(_Numbered):
             return
         del self._forwards[reply.call_id]
         if reply.status == CallStatus.UNREACHABLE:
-            self._pass_on(forward.asker, forward.call, forward.deadline_ms, forward.ways_left, now)
+            self._pass_on(forward.asker, forward.call, forward.deadline_ms, forward.routes_left, now)
         else:
             self._out.send_to(forward.asker, reply._replace(call_id=forward.asked_id))
 
@@ -251,7 +251,7 @@ class CallRouter(_Numbered):
     def source_gone(self, source: Source) -> None:
         """Its connection has closed for ever, or its process was replaced. Forget all that it sent."""
         self.link_down(source)
-        self._learn_way(source, 0)
+        self._learn_route(source, 0)
         self._newest_from.pop(source, None)
         for id in [id for id, forward in self._forwards.items() if forward.asker == source]:
             del self._forwards[id]
@@ -297,35 +297,35 @@ class Calls(_Numbered):
             self._unreachable(call, "its deadline passed before it could be sent")
         else:
             deadline_ms = min(call.deadline_ms, now + BUDGET_MS_MAX)
-            self._try_ways(_Pending(call, deadline_ms), now)
+            self._try_routes(_Pending(call, deadline_ms), now)
 
-    def _try_ways(self, pending: _Pending, now: int) -> None:
-        """Send it on the first way that was not tried yet."""
+    def _try_routes(self, pending: _Pending, now: int) -> None:
+        """Send it on the first route that was not tried yet."""
         call = pending.call
         target = call.target
-        tried = pending.ways_tried
+        tried = pending.routes_tried
         if target and target == self.session and self.is_serving and not tried:
             id = self._begin(pending, "")
             self._deliver("", id, self.session, pending.deadline_ms - now, call.body, now)
             return
-        for way in self._node.reachable_members():
-            if way not in tried:
-                id = self._begin(pending, way)
+        for route in self._node.reachable_members():
+            if route not in tried:
+                id = self._begin(pending, route)
                 budget_ms = max(1, pending.deadline_ms - now)
-                self._out.send(way, ServiceCall(id, target, self.session, budget_ms, call.body))
+                self._out.send(route, ServiceCall(id, target, self.session, budget_ms, call.body))
                 return
         self._unreachable(
             call,
-            "no member knows a way to it. Its process has ended, or has a new session"
+            "no member knows a route to it. Its process has ended, or has a new session"
             if tried
-            else "this node knows no way to it, and is connected to no member",
+            else "this node knows no route to it, and is connected to no member",
         )
 
-    def _begin(self, pending: _Pending, way: Source) -> int:
-        # A new number for each way: a receiver drops numbers below its highest one.
+    def _begin(self, pending: _Pending, route: Source) -> int:
+        # A new number for each route: a receiver drops numbers below its highest one.
         id = self._number(pending.deadline_ms)
-        pending.via = way
-        pending.ways_tried.append(way)
+        pending.via = route
+        pending.routes_tried.append(route)
         pending.call.attempts += 1
         if pending.call.request_id == 0:
             pending.call.request_id = id
@@ -404,7 +404,7 @@ class Calls(_Numbered):
             error = commands.error_reply(body)
             self._end(call, None, error or RemoteProtocolError("an error reply without an error"))
         elif status == CallStatus.UNREACHABLE:
-            self._try_ways(pending, now)
+            self._try_routes(pending, now)
         else:
             self._lost(call)
 
@@ -443,7 +443,7 @@ class Calls(_Numbered):
         for name in self._node.reachable_members():
             self._out.send(name, Serving(session))
 
-    # -- endings -------------------------------------------------------------------------------------------
+    # -- outcomes ------------------------------------------------------------------------------------------
 
     def fail_all(self, error: CoordError) -> None:
         """The node stops: end every call. Each of them was sent."""

@@ -2,7 +2,7 @@
 The node thread: the only place that touches sockets, files and clocks. Members and clients run the same loop.
 
 One loop, one poll. It gives all input that is there to the kernel, and then carries out the effects. Meanwhile the next batch
-gathers in the queues. `member_driver` and `client_driver` have the rest.
+gathers in the queues. `member.driver` and `client.driver` have the rest.
 """
 
 from __future__ import annotations

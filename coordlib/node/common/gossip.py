@@ -1,9 +1,9 @@
 """
 How the replicas of eventual maps hear of each other's changes, over the connections between the nodes. Sans-I/O.
 
-Each member asks every other member, and a client one member, which asks it back. A query says what the asker has; it waits
-there until there is something new. The reply says where the next query goes on. So nothing is sent twice or sent back, lost
-messages are simply asked for again, and a newcomer begins at 0. A client gets its first answer at once, even an empty one::
+Each member polls every other member. A client polls one member, which polls it back. A query is a long poll with a cursor: it
+waits until there is something new, and the reply has the next cursor. So nothing is sent twice or sent back, lost
+messages are asked for again, and a newcomer begins at 0. A client gets its first answer at once, even an empty one::
 
     asker ──── GossipQuery(since 7) ────▶ other        has nothing newer: the query waits
                                           other        a key changes: number 8

@@ -417,7 +417,7 @@ class Links:
                 for other in self._connections.values():
                     if other.name == connection.name and other.lane == Lane.CONTROL:
                         other.is_established = (
-                            False  # a client's second way to it: `tick` begins a handshake there
+                            False  # a client's second route to it: `tick` begins a handshake there
                         )
 
     def _start_over(self, connection: _Connection, now: int) -> None:

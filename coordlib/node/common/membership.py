@@ -4,7 +4,7 @@ The members of the cluster, as this node knows them. There is one `Membership`, 
 The replicated list is `machine.members.Members`. A node hears of its versions from its own machine, from configurations
 in its log, from its identity file and from other members. Every version is committed, so the newest one wins.
 
-Consensus has a `Configuration` of its own: the names that count in quorums. `reconfiguration` lets it follow the list.
+Consensus has a `Configuration` of its own: the names that count in quorums. `member.reconfiguration` updates it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Membership:
 
     Attributes:
         cluster_uuid, founders: Of the cluster that this node has heard of; b"" before that.
-        version, seats: See `Members`. A node that was removed, or is not added yet, has no seat.
+        version, records: See `Members`. A node that was removed, or is not added yet, has no record.
         voters: Their names.
         disks: Member -> disk id, as far as it is known. Only this disk may vote under the member's name.
         endpoints: Member -> where this node looks for it now; "" if that is not known.
@@ -83,7 +83,7 @@ class Membership:
         )
 
     def admits(self, name: str, disk_id: bytes) -> bool:
-        """Whether a node has a seat. Before the first change the name is enough: then `Peers.judge` checks the disk."""
+        """Whether a node has a record. Before the first change the name is enough: then `Peers.judge` checks the disk."""
         return self.disks.get(name) == disk_id if self.version else name in self.records
 
     # -- news

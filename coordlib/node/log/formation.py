@@ -104,7 +104,7 @@ class Formation:
         return True
 
     def members_changed(self) -> None:
-        """A roster has come: join its cluster if it has this disk."""
+        """A member list has come: join its cluster if it has this disk."""
         membership, identity = self._peers.membership, self._disk.identity
         record = membership.records.get(identity.node_id)
         if identity.cluster_uuid or not membership.version:
@@ -237,7 +237,7 @@ class Formation:
         return [*lines, *self.awaited()]
 
     def awaited(self) -> list[str]:
-        """What this node waits for: a seat, or an unreachable candidate. Its backers form no cluster until it is back."""
+        """What this node waits for: its record, or an unreachable candidate. Its backers form no cluster until it is back."""
         known, node_id, membership = self._peers.known, self._disk.identity.node_id, self._peers.membership
         if self._refusal is not None:
             return [self._refusal.message]

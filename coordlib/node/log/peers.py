@@ -4,8 +4,8 @@ The other members: are they connected, what did they announce, and is their disk
 Members announce their cluster and their disk on every new connection. The cluster knows one disk for each name. A disk
 that was wiped, copied or swapped may have lost votes and entries that others count on, so it must not take part.
 
-Once the members have changed, a `MemberList` goes before every announcement. Then only the newest roster says which disk is
-right: the word of a member that has missed a replacement stops nobody.
+Once the members have changed, a `MemberList` goes before every announcement. Then only the newest list says which disk is
+right: a member that has missed a replacement cannot stop the new disk.
 
 Invariant: a peer is trusted only if it has announced, in this run of its process, this cluster's id and the disk that
 the cluster knows for its name. Consensus hears trusted peers only.
@@ -40,10 +40,10 @@ class Peer:
     )
 
     def __init__(self, since: int, endpoint: str) -> None:
-        self.since = since  # of its seat
+        self.since = since  # of its member record
         self.endpoint = endpoint  # where this node looks for it
         self.missed_seconds = 0  # for how long it has not been there
-        self.offered_disk = b""  # of a node that asks for this seat, which has no disk yet
+        self.offered_disk = b""  # of a node that wants to be this member, which has no disk yet
         self.is_up = False  # this node's connection to it is established
         self.incarnation = 0  # the run of its process
         self.announce: Announce | None = None  # the last one of this run
@@ -97,7 +97,7 @@ class Peers:
     # -- members that come and go
 
     def follow(self) -> list[str]:
-        """Keep a peer and connections for each other seat. Returns the names whose seats are gone."""
+        """Keep a peer and connections for each other member. Returns the names whose records are gone."""
         membership, links = self.membership, self._out.links
         records = membership.records
         gone = [
@@ -143,7 +143,7 @@ class Peers:
         return self.is_formed and (member_list.version < membership.version or bool(lacking))
 
     def take_offer(self, name: str, announce: Announce) -> bool:
-        """Note that a node asks for a seat without a disk. Returns whether that is new."""
+        """Note that a node wants to be a member that has no disk yet. Returns whether that is new."""
         peer = self.known.get(name)
         if peer is None or name in self.membership.disks or peer.offered_disk == announce.disk_id:
             return False
@@ -156,7 +156,7 @@ class Peers:
     def check_membership(self) -> None:
         """
         Raises:
-            MemberRemoved: This node belonged to the cluster, and has no seat any more.
+            MemberRemoved: This node belonged to the cluster, and has no member record any more.
         """
         name, record = self.membership.node_id, self.membership.records.get(self.membership.node_id)
         if not self.membership.version:
@@ -323,7 +323,7 @@ class Peers:
         identity, membership = self.disk.identity, self.membership
         if membership.version or membership.records.keys() - membership.configured.keys():
             member_list = membership.member_list
-            # The endpoints of seats may take turns, see `search`. That is not worth a write.
+            # The endpoints of members may take turns, see `search`. That is not worth a write.
             endpoints = [item for item in member_list.endpoints if not membership.records[item[0]].endpoint]
             data = cbor.encode((member_list.version, member_list.records, endpoints))
             if data != identity.member_list:

@@ -8,7 +8,7 @@ Invariant: what depends on a write leaves only after `persisted`. The core holds
 
 Invariant: the votes and acknowledgements of a disk count only in configurations that mean this disk.
 Why this needs care: configurations have names, and a replaced member's name passes to an empty disk. A log that lacks the
-entry of the new seat may still mean the old disk. So its node ignores the answers of the new one (`_is_namesake`). And a
+entry of the new member may still mean the old disk. So its node ignores the answers of the new one (`_is_namesake`). And a
 configuration that means the new disk brings its list of members along, so its node stops trusting the old one.
 """
 
@@ -420,7 +420,7 @@ class ReplicatedLog:
         self.raft.is_namesake = record is None or self._is_namesake(record.since)
 
     def _is_namesake(self, since: int) -> bool:
-        """Whether the configuration may be older than a seat, and mean an earlier member of the same name."""
+        """Whether the configuration may be older than a member record, and mean an earlier member of the same name."""
         return since > max(self.raft.commit_index, self._listed_index)
 
     def _take_members(self) -> None:

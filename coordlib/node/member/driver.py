@@ -1,8 +1,8 @@
 """
-The node thread of a member: a server with no application in it. See `driver`.
+The node thread of a member: a server with no application in it. The loop is in `node.common.driver`.
 
 In each round it sends what needs no write, makes everything else durable with one write and one fdatasync, and sends the rest.
-`server` says where it runs.
+`node.process.server` says where it runs.
 """
 
 from __future__ import annotations

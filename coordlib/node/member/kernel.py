@@ -275,7 +275,7 @@ class MemberKernel:
 
     def stranger_messages(self, name: str, route: bytes, messages: Sequence[tuple[int, Any]]) -> None:
         """
-        Answer a node without a seat with the list of members.
+        Answer a node without a member record with the list of members.
 
         It may want to join, or have been removed. Or it has joined while this node was away: then its own list shows that.
         """
@@ -388,7 +388,7 @@ class MemberKernel:
                     self.out.send(name, self.membership.member_list)
                 self._follow_members()
                 if self.peers.known.get(name) is not peer:
-                    return  # the name has another seat now
+                    return  # the name has another member record now
             elif kind is StatusReply:
                 self.counters["untrusted_messages"] += not self.profiles.receive(name, message.body)
             elif kind is Refusal:
@@ -408,7 +408,7 @@ class MemberKernel:
 
     def _refused(self, name: str, refusal: Refusal) -> None:
         if self.membership.version or not self.is_formed:
-            return  # the newest roster decides, or `Formation` by the member's announcement
+            return  # the newest member list decides, or `Formation` by the member's announcement
         if not self.peers.knows_this_disk(name):
             raise StartError(f"member {name!r} refused this node: {refusal.message}")
         # It refused an earlier run of this node, on another disk. Since then it has announced that it knows this disk.
@@ -474,7 +474,7 @@ class MemberKernel:
         Answer a client's requests, or pass them on to the leader, which the client may be unable to reach.
 
         Passing on only adds a hop: this member keeps and promises nothing. The leader sees the client's own session and
-        sequence, so a request that also arrives on another way is executed once. It begins the quorum round for a read or
+        sequence, so a request that also arrives on another route is executed once. It begins the quorum round for a read or
         keep-alive when that arrives *there*, and the client counts from before the first hop. The leader passes nothing on.
         """
         log = self.log

@@ -2,10 +2,10 @@
 Local queries: one member answers them from its own state, whether it leads or not. Sans-I/O.
 
 A local query names the log index that must be applied first. If it can wait (`Query.waits_while`), the answer comes when
-there is something to tell, and after `WAIT_MS` in any case: then the application asks again. So a watch is a chain of
-queries, each from where the last one ended. A member keeps nothing of it but the present query.
+there is something new, and after `WAIT_MS` in any case: a long poll. So a watch is a chain of queries, each from the revision
+where the last one ended. A member keeps nothing of it but the present query.
 
-This is the member's side; `node.client.local_queries` is the other. Each keeps equal queries together: a thousand tasks that
+This is the member's side; `node.client.local_queries` is the other. Each coalesces equal queries: a thousand tasks that
 watch one key cost one query and one answer.
 """
 

@@ -1,5 +1,5 @@
 """
-How the leader lets the configuration of consensus follow the list of members. Sans-I/O.
+Changes of members: the leader brings Raft's configuration in line with the member list. Sans-I/O.
 
 The list (`machine.members`) says what was asked for. The leader takes one step at a time, each after the last one is
 applied. All that it needs is in the log, so the next leader goes on where this one stops:
@@ -42,7 +42,7 @@ def next_configuration(
     The next step towards what was asked for; `present` if there is none now.
 
     Args:
-        seats: Sorted by name.
+        records: Sorted by name.
         current: The members that answer and have caught up.
     """
     if present.outgoing:

@@ -115,7 +115,7 @@ class RequestService:
         # Reads.
         self._reads_asked = 0  # leadership is being confirmed for so many
         self._reads: list[tuple[int, _Read]] = []  # confirmed; wait until this index is applied
-        # Session -> sequence -> requests that wait, by id. A client that asks again, on another way, replaces its request.
+        # Session -> sequence -> requests that wait, by id. A client that asks again, on another route, replaces its request.
         self._waits: dict[int, dict[int, dict[int, _Read]]] = {}
         self._waits_count = 0
         self._waiting_at: dict[Asker, set[int]] = {}  # route -> the sessions that have waited through it
@@ -123,7 +123,9 @@ class RequestService:
         self._sources: dict[int, Asker] = {}  # where each was heard last: notices go there
         self._deadlines: dict[int, int] = {}
         self.next_expiry = _NEVER
-        self._expiring: dict[int, list[_Read]] = {}  # session -> keep-alives that wait for its fate
+        self._expiring: dict[
+            int, list[_Read]
+        ] = {}  # session -> keep-alives that wait for the outcome of its expiry
         self._checkpointed: set[int] = set()  # their remaining time is in the log
         self.next_tidy = _NEVER
         self._tidy_index = 0  # of the `tidy` that is in the log and not applied yet; 0: none

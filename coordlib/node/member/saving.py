@@ -1,4 +1,4 @@
-"""The thread that keeps the eventual maps of a member on its disk. A slow disk delays neither the node nor writers."""
+"""The thread that keeps the eventual maps of a member on its disk. A slow disk delays neither the node thread nor writers."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 """
-The supervisor of a member that all processes of a host share. See `supervisor`.
+The supervisor of a member that all processes of a host share. See `node.client.supervisor`.
 
 The supervisors of a host agree through the member's `directory`. Whoever finds the lock free reports how the last member has
 ended, and starts the next one (`server`):
@@ -258,7 +258,7 @@ class HostSupervisor(Supervisor):
             if self._attachment is not None and self._directory.detach(self._version, self._attachment):
                 self._wait_for_member()
         except OSError:
-            pass  # the directory is gone, and its member ends by itself
+            pass  # the directory is gone, and its member notices that and stops
         finally:
             if self._attachment is not None:
                 self._attachment.release()

@@ -1,4 +1,4 @@
-"""A member without files, on a thread of the one process that can use it: that of `local()`. See `supervisor`."""
+"""A member without files, for `local()`. It runs on a thread of the application. See `node.client.supervisor`."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """psycopg cursors that notice statements which may have written. They read it from the tags of the server's answers.
 
-This is a guess for free: a SELECT that calls a writing function looks read-only. So a caller must also work with a wrong
+This is a cheap heuristic: a SELECT that calls a writing function looks read-only. So a caller must also work with a wrong
 guess. The cursors also refuse a connection that is idle in the pool, if the application has kept it.
 """
 

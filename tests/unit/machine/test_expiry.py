@@ -1,4 +1,4 @@
-"""Keys that end by themselves, and numbers that are added to."""
+"""Keys with a ttl, ephemeral keys, and numbers that are added to."""
 
 from __future__ import annotations
 

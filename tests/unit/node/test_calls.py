@@ -603,7 +603,7 @@ class Village:
 
         def is_known(process: ClientProcess) -> bool:
             session, near = process.kernel.session.id, process.kernel.reachable_members()
-            return session > 0 and all(session in members[name].kernel.calls._way_to for name in near)
+            return session > 0 and all(session in members[name].kernel.calls._route_to for name in near)
 
         def is_settled() -> bool:
             return all(p.kernel.reachable_members() and is_known(p) for p in processes) and all(

@@ -209,7 +209,7 @@ def test_another_secret_is_told_in_words(bench: Bench) -> None:
     assert bench.ears.heard == []
 
 
-def test_a_member_without_a_seat_is_heard_as_a_stranger(bench: Bench) -> None:
+def test_a_member_without_a_record_is_heard_as_a_stranger(bench: Bench) -> None:
     """Its messages do not go the way of a member's."""
     bench.arrive(b"r1", bench.greet(b"r1", identity("n9")).seal(QUERY))
     assert (bench.ears.heard, bench.ears.calls) == ([], [("stranger", "n9")])
@@ -318,7 +318,7 @@ def connected(bench: Bench) -> Responder:
     return responder
 
 
-def test_a_second_way_to_a_member_takes_over(bench: Bench) -> None:
+def test_a_second_route_to_a_member_takes_over(bench: Bench) -> None:
     """A client may reach a member by two addresses. If one connection is lost, the other serves it after a moment."""
     responder = connected(bench)
     bench.wires.connection = 2

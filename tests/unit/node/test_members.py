@@ -274,8 +274,8 @@ def test_a_lost_disk_is_one_command_which_the_refusal_names(site: Site, endpoint
     site.write_ms()
 
 
-def test_a_replaced_disk_does_not_get_its_seat_back(site: Site) -> None:
-    """It comes back while the seat is still empty."""
+def test_a_replaced_disk_does_not_get_its_record_back(site: Site) -> None:
+    """It comes back while the member record is still empty."""
     site.member("n3").kill()
     site.do(site.api._replace_gen("n3", None, 10))
     old = site.start_member("n3")

@@ -287,7 +287,7 @@ def test_a_silent_session_expires_and_its_lock_passes_on() -> None:
     assert commands.decode_reply(leader.replies()[wait].body)[0] == "held"
 
 
-def test_a_keep_alive_behind_an_expire_waits_for_its_fate() -> None:
+def test_a_keep_alive_behind_an_expire_waits_for_its_outcome() -> None:
     """An answer to the keep-alive would prolong a session whose expiry is already in the log."""
     leader = ready_leader()
     session = leader.open()
