@@ -108,7 +108,7 @@ class Shard:
 
     @property
     def driver(self) -> NodeDriver:
-        first = self.root.driver  # the first use of a member starts all its shards
+        first = self.root.driver  # the first use of a handle starts all shards of its member
         return self.node.driver if self.index else first
 
     @property

@@ -121,7 +121,7 @@ def _check(value: Any) -> None:
 
 class Counter(_CounterBase):
     """
-    A signed 64-bit integer that all members share. A counter that nobody has changed is 0.
+    A signed 64-bit integer that all processes share. A counter that nobody has changed is 0.
 
     Every method may raise NoQuorum and Overloaded: nothing happened. A change may raise CommitTimeout and LeadershipLost:
     it may have happened, or still may.

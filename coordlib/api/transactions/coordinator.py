@@ -53,7 +53,7 @@ SEARCH_AGAIN_MS: Final = 2_000
 LOOK_EVERY_SECONDS: Final = 1.0
 FORGET_BATCH_MAX: Final = 512
 FORGET_EVERY_MS: Final = 500
-"""A `forget` costs each member as much as a decision. So many go together. If this process dies, others sweep."""
+"""A `forget` costs each member as much as a decision. So they are batched. If this process dies, others sweep."""
 
 UNFINISHED_MAX: Final = 10_000
 """How many transactions may wait to be finished. The rest is found later, by the searches of the resources."""

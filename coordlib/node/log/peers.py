@@ -68,7 +68,7 @@ class Peers:
 
     Attributes:
         is_formed: This node belongs to a cluster.
-        wants_bootstrap: The application asks for a cluster without waiting for all members (`Formation`).
+        wants_bootstrap: The settings ask for a cluster without waiting for all members (`Formation`).
     """
 
     def __init__(self, membership: Membership, disk: OwnDisk, out: Effects) -> None:

@@ -8,8 +8,8 @@ Invariant: what depends on a write leaves only after `persisted`. The core holds
 
 Invariant: the votes and acknowledgements of a disk count only in configurations that mean this disk.
 Why this needs care: configurations have names, and a replaced member's name passes to an empty disk. A log that lacks the
-entry of the new member may still mean the old disk. So its node ignores the answers of the new one (`_is_namesake`). And a
-configuration that means the new disk brings its list of members along, so its node stops trusting the old one.
+entry of the new member may still mean the old disk. So its owner ignores the answers of the new one (`_is_namesake`). And a
+configuration that means the new disk brings its list of members along, so its owner stops trusting the old one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Eventual maps on members and clients, with every strategy: all copies become equal, and nothing is lost that was safe."""
+"""Eventual maps with every strategy: all copies become equal, and nothing is lost that was safe."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sequential maps: each process reads its own state, a member as well as a client. Two maps are also written together."""
+"""Sequential maps: each process reads its own copy. Two maps are also written together."""
 
 from __future__ import annotations
 
