@@ -95,6 +95,7 @@ PURE = [
             "gtid",
             "participants",
             "recovery",
+            "outcomes",
             "service",
             "service_branches",
             "transaction",
@@ -293,6 +294,18 @@ def test_only_one_module_depends_on_the_system() -> None:
     only_for_linux = ("tests/faults/rig", "testing/databases.py")
     replaces_the_clocks = "testing/simulation/standard.py"
     assert _find(depends, "system.py", replaces_the_clocks, *only_for_linux) == []
+
+
+def test_requests_about_outcomes_go_to_all_shards() -> None:
+    """One shard alone may say "aborted" of a transaction that another one has committed. See `txn.outcomes`."""
+    encodes = re.compile(r"Transactions\.(state|resolve|clock|forget|heuristic|listing)\.encode")
+
+    def forgets_shards(node: ast.AST) -> bool:
+        text = ast.unparse(node) if isinstance(node, ast.FunctionDef) else ""
+        return len(encodes.findall(text)) > text.count("to=ALL_")
+
+    shows_each_shard = "monitoring/overview.py"
+    assert _find(forgets_shards, shows_each_shard, "testing") == []
 
 
 def test_kinds_of_state_do_not_import_each_other() -> None:

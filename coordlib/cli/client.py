@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, Self
 
 from coordlib.api.cluster.cluster import Cluster
-from coordlib.api.core.base import Runner, ask_gen
-from coordlib.api.transactions.decisions import all_shards
+from coordlib.api.core.base import ask_gen
 from coordlib.cli.settings import client_settings
+from coordlib.ops.request import Destination
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["PAGE", "Client", "format_table"]
@@ -26,7 +26,7 @@ class Client:
     def __init__(self, arguments: argparse.Namespace) -> None:
         settings = client_settings(arguments, f"{arguments.command}-{os.getpid()}")
         self.cluster = Cluster._client(settings)
-        self._node = all_shards(self.cluster._node)
+        self._node = self.cluster._node
 
     def __enter__(self) -> Self:
         self.cluster.start()
@@ -36,17 +36,17 @@ class Client:
         self.cluster.close()
 
     @property
-    def shards(self) -> Sequence[Runner]:
-        """A request without one of them goes to shard 0, or to all shards if it is about the outcomes of transactions."""
-        return self.cluster._node.shards
+    def shards(self) -> range:
+        """Their indexes. A request without a destination goes to shard 0."""
+        return range(len(self._node.shards))
 
-    def query(self, body: bytes, shard: Runner | None = None) -> Any:
+    def query(self, body: bytes, to: Destination = None) -> Any:
         """Send a query and return its decoded reply."""
-        return (shard or self._node).run(ask_gen(self._node, RequestKind.QUERY, body))
+        return self._node.run(ask_gen(self._node, RequestKind.QUERY, body, to=to))
 
-    def command(self, body: bytes, shard: Runner | None = None) -> Any:
+    def command(self, body: bytes, to: Destination = None) -> Any:
         """Send a command and return its decoded reply."""
-        return (shard or self._node).run(ask_gen(self._node, RequestKind.COMMAND, body))
+        return self._node.run(ask_gen(self._node, RequestKind.COMMAND, body, to=to))
 
     def rows(
         self,
@@ -54,7 +54,7 @@ class Client:
         *,
         after: Any = None,
         key: Callable[[Any], Any] = lambda row: row[0],
-        shard: Runner | None = None,
+        to: Destination = None,
     ) -> Iterator[Any]:
         """
         Yield all rows of a paged list.
@@ -64,7 +64,7 @@ class Client:
             key: Returns the key of a row.
         """
         while True:
-            page, is_more, *_ = self.query(listing(after), shard)
+            page, is_more, *_ = self.query(listing(after), to)
             yield from page
             if not is_more or not page:
                 return
@@ -72,7 +72,7 @@ class Client:
 
     def named(self, listing: Any) -> Iterator[Any]:
         """Yield the rows of a list of names, from all shards and in the order of the names."""
-        lists = [self.rows(lambda after: listing.encode(after, PAGE), shard=shard) for shard in self.shards]
+        lists = [self.rows(lambda after: listing.encode(after, PAGE), to=shard) for shard in self.shards]
         yield from heapq.merge(*lists, key=lambda row: row[0])
 
 

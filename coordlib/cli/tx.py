@@ -37,6 +37,7 @@ from coordlib.txn.gtid import (
     postgresql_gid,
     text_of,
 )
+from coordlib.txn.outcomes import ALL_HIGHEST, ALL_LISTED, ALL_OUTCOMES
 
 __all__ = ["run"]
 
@@ -89,7 +90,7 @@ class _TxClient(Client):
 
     def state(self, gtid: bytes) -> _State:
         status, reason, revision, is_alive, log_time_ms, pending, notes = self.query(
-            Transactions.state.encode(gtid)
+            Transactions.state.encode(gtid), to=ALL_OUTCOMES
         )
         return _State(
             gtid,
@@ -104,7 +105,11 @@ class _TxClient(Client):
 
     def decisions(self, *, is_only_pending: bool = False, after: bytes | None = None) -> Iterator[Any]:
         """Yield the remembered decisions, the oldest first."""
-        return self.rows(lambda after: Transactions.listing.encode(after, PAGE, is_only_pending), after=after)
+        return self.rows(
+            lambda after: Transactions.listing.encode(after, PAGE, is_only_pending),
+            after=after,
+            to=ALL_LISTED,
+        )
 
     def heuristics(self) -> Iterator[_Heuristic]:
         rows = self.rows(
@@ -114,7 +119,7 @@ class _TxClient(Client):
         return (_Heuristic(*row) for row in rows)
 
     def log_time_ms(self) -> int:
-        log_time_ms, _, _ = self.query(Transactions.clock.encode())
+        log_time_ms, _, _ = self.query(Transactions.clock.encode(), to=ALL_HIGHEST)
         return int(log_time_ms)
 
     def parse_name(self, text: str) -> tuple[bytes, bytes | None]:
@@ -310,7 +315,7 @@ def _abort(arguments: argparse.Namespace, client: _TxClient, state: _State) -> i
     alive = " (its initiator is alive and will be told)" if state.is_initiator_alive else ""
     if not arguments.force:
         raise UsageError(_NOT_FORCED.format(what=f"    abort the undecided transaction {name}{alive}"))
-    status, reason, _revision = client.command(Transactions.resolve.encode(state.gtid))
+    status, reason, _revision = client.command(Transactions.resolve.encode(state.gtid), to=ALL_OUTCOMES)
     if status != TxStatus.ABORTED:
         raise ConditionFailed(
             f"transaction {name} was decided in the meantime: {TxStatus(status).name.lower()}. Nothing was changed"
@@ -340,7 +345,9 @@ def _record(arguments: argparse.Namespace, client: _TxClient, state: _State, bqu
         raise UsageError(_NOT_FORCED.format(what=what))
     outcome = Finish.HEURISTIC_COMMIT if arguments.is_commit else Finish.HEURISTIC_ROLLBACK
     for branch in branches:
-        client.command(Transactions.heuristic.encode(state.gtid, branch.bqual, outcome.value, client.who))
+        client.command(
+            Transactions.heuristic.encode(state.gtid, branch.bqual, outcome.value, client.who), to=ALL_HIGHEST
+        )
         print(
             f"recorded: {_describe(branch)} was {verb} by hand. If its database still has it prepared, end it there (if the "
             "outcome is unknown, recovery does it):",
@@ -363,13 +370,13 @@ def _forget(arguments: argparse.Namespace, client: _TxClient) -> int:
         )
         raise KeyMissing(f"transaction {text_of(gtid)} has no branch that was ended by hand{advice}")
     for note in notes:
-        client.command(Transactions.heuristic.encode(gtid, note.bqual, "", client.who))
+        client.command(Transactions.heuristic.encode(gtid, note.bqual, "", client.who), to=ALL_HIGHEST)
         print(f"forgotten: {_describe_heuristic(note)}")
     return 0
 
 
 def _skip(arguments: argparse.Namespace, client: _TxClient) -> int:
-    log_time_ms, lifetime_ms, _ = client.query(Transactions.clock.encode())
+    log_time_ms, lifetime_ms, _ = client.query(Transactions.clock.encode(), to=ALL_HIGHEST)
     not_before_ms = 0 if arguments.not_before is None else time_ms(arguments.not_before)
     # The name of a transaction is at most its longest lifetime ahead of the decision.
     wanted_ms = max(log_time_ms, wall_ms(), not_before_ms) + lifetime_ms

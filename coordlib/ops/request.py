@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 __all__ = [
     "FOREVER_MS",
     "GRACE_SECONDS",
+    "AllShards",
+    "Destination",
     "Do",
     "Expiry",
     "Failure",
@@ -99,6 +101,23 @@ SessionListener: TypeAlias = Callable[[SessionView, SessionState], None]
 """Called in the node thread when the state of the session has changed. Must not block or raise."""
 
 
+class AllShards(NamedTuple):
+    """
+    The destination of a request that every shard gets. Its caller receives one reply, as from a cluster without shards.
+
+    Attributes:
+        merge: Makes the fields of that reply from those of the shards, in the order of the shards.
+        is_final: Whether the reply of one shard makes the others needless.
+    """
+
+    merge: Callable[[list[Any]], list[Any]]
+    is_final: Callable[[list[Any]], bool] | None = None
+
+
+Destination: TypeAlias = int | AllShards | None
+"""Where a request goes in a cluster with shards: to the one with this index, to all, or (None) to that of its handle."""
+
+
 class Request:
     """
     One request of the application: a command, a query, or a call of another application. An operation yields it once.
@@ -112,6 +131,7 @@ class Request:
         is_detached: Nobody waits for it, and it has no deadline: it is sent again until it is answered or its session
             ends.
         target: Of a CALL: the session of the called application.
+        to: For `api.core.routing.Router`. A cluster without shards ignores it.
 
     Attributes:
         reply, error: The outcome. The node sets one of them, once.
@@ -135,6 +155,7 @@ class Request:
         "sent_ms",
         "sequence",
         "target",
+        "to",
         "view",
         "wake",
     )
@@ -149,6 +170,7 @@ class Request:
         view: SessionView | None = None,
         is_detached: bool = False,
         target: int = 0,
+        to: Destination = None,
     ) -> None:
         self.kind = kind
         self.body = body
@@ -157,6 +179,7 @@ class Request:
         self.view = view
         self.is_detached = is_detached
         self.target = target
+        self.to = to
         self.reply: bytes | None = None
         self.error: CoordError | None = None
         self.wake: Callable[[], object] | None = None
@@ -241,7 +264,7 @@ class Interruption(Request):
 
     def __init__(self, query: Request) -> None:
         kind = RequestKind.WAIT if query.kind == RequestKind.WAIT else RequestKind.LOCAL_QUERY
-        super().__init__(kind, b"", is_detached=True)
+        super().__init__(kind, b"", is_detached=True, to=query.to)
         self.query = query
 
 

@@ -41,6 +41,7 @@ from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
 from coordlib.ops.request import Do, Failure, OpGen, Outcome, Pause, Request, Success, Together
 from coordlib.txn.branches import BranchFailed, DecidingResource, Finish
 from coordlib.txn.gtid import text_of
+from coordlib.txn.outcomes import ALL_HIGHEST, ALL_OUTCOMES
 from coordlib.txn.participants import LocalParticipant, Participant, PrepareResult, finish_all_gen
 from coordlib.txn.transaction import CommitResult, State, Transaction
 from coordlib.wire.messages import RequestKind
@@ -365,7 +366,9 @@ def _resolve_gen(tx: Transaction, context: CommitContext, cause: CoordError) -> 
     context.count("log_entries")
     deadline_ms = context.clock() + GRACE_MS
     try:
-        reply = yield Request(RequestKind.COMMAND, Transactions.resolve.encode(tx.gtid), deadline_ms)
+        reply = yield Request(
+            RequestKind.COMMAND, Transactions.resolve.encode(tx.gtid), deadline_ms, to=ALL_OUTCOMES
+        )
     except CoordError as error:
         tx.become(State.UNKNOWN)
         leave_to_recovery(tx, context)
@@ -580,6 +583,7 @@ def _report_heuristics_gen(
                 RequestKind.COMMAND,
                 Transactions.heuristic.encode(tx.gtid, bqual, finish.value, tx.node),
                 deadline_ms,
+                to=ALL_HIGHEST,
             )
             for bqual, finish in heuristics
         ]

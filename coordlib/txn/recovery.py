@@ -15,11 +15,12 @@ from typing import Any, Final, NamedTuple, Protocol
 from coordlib.errors import FatalError, UsageError, invariant
 from coordlib.machine import commands
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.ops.request import Do, OpGen, Pause, Request
+from coordlib.ops.request import AllShards, Do, OpGen, Pause, Request
 from coordlib.txn.branches import DecidingResource, Finish, PreparedBranch, Resource
 from coordlib.txn.commit import Unfinished
 from coordlib.txn.gtid import BranchName, mint_ms_of
 from coordlib.txn.journal import JournalResource
+from coordlib.txn.outcomes import ALL_HIGHEST, ALL_LISTED, ALL_OUTCOMES
 from coordlib.txn.participants import Participant, finish_all_gen
 from coordlib.wire.messages import RequestKind
 
@@ -80,8 +81,8 @@ class Recovery(Protocol):
     def count(self, name: str, number: int = 1) -> None: ...
 
 
-def _request_gen(kind: RequestKind, body: bytes, recovery: Recovery) -> OpGen[Any]:
-    reply = yield Request(kind, body, recovery.clock() + recovery.request_timeout_ms)
+def _request_gen(kind: RequestKind, body: bytes, recovery: Recovery, to: AllShards) -> OpGen[Any]:
+    reply = yield Request(kind, body, recovery.clock() + recovery.request_timeout_ms, to=to)
     return commands.decode_reply(reply)
 
 
@@ -106,14 +107,16 @@ def outcome_gen(
     assert name is not None
     if name.decider_tag:
         return (yield from _ask_last_resource_gen(gtid, name.decider_tag, recovery))
-    state = yield from _request_gen(RequestKind.QUERY, Transactions.state.encode(gtid), recovery)
+    state = yield from _request_gen(
+        RequestKind.QUERY, Transactions.state.encode(gtid), recovery, to=ALL_OUTCOMES
+    )
     status, _, _, is_alive, _, _, notes = state
     if status == TxStatus.NONE:
         if is_alive and (yield from _may_still_commit_gen(gtid, deadline_ms, recovery)):
             return None, "not decided yet, and its initiator is alive"
         recovery.count("resolved")
         status, _, _ = yield from _request_gen(
-            RequestKind.COMMAND, Transactions.resolve.encode(gtid), recovery
+            RequestKind.COMMAND, Transactions.resolve.encode(gtid), recovery, to=ALL_OUTCOMES
         )
     by_hand = next((ending for noted, ending, _, _ in notes if noted == bqual), "")
     if status == TxStatus.UNKNOWN and by_hand in _DECIDED_BY_HAND:
@@ -125,7 +128,7 @@ def outcome_gen(
 
 def _may_still_commit_gen(gtid: bytes, deadline_ms: int | None, recovery: Recovery) -> OpGen[bool]:
     # Ask for the time that a new entry would get. The last entry's time stands still while nothing is written.
-    clock = yield from _request_gen(RequestKind.QUERY, Transactions.clock.encode(), recovery)
+    clock = yield from _request_gen(RequestKind.QUERY, Transactions.clock.encode(), recovery, to=ALL_HIGHEST)
     log_now_ms, lifetime_ms, _ = clock
     last_ms = mint_ms_of(gtid) + lifetime_ms
     return bool(log_now_ms <= (last_ms if deadline_ms is None else min(deadline_ms, last_ms)))
@@ -211,7 +214,7 @@ def sweep_gen(
     is_more = True
     while is_more:
         body = Transactions.listing.encode(after, is_only_pending=True)
-        rows, is_more = yield from _request_gen(RequestKind.QUERY, body, recovery)
+        rows, is_more = yield from _request_gen(RequestKind.QUERY, body, recovery, to=ALL_LISTED)
         for gtid, _, _, _, branches in rows:
             after = gtid
             for name, where, bqual in branches:
@@ -257,7 +260,7 @@ def heuristic_gen(gtid: bytes, bqual: bytes, finish: Finish, recovery: Recovery)
     """Record in the log that a branch was ended by hand, against the decision. It is no longer pending then."""
     recovery.count("heuristics")
     body = Transactions.heuristic.encode(gtid, bqual, finish.value, recovery.process_name)
-    yield Request(RequestKind.COMMAND, body, recovery.clock() + recovery.request_timeout_ms)
+    yield from _request_gen(RequestKind.COMMAND, body, recovery, to=ALL_HIGHEST)
 
 
 def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
@@ -305,7 +308,9 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
 def _resolve_gen(gtid: bytes, decider: DecidingResource | None, recovery: Recovery) -> OpGen[bool | None]:
     if decider is not None:
         return bool((yield Do(lambda: decider.outcome(gtid))))
-    status, _, _ = yield from _request_gen(RequestKind.COMMAND, Transactions.resolve.encode(gtid), recovery)
+    status, _, _ = yield from _request_gen(
+        RequestKind.COMMAND, Transactions.resolve.encode(gtid), recovery, to=ALL_OUTCOMES
+    )
     return None if status == TxStatus.UNKNOWN else bool(status == TxStatus.COMMITTED)
 
 

@@ -19,10 +19,10 @@ import pytest
 
 import coordlib
 from coordlib import ConfigError, Equals, Put, StartError, UsageError
-from coordlib.api.transactions.decisions import _listing, all_shards
 from coordlib.sharding import shard_of, tag_of
 from coordlib.storage.files import DirectoryLocked, PosixFileSystem
 from coordlib.testing.ports import free_endpoints
+from coordlib.txn.outcomes import _listing
 from tests.contract.conftest import SECRET
 from tests.contract.test_transactions import Store, _resolve
 
@@ -134,7 +134,7 @@ def test_recovery_finds_a_commit_on_any_shard(cluster: coordlib.Cluster) -> None
     with cluster.transaction() as tx:
         tx.enlist(store).append("row")
         cluster.map(TAGS[2])["k"] = 1
-    all_shards(cluster._node).run(_resolve(tx.gtid))  # the other shards record an abort
+    cluster._node.run(_resolve(tx.gtid))  # the other shards record an abort
     assert (cluster.outcome(tx.gtid), store.rows) == ("committed", ["row"])
     until(lambda: not cluster.stats()["shards"][2]["transactions"]["pending"])
 
@@ -143,9 +143,9 @@ def test_an_abort_by_recovery_binds_every_shard(cluster: coordlib.Cluster) -> No
     store = cluster.resource(Store("orders"))
     with pytest.raises(coordlib.TransactionAborted, match="resolved"), cluster.transaction() as tx:
         tx.enlist(store).append("row")
-        cluster._node.run(_resolve(tx.gtid))
+        cluster._node.run(_resolve(tx.gtid, to=0))
         assert cluster.outcome(tx.gtid) == "none"  # one shard alone cannot tell
-        all_shards(cluster._node).run(_resolve(tx.gtid))
+        cluster._node.run(_resolve(tx.gtid))
         cluster.map(TAGS[2])["k"] = 1
     assert (cluster.outcome(tx.gtid), store.rows, len(cluster.map(TAGS[2]))) == ("aborted", [], 0)
 

@@ -11,7 +11,6 @@ import pytest
 
 import coordlib
 from coordlib import Put
-from coordlib.api.transactions.decisions import all_shards
 from coordlib.errors import (
     FlavourError,
     ForkedError,
@@ -26,9 +25,10 @@ from coordlib.errors import (
 from coordlib.machine import commands
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.node.common.driver import monotonic_ms
-from coordlib.ops.request import OpGen, Request
+from coordlib.ops.request import Destination, OpGen, Request
 from coordlib.txn.branches import BranchFailed, BranchHeuristic, Finish, PreparedBranch, Vote
 from coordlib.txn.gtid import BranchName, cluster_tag, join_gtid, resource_tag
+from coordlib.txn.outcomes import ALL_OUTCOMES
 from coordlib.wire.messages import RequestKind
 from tests.contract.conftest import node_of
 from tests.forking import in_child
@@ -821,16 +821,16 @@ def test_stats_count_branches_in_doubt(cluster: coordlib.Cluster) -> None:
     here = cluster.stats()["transactions_here"]
     assert here["in_doubt"] == 1
     assert here["in_doubt_oldest_ms"] >= 3000
-    assert commands.decode_reply(all_shards(cluster._node).run(_resolve(gtid)))[0] == TxStatus.ABORTED
+    assert commands.decode_reply(cluster._node.run(_resolve(gtid)))[0] == TxStatus.ABORTED
     cluster._coordinator.recover()
     here = cluster.stats()["transactions_here"]
     assert (here["in_doubt"], here["in_doubt_oldest_ms"]) == (0, 0)
     assert here["counters"]["recovered"] >= 1  # the agent may search at the same time
 
 
-def _resolve(gtid: bytes) -> OpGen[bytes]:
+def _resolve(gtid: bytes, to: Destination = ALL_OUTCOMES) -> OpGen[bytes]:
     reply: bytes = yield Request(
-        RequestKind.COMMAND, Transactions.resolve.encode(gtid), monotonic_ms() + 10_000
+        RequestKind.COMMAND, Transactions.resolve.encode(gtid), monotonic_ms() + 10_000, to=to
     )
     return reply
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Any, Final
 
 from coordlib.api.core.base import Node, Runner, ask_gen
-from coordlib.api.core.routing import count_gen, each_shard_gen, on_shard_gen
+from coordlib.api.core.routing import ask_each_gen, count_gen
 from coordlib.config import check_endpoint, check_name, milliseconds
 from coordlib.errors import (
     CommitTimeout,
@@ -62,17 +62,11 @@ class _MembersBase:
         return f"<coordlib.{type(self).__name__}>"
 
     def _list_gen(self) -> OpGen[list[MemberInfo]]:
-        return _merged((yield from each_shard_gen(self._node, self._shard_list_gen)))
+        return _merged((yield from self._shard_lists_gen()))
 
-    def _shard_list_gen(self) -> OpGen[list[MemberInfo]]:
-        rows, contacts = yield from ask_gen(
-            self._node, RequestKind.QUERY, machine.Members.member_list.encode()
-        )
-        members = []
-        for record in map(MemberRecord._make, rows):
-            endpoint, is_up = contacts.get(record.name, (record.endpoint, False))
-            members.append(MemberInfo(record.name, endpoint, record.state, is_up, record.since))
-        return members
+    def _shard_lists_gen(self) -> OpGen[list[list[MemberInfo]]]:
+        replies = yield from ask_each_gen(self._node, RequestKind.QUERY, machine.Members.member_list.encode())
+        return [_shard_list(*reply) for reply in replies]
 
     def _change_gen(
         self, add: Mapping[str, str] | None, remove: Collection[str], learner: bool, timeout: float
@@ -86,7 +80,7 @@ class _MembersBase:
         for name, endpoint in add.items():
             check_endpoint(endpoint, f"the endpoint of {name!r}")
         deadline_ms = self._deadline_ms(timeout)
-        shards = yield from each_shard_gen(self._node, self._shard_list_gen)
+        shards = yield from self._shard_lists_gen()
         members = _merged(shards)
         _check_endpoints([member for member in members if member.name not in remove], add, len(shards))
         _check_majority(members, remove, 0 if learner else len(add))
@@ -140,7 +134,7 @@ class _MembersBase:
         """Send each shard its command."""
         for index, body in enumerate(bodies):
             try:
-                yield from on_shard_gen(self._node, index, ask_gen(self._node, RequestKind.COMMAND, body))
+                yield from ask_gen(self._node, RequestKind.COMMAND, body, to=index)
             except DefiniteError as error:
                 if not index:
                     raise
@@ -164,6 +158,14 @@ class _MembersBase:
             if self._node.clock() >= deadline_ms:
                 raise CommitTimeout(f"the change of members is not complete, and goes on by itself: {why}")
             yield Pause(LOOK_SECONDS)
+
+
+def _shard_list(rows: list[Any], contacts: dict[str, Any]) -> list[MemberInfo]:
+    members = []
+    for record in map(MemberRecord._make, rows):
+        endpoint, is_up = contacts.get(record.name, (record.endpoint, False))
+        members.append(MemberInfo(record.name, endpoint, record.state, is_up, record.since))
+    return members
 
 
 def _merged(shards: Sequence[Sequence[MemberInfo]]) -> list[MemberInfo]:

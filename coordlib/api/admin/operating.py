@@ -6,11 +6,11 @@ import os
 from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from coordlib import cbor
 from coordlib.api.core.base import Node, Revision, ask_gen
-from coordlib.api.core.routing import count_gen, each_shard_gen
+from coordlib.api.core.routing import count_gen
 from coordlib.config import check_name
 from coordlib.errors import CommitTimeout, ConditionFailed
 from coordlib.node.member.backup import Piece
@@ -56,18 +56,24 @@ def _file_gen(node: Node, path: str) -> OpGen[Revision]:
     with closing(BackupWriter(path)) as file:
         if (count := (yield from count_gen(node))) > 1:
             file.write(cbor.encode_interruptibly((Piece.SHARDS.value, count)))
-        revisions = yield from each_shard_gen(node, partial(pieces_gen, node, file.write))
+        revision = yield from pieces_gen(node, file.write)
+        for shard in range(1, count):
+            yield from pieces_gen(node, file.write, shard)
         yield Do(file.finish)
-    return revisions[0]
+    return revision
 
 
-def pieces_gen(node: Node, write: Callable[[bytes], None]) -> OpGen[Revision]:
+def pieces_gen(node: Node, write: Callable[[bytes], None], shard: int = 0) -> OpGen[Revision]:
     """Fetch all pieces of one backup, and return its revision. Raises ConditionFailed if the leader changes."""
+
+    def piece_gen(number: int, name: str) -> OpGen[list[Any]]:
+        return ask_gen(node, RequestKind.BACKUP, cbor.encode_interruptibly((number, name)), to=shard)
+
     number = 0
-    name, piece = yield from ask_gen(node, RequestKind.BACKUP, cbor.encode_interruptibly((number, "")))
+    name, piece = yield from piece_gen(number, "")
     _, _, index, _ = cbor.decode(piece)
     while piece:
         yield Do(partial(write, piece))
         number += 1
-        _, piece = yield from ask_gen(node, RequestKind.BACKUP, cbor.encode_interruptibly((number, name)))
+        _, piece = yield from piece_gen(number, name)
     return Revision(index)

@@ -35,7 +35,6 @@ from coordlib.api.recipes.groups import AsyncGroup
 from coordlib.api.streams.aggregates import A, AsyncAggregates
 from coordlib.api.streams.stream import AsyncStream, Event, ReadingAll, keep_events_gen
 from coordlib.api.streams.subscriptions import AsyncSubscription
-from coordlib.api.transactions.decisions import all_shards
 from coordlib.api.transactions.services import AsyncService
 from coordlib.api.transactions.transaction import (
     AsyncTransaction,
@@ -360,7 +359,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
 
     async def outcome(self, gtid: bytes) -> str:
         """See `Cluster.outcome`."""
-        return await all_shards(self._node).arun(outcome_gen(self._node, gtid))
+        return await self._node.arun(outcome_gen(self._node, gtid))
 
     async def transfer_leadership(self, to: str | None = None) -> str:
         """See `Cluster.transfer_leadership`. Cancelled, the transfer may still happen."""

@@ -595,10 +595,9 @@ class Cluster(ClusterBase):
     def outcome(self, gtid: bytes) -> str:
         """The outcome of a transaction: "committed", "aborted", "none" (not decided yet) or "unknown" (too old)."""
         with fork.importing:
-            from coordlib.api.transactions.decisions import all_shards
             from coordlib.api.transactions.transaction import outcome_gen
 
-        return all_shards(self._node).run(outcome_gen(self._node, gtid))
+        return self._node.run(outcome_gen(self._node, gtid))
 
     def transfer_leadership(self, to: str | None = None) -> str:
         """

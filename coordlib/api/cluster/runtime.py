@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
 
 from coordlib import fork
 from coordlib.api.core.base import AnyPart, Background, LastingPart, NodeDriver, Part, Runner
+from coordlib.api.core.routing import Router, sender
 from coordlib.api.locks.grants import Grant, GrantCallbacks
 from coordlib.config import ClientSettings, milliseconds
 from coordlib.errors import ClusterClosed, CoordError, ForkedError, NoQuorum, StorageFailed, UsageError
@@ -249,7 +250,8 @@ class ClusterNode:
     # -- more for handles
 
     def run(self, operation: OpGen[T]) -> T:
-        return run(self.driver, self.measured(operation))
+        driver = self.driver if self._shard_count == 1 else sender(self)  # saves three calls
+        return run(driver, self.measured(operation))
 
     def measured(self, operation: OpGen[T]) -> OpGen[T]:
         return self._measure_gen(operation) if self.instruments else operation
@@ -267,7 +269,7 @@ class ClusterNode:
         return result
 
     async def arun(self, operation: OpGen[T]) -> T:
-        driver = self.driver
+        driver = self.driver if self._shard_count == 1 else sender(self)
         self.enter_loop()
         return await _task_runner()(driver, self.measured(operation))
 
@@ -294,7 +296,7 @@ class ClusterNode:
         return loop
 
     def begin(self, operation: OpGen[None]) -> None:
-        start(self.driver, operation)
+        start(sender(self), operation)
 
     def part(self, kind: Callable[[Runner], AnyPart]) -> AnyPart:
         runtime = self._current()
@@ -507,14 +509,14 @@ class ClusterNode:
         if driver is not None and not runtime.has_stopped:
             deadline_ms = self.clock() + timeout_ms
 
+            router = Router(self, lambda: self)
+
             def seconds_left() -> float:
                 return max(0, deadline_ms - self.clock()) / 1000
 
             try:
                 for part in cast(list[Part], [*self._lasting_parts.values(), *runtime.parts.values()]):
-                    part.close(
-                        lambda operation: run(driver, operation), min(PART_TIMEOUT_SECONDS, seconds_left())
-                    )
+                    part.close(partial(run, router), min(PART_TIMEOUT_SECONDS, seconds_left()))
             finally:
                 self.stop(driver, seconds_left())
             runtime.has_stopped = True

@@ -14,7 +14,7 @@ from coordlib.errors import CoordError, FlavourError
 from coordlib.machine import commands
 from coordlib.machine.maps import Maps
 from coordlib.node.common.effects import InboundCall
-from coordlib.ops.request import OpGen, Request, RequestDriver, SessionListener, SessionView
+from coordlib.ops.request import Destination, OpGen, Request, RequestDriver, SessionListener, SessionView
 from coordlib.wire.messages import RequestKind
 
 if TYPE_CHECKING:
@@ -242,7 +242,9 @@ class Runner(LockNode, ReadableNode, Protocol):
         """Do the registration of `what` if it is still due: see `ClusterNode.register`. Raises as it does."""
 
 
-def ask_gen(node: Node, kind: RequestKind, body: bytes, sequence: int = 0) -> OpGen[list[Any]]:
-    """Ask the cluster within the node's request timeout. Returns the fields of the reply. `sequence`: see `Request`."""
-    reply = yield Request(kind, body, node.clock() + node.request_timeout_ms, sequence=sequence)
+def ask_gen(
+    node: Node, kind: RequestKind, body: bytes, sequence: int = 0, to: Destination = None
+) -> OpGen[list[Any]]:
+    """Ask the cluster within the node's request timeout. Returns the fields of the reply. For the rest, see `Request`."""
+    reply = yield Request(kind, body, node.clock() + node.request_timeout_ms, sequence=sequence, to=to)
     return commands.decode_reply(reply)

@@ -16,7 +16,7 @@ from typing import Any, Final, Generic, Self, TypeVar
 
 from coordlib.api.core.base import AsyncBlock, Node, Runner
 from coordlib.api.core.positions import latest, part_of, with_part
-from coordlib.api.core.routing import Root, count_gen
+from coordlib.api.core.routing import Root, Router, count_gen
 from coordlib.errors import CoordError, NoQuorum, Overloaded
 from coordlib.machine import commands
 from coordlib.ops.request import FOREVER_MS, Interruption, Join, OpGen, Pause, Request, wake_all
@@ -105,19 +105,19 @@ class ShardsFeed(Feed):
 
     def __init__(self, root: Root, question: Callable[[int], bytes], since: int) -> None:
         super().__init__(root, question, since)
-        self._root = root
+        self._router = Router(root, lambda: root)
         self._asked: dict[int, Request] = {}  # by shard, the oldest first
         self._joins: deque[Request] = deque()
 
     def interrupt(self, node: Runner) -> None:
         super().interrupt(node)
-        for index, request in self._asked.copy().items():
-            self._root.shard(index).submit(Interruption(request))
+        for request in self._asked.copy().values():
+            self._router.submit(Interruption(request))
 
     def fill_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
-        deadline_ms = min(until_ms, self._root.clock() + self._root.request_timeout_ms)
+        deadline_ms = min(until_ms, self._node.clock() + self._node.request_timeout_ms)
         try:
-            count = yield from count_gen(self._root, Request(RequestKind.LOCAL_QUERY, b"", deadline_ms))
+            count = yield from count_gen(self._node, Request(RequestKind.LOCAL_QUERY, b"", deadline_ms))
             if count == 1:
                 yield from super().fill_gen(until_ms)
                 return
@@ -143,16 +143,16 @@ class ShardsFeed(Feed):
 
     def _ask(self, index: int, deadline_ms: int) -> None:
         """Ask a shard, unless it has the same question. That of shard 0 ends the wait at its deadline."""
-        shard, before = self._root.shard(index), self._asked.get(index)
+        before = self._asked.get(index)
         body = self._question(part_of(self.since, index))
         if before is not None:
             if before.body == body and (index or before.reply or before.deadline_ms <= deadline_ms):
                 return
             before.wake = None
-            shard.submit(Interruption(before))
-        request = Request(RequestKind.LOCAL_QUERY, body, deadline_ms)
+            self._router.submit(Interruption(before))
+        request = Request(RequestKind.LOCAL_QUERY, body, deadline_ms, to=index)
         request.wake = self._wake
-        shard.send(request)
+        self._router.submit(request)
         self._asked[index] = request
 
     def _answered(self) -> int:

@@ -2,7 +2,10 @@
 How a handle reaches the shard of its name. See docs/adr/0015-shards.md.
 
 A `ClusterNode` is the *root*: it talks to shard 0, and has a node for each other shard. A handle gets a `Shard` instead of
-the root. In a cluster without shards it gets the root itself.
+the root. In a cluster without shards it gets the root itself, and its requests go straight to the driver.
+
+Otherwise every operation runs on a `Router`. That sends each request to the shard of the handle, unless `Request.to` names
+another one, or all of them.
 
 Invariant: a request for a name is sent only when the number of shards is known, and only to the shard of the name's tag.
 """
@@ -10,14 +13,27 @@ Invariant: a request for a name is sent only when the number of shards is known,
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
-from coordlib.api.core.base import AnyPart, Node, NodeDriver, Runner
-from coordlib.errors import NoQuorum, UsageError
+from coordlib import cbor
+from coordlib.api.core.base import AnyPart, Node, NodeDriver, Runner, ask_gen
+from coordlib.errors import CommitTimeout, DefiniteError, NoQuorum, UsageError
+from coordlib.machine import commands
 from coordlib.machine.transactions import Transactions
-from coordlib.ops.request import Join, OpGen, Request, RequestDriver, Step, run, start, wake_all
+from coordlib.ops.request import (
+    AllShards,
+    Interruption,
+    Join,
+    OpGen,
+    Request,
+    RequestDriver,
+    Step,
+    run,
+    start,
+    wake_all,
+)
 from coordlib.sharding import EVENTS_TAG, shard_of, tag_of
 from coordlib.wire.messages import RequestKind
 
@@ -28,15 +44,14 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Root",
-    "Sender",
+    "Router",
     "Shard",
+    "ask_each_gen",
     "count_gen",
-    "each_shard_gen",
     "may_have_shards",
-    "on_shard_gen",
-    "relayed",
+    "once_routable",
     "root_of",
-    "routed",
+    "sender",
     "shard_for",
     "stream_shard",
     "together",
@@ -51,9 +66,6 @@ class Root(Runner, Protocol):
 
     @property
     def shard_count(self) -> int: ...
-
-    @property
-    def shards(self) -> Sequence[Root]: ...
 
     def shard(self, index: int) -> Root: ...
 
@@ -92,14 +104,6 @@ class Shard:
     @property
     def node(self) -> Root:
         return self.root.shard(self.index)
-
-    def send(self, request: Request) -> None:
-        """See `ClusterNode.send`."""
-        self.node.send(request)
-
-    def sender(self) -> RequestDriver:
-        """What runs its operations. Raises as `driver` does."""
-        return self.driver if self.root.shard_count else Sender(self)
 
     # -- see `Runner`
 
@@ -142,20 +146,20 @@ class Shard:
         self.node.submit(request)
 
     def measured(self, operation: OpGen[T]) -> OpGen[T]:
-        return routed(self, self.root.measured(operation))
+        return once_routable(self, self.root.measured(operation))
 
     def run(self, operation: OpGen[T]) -> T:
-        return run(self.sender(), self.measured(operation))
+        return run(sender(self), self.measured(operation))
 
     async def arun(self, operation: OpGen[T]) -> T:
         from coordlib.ops.tasks import arun  # a program without tasks does not load it
 
-        sender = self.sender()
+        driver = sender(self)
         self.root.enter_loop()
-        return await arun(sender, self.measured(operation))
+        return await arun(driver, self.measured(operation))
 
     def begin(self, operation: OpGen[None]) -> None:
-        start(self.sender(), routed(self, operation))
+        start(sender(self), once_routable(self, operation))
 
     def part(self, kind: Callable[[Runner], AnyPart]) -> AnyPart:
         return self.root.part(kind)
@@ -164,12 +168,79 @@ class Shard:
         self.root.register_now(what)
 
 
-class Sender:
-    """A `RequestDriver` that chooses the shard for each request anew."""
+class Router:
+    """
+    A `RequestDriver` for all shards. It is the only place that chooses the shard of a request.
 
-    def __init__(self, shard: Shard) -> None:
-        self.clock = shard.root.driver.clock
-        self.submit = shard.send
+    Args:
+        home: Returns the node of the handle, for the requests that have no destination. Calls go to shard 0, as services do.
+    """
+
+    def __init__(self, root: Root, home: Callable[[], Node]) -> None:
+        self._root = root
+        self._home = home
+
+    def clock(self) -> int:
+        return self._root.clock()
+
+    def submit(self, request: Request) -> None:
+        """It never raises: the request ends with the error."""
+        root, to = self._root, request.to
+        if to is None:
+            home = self._home()
+            to = home.index if isinstance(home, Shard) and request.kind != RequestKind.CALL else 0
+        if isinstance(to, int):
+            shard = root.shard(to)
+            # Without a driver nothing waits, so an interruption starts none.
+            (shard.submit if isinstance(request, Interruption) else shard.send)(request)
+        elif root.shard_count > 1:
+            _send_to_all(root, request, to)
+        elif root.shard_count == 1:
+            root.send(request)
+        else:
+            request.error = NoQuorum("the number of shards is not known yet; nothing was sent")
+            wake_all([request])
+
+
+def _send_to_all(root: Root, request: Request, to: AllShards) -> None:
+    """End a request with the merged replies of all shards."""
+    count = root.shard_count
+    replies: dict[int, list[Any]] = {}
+    ended: list[Request] = []
+    waiting = {0: request}  # the node threads of all shards call `take`, and one of them pops it
+
+    def take(index: int, copy: Request) -> None:
+        if copy.error is None:
+            replies[index] = commands.decode_reply(copy.reply or b"")
+        ended.append(copy)
+        is_final = copy.error is None and to.is_final is not None and to.is_final(replies[index])
+        if not (is_final or len(ended) == count) or not waiting.pop(0, None):
+            return
+        error = next((other.error for other in ended if other.error is not None), None)
+        if is_final or error is None:
+            request.reply = cbor.encode((0, *to.merge([one for _, one in sorted(replies.copy().items())])))
+        elif request.kind == RequestKind.COMMAND and isinstance(error, DefiniteError):
+            text = f"it may have taken effect in some shards only: {error}"
+            request.error = CommitTimeout(text, request_id=0)
+        else:
+            request.error = error
+        wake_all([request])
+
+    for index in range(count):
+        copy = Request(request.kind, request.body, request.deadline_ms, is_detached=request.is_detached)
+        copy.wake = partial(take, index, copy)
+        root.shard(index).send(copy)
+
+
+def sender(node: Runner, home: Callable[[], Node] | None = None) -> RequestDriver:
+    """
+    What takes the requests of this node's operations. Raises as its `driver` does.
+
+    Args:
+        home: See `Router`; by default the node itself. A transaction knows its shard only when it has used a name.
+    """
+    driver, root = node.driver, cast(Root, root_of(node))
+    return Router(root, home or (lambda: node)) if may_have_shards(root) else driver
 
 
 def may_have_shards(node: Node) -> bool:
@@ -244,7 +315,15 @@ def count_gen(node: Node, before: Request | None = None) -> OpGen[int]:
     return root.shard_count
 
 
-def routed(node: Node, operation: OpGen[T]) -> OpGen[T]:
+def ask_each_gen(node: Node, kind: RequestKind, body: bytes) -> OpGen[list[list[Any]]]:
+    """Ask one shard after the other. Returns the fields of each reply."""
+    replies = []
+    for index in range((yield from count_gen(node))):
+        replies.append((yield from ask_gen(node, kind, body, to=index)))
+    return replies
+
+
+def once_routable(node: Node, operation: OpGen[T]) -> OpGen[T]:
     """The operation, whose requests wait until the shard of the node is known."""
     if not isinstance(node, Shard) or (node.root.shard_count and node.apart is None):
         return operation
@@ -264,43 +343,6 @@ def routed(node: Node, operation: OpGen[T]) -> OpGen[T]:
         return (yield step)
 
     return _through_gen(step_gen, operation)
-
-
-def on_shard_gen(node: Node, index: int, operation: OpGen[T]) -> OpGen[T]:
-    """Within another operation, run one on the shard with this index. The number of shards must be known."""
-    root = cast(Root, root_of(node))
-    return relayed(root.shard(index).send, operation) if may_have_shards(root) else operation
-
-
-def relayed(send: Callable[[Request], None], operation: OpGen[T]) -> OpGen[T]:
-    """The operation, whose requests go to `send`, whichever driver runs it."""
-
-    def relay(request: Request, join: Request) -> None:
-        def end() -> None:
-            join.reply, join.error = request.reply, request.error
-            wake_all([join])
-
-        request.wake = end
-        send(request)
-
-    def step_gen(step: Step) -> OpGen[Any]:
-        if not isinstance(step, Request):
-            return (yield step)
-        if step.is_detached:
-            return send(step)
-        join = Join(partial(relay, step), step.deadline_ms)
-        join.kind = step.kind  # for `give_up`: a command may have taken effect
-        return (yield join)
-
-    return _through_gen(step_gen, operation)
-
-
-def each_shard_gen(node: Node, operation: Callable[[], OpGen[T]]) -> OpGen[list[T]]:
-    """Run an operation on one shard after the other, and return the results."""
-    results = []
-    for index in range((yield from count_gen(node))):
-        results.append((yield from on_shard_gen(node, index, operation())))
-    return results
 
 
 def _through_gen(step_gen: Callable[[Step], OpGen[Any]], operation: OpGen[T]) -> OpGen[T]:

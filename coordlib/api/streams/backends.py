@@ -10,7 +10,7 @@ from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import decode_value, encode_name, encode_value
 from coordlib.api.core.guards import EncodedGuard
 from coordlib.api.core.positions import join, with_part
-from coordlib.api.core.routing import Shard, each_shard_gen
+from coordlib.api.core.routing import Shard, ask_each_gen
 from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, enclosing
 from coordlib.api.streams.events import NewEvent, RecordedEvent
 from coordlib.errors import UsageError, VersionConflict
@@ -113,10 +113,7 @@ class ReplicatedStreams:
 
     def newest_gen(self) -> OpGen[int]:
         """The position of the newest event of all streams, or 0."""
-        node = self._node
-        spans = yield from each_shard_gen(
-            node, lambda: ask_gen(node, RequestKind.QUERY, Streams.span.encode())
-        )
+        spans = yield from ask_each_gen(self._node, RequestKind.QUERY, Streams.span.encode())
         return join(newest for _, newest, *_ in spans)
 
 

@@ -17,7 +17,7 @@ from coordlib.api.core.base import Node, Runner, ask_gen
 from coordlib.api.core.codec import encode_name, encode_value
 from coordlib.api.core.guards import Guard, guard_of
 from coordlib.api.core.positions import part_of, with_part
-from coordlib.api.core.routing import count_gen, each_shard_gen, on_shard_gen, stream_shard
+from coordlib.api.core.routing import ask_each_gen, count_gen, stream_shard
 from coordlib.api.core.write_buffer import Enclosing, enclosing
 from coordlib.api.streams.backends import ReplicatedStreams, streams_of, unpack
 from coordlib.api.streams.events import NewEvent, RecordedEvent, reader_of, type_of
@@ -253,7 +253,7 @@ class ReadingAll(_Reading):
             self._after, self._before, self._is_backward, self._category, self._readers.names, self._count
         )
         kind = RequestKind.LOCAL_QUERY if self._revision else RequestKind.QUERY
-        reply = yield from on_shard_gen(self._node, index, ask_gen(self._node, kind, body, self._revision))
+        reply = yield from ask_gen(self._node, kind, body, self._revision, to=index)
         self._revision, self._after, self._before, events = reply
         others = with_part(self._position, index, 0)
         if self._after + 1 >= self._before:
@@ -329,7 +329,7 @@ def keep_events_gen(node: Node, count: int | None, seconds: float | None) -> OpG
         raise UsageError(f"count is the number of events to keep, 1 at least; got {count!r}")
     age_ms = 0 if seconds is None else milliseconds(seconds, "seconds", high=AGE_MS_MAX)
     body = machine.Streams.retain.encode(count or 0, age_ms)
-    yield from each_shard_gen(node, lambda: ask_gen(node, RequestKind.COMMAND, body))
+    yield from ask_each_gen(node, RequestKind.COMMAND, body)
 
 
 def _encode(event: Any) -> NewEvent:

@@ -18,7 +18,6 @@ from functools import partial
 from typing import Any, Final
 
 from coordlib.api.core.base import Runner, ask_gen
-from coordlib.api.transactions.decisions import all_shards, to_all_shards
 from coordlib.errors import (
     ClusterClosed,
     CoordError,
@@ -37,6 +36,7 @@ from coordlib.txn.branches import Branch, DecidingResource, Resource
 from coordlib.txn.commit import CommitContext, Counters, Unfinished
 from coordlib.txn.gtid import GtidMinter, mint_ms_of, text_of
 from coordlib.txn.journal import JournalResource
+from coordlib.txn.outcomes import ALL_HIGHEST
 from coordlib.txn.recovery import InDoubt, complete_gen, recover_gen, sweep_gen
 from coordlib.txn.service import ServiceCall, Status, Verb, decode_service_reply
 from coordlib.txn.service_branches import ServiceBranch, ServiceBranches
@@ -74,7 +74,7 @@ class Coordinator:
     """One for each cluster handle. Thread-safe."""
 
     def __init__(self, node: Runner) -> None:
-        self._node = all_shards(node)
+        self._node = node
         self.clock = node.clock
         self.request_timeout_ms = node.request_timeout_ms
         self.counters: Counters = {}
@@ -141,8 +141,8 @@ class Coordinator:
         return self._node.driver.view.session_id
 
     def _learn_time_gen(self) -> OpGen[None]:
-        ask = ask_gen(self._node, RequestKind.QUERY, Transactions.clock.encode())
-        log_time_ms, _, self._horizon_ms = yield from to_all_shards(self._node, ask)
+        ask = ask_gen(self._node, RequestKind.QUERY, Transactions.clock.encode(), to=ALL_HIGHEST)
+        log_time_ms, _, self._horizon_ms = yield from ask
         # The answer took time to arrive. So the estimate is a little late, and never early.
         self._log_time_ms, self._log_time_at = log_time_ms, self.clock()
 
@@ -240,7 +240,8 @@ class Coordinator:
                 del self._forgotten[:FORGET_BATCH_MAX]
             try:
                 if batch:
-                    yield Request(RequestKind.COMMAND, Transactions.forget.encode(batch), deadline_ms)
+                    body = Transactions.forget.encode(batch)
+                    yield Request(RequestKind.COMMAND, body, deadline_ms, to=ALL_HIGHEST)
                     self.count("log_entries_lazy")
                 is_more = len(self._forgotten) >= FORGET_BATCH_MAX
             except CoordError:
@@ -330,7 +331,7 @@ class Coordinator:
             join(thread, max(0, deadline - self.clock()) / 1000)
         if self._forgotten and self.clock() < deadline:
             try:
-                run(to_all_shards(self._node, self._forget_gen(deadline)))
+                run(self._forget_gen(deadline))
             except CoordError as error:
                 log.info("%s", error, extra={"event": "transaction.agent"})
 

@@ -30,7 +30,6 @@ from coordlib.api.core.base import Runner, ask_gen
 from coordlib.api.core.codec import decode_value, encode_value
 from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, current_transaction
 from coordlib.api.transactions.coordinator import Coordinator, decider_service
-from coordlib.api.transactions.decisions import all_shards
 from coordlib.api.transactions.transaction import Options, Transaction
 from coordlib.errors import (
     ConfigError,
@@ -337,7 +336,7 @@ class Host:
             return ServiceReply(Status.REFUSED, f"service {call.service!r} is not hosted here").encode()
         if call.gtid:
             operation = self.service_branches.handle_gen(call, left_ms, self._execute)
-            answer: ServiceReply = all_shards(self._node).run(operation)
+            answer: ServiceReply = self._node.run(operation)
             return answer.encode()
         try:
             result = self._run(hosted, call.operation, call.payload)

@@ -29,7 +29,7 @@ from coordlib import fork
 from coordlib.api.core.base import AsyncBlock, Node, Revision, Runner, ask_gen
 from coordlib.api.core.codec import Codec
 from coordlib.api.core.guards import Guard, guard_of
-from coordlib.api.core.routing import routed
+from coordlib.api.core.routing import count_gen, once_routable, sender
 from coordlib.api.core.values import K, V
 from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, current_transaction, enclosing
 from coordlib.api.locks.grants import Grant
@@ -38,7 +38,6 @@ from coordlib.api.maps.counters import AsyncCounter, Counter, _CounterBase
 from coordlib.api.maps.map import AsyncMap, Map, _MapBase
 from coordlib.api.streams.stream import AsyncStream, Stream, _StreamBase
 from coordlib.api.transactions.coordinator import Coordinator
-from coordlib.api.transactions.decisions import commit_driver
 from coordlib.api.transactions.services import AsyncService, Service, _ServiceBase
 from coordlib.config import milliseconds
 from coordlib.errors import (
@@ -58,6 +57,7 @@ from coordlib.ops.tasks import arun
 from coordlib.txn.branches import Branch
 from coordlib.txn.commit import abort_gen, commit_gen, finish_gen, leave_to_recovery
 from coordlib.txn.gtid import node_tag
+from coordlib.txn.outcomes import ALL_OUTCOMES
 from coordlib.txn.participants import LocalParticipant
 from coordlib.txn.service import RemoteParticipant
 from coordlib.txn.transaction import CommitResult, State
@@ -174,7 +174,8 @@ def outcome_gen(node: Node, gtid: bytes) -> OpGen[str]:
             f"a gtid is 16 bytes, got {gtid!r}. Log messages show it as 32 digits: use bytes.fromhex(...). Transactions of "
             "replicated state alone have none"
         )
-    status, *_ = yield from ask_gen(node, RequestKind.QUERY, Transactions.state.encode(gtid))
+    yield from count_gen(node)
+    status, *_ = yield from ask_gen(node, RequestKind.QUERY, Transactions.state.encode(gtid), to=ALL_OUTCOMES)
     return _OUTCOMES[TxStatus(status)]
 
 
@@ -389,7 +390,7 @@ class _TransactionBase:
         buffer = WriteBuffer(
             self._node, is_read_only=options.is_read_only, is_serializable=options.is_serializable
         )
-        self._driver = commit_driver(self._node, lambda: buffer.shard)
+        self._driver = sender(self._node, lambda: buffer.shard)
         expires_ms = self._node.clock() + options.timeout_ms
         self._record, self._buffer = Record(b"", "", b"\0\0", NO_DEADLINE, expires_ms), buffer
         self._enclosing = Enclosing(self._node, self._buffer, self, current_transaction.get())
@@ -537,7 +538,7 @@ class _TransactionBase:
             self._leave()  # what a signal handler writes from here on would be lost in it
             record.change = buffer.change(has_branches=bool(record.participants))
             commit = commit_gen(record, coordinator.context, until_applied=self._options.until_applied)
-            self._result = yield from routed(buffer.shard, commit)
+            self._result = yield from once_routable(buffer.shard, commit)
         except TransactionOutcomeUnknown:
             coordinator.doubt_time()
             raise
