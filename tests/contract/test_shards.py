@@ -328,7 +328,7 @@ def test_a_shard_is_not_restarted_without_its_directory(
     with member(tmp_path, 2, free_endpoints("a", 2)) as cluster:
         lost = (tmp_path / "a/shard-1-of-2").rename(tmp_path / "lost")
         os.kill(int((lost / "lock").read_text().split()[1]), signal.SIGKILL)
-        until(lambda: "shard-1-of-2 is missing" in caplog.text)
+        until(lambda: "shard-1-of-2 has lost its data" in caplog.text)
         cluster.close(timeout=1)
     assert os.listdir(tmp_path / "a") == ["shard-0-of-2"]
 
