@@ -150,8 +150,6 @@ def _parser() -> argparse.ArgumentParser:
         help="most steps of the search for each key; default: 500000",
     )
 
-    bench = command("bench", "run the benchmarks (needs the source tree)")
-    bench.add_argument("rest", nargs=argparse.REMAINDER, help="arguments of benchmarks/run.py")
     return parser
 
 

@@ -84,7 +84,7 @@ def _member_obstacles(survey: Survey, ids: list[str]) -> list[str]:
         if name in survey.silent:
             texts.append(f"member {name!r} does not answer: start it, or remove it from the cluster")
         elif not theirs:
-            texts.append(f"member {name!r} does not report its secrets: upgrade coordlib there")
+            texts.append(f"member {name!r} does not report its secrets: see `coordlib status`")
         elif theirs[0] not in ids:
             texts.append(f"member {name!r} has a newer secret than you: go on with its file")
         elif theirs != ids:

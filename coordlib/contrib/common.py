@@ -12,7 +12,7 @@ from coordlib.api.core.codec import decode_value, encode_key, encode_name, encod
 from coordlib.api.core.routing import shard_for
 from coordlib.api.maps.backends import KeyExpiry, ReplicatedMap
 from coordlib.config import milliseconds
-from coordlib.errors import ConfigError, KeyExists
+from coordlib.errors import ConfigError
 
 __all__ = ["Store", "cluster_of", "short"]
 
@@ -68,23 +68,9 @@ class Store:
         data = self._run(self._map.get_gen(_key(key)))
         return None if data is None else decode_value(data)
 
-    def put(self, key: str, value: bytes | int, ttl: float | None, *, is_new: bool = False) -> bool:
-        """Set a key. False: it had to be new, and is not."""
+    def put(self, key: str, value: bytes, ttl: float | None) -> None:
         expiry = KeyExpiry(_ttl_ms(ttl), with_session=False)
-        try:
-            self._run(self._map.put_expiring_gen(_key(key), encode_value(value), expiry, None, is_new=is_new))
-        except KeyExists:
-            return False
-        return True
+        self._run(self._map.put_expiring_gen(_key(key), encode_value(value), expiry, None, is_new=False))
 
-    def touch(self, key: str, ttl: float | None) -> bool:
-        return self._run(self._map.touch_gen(_key(key), _ttl_ms(ttl)))
-
-    def add_if_present(self, key: str, amount: int) -> int | None:
-        return self._run(self._map.add_if_present_gen(_key(key), amount))
-
-    def delete(self, key: str) -> bool:
-        return self._run(self._map.delete_gen(_key(key), None))
-
-    def clear(self) -> None:
-        self._run(self._map.clear_gen())
+    def delete(self, key: str) -> None:
+        self._run(self._map.delete_gen(_key(key), None))

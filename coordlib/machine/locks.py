@@ -99,7 +99,6 @@ class Acquisition:
 
     __slots__ = (
         "demand",
-        "is_plain",
         "names",
         "sequence",
         "session",
@@ -109,12 +108,11 @@ class Acquisition:
         "until_ms",
     )
 
-    def __init__(self, session: int, sequence: int, names: list[bytes], terms: Terms, is_plain: bool) -> None:
+    def __init__(self, session: int, sequence: int, names: list[bytes], terms: Terms) -> None:
         self.session = session
         self.sequence = sequence
         self.names = tuple(names)  # sorted. The garbage collector does not track a tuple of bytes
         self.terms = terms
-        self.is_plain = is_plain  # made by `acquire`
         self.token = 0  # the first one; 0: it waits
         self.since_ms = 0
         self.demand = Demand.NONE
@@ -189,11 +187,6 @@ class _LockTable(Table[Lock]):
 
 def _freeze(lock: Lock) -> bytes:
     everyone = [*lock.holders.values(), *lock.waiters]
-    first = everyone[0]
-    if all(each.is_plain for each in everyone) and not first.demand:
-        # Disk: every version reads this short form.
-        waiters = [number for each in everyone[1:] for number in (each.session, each.sequence)]
-        return encode((first.session, first.sequence, first.token, first.since_ms, waiters))
     rows = [
         (
             each.session,
@@ -202,21 +195,11 @@ def _freeze(lock: Lock) -> bytes:
             each.since_ms,
             each.demand,
             each.until_ms,
-            each.is_plain,
             *each.terms,
         )
         for each in everyone
     ]
-    return encode((rows,))
-
-
-def _thaw(record: bytes) -> Iterable[Sequence[Any]]:
-    """The rows of `_freeze`, from either form."""
-    *holder, rows = decode(record)
-    if holder:
-        waiters = [(*waiter, 0, 0) for waiter in zip(rows[::2], rows[1::2], strict=True)]
-        return [(*row, Demand.NONE, 0, True) for row in (holder, *waiters)]
-    return list(rows)
+    return encode(rows)
 
 
 def _check_epoch(value: Any, limits: Limits) -> None:
@@ -255,7 +238,7 @@ class Locks(Kind):
 
         Reply: is granted, token, place in the queue. A refusal has place 1 if it has recalled a lock that may be idle.
         """
-        return self._enter([lock], wait, _PLAIN, is_plain=True)
+        return self._enter([lock], wait, _PLAIN)
 
     @acquire.before_append
     def _check_acquire(self, lock: bytes, wait: bool) -> None:
@@ -287,7 +270,7 @@ class Locks(Kind):
                     "and begin again",
                     lock=locks[0],
                 )
-        return self._enter(sorted(locks), wait, terms, is_plain=False)
+        return self._enter(sorted(locks), wait, terms)
 
     @claim.before_append
     def _check_claim(self, locks: list[bytes], wait: bool, *terms: int) -> None:
@@ -316,14 +299,14 @@ class Locks(Kind):
             raise exceeded("session_acquisitions_max", limits.session_acquisitions_max, len(mine) + 1)
         return is_free
 
-    def _enter(self, names: list[bytes], wait: bool, terms: Terms, *, is_plain: bool) -> Reply:
+    def _enter(self, names: list[bytes], wait: bool, terms: Terms) -> Reply:
         is_free = self._admit(names, wait, terms)
         if not is_free:
             recalled = [name for name in names if self._recall(name)]
             if not wait:
                 return False, 0, 1 if recalled else 0
         session, sequence = self.context.session, self.context.sequence
-        new = Acquisition(session, sequence, names, terms, is_plain)
+        new = Acquisition(session, sequence, names, terms)
         self._by_session.setdefault(session, {})[sequence] = new
         self.acquisitions += len(names)
         if is_free:
@@ -368,19 +351,15 @@ class Locks(Kind):
             self.context.withdraw(acquisition)
         return state
 
-    @command(18)
-    def break_(self, lock: Name) -> Reply:
-        """Take a lock from its holders at once, although they may still rely on it. Reply: was it held, oldest token."""
-        return self._take_from(self._holders(lock))
-
     @command(22)
     def seize(self, lock: Name) -> Reply:
-        """`break_`, and remember the holders until they confirm. So every later leader can tell them."""
+        """
+        Take a lock from its holders at once, although they may still rely on it. Reply: was it held, oldest token.
+
+        The holders are remembered until they confirm, so that every later leader can tell them.
+        """
         holders = self._holders(lock)
         self.seized += [[each.session, each.sequence, each.token] for each in holders if not each.until_ms]
-        return self._take_from(holders)
-
-    def _take_from(self, holders: list[Acquisition]) -> Reply:
         for holder in holders:
             self._demand(holder, Demand.BREAK)
         self._evict(holders)
@@ -567,11 +546,11 @@ class Locks(Kind):
 
     def load(self, table: str, key: bytes, record: bytes) -> None:
         lock = Lock()
-        for session, sequence, token, since_ms, demand, until_ms, is_plain, *terms in _thaw(record):
+        for session, sequence, token, since_ms, demand, until_ms, *terms in decode(record):
             mine = self._by_session.setdefault(session, {})
             each = mine.get(sequence)
             if each is None:
-                each = mine[sequence] = Acquisition(session, sequence, [], Terms(*terms), is_plain)
+                each = mine[sequence] = Acquisition(session, sequence, [], Terms(*terms))
                 each.token, each.since_ms, each.demand, each.until_ms = token, since_ms, demand, until_ms
                 if until_ms:
                     insort(self._delayed, (until_ms, session, sequence))

@@ -57,7 +57,6 @@ from coordlib.machine.snapshots import (
 from coordlib.machine.streams import Streams
 from coordlib.machine.table import BytesTable, Reclaimer, Table
 from coordlib.machine.transactions import Transactions
-from coordlib.machine.versions import saved_fields, saved_limits
 
 __all__ = ["KINDS", "Machine"]
 
@@ -355,13 +354,10 @@ class Machine:
 
         This is quick, however many keys there are. Several snapshots may be open. Close each of them.
         """
-        header = pack_block(Block.HEADER, self.applied_index, self.log_time_ms, saved_limits(self.limits))
+        header = pack_block(Block.HEADER, self.applied_index, self.log_time_ms, list(self.limits))
         kinds: list[KindView] = []
-        unused = _new_state(self.limits, self._reclaimer).kinds
         for kind in self._context.kinds.values():
-            fields = saved_fields(kind, unused[type(kind)])
-            if fields is None:
-                continue
+            fields = {name: getattr(kind, name) for name in kind.FIELDS}
             tables = [(name, table.view()) for name, table in kind.tables().items()]
             kinds.append((pack_block(Block.KIND, type(kind).__name__, fields), tables))
         self._snapshots += 1

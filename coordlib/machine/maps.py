@@ -298,21 +298,6 @@ class Maps(Kind):
     def _check_add(self, name: bytes, key: bytes, amount: int) -> None:
         self._check_put(name, key, encode(self._sum(name, key, amount)))
 
-    @command(140)
-    def add_if_present(self, name: Name, key: Key, amount: Int) -> Reply:
-        """`add`, but a key that has ended does not come back without an end. Reply: the new value or None, revision."""
-        if self._record(name, key) is None:
-            return None, self.context.index
-        return self.add.function(self, name, key, amount)
-
-    @command(141)
-    def touch(self, name: Name, key: Key, ttl_ms: Uint | None) -> Reply:
-        """Give a key a new end, or none. Reply: is it there, revision."""
-        record = self._record(name, key)
-        if record is not None:
-            self.put_expiring.function(self, name, key, record[_PREFIX:], ttl_ms, False)
-        return record is not None, self.context.index
-
     def _sum(self, name: bytes, key: bytes, amount: int) -> int:
         record = self._record(name, key)
         value: Any = 0

@@ -1,7 +1,7 @@
 """
 What the statuses of the members mean. `coordlib status`, `coordlib doctor` and the status page all say it in these words.
 
-A member that is not formed yet, or runs an older version, reports fewer keys. So most keys are optional here.
+A member that is not formed yet reports fewer keys. So most keys are optional here.
 """
 
 from __future__ import annotations

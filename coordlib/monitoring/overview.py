@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Any, Final
 
-from coordlib.errors import CoordError, RemoteProtocolError
+from coordlib.errors import CoordError
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.services import Services
@@ -245,10 +245,7 @@ class _Tables:
     def _locks(self) -> Table:
         locks, has_more = self._named(Locks.listing)
         bodies = [Locks.contenders.encode(name) for name, *_ in locks]
-        try:
-            replies = self._observer.query(bodies, may_be_stale=self._may_be_stale)
-        except RemoteProtocolError:  # an older member does not know this query
-            replies = [[[]]] * len(locks)
+        replies = self._observer.query(bodies, may_be_stale=self._may_be_stale)
         rows = []
         for (name, _, oldest, token, since_ms, waiting), (found,) in zip(locks, replies, strict=True):
             if not found or found[0][2] != token:  # the lock may have passed on meanwhile

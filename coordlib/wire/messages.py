@@ -12,6 +12,7 @@ from enum import IntEnum
 from typing import Final, NamedTuple, TypeAlias
 
 from coordlib.eventual.log import Change, Place
+from coordlib.machine.features import Feature
 from coordlib.machine.members import MemberRecord
 from coordlib.raft.messages import SnapshotMeta
 
@@ -34,6 +35,7 @@ __all__ = [
     "MemberList",
     "MemberStatus",
     "NodeMessage",
+    "Profile",
     "Refusal",
     "Replies",
     "Reply",
@@ -105,7 +107,7 @@ BODY_SIZE_BYTES_MAX: Final = 4 * 1024 * 1024
 NOTICE_ID: Final = 0
 """
 Wire: no request has this id. A reply with it is a notice, which the leader sends unasked: [0, session, sequence, token,
-demand] of an acquisition that holds its lock. Older versions drop it.
+demand] of an acquisition that holds its lock.
 """
 
 
@@ -170,6 +172,14 @@ class Announce(NamedTuple):
     backs: str  # the candidate that may form the cluster, for the sender; "": undecided, or already formed
 
 
+class Profile(NamedTuple):
+    """How well the sender can lead, and which commands it knows. Sent before each Announce, and when it changes."""
+
+    priority: int
+    is_fit: bool  # False: it keeps stalling, or is closing
+    features: tuple[Feature, ...]
+
+
 class Form(NamedTuple):
     """From the candidate that forms the cluster: join it, if your disk is empty and listed here."""
 
@@ -181,8 +191,7 @@ class MemberList(NamedTuple):
     """
     The members as the sender knows them. It is also the only answer that a node without a member record gets.
 
-    Wire: the first release does not know it. So members send it to each other only after a change of members, or if one of
-    them lacks an endpoint.
+    Members send it to each other only after a change of members, or if one of them lacks an endpoint.
     """
 
     cluster_uuid: bytes
@@ -311,6 +320,7 @@ class GossipReply(NamedTuple):
 
 NodeMessage: TypeAlias = (
     Announce
+    | Profile
     | Form
     | MemberList
     | Refusal

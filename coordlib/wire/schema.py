@@ -52,6 +52,7 @@ from coordlib.wire.messages import (
     MemberList,
     MemberStatus,
     NodeMessage,
+    Profile,
     Refusal,
     Replies,
     Requests,
@@ -117,7 +118,8 @@ KINDS: dict[type[Any], int] = {
     ClientInfo: 28,
     SessionsEnded: 29,
     LogLine: 30,
-    MemberList: 60,
+    MemberList: 31,
+    Profile: 32,
 }
 
 _KIB = 1024
@@ -153,6 +155,7 @@ LIMITS: dict[tuple[str, str], int] = {
     ("Announce", "members_digest"): 64,
     ("Announce", "known_disks"): _MEMBERS_MAX,
     ("Announce", "backs"): _NAME_MAX,
+    ("Profile", "features"): 1024,
     ("Form", "cluster_uuid"): 64,
     ("Form", "disks"): _MEMBERS_MAX,
     ("MemberList", "cluster_uuid"): 64,

@@ -1,4 +1,4 @@
-"""Smaller commands (keys, doctor, bench), help texts, and errors without tracebacks."""
+"""Smaller commands (keys, doctor), help texts, and errors without tracebacks."""
 
 from __future__ import annotations
 
@@ -44,7 +44,6 @@ def test_every_command_has_a_help_text(capsys: pytest.CaptureFixture[str]) -> No
         "keys",
         "doctor",
         "check",
-        "bench",
     ):
         with pytest.raises(SystemExit) as caught:
             main([command, "--help"])
@@ -143,11 +142,3 @@ def test_doctor_warns_of_a_directory_in_memory() -> None:
 
 def _refuse(**_: object) -> object:
     raise PermissionError(13, "Permission denied")
-
-
-def test_bench_needs_the_source_tree(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr(coordlib, "__file__", str(tmp_path / "coordlib" / "__init__.py"))
-    assert main(["bench"]) == 2
-    assert "make bench" in capsys.readouterr().err

@@ -67,8 +67,8 @@ def test_each_step_waits_for_all_members_and_clients(
 
 def test_a_member_with_unknown_secrets_stops_a_rotation() -> None:
     status = {"term": 1, "leader": "a", "members": {name: {"endpoint": ""} for name in "abc"}}
-    older, silent = _member_obstacles(
+    unreported, silent = _member_obstacles(
         Survey("shop", {"a": {**status, "keys": {"ids": ["1"]}}, "b": status}), ["1"]
     )
-    assert "'b' does not report" in older
+    assert "'b' does not report" in unreported
     assert "'c' does not answer" in silent

@@ -70,7 +70,7 @@ def test_a_restore_has_all_data_and_repeats_no_number(
 
 
 def test_a_backup_of_the_first_format_is_restored(command: Command, tmp_path: Path) -> None:
-    """Disk: the fixture has the data of `fill`, and is never written again."""
+    """Disk: the fixture has the data of `fill`. After a release it is never written again."""
     members = Members(["a"], tmp_path)
     file = Path(__file__).parent / "fixtures" / "format-1.backup"
     command(members, "a", "restore", file, "--original-is-stopped", *QUICK)

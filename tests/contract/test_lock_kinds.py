@@ -221,7 +221,7 @@ def test_a_holder_that_missed_a_forced_break_is_told_later(
 
 
 def test_the_next_holder_does_not_ask_for_its_grant() -> None:
-    """Only the first waiter asks: it does not know yet that this leader sends notices."""
+    """The leader sends it a notice."""
 
     async def main(cluster: Any) -> None:
         async def work() -> None:
@@ -230,7 +230,7 @@ def test_the_next_holder_does_not_ask_for_its_grant() -> None:
                     await asyncio.sleep(0.01)
 
         await asyncio.gather(work(), work())
-        assert served(cluster, "waits") == 1
+        assert served(cluster, "waits") == 0
 
     run_simulated(main)
 

@@ -22,8 +22,8 @@ NAMES = {
     "hosting": "register",
     "ids": "await inspect mint mint_many",
     "locks": "acquire break contenders info locked release",
-    "maps": "add_if_present clear delete get get_versioned history items keep_history keys pop popitem put put_ending"
-    " setdefault touch update",
+    "maps": "clear delete get get_versioned history items keep_history keys pop popitem put put_ending"
+    " setdefault update",
     "members": "change list promote replace",
     "operating": "backup transfer",
     "sequential": "revision wait_for",

@@ -41,11 +41,8 @@ from coordlib.api.locks.lock import (
 )
 from coordlib.errors import (
     FlavourError,
-    LeadershipLost,
     LockTimeout,
     NoQuorum,
-    RemoteProtocolError,
-    UpgradeNeeded,
     UsageError,
 )
 from coordlib.machine.locks import TOKENS_MAX, Demand
@@ -77,8 +74,6 @@ GROWTH: Final = 16
 """A block that was used up is followed by a larger one. So a use costs at most about so many of the cluster's tokens."""
 
 QUEUES_MAX: Final = 1024  # of a process: a quarter of `Limits.session_acquisitions_max`
-REFUSED_MS: Final = 10_000
-"""If older members cannot grant a block of tokens, it is not asked for again within this time."""
 
 _USER: Final = 0
 _CONNECTED: Final = SessionState.CONNECTED
@@ -93,8 +88,6 @@ def _set_timer(node: LockNode, due_ms: Callable[[int], int], ring: Callable[[], 
 
 class _Queue:
     """The threads and tasks of this process that have just begun to wait for one lock. The first one asks the cluster."""
-
-    refused_until_ms = 0
 
     def __init__(self) -> None:
         self.cached: _CachedGrant | None = None  # the latest one
@@ -174,7 +167,7 @@ class _CachedGrant(Grant):
 
     def next_size(self, now: int) -> int:
         """How many tokens to ask for after these."""
-        if self.used_ms >= self.granted_ms + BRIEF_MS or now < self.queue.refused_until_ms:
+        if self.used_ms >= self.granted_ms + BRIEF_MS:
             return 1
         if self.is_wanted:
             return GROWTH if now < self.used_ms + TURN_MS else 1
@@ -321,14 +314,7 @@ class _Kept(_LockBase):
             if queue.next() is attempt:
                 tokens = queue.cached.next_size(now)
         terms = self._terms if tokens == 1 else self._terms._replace(tokens=tokens)
-        try:
-            granted = yield from self._claim_gen(timeout, attempt, terms, now - start)
-        except (UpgradeNeeded, RemoteProtocolError, LeadershipLost):
-            # A refusal by a new leader, by an older one, or after a change of leader. The last kind was withdrawn.
-            if tokens == 1:
-                raise
-            queue.refused_until_ms = self._node.clock() + REFUSED_MS
-            return (yield from self._refill_gen(queue, attempt, timeout, start))
+        granted = yield from self._claim_gen(timeout, attempt, terms, now - start)
         cached = _CachedGrant(self, queue, granted, tokens)
         grant = cached.grant_locally(self, attempt, cached.used_ms)
         assert grant is not None  # no other thread knows the cached grant yet

@@ -34,9 +34,7 @@ from coordlib.errors import (
     LockTimeout,
     NoQuorum,
     NotHolder,
-    RemoteProtocolError,
     SessionExpired,
-    UpgradeNeeded,
     UsageError,
 )
 from coordlib.machine import commands
@@ -309,7 +307,7 @@ class _LockBase:
             min(deadline, start + node.request_timeout_ms), start + min(WITHDRAW_MS, node.request_timeout_ms)
         )
         if terms == _PLAIN and len(self._names) == 1:
-            body = Locks.acquire.encode(self._lock_name, wait_ms != 0)  # every version knows this one
+            body = Locks.acquire.encode(self._lock_name, wait_ms != 0)  # shorter, and quicker to apply
         else:
             body = Locks.claim.encode(self._names, wait_ms != 0, *terms)
         ask = attempt.ask = Request(RequestKind.COMMAND, body, ask_deadline)
@@ -361,11 +359,7 @@ class _LockBase:
         clock, body = self._node.clock, Locks.pending_releases.encode(names, permits)
         start, limit_ms, pending = clock(), PENDING_RELEASE_MS, None
         while True:
-            try:
-                reply = yield Request(RequestKind.QUERY, body, ask_deadline + limit_ms)
-            except RemoteProtocolError:  # an older leader cannot tell
-                yield Pause(PENDING_RELEASE_MS / 1000)
-                return True
+            reply = yield Request(RequestKind.QUERY, body, ask_deadline + limit_ms)
             is_taken, rows = commands.decode_reply(reply)
             tokens = {token for _, token, _ in rows}
             if pending is None:
@@ -585,7 +579,7 @@ class _LockBase:
 
     def _locked_gen(self) -> OpGen[bool]:
         if self._terms.permits == 1 and len(self._names) == 1:
-            info = yield from self._info_gen()  # every version knows this query
+            info = yield from self._info_gen()
             return bool(info.token or info.waiters)
         body = Locks.is_taken.encode(self._names, self._terms.permits)
         deadline = self._node.clock() + self._node.request_timeout_ms
@@ -603,13 +597,7 @@ class _LockBase:
         deadline = node.clock() + _wait_ms(timeout)
         tokens = {}
         for name in self._names:
-            try:
-                *_, tokens[name] = yield from ask_gen(node, RequestKind.COMMAND, command.encode(name))
-            except (UpgradeNeeded, RemoteProtocolError):
-                if not force:
-                    raise
-                body = Locks.break_.encode(name)  # every version knows this one
-                *_, tokens[name] = yield from ask_gen(node, RequestKind.COMMAND, body)
+            *_, tokens[name] = yield from ask_gen(node, RequestKind.COMMAND, command.encode(name))
         for name, token in tokens.items():
             while token and not force and not (yield from self._has_passed_gen(name, token)):
                 if node.clock() >= deadline:

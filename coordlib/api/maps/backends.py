@@ -176,16 +176,6 @@ class ReplicatedMap:
         value, _ = yield from self._command(Maps.add.encode_guarded(guard, self.name, key, amount), guard)
         return int(value)
 
-    def add_if_present_gen(self, key: bytes, amount: int) -> OpGen[int | None]:
-        """The new value. None: the key is not there."""
-        value, _ = yield from self._command(Maps.add_if_present.encode(self.name, key, amount))
-        return None if value is None else int(value)
-
-    def touch_gen(self, key: bytes, ttl_ms: int | None) -> OpGen[bool]:
-        """Give a key a new end, or none. Returns whether it is there."""
-        is_there, _ = yield from self._command(Maps.touch.encode(self.name, key, ttl_ms))
-        return bool(is_there)
-
     def put_expiring_gen(
         self, key: bytes, value: bytes, expiry: KeyExpiry, guard: EncodedGuard, *, is_new: bool
     ) -> OpGen[int]:

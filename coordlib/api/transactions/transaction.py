@@ -765,7 +765,7 @@ class Transaction(_TransactionBase):
     def enlist(self, resource: Any, *, using: Any = None, read_only: bool = False) -> Any:
         """
         Let a registered resource take part. Returns the connection to use until the transaction ends. For `SQLAlchemy`
-        it is the session, for `Zope` the transaction that data managers join. A second call returns the same one.
+        it is the session. A second call returns the same one.
 
         Args:
             resource: A resource given to `Cluster.resource`, or your own `coordlib.txn.branches.Branch`.

@@ -236,7 +236,7 @@ class ClientKernel:
                 self.gossip.receive(name, message, now)
             elif isinstance(message, LogLine):
                 self.log_lines.append(message)
-            elif isinstance(message, Refusal) and message.code != "wrong-shard":  # see `_check_group`
+            elif isinstance(message, Refusal):
                 text = f"member {name!r} refused this client: {message.message}"
                 self.out.say(logging.ERROR, "refused", text, peer=name)
 
@@ -250,7 +250,7 @@ class ClientKernel:
             return False
         if isinstance(message, LeaderInfo) and message.cluster_uuid:
             self.out.group, self.shard_count = group, count
-            if group:  # the members have refused all messages so far: begin anew
+            if group:  # the members have dropped all messages so far: begin anew
                 members = list(self._up)
                 for member in members:
                     self.peer_down(member)

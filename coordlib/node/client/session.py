@@ -102,7 +102,6 @@ class SessionClient:
         self._keep_alive_due = False
         self._expiries: list[Expiry] = []
         self._grant_waits: dict[int, Request] = {}  # by sequence
-        self._gets_notices = False  # this leader has sent one, so its version has them
         self._flush_at = _NEVER  # a piggybacked command is sent alone
         self._opening: Request | None = None
         self._open_error: CoordError | None = None
@@ -180,7 +179,8 @@ class SessionClient:
         self._pending[request.request_id] = request
         if request.deadline_ms < self._next_scan:
             self._next_scan = request.deadline_ms
-        if type(request) is GrantWait and self._await_notice(request, now):
+        if type(request) is GrantWait:
+            self._await_notice(request, now)
             return
         request.is_queued = True
         self._queue.append(request)
@@ -189,16 +189,14 @@ class SessionClient:
         else:
             self.has_outgoing = True
 
-    def _await_notice(self, wait: Request, now: int) -> bool:
-        """Have the notice of its grant end a wait. Returns False if the wait must be sent now as well."""
+    def _await_notice(self, wait: Request, now: int) -> None:
+        """Let the notice of its grant end a wait. The notice may be lost, so the wait is sent after `RESEND_MS`."""
         self._grant_waits[wait.sequence] = wait
         if wait.sequence in self.view.notices:
             self._end_wait(wait)
-            return True
-        if self._gets_notices:
+        else:
             wait.attempts, wait.resend_ms = 1, now + RESEND_MS
             self._next_scan = min(self._next_scan, wait.resend_ms)
-        return self._gets_notices
 
     def _end_wait(self, wait: Request) -> None:
         token, _ = self.view.notices[wait.sequence]
@@ -301,7 +299,6 @@ class SessionClient:
     def leader_changed(self, leader: str, now: int) -> None:
         """Send all unanswered requests to this leader. It may be the same one, over a new connection."""
         self.leader = leader
-        self._gets_notices = False
         self._hold_until = 0
         # In the order of their request ids, which is the order in which they were submitted.
         self._queue = deque(self._pending.values())
@@ -362,7 +359,6 @@ class SessionClient:
             return
         if session != view.session_id:
             return
-        self._gets_notices = True
         view.notices[sequence] = max((token, demand), view.notices.get(sequence, (0, 0)))
         if sequence in self._grant_waits:
             self._end_wait(self._grant_waits[sequence])

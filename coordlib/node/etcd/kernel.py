@@ -10,11 +10,11 @@ from coordlib.config import MemberSettings
 from coordlib.errors import UsageError
 from coordlib.eventual.replica import Replica
 from coordlib.machine.commands import COMMANDS, CONDITIONS, WRITES
+from coordlib.machine.features import needed_features
 from coordlib.machine.limits import Limits
 from coordlib.machine.members import Members
 from coordlib.machine.streams import Streams
 from coordlib.machine.transactions import Transactions
-from coordlib.machine.versions import needed_features
 from coordlib.node.etcd.keyring import Keyring
 from coordlib.node.etcd.log import EtcdLog
 from coordlib.node.etcd.peers import EtcdPeers

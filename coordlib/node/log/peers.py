@@ -23,7 +23,7 @@ from coordlib.machine.members import MemberRecord
 from coordlib.node.common.effects import Effects, Redirect
 from coordlib.node.common.membership import Membership
 from coordlib.node.log.own_disk import OwnDisk
-from coordlib.wire.messages import Announce, Form, MemberList, MemberStatus, Refusal, StatusReply
+from coordlib.wire.messages import Announce, Form, MemberList, MemberStatus, Profile, Refusal
 
 __all__ = ["Peer", "Peers"]
 
@@ -77,7 +77,7 @@ class Peers:
         self.known: dict[str, Peer] = {}
         self.is_formed = False
         self.wants_bootstrap = False
-        self.profile: StatusReply | None = None  # goes with each announcement, see `node.member.profiles`
+        self.profile: Profile | None = None  # goes with each announcement, see `node.member.profiles`
         self._out = out
         self.follow()
 

@@ -43,7 +43,7 @@ from coordlib.node.member.owners import SessionOwners
 from coordlib.node.member.profiles import Profiles
 from coordlib.node.member.reconfiguration import Reconfiguration
 from coordlib.raft import RawNode
-from coordlib.sharding import describe, mismatch
+from coordlib.sharding import mismatch
 from coordlib.storage.base import DiskIdentity, EventStorage, RecoveredGroup
 from coordlib.wire.messages import (
     Announce,
@@ -55,6 +55,7 @@ from coordlib.wire.messages import (
     LogLine,
     MemberList,
     MemberStatus,
+    Profile,
     Refusal,
     Replies,
     Reply,
@@ -347,7 +348,7 @@ class MemberKernel:
         """Note the run of a member's process. If it is a new one, forget everything that the last run has announced."""
         peer = self.peers.known[name]
         if peer.incarnation != incarnation:
-            self.profiles.restarted(name)  # first: it reads the last announcement
+            self.profiles.forget(name)
             peer.incarnation = incarnation
             peer.announce = None
             peer.is_trusted = False
@@ -389,8 +390,8 @@ class MemberKernel:
                 self._follow_members()
                 if self.peers.known.get(name) is not peer:
                     return  # the name has another member record now
-            elif kind is StatusReply:
-                self.counters["untrusted_messages"] += not self.profiles.receive(name, message.body)
+            elif kind is Profile:
+                self.profiles.receive(name, message)
             elif kind is Refusal:
                 self._refused(name, message)
             elif kind is SessionsEnded and peer.is_trusted:
@@ -437,9 +438,8 @@ class MemberKernel:
         self._now = now
         for group, message in messages:
             if group != self.out.group and not isinstance(message, StatusQuery):
-                text = f"this is {describe(self.out.group)}. A client needs a version of coordlib that knows shards"
-                self.out.send_client(route, Refusal("wrong-shard", text))
-            elif isinstance(message, Requests):
+                continue  # the client sees this group in `LeaderInfo`: it adopts the group, or reports the mismatch
+            if isinstance(message, Requests):
                 self._serve_client(route, message.requests, now)
             elif isinstance(message, LocalQuery):
                 self.group.local.ask(route, message, now)

@@ -19,7 +19,7 @@ from coordlib.errors import ConditionFailed
 from coordlib.machine.commands import Reply
 from coordlib.node.common.effects import Effects
 from coordlib.node.common.ordered_log import Consensus
-from coordlib.node.member.profiles import Profiles
+from coordlib.node.member.profiles import Profiles, rank
 from coordlib.sharding import place_of
 
 __all__ = ["Leadership", "succession"]
@@ -130,7 +130,7 @@ class Leadership:
                     f"{repr(target) if target else 'another member'} cannot take over, and {raft.node_id!r} still leads. A "
                     f"successor must be a voter, connected, and up to date. These are: {', '.join(successors) or 'none'}"
                 )
-            if profiles.of(target).rank < max(profiles.own.rank, profiles.of(successors[0]).rank):
+            if rank(profiles.of(target)) < max(rank(profiles.own), rank(profiles.of(successors[0]))):
                 raise ConditionFailed(
                     f"{target!r} has a lower priority than another member, or stalls, so it would not keep the leadership. "
                     f"{raft.node_id!r} still leads. Change the priorities, or close the leader: it then hands over"
@@ -151,9 +151,9 @@ class Leadership:
         """A member with a higher rank is the better leader. Between equal profiles, the shard's `succession` decides."""
         profile = self._profiles.own if name == raft.node_id else self._profiles.of(name)
         if self._shards == 1 or not raft.voters:
-            return profile.rank, 0
+            return rank(profile), 0
         order = succession(raft.voters, self._shard, self._shards)
-        return profile.rank, len(order) - order.index(name) if name in order else 0
+        return rank(profile), len(order) - order.index(name) if name in order else 0
 
     def _begin(self, raft: Consensus, name: str, reason: str) -> None:
         raft.transfer_leadership(name)

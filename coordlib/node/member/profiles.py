@@ -1,113 +1,66 @@
 """
 What members tell each other about themselves: which commands they know, and how well they can lead. Sans-I/O.
 
-Wire: a profile travels as a `StatusReply` that nobody has asked for, just before each `Announce`. Members of the first
-version ignore it. They would drop a new kind of message together with its whole batch.
-
 Invariant: the leader appends no command that would stop a connected member, or so many known members that no quorum is left.
-A process keeps locks without being told to. So that alone must not stop any member, nor close the way back from an upgrade.
 """
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final
 
-from coordlib import cbor
 from coordlib.errors import UpgradeNeeded
 from coordlib.machine import Machine
-from coordlib.machine.commands import decode_command
-from coordlib.machine.locks import Locks, Terms
-from coordlib.machine.versions import FIRST_FEATURES, Feature, known_features, needed_features
+from coordlib.machine.features import Feature, known_features, needed_features
 from coordlib.node.common.effects import Effects
 from coordlib.node.log.peers import Peers
-from coordlib.wire.messages import StatusReply
+from coordlib.wire.messages import Profile
 
-__all__ = ["Profile", "Profiles"]
+__all__ = ["Profiles", "rank"]
 
-
-class Profile(NamedTuple):
-    """The defaults are those of a member of the first version, which sends none."""
-
-    priority: int = 1
-    is_fit: bool = True  # False: it keeps stalling, or is closing
-    features: frozenset[Feature] = FIRST_FEATURES
-    has_met_first: bool = False  # its process has run beside a member of the first version
-
-    @property
-    def rank(self) -> tuple[bool, bool, int]:
-        """A member with a higher rank is the better leader."""
-        return self.priority > 0, self.is_fit, self.priority
+_UNKNOWN: Final = Profile(priority=1, is_fit=True, features=())
 
 
-_FIRST: Final = Profile()
-_CLAIM: Final = Locks.claim.number
+def rank(profile: Profile) -> tuple[bool, bool, int]:
+    """A member with a higher rank is the better leader."""
+    return profile.priority > 0, profile.is_fit, profile.priority
 
 
 class Profiles:
     """This member's profile, and those of its peers."""
 
     def __init__(self, peers: Peers, out: Effects, priority: int) -> None:
-        self.own = Profile(priority, True, known_features())
+        self.own = peers.profile = Profile(priority, True, tuple(sorted(known_features())))
         self._peers = peers
         self._out = out
-        self._heard: dict[str, tuple[bytes, Profile]] = {}  # as it came, and decoded
+        self._heard: dict[str, Profile] = {}
         self._lacking: dict[str, frozenset[Feature]] = {}  # only of older peers
-        self._publish()
-
-    def _publish(self) -> None:
-        fields = {**self.own._asdict(), "features": sorted(self.own.features)}
-        self._peers.profile = StatusReply(0, cbor.encode(fields))
 
     def set_fit(self, is_fit: bool) -> None:
         """Tell all peers if this member's fitness to lead has changed."""
         if is_fit != self.own.is_fit:
-            self._change(self.own._replace(is_fit=is_fit))
-
-    def _change(self, own: Profile) -> None:
-        self.own = own
-        self._publish()
-        for name in self._peers.known:
-            self.tell(name)
+            self.own = self._peers.profile = self.own._replace(is_fit=is_fit)
+            for name in self._peers.known:
+                self.tell(name)
 
     def tell(self, name: str) -> None:
-        """Send this member's profile again, if the peer understands it."""
-        if self.of(name) is not _FIRST:
-            self._out.send(name, self._peers.profile)
+        """Send this member's profile again."""
+        self._out.send(name, self.own)
 
     def of(self, name: str) -> Profile:
-        return self._heard.get(name, (b"", _FIRST))[1]
-
-    def restarted(self, name: str) -> None:
-        """A peer runs in a new process, which may have any version."""
-        if self._peers.known[name].announce is not None and self.of(name) is _FIRST:
-            self._change(self.own._replace(has_met_first=True))
-        self._note(name, b"", _FIRST)
+        """The profile of a peer. Until it has sent one, it has the default priority."""
+        return self._heard.get(name, _UNKNOWN)
 
     def forget(self, name: str) -> None:
-        """A member is gone for good."""
+        """A peer is gone for good, or runs in a new process, which may have any version."""
         self._heard.pop(name, None)
         self._lacking.pop(name, None)
 
-    def receive(self, name: str, body: bytes) -> bool:
-        """Take the profile of a peer. Returns False if it is malformed. Unknown keys are ignored."""
-        if name in self._heard and self._heard[name][0] == body:
-            return True
-        try:
-            fields = cbor.decode(body)
-            features = frozenset((sort, number) for sort, number in fields["features"])
-            profile = Profile(
-                int(fields["priority"]), bool(fields["is_fit"]), features, bool(fields.get("has_met_first"))
-            )
-        except (cbor.CBORError, LookupError, TypeError, ValueError, OverflowError):
-            return False
-        self._note(name, body, profile)
-        return True
-
-    def _note(self, name: str, body: bytes, profile: Profile) -> None:
-        self._heard[name] = body, profile
-        self._lacking[name] = self.own.features - profile.features
-        if not self._lacking[name]:
-            del self._lacking[name]
+    def receive(self, name: str, profile: Profile) -> None:
+        """Take the profile of a peer."""
+        self.forget(name)
+        self._heard[name] = profile
+        if lacking := frozenset(self.own.features).difference(profile.features):
+            self._lacking[name] = lacking
 
     def check_known(self, machine: Machine, command: bytes) -> None:
         """
@@ -119,14 +72,10 @@ class Profiles:
         Raises:
             UpgradeNeeded: It names the members.
         """
-        if command[1] == _CLAIM:  # the first item of its array
-            self._check_keeping(machine, command)
         if not self._lacking:
             return
         needed = needed_features(command, machine.limits)
-        if needed <= FIRST_FEATURES:
-            return
-        applied = {(0, number) for number in machine.applied_commands}
+        applied = {Feature(0, number) for number in machine.applied_commands}
         older = {
             name: peer
             for name, peer in self._peers.known.items()
@@ -145,16 +94,6 @@ class Profiles:
                 "Upgrade all members before you use new features",
                 members=names,
             )
-
-    def _check_keeping(self, machine: Machine, claim: bytes) -> None:
-        """Refuse a block of tokens while a member may have the first version, or may go back to it."""
-        profiles = [self.own, *map(self.of, self._peers.known)]
-        if (
-            any(each is _FIRST or each.has_met_first for each in profiles)
-            and all((0, number) in FIRST_FEATURES for number in machine.applied_commands)
-            and Terms(*decode_command(claim, machine.limits)[1][2:]).tokens > 1
-        ):
-            raise UpgradeNeeded("no lock is kept until the upgrade of all members is complete")
 
     def status(self, name: str) -> dict[str, object]:
         """What `stats()` shows of a member."""

@@ -75,7 +75,7 @@ class StoredCluster:
     def __init__(self, url: str, cluster: str, secret: object) -> None:
         self.address = EtcdAddress.parse(url, cluster)
         self.moved_name = f"{cluster} (moved to {self.address})"
-        """The cluster's name in a closed directory. No member starts there, not even one of an older version."""
+        """The cluster's name in a closed directory. No member starts there."""
         self._cluster = cluster
         self._keyring = Keyring(ClusterKeys.from_secrets(check_secrets(secret), cluster), os.urandom)
         self.client = EtcdClient(self.address, timeout_seconds=REQUEST_SECONDS)

@@ -1,4 +1,4 @@
-"""Adapters for databases and for Zope transactions.
+"""Adapters for databases.
 
 Each needs the driver that the application uses anyway. A module is imported when its class is first used::
 
@@ -6,7 +6,6 @@ Each needs the driver that the application uses anyway. A module is imported whe
     MariaDB      PyMySQL                                  coordlib[mariadb]
     SQLite       standard library; a last resource
     SQLAlchemy   two-phase sessions and connections       coordlib[sqlalchemy], and one of the drivers above
-    zope         the `transaction` package, both ways     coordlib[zope]
 
 Each resource has `open(cluster)`, which checks the database's settings, and `begin` and `enlist`, which make branches. The
 rest is the contract in `coordlib.txn.branches`.

@@ -15,8 +15,8 @@ from coordlib.testing.simulation.fault_kinds import MINORITY_KINDS
 
 __all__ = ["SOMETIMES", "Marks", "during_snapshot"]
 
-UNUSED = (Locks.break_, Locks.begin_epoch)
-"""Commands that the workload does not send. `Locks.seize` has replaced the first one."""
+UNUSED = (Locks.begin_epoch,)
+"""Commands that the workload does not send."""
 
 
 def during_snapshot(number: int) -> str:

@@ -133,7 +133,7 @@ class LogModel:
                     self._grant(entry.index, names[0], session, sequence, token)
             elif opcode == Locks.release.number:
                 self.locks.release(args[1], session, args[2])
-            elif opcode in (Locks.break_.number, Locks.seize.number):
+            elif opcode == Locks.seize.number:
                 self.locks.remove(self.locks.holders(args[1]))
             elif opcode == Locks.revoke.number:
                 self.locks.remove([each for each in self.locks.holders(args[1]) if each.until_ms])

@@ -41,12 +41,12 @@ from coordlib.wire.messages import (
     Form,
     LeaderInfo,
     MemberStatus,
+    Profile,
     Refusal,
     Replies,
     Requests,
     SnapshotAck,
     SnapshotChunk,
-    StatusReply,
 )
 
 __all__ = [
@@ -66,7 +66,7 @@ _NAMES: dict[type, str] = {
     HeartbeatReply: "heartbeat-reply",
     TimeoutNow: "timeout-now",
     Announce: "announce",
-    StatusReply: "announce",  # the profile that goes with it
+    Profile: "announce",  # it goes with each one
     Form: "form",
     Refusal: "refusal",
     MemberStatus: "status",

@@ -7,11 +7,10 @@ from typing import Any
 
 import pytest
 
-from coordlib.cbor import decode
 from coordlib.errors import LockLost, UpgradeConflict, UsageError
 from coordlib.machine import decode_reply
 from coordlib.machine.effects import Applied, LockDemanded, LockGranted
-from coordlib.machine.locks import SHARED, TOKENS_MAX, Demand, Lock, Locks, _freeze, _LockTable
+from coordlib.machine.locks import SHARED, TOKENS_MAX, Demand, Locks, _LockTable
 from coordlib.machine.sessions import Sessions
 from coordlib.raft.messages import Entry, EntryKind
 from tests.simulation.checks.marks import Marks
@@ -67,7 +66,7 @@ def test_random_commands_agree_with_the_model_and_with_snapshots(
         elif what < 17:
             driver.apply(claim.session, Locks.claim.encode([name], permits=other, beside=claim.sequence))
         elif what == 17:
-            driver.run(session, chance.choice((Locks.revoke, Locks.break_, Locks.seize)).encode(name))
+            driver.run(session, chance.choice((Locks.revoke, Locks.seize)).encode(name))
         elif what == 18:
             driver.run(0, Locks.tidy.encode())
         else:
@@ -85,16 +84,6 @@ def test_random_commands_agree_with_the_model_and_with_snapshots(
         for index, data in driver.log:
             restored.apply(index, data)
         assert driver.machine.digest() == restored.digest()
-
-
-def test_a_plain_lock_keeps_the_record_that_every_version_reads() -> None:
-    driver = Driver()
-    session = driver.open()
-    for _ in range(2):
-        driver.run(session, Locks.acquire.encode(b"a"))
-    lock = driver.machine.kind(Locks).table.get(b"a")
-    assert isinstance(lock, Lock)
-    assert decode(_freeze(lock)) == [session, 1, 1, 1000, [session, 2]]
 
 
 def test_an_upgrade_goes_before_writers_and_a_second_one_is_refused() -> None:
@@ -260,4 +249,4 @@ def test_a_snapshot_has_a_forced_break_for_each_holder_until_it_leaves(end: byte
         [LockDemanded(second, 1, 2, Demand.BREAK)],
     )
     driver.run(second, end)
-    assert b"seized" not in snapshot(driver.machine)
+    assert restore(snapshot(driver.machine)).kind(Locks).seized == []

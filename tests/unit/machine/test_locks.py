@@ -252,7 +252,7 @@ def test_breaking_a_lock_takes_it_from_its_holder() -> None:
     holder, waiter, operator = driver.open(), driver.open(), driver.open()
     driver.run(holder, ACQUIRE)
     driver.run(waiter, ACQUIRE)
-    applied = driver.apply(operator, Locks.break_.encode(LOCK))
+    applied = driver.apply(operator, Locks.seize.encode(LOCK))
     assert commands.decode_reply(applied.reply) == [True, 1]
     assert (
         LockDemanded(holder, 1, 1, Demand.BREAK),
@@ -260,7 +260,7 @@ def test_breaking_a_lock_takes_it_from_its_holder() -> None:
         LockGranted(waiter, 1, LOCK, 2),
     ) == applied.effects
     assert driver.run(holder, Locks.release.encode(LOCK, 1)) == ["none"]
-    assert driver.run(operator, Locks.break_.encode(b"free")) == [False, 0]
+    assert driver.run(operator, Locks.seize.encode(b"free")) == [False, 0]
     driver.machine.check_invariants()
 
 

@@ -50,7 +50,6 @@ class Stage(Driver):
             self.run(self.holder, Services.register.encode(service, "host-1"))
         self.run(self.holder, Maps.update.encode(b"many", {b"%d" % number: b"v" for number in range(5)}))
         self.run(self.holder, Maps.put.encode(b"single", b"k", b"v"))
-        self.run(self.holder, Maps.add.encode(b"many", b"number", 1))
         self.run(self.holder, Maps.put_expiring.encode(b"many", b"brief", b"v", 1, True))
         self.run(self.holder, Maps.put_expiring.encode(b"single", b"lease", b"v", 1 << 40, True))
         self.run(self.holder, Counters.add.encode(b"hits"))
@@ -98,7 +97,6 @@ SITUATIONS: dict[str, Situation] = {
     "a lock passes on": lambda s: (s.holder, Locks.release.encode(b"door", 1)),
     "a lock is free again": lambda s: (s.holder, Locks.release.encode(b"gate", 3)),
     "a waiter gives up": lambda s: (s.waiter, Locks.release.encode(b"door", 1)),
-    "a lock is broken": lambda s: (s.quiet, Locks.break_.encode(b"desk")),
     "a lock is seized": lambda s: (s.quiet, Locks.seize.encode(b"desk")),
     "a lock is demanded back": lambda s: (s.quiet, Locks.revoke.encode(b"desk")),
     "a multilock queues": lambda s: (s.quiet, Locks.claim.encode([b"door", b"free"])),
@@ -127,8 +125,6 @@ SITUATIONS: dict[str, Situation] = {
     "a map keeps less history": lambda s: (s.quiet, Maps.keep_history.encode(b"many", 1, None)),
     "a key gets an end": lambda s: (s.quiet, Maps.put_expiring.encode(b"many", b"0", b"v", 1000, True)),
     "a key that ends is put": lambda s: (s.quiet, Maps.put.encode(b"many", b"brief", b"v")),
-    "a key is touched": lambda s: (s.quiet, Maps.touch.encode(b"many", b"0", 1000)),
-    "a number grows": lambda s: (s.quiet, Maps.add_if_present.encode(b"many", b"number", 5)),
     "a number is added": lambda s: (s.quiet, Maps.add.encode(b"many", b"hits", 5)),
     "old changes and keys are dropped": lambda s: (0, Maps.tidy.encode()),
     "ids begin": lambda s: (s.quiet, IdWindows.lease.encode(b"new", IDS, 100)),

@@ -18,7 +18,6 @@ from coordlib.machine.locks import Locks
 from coordlib.machine.members import Members
 from coordlib.machine.streams import Streams
 from coordlib.machine.transactions import Transactions
-from coordlib.machine.versions import FIRST_FEATURES
 from coordlib.node.etcd.keyring import Keyring
 from coordlib.node.etcd.layout import CLOSED, CLUSTER, LEADER, RECORDS, TAIL, record_key
 from coordlib.node.etcd.records import Backlog, Records
@@ -211,7 +210,9 @@ def test_streams_and_changes_of_members_are_refused_in_words(fleet: Fleet) -> No
 def test_a_command_is_refused_while_an_older_member_runs(fleet: Fleet) -> None:
     leader, older = fleet.launch(), fleet.launch()
     profiles = older.kernel.profiles
-    profiles.own = profiles.own._replace(features=FIRST_FEATURES)
+    profiles.own = profiles.own._replace(
+        features=tuple(set(profiles.own.features) - {(0, Locks.tidy.number)})
+    )
     profiles.set_fit(False)  # so that it tells the leader
     fleet.run(1000)
     with pytest.raises(UpgradeNeeded, match=older.name):

@@ -10,12 +10,11 @@ import pytest
 from coordlib import cbor
 from coordlib.api.admin.operating import transfer_gen
 from coordlib.api.core.base import ask_gen
-from coordlib.api.locks.cache import _Kept
 from coordlib.api.maps.map import _MapBase
 from coordlib.config import Tuning
 from coordlib.errors import CommitTimeout, ConditionFailed, ConfigError, RemoteProtocolError, UpgradeNeeded
 from coordlib.machine.counters import Counters
-from coordlib.machine.versions import FIRST_FEATURES
+from coordlib.machine.features import known_features
 from coordlib.node.member import profiles
 from coordlib.node.member.leadership import STALLS_MAX, STALLS_MS, succession
 from coordlib.ops.request import OpGen
@@ -176,14 +175,11 @@ ADD = Counters.add.encode(b"n", 1)
 
 
 def make_old(world: World, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    """Restart a member as one of a first version that sends no profile, and cannot add to counters."""
-    features = FIRST_FEATURES - {(0, Counters.add.number)}
-    monkeypatch.setattr(profiles, "FIRST_FEATURES", features)
-    monkeypatch.setattr(profiles, "_FIRST", profiles.Profile(features=features))
+    """Restart a member as one that cannot add to counters."""
     world.member(name).kill()
-    kernel = world.start_member(name).kernel
-    kernel.peers.profile = None
-    monkeypatch.setattr(kernel.profiles, "tell", lambda name: None)
+    with monkeypatch.context() as patch:
+        patch.setattr(profiles, "known_features", lambda: known_features() - {(0, Counters.add.number)})
+        world.start_member(name)
     world.run(1000)
 
 
@@ -204,30 +200,6 @@ def test_a_command_is_refused_while_a_member_cannot_apply_it(
     # It comes back too late, and must not end a feature that is in use.
     make_old(world, monkeypatch, "n3")
     assert run(leader.application, ask_gen(leader.application, RequestKind.COMMAND, ADD)) == [2]
-
-
-def test_no_lock_is_kept_while_a_member_may_go_back(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    def is_kept(name: str) -> bool:
-        leader = leader_of(world)
-        lock = _Kept(leader.application, name)
-        run(leader.application, lock._acquire_gen(5))._give_back()
-        run(leader.application, lock._acquire_gen(5))
-        return bool(run(leader.application, lock._contenders_gen())[0].state == "keeping")
-
-    start(world, n1=2, n2=1, n3=1)
-    make_old(world, monkeypatch, "n3")
-    assert not is_kept("beside an older member")
-    world.member("n3").kill()
-    world.run(100)
-    assert not is_kept("while it is down")
-    world.start_member("n3")
-    world.run(1000)
-    for name in ("n1", "n2"):
-        assert not is_kept(f"while {name} remembers it")
-        world.member(name).kill()
-        world.start_member(name)
-        world.run(5000)
-    assert is_kept("in the end")
 
 
 def test_older_members_that_are_down_count_if_a_quorum_needs_them(

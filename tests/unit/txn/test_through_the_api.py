@@ -12,7 +12,6 @@ from typing import Any
 import psycopg
 import pymysql
 import pytest
-import transaction as zope_transaction
 from sqlalchemy import create_engine, text
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.orm import Session
@@ -24,7 +23,6 @@ from coordlib.txn.resources.mariadb import MariaDB
 from coordlib.txn.resources.postgresql import PostgreSQL
 from coordlib.txn.resources.sqlalchemy import SQLAlchemy
 from coordlib.txn.resources.sqlite import SQLite
-from coordlib.txn.resources.zope import CoordlibDataManager, Zope
 
 TABLE = "CREATE TABLE IF NOT EXISTS api_row (name VARCHAR(99) PRIMARY KEY)"
 
@@ -309,40 +307,6 @@ def test_event_loops_one_after_the_other_share_connections(conninfo: str) -> Non
         asyncio.run(cluster.close())
         orders.close()
         bills.close()
-
-
-class Manager:
-    """A Zope data manager that records its calls."""
-
-    def __init__(self) -> None:
-        self.heard: list[str] = []
-
-    def __getattr__(self, name: str) -> Callable[[Any], None]:
-        if name not in ("abort", "tpc_begin", "commit", "tpc_vote", "tpc_finish", "tpc_abort"):
-            raise AttributeError(name)
-        return lambda transaction: self.heard.append(name)
-
-    def sortKey(self) -> str:
-        return "manager"
-
-
-def test_zope_in_both_directions(cluster: coordlib.Cluster, orders: PostgreSQL, conninfo: str) -> None:
-    """Its data managers in our transaction, and ours in a Zope transaction."""
-    mail = cluster.resource(Zope("mail", accepts_loss=True))
-    inner = Manager()
-    with cluster.transaction() as tx:
-        tx.enlist(mail).join(inner)
-        insert(tx.enlist(orders), "a")
-    assert inner.heard == ["tpc_begin", "commit", "tpc_vote", "tpc_finish"]
-    for name, is_failing in (("b", False), ("c", True)):
-        manager, outer = zope_transaction.TransactionManager(), Manager()
-        tx = cluster.transaction().begin()
-        CoordlibDataManager(tx.commit, tx.rollback, manager=manager)
-        manager.get().join(outer)
-        insert(tx.enlist(orders), name)
-        manager.abort() if is_failing else manager.commit()
-        assert outer.heard[-1] == ("abort" if is_failing else "tpc_finish")
-    assert pg_names(conninfo) == ["a", "b"]
 
 
 def test_passwords_are_in_no_error_and_no_log(

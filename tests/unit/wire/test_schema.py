@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from coordlib import cbor
 from coordlib.errors import LocalProtocolError, RemoteProtocolError
 from coordlib.eventual.log import Change, Place
+from coordlib.machine.features import Feature
 from coordlib.machine.members import MemberRecord
 from coordlib.raft.messages import (
     AppendEntries,
@@ -44,6 +45,7 @@ from coordlib.wire.messages import (
     MemberList,
     MemberStatus,
     NodeMessage,
+    Profile,
     Refusal,
     Replies,
     Reply,
@@ -89,6 +91,7 @@ EXAMPLES: list[Message] = [
     Replies((Reply(1, ReplyStatus.OK, b"reply"),)),
     LeaderInfo(3, "a", (("a", "tcp://10.0.0.1:7400"), ("b", "tcp://10.0.0.2:7400")), b"u" * 16),
     StatusQuery(9),
+    Profile(1, True, (Feature(0, 16), Feature(2, 1))),
     StatusReply(9, b"\xa0"),
     Refusal("wiped-disk", "This node's disk was wiped: remove it from the cluster, then add it again."),
     Announce(
@@ -178,7 +181,8 @@ def test_numbers_of_kinds_do_not_change() -> None:
         "ClientInfo": 28,
         "SessionsEnded": 29,
         "LogLine": 30,
-        "MemberList": 60,
+        "MemberList": 31,
+        "Profile": 32,
     }
 
 
@@ -390,6 +394,7 @@ def longer(where: tuple[str, str], by: int) -> Message:
         ),
         ("Announce", "backs"): lambda: Announce(b"", b"", b"", False, 1, 1, (), 0, 0, False, "n" * size),
         ("Form", "cluster_uuid"): lambda: Form(bytes(size), ()),
+        ("Profile", "features"): lambda: Profile(1, True, (Feature(0, 1),) * size),
         ("Form", "disks"): lambda: Form(b"", (("n", b""),) * size),
         ("MemberList", "cluster_uuid"): lambda: MemberList(bytes(size), (), 0, (), ()),
         ("MemberList", "founders"): lambda: MemberList(b"", (("n", b""),) * size, 0, (), ()),

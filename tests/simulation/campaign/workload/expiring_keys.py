@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from coordlib.api.core.base import ABSENT
-from coordlib.api.core.codec import encode_key
 from coordlib.api.maps.backends import KeyExpiry
 from coordlib.ops.request import OpGen, Pause
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
@@ -14,7 +13,6 @@ __all__ = ["ExpiringKeys"]
 
 MAP: Final = "leases"
 TTLS_MS: Final = (100, 1000, 5000, 20_000)
-CHANGED_TTLS_MS: Final = (100, 5000)  # these keys are changed, and not looked at
 ATTEMPTS_MAX: Final = 60  # at the end, a second each
 
 
@@ -42,11 +40,7 @@ class ExpiringKeys(Service):
     def begin(self, worker: Worker) -> None:
         stream = worker.stream(self.site, self.name)
         if self._leases and stream.random() < 0.5:
-            lease = stream.choice(self._leases[-20:])
-            if lease.expiry.ttl_ms in CHANGED_TTLS_MS:
-                self._change(worker, lease)
-            else:
-                self._look(worker, lease)
+            self._look(worker, stream.choice(self._leases[-20:]))
             return
         is_ephemeral = stream.random() < 0.5
         ttl_ms = stream.choice(TTLS_MS) if not is_ephemeral or stream.random() < 0.3 else None
@@ -54,16 +48,6 @@ class ExpiringKeys(Service):
         self._leases.append(lease)
         operation = self.site.map(MAP, worker, stream)._put_gen(lease.key, 1, None, lease.expiry)
         self.site.begin(worker, self.name, f"put of {lease.key}", operation, lambda _: None)
-
-    def _change(self, worker: Worker, lease: _Lease) -> None:
-        """Do what a cache does. The key must still end, and must not come back if it has ended."""
-        leases, key = self.site.map(MAP, worker)._replicated, encode_key(lease.key)
-
-        def change_gen() -> OpGen[None]:
-            yield from leases.touch_gen(key, lease.expiry.ttl_ms)
-            yield from leases.add_if_present_gen(key, 1)
-
-        self.site.begin(worker, self.name, f"change of {lease.key}", change_gen(), lambda _: None)
 
     def _look(self, worker: Worker, lease: _Lease) -> None:
         def ended(task: Task) -> None:

@@ -5,12 +5,8 @@ from __future__ import annotations
 from coordlib.machine import Limits
 from coordlib.machine.commands import CONDITIONS, WRITES
 from coordlib.machine.counters import Counters
+from coordlib.machine.features import needed_features
 from coordlib.machine.transactions import Transactions
-from coordlib.machine.versions import FIRST_FEATURES, known_features, needed_features
-
-
-def test_nothing_of_the_first_version_is_forgotten() -> None:
-    assert known_features() >= FIRST_FEATURES
 
 
 def test_a_transaction_needs_its_conditions_and_the_writes_of_both_branches() -> None:
