@@ -35,6 +35,7 @@ __all__ = [
     "POLLIN",
     "POLLOUT",
     "ProcessWatcher",
+    "SqliteLock",
     "Waker",
     "allocate",
     "boot_id",
@@ -184,6 +185,41 @@ def try_lock(descriptor: int, *, is_shared: bool = False) -> bool:
 def unlock(descriptor: int) -> None:
     """End a lock, also for forked children that have inherited the descriptor."""
     fcntl.flock(descriptor, fcntl.LOCK_UN)
+
+
+class SqliteLock:
+    """
+    Keeps all other connections from an SQLite file, until `close`. Open `uri` with locking_mode=EXCLUSIVE.
+
+    It takes the place of SQLite's own locks. SQLite notes those in memory, so a forked child could never open the file.
+
+    Raises:
+        OSError: The file cannot be made, or is locked (BlockingIOError).
+    """
+
+    def __init__(self, path: str) -> None:
+        self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)  # SQLite would let every user read it
+        self.uri = "file:" + os.path.abspath(path).translate({ord(c): f"%{ord(c):02x}" for c in "%?#"})
+        fork.register(self, is_kept=False)
+        if fcntl is None:
+            return  # no forks either
+        self.uri += "?vfs=unix-none"
+        try:
+            if hasattr(fcntl, "F_OFD_SETLK"):  # on Linux, flock(2) would not keep the program sqlite3 out
+                fcntl.fcntl(self._descriptor, fcntl.F_OFD_SETLK, struct.pack("h62x", fcntl.F_WRLCK))
+            else:
+                fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        """Idempotent."""
+        descriptor, self._descriptor = self._descriptor, -1
+        if descriptor >= 0:
+            os.close(descriptor)
+
+    after_fork_in_child = close
 
 
 # -- descriptors -------------------------------------------------------------------------------------------

@@ -39,8 +39,8 @@ __all__ = [
 ]
 
 CORRUPT_REMEDY = (
-    "run `coordlib members replace` with this member's name, then start it on an empty directory. Or restore it from a "
-    "copy made after this node stopped. Meanwhile the others go on while they are a majority"
+    "run `coordlib members replace` with this member's name, then start it on an empty directory. "
+    "Meanwhile the others go on while they are a majority"
 )
 """Ends the message of every `StorageCorrupt`."""
 

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable
 from contextlib import closing
 from typing import Final, TypeAlias
 
-from coordlib import fork
+from coordlib import fork, system
 from coordlib.errors import StorageFailed
 from coordlib.storage.files import PosixFileSystem
 
@@ -48,6 +48,7 @@ class EventualFile:
         self._path = os.path.join(directory, NAME)
         self._warn = warn
         self._connection: sqlite3.Connection | None = None
+        self._lock: system.SqliteLock | None = None
         fork.keep(self)
 
     def load(self) -> tuple[list[SavedState], bytes]:
@@ -86,10 +87,11 @@ class EventualFile:
             file.datasync()
 
     def _open(self) -> tuple[list[SavedState], bytes]:
+        self._lock = system.SqliteLock(self._path)
         self._connection = connection = sqlite3.connect(
-            self._path, isolation_level=None, check_same_thread=False
+            self._lock.uri, uri=True, isolation_level=None, check_same_thread=False
         )
-        # The directory is locked already. FULL and fullfsync: what was committed survives a power cut.
+        # FULL and fullfsync: what was committed survives a power cut.
         for setting in ("locking_mode=EXCLUSIVE", "fullfsync=ON", "journal_mode=WAL", "synchronous=FULL"):
             connection.execute(f"PRAGMA {setting}")
         (version,) = connection.execute("PRAGMA user_version").fetchone()
@@ -139,3 +141,5 @@ class EventualFile:
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.close()
+        if self._lock is not None:
+            self._lock.close()

@@ -21,9 +21,10 @@ import os
 import sqlite3
 import threading
 from collections.abc import Callable
+from contextlib import ExitStack, closing
 from typing import Final, NamedTuple, Protocol
 
-from coordlib import fork
+from coordlib import fork, system
 from coordlib.errors import StorageCorrupt, StorageFailed, invariant
 from coordlib.txn.branches import BranchFailed, BranchHeuristic, Finish, PreparedBranch, Vote
 from coordlib.txn.gtid import BranchName, resource_tag
@@ -157,26 +158,27 @@ class SqliteJournal:
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path = os.fspath(path)
         self._lock = threading.RLock()
-        try:
-            if not os.path.exists(self.path):
-                # SQLite would let every user read it.
-                os.close(os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600))
-            self._connection = sqlite3.connect(
-                self.path, isolation_level=None, check_same_thread=False, timeout=5.0
-            )
-        except (OSError, sqlite3.Error) as error:
-            raise StorageFailed(f"cannot open the journal {self.path}: {error}") from error
-        try:
+        with ExitStack() as stack:
+            try:
+                # Two processes with one journal would both run the handlers.
+                uri = stack.enter_context(closing(system.SqliteLock(self.path))).uri
+                self._connection = sqlite3.connect(
+                    uri, uri=True, isolation_level=None, check_same_thread=False
+                )
+            except BlockingIOError as error:
+                raise StorageFailed(
+                    f"cannot use the journal {self.path}: another process has it open"
+                ) from error
+            except (OSError, sqlite3.Error) as error:
+                raise StorageFailed(f"cannot open the journal {self.path}: {error}") from error
+            stack.callback(self._connection.close)
             self._open()
-        except BaseException:
-            self._connection.close()
-            raise
+            self._files = stack.pop_all()
         fork.keep(self)
 
     def _open(self) -> None:
         run = self._connection.execute
         try:
-            # Keep the file locked. Two processes with one journal would both run the handlers.
             run("PRAGMA locking_mode=EXCLUSIVE")
             run("PRAGMA fullfsync=ON")  # see `system.sync`
             (mode,) = run("PRAGMA journal_mode=WAL").fetchone()
@@ -246,7 +248,7 @@ class SqliteJournal:
         """Idempotent."""
         fork.unregister(self)
         with self._lock:
-            self._connection.close()
+            self._files.close()
 
 
 class BranchBusy(Exception):

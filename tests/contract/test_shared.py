@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -246,6 +246,8 @@ def test_an_automatic_restart_forms_no_cluster(
         until(lambda: logged(caplog, "member.final"))
         with pytest.raises(coordlib.NoQuorum, match="has lost its data"):
             cluster.map("m")["k"] = 1
+        with pytest.raises(coordlib.StartError, match="has lost its data"):  # a new worker
+            coordlib.Cluster.from_env({**environment, "COORDLIB_START_TIMEOUT": "1"}).start()
         assert not (tmp_path / "d" / "identity").exists()
         assert len(logged(caplog, "member.final")) == 1
         cluster.close(timeout=0)
@@ -376,6 +378,72 @@ def test_a_newer_handle_replaces_the_member(
         old.map("m").put("k", 2, guard=grant)
     assert len(logged(caplog, "member.replaced")) == 2
     assert not logged(caplog, "member.failed")
+
+
+def test_a_newer_handle_whose_member_cannot_start_leaves_the_old_one_running(
+    environment: dict[str, str], caplog: pytest.LogCaptureFixture
+) -> None:
+    """It stays attached, because it has not waited for its start."""
+    with coordlib.Cluster.from_env(environment) as old, old.lock("a") as grant:
+        wrong = {**environment, "COORDLIB_BIND": "tcp://203.0.113.1:7400"}
+        with closing(coordlib.Cluster.from_env(wrong)) as new:
+            new.start(wait=False)
+            until(lambda: logged(caplog, "member.failed"))
+            old.map("m").put("k", 1, guard=grant)
+
+
+def test_a_handle_of_another_user_makes_no_files(
+    environment: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As root's shell. It uses a member that runs, and starts none."""
+    other_user = os.geteuid() + 1
+    with coordlib.Cluster.from_env(environment):
+        names = set(os.listdir(tmp_path / "d"))
+        monkeypatch.setattr(os, "geteuid", lambda: other_user)
+        with coordlib.Cluster.from_env({**environment, "COORDLIB_PRIORITY": "7"}) as guest:
+            guest.map("m")["k"] = 1
+            assert set(os.listdir(tmp_path / "d")) == names
+    with pytest.raises(coordlib.StartError, match="belongs to the user"):
+        guest.start()
+
+
+GEVENT = """
+from gevent import monkey
+monkey.patch_all()
+import coordlib
+with coordlib.Cluster.from_env() as cluster, cluster.lock("a"):
+    assert cluster._node.driver.supervisor.settled.is_set()
+"""
+
+
+def test_the_member_starts_and_stops_under_gevent(environment: dict[str, str], tmp_path: Path) -> None:
+    """Its pipes wait, also if they are told not to."""
+    subprocess.run([sys.executable, "-c", GEVENT], env=os.environ | environment, check=True)
+    assert not list((tmp_path / "d").glob("attached-*"))
+
+
+JOURNAL = """
+from tests.contract.test_shared import Shelf, until
+cluster.participant("shelf")(Shelf("shelf"))
+cluster.start()
+if os.fork():
+    sys.exit()
+cluster.start()
+def answers():
+    try:
+        return cluster.service("shelf").name() and os.getppid() != parent
+    except coordlib.CoordError:
+        return False
+until(answers)
+print("the child serves", flush=True)
+"""
+
+
+def test_a_forked_child_takes_over_a_service_with_a_journal(environment: dict[str, str]) -> None:
+    """It has inherited SQLite's notes of the parent's locks."""
+    with Program(f"parent = os.getpid(){JOURNAL}", environment) as program:
+        assert program.line() == "the child serves"
+        assert program.line() == ""
 
 
 def test_an_older_handle_reports_that_it_differs(

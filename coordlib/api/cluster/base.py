@@ -409,6 +409,7 @@ def _supervisor_maker(settings: MemberSettings, *, in_thread: bool) -> Callable[
         HostSupervisor,
         settings,
         made_ms=system.monotonic_ms(),
+        made_in=fork.process(),
         make_server=make_server if in_thread else None,
     )
 

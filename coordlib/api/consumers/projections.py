@@ -327,7 +327,8 @@ class Projection(Background):
                 except Exception:
                     self._node.driver  # noqa: B018  # raises ClusterClosed, which explains all other errors
                     raise
-            except ClusterClosed:
+            except ClusterClosed as error:
+                self.error = error
                 return
             except Exception as error:
                 self.error = error

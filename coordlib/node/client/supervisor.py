@@ -22,10 +22,10 @@ LOOK_SECONDS_MIN: Final = 0.002
 LOOK_SECONDS_MAX: Final = 0.25
 """While the member is away, the pause between two looks is a twentieth of that time, within these bounds."""
 
-SETTLE_MS: Final = 2000
-"""A start waits so long for a leader of the member, once other members serve the client. It may be refused in this time."""
+SETTLE_MS: Final = 10_000
+"""Once other members serve the client, a start waits so long for its own member. That may still fail, or be refused."""
 
-END_SECONDS: Final = 15.0
+END_SECONDS: Final = 8.0
 """How long a close waits until the member has stopped."""
 
 
@@ -71,6 +71,8 @@ class Supervisor:
         self.name, self.endpoint = settings.node, settings.local_endpoint
         self.has_run = has_run
         self.settled = Flag()
+        if has_run:
+            self.settled.set()
         self.start_error: CoordError | None = None
         self.problem = "it is starting: do its disk and the name server answer?"
         self.final_problem = ""
@@ -79,7 +81,6 @@ class Supervisor:
         self._thread: threading.Thread | None = None
         self._stopping = Flag()
         self._stopped = Flag()
-        self._settle_ms: int | None = None
 
     def begin(self, client: Client) -> None:
         self._client = client
@@ -96,6 +97,7 @@ class Supervisor:
 
     def _main(self) -> None:
         seen_ms = monotonic_ms()
+        settle_ms = seen_ms + SETTLE_MS
         try:
             while not self._stopping.is_set():
                 now = monotonic_ms()
@@ -106,6 +108,10 @@ class Supervisor:
                 elif is_right and self._client.mismatch_of_member:
                     self.problem = self._client.mismatch_of_member
                     self._fail_start(StartError(self.problem))
+                if not self._client.view.session_id:
+                    settle_ms = now + SETTLE_MS
+                elif now >= settle_ms:
+                    self.settled.set()
                 if is_up and self.settled.is_set():
                     seen_ms, pause_seconds = now, LOOK_SECONDS_MAX
                 else:
@@ -127,9 +133,7 @@ class Supervisor:
         """The right member runs, and the client is connected to it."""
         self.has_run |= bool(self._client.cluster_uuid)
         self.problem, self.final_problem = "does its disk answer?", ""
-        if self._settle_ms is None and self._client.view.session_id:
-            self._settle_ms = now + SETTLE_MS
-        if self._client.leader_of_member or (self._settle_ms is not None and now >= self._settle_ms):
+        if self._client.leader_of_member:
             self.settled.set()
 
     def _fail_start(self, error: CoordError) -> None:

@@ -21,7 +21,7 @@ import shutil
 import stat
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from functools import cache, cached_property
 from itertools import filterfalse
 from pathlib import Path
@@ -56,12 +56,14 @@ class Version:
         key_ids: The public ids of the secrets.
         is_pinned: It is that of `coordlib serve`, which no handle replaces.
         made_ms: When the first of its handles was made, on the monotonic clock of this host.
+        has_failed: A member could not start with it.
     """
 
     digests: dict[str, str]
     key_ids: list[str]
     is_pinned: bool = False
     made_ms: int = field(default=0, compare=False)
+    has_failed: bool = field(default=False, compare=False)
 
     @classmethod
     def of(cls, settings: MemberSettings, made_ms: int, *, is_pinned: bool = False) -> Version:
@@ -89,8 +91,10 @@ def wanted(attached: Sequence[Version]) -> Version | None:
     The version that the member should run: the newest one.
 
     Not one that shares no secret with an older one. Its member would lock the older handles out, and its secret may be wrong.
+    Nor one with which a member could not start, while there is another.
     """
-    ordered = sorted(attached, key=lambda version: (version.made_ms, version.name))
+    usable = [version for version in attached if not version.has_failed] or attached
+    ordered = sorted(usable, key=lambda version: (version.made_ms, version.name))
     fitting = [
         version
         for place, version in enumerate(ordered)
@@ -167,6 +171,16 @@ class MemberDirectory:
         if self.has_identity():
             check_identity(read_identity(files, self.path), self.path, settings.node, settings.cluster)
 
+    def other_owner(self) -> int | None:
+        """The id of the user whose member this is. None: it is this user's, or nobody's yet."""
+        try:
+            owner = os.stat(f"{self.path}/{IDENTITY_NAME}").st_uid
+        except PermissionError:
+            owner = os.stat(self.path).st_uid
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        return None if owner == os.geteuid() else owner
+
     def has_identity(self) -> bool:
         return os.path.exists(f"{self.path}/{IDENTITY_NAME}")
 
@@ -242,6 +256,10 @@ class MemberDirectory:
             if version not in attached:
                 Path(self.path, ATTACHED_PREFIX + version.name).unlink(missing_ok=True)
         return not attached
+
+    def mark_failed(self, version: Version) -> None:
+        with self._taking_turns(), open(f"{self.path}/{ATTACHED_PREFIX}{version.name}", "r+b") as file:
+            _overwrite(file.fileno(), asdict(replace(version, has_failed=True)))
 
     def was_closed(self, version: Version) -> bool:
         """Whether the last handle of this version has detached. If it was killed instead, another one may follow soon."""

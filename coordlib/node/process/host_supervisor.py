@@ -46,17 +46,17 @@ BACKOFF_MS_MAX: Final = 5000
 STABLE_MS: Final = 30_000
 """After a member has run for so long, the backoff begins anew."""
 
-_KILLED: Final = "its process was killed, or has crashed"
+_KILLED: Final = "the member's process was killed, or has crashed"
 _EMPTIED: Final = (
-    "{} has lost its data, and an automatic restart forms no new cluster. Put the directory back. Or run `coordlib members "
-    "replace` or `coordlib restore`, and restart the application"
+    "{} has lost its data, and an automatic restart forms no new cluster. Stop the applications of this host. Then put the "
+    "directory back, or run `coordlib members replace` or `coordlib restore`"
 )
 
 
 class HostSupervisor(Supervisor):
     """
     Args:
-        made_ms: When the handle was made. The member follows the newest handles.
+        made_ms, made_in: When and where the handle was made. The member follows the newest handles.
         make_server: Run the member on a thread, with this class. None: in a process of its own.
     """
 
@@ -66,11 +66,13 @@ class HostSupervisor(Supervisor):
         *,
         has_run: bool,
         made_ms: int,
+        made_in: fork.Process,
         make_server: Callable[[MemberSettings, Version, PosixLock], Server] | None,
     ) -> None:
         super().__init__(settings, has_run=has_run)
         self._directory = MemberDirectory(settings)
         self._made_ms = made_ms
+        self._is_inherited = made_in is not fork.process()
         self._make_server = make_server
         self._python = "" if make_server else _interpreter()
         self._version: Version
@@ -86,6 +88,9 @@ class HostSupervisor(Supervisor):
 
     def _look(self, now: int) -> bool:
         try:
+            if self._attachment is None and self._is_guest():
+                self._announce()
+                return True
             self._hear()
             if now >= self._not_before_ms:
                 self._attach()
@@ -101,12 +106,29 @@ class HostSupervisor(Supervisor):
             self._fail_start(error)
             return False
 
+    def _is_guest(self) -> bool:
+        """
+        Whether processes of another user keep the member running: this is root's shell, or a worker that has changed its user.
+
+        Such a handle makes no files, which would lock the others out.
+
+        Raises:
+            StartError: They do not.
+        """
+        owner = self._directory.other_owner()
+        if owner is None:
+            return False
+        self.problem = f"{self._directory.path} belongs to the user with id {owner}, so only that user can run its member"
+        if not (self._is_inherited or self.settled.is_set() or self._directory.read_run().is_running):
+            raise StartError(f"{self.problem}. Start the application as that user, or use coordlib.connect()")
+        self.settled.set()
+        return True
+
     def _attach(self) -> None:
         if self._attachment is not None and self._directory.has_lock(self._attachment, self._version):
             return
         if self.has_run and self._settings.data_dir is not None:
-            if not os.path.isdir(self._directory.path):
-                raise StartError(_EMPTIED.format(self._directory.path))
+            os.makedirs(self._directory.path, 0o700, exist_ok=True)  # so new workers learn that it is emptied
         else:
             self._directory.make()
         if self._attachment is None:
@@ -114,7 +136,7 @@ class HostSupervisor(Supervisor):
         self._attachment, is_first = self._directory.attach(self._version)
         self._is_first = is_first and not self.has_run
         if not self._is_first:
-            self._has_compared = True
+            self._has_compared = self.has_run
             self.settled.set()  # the member is only the nearest route: this handle can do without it
 
     def _hear(self) -> None:
@@ -210,7 +232,7 @@ class HostSupervisor(Supervisor):
         if self._settings.local_socket is None:
             listening = self._server is not None and self._server.driver.has_opened and id(self._server)
         else:
-            with contextlib.suppress(FileNotFoundError):
+            with contextlib.suppress(FileNotFoundError, PermissionError):
                 status = os.stat(self._settings.local_socket.removeprefix("ipc://"))
                 listening = status.st_ino, status.st_ctime_ns
         if listening != self._listening:
@@ -230,7 +252,7 @@ class HostSupervisor(Supervisor):
                 elif chosen.made_ms > self._made_ms:
                     why = "newer processes have started it: restart this one"
                 else:
-                    why = "older processes use it with another secret: it is replaced when they have ended"
+                    why = "other processes still use it: it is replaced when they have ended"
                 self.problem = f"it differs from this handle in: {differences}. {why[0].upper()}{why[1:]}"
                 text = "%s: the member of this host keeps its version, although %s"
                 log.warning(text, self._client.label, self.problem, extra={"event": "member.differs"})
@@ -267,10 +289,14 @@ class HostSupervisor(Supervisor):
 
     def _wait_for_member(self) -> None:
         """Until it has ended, so that its directory and its port are free; or until another handle has come."""
-        deadline = time.monotonic() + END_SECONDS
+        deadline = time.monotonic() + END_SECONDS - 1
         while (lock := self._directory.try_lock()) is None:
             is_member = self._process is not None or self._directory.read_run().is_running
-            if not is_member or self._directory.attached() or time.monotonic() >= deadline:
+            if not is_member or self._directory.attached():
+                return
+            if time.monotonic() >= deadline:
+                text = "%s: the member of this host has not stopped yet: is it paused, or does its disk hang?"
+                log.warning(text, self._client.label, extra={"event": "member.not-stopped"})
                 return
             time.sleep(0.01)
         try:
@@ -320,15 +346,17 @@ class _Process:
 
     def has_ended(self) -> bool:
         """Log what it has written. Does not wait."""
-        while data := self._pipe.read(1 << 16):
-            self._unread += data
+        data = None
+        with contextlib.suppress(BlockingIOError):
+            while data := os.read(self._pipe.fileno(), 1 << 16):  # under gevent, the pipe's own `read` waits
+                self._unread += data
         *lines, self._unread = self._unread.split(b"\n")
         if lines:
             text = b"\n".join(lines).decode(errors="replace")
             log.warning(
                 "%s: the member's process wrote: %s", self._name, text, extra={"event": "member.output"}
             )
-        if data is None:
+        if data != b"":
             return False
         self.close()
         try:

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from coordlib import cbor, fork
 from coordlib.config import MemberSettings, Timing, Tuning
-from coordlib.errors import CoordError, FatalError, StorageFailed
+from coordlib.errors import ConfigError, CoordError, FatalError, StartError, StorageFailed
 from coordlib.node.common.driver import log, monotonic_ms
 from coordlib.node.member.driver import STOP_SECONDS, MemberDriver, ServerDriver
 from coordlib.node.process.directory import MemberDirectory, Version, wanted
@@ -135,6 +135,9 @@ class Server:
             run.is_final = not isinstance(error, StorageFailed) and (
                 driver.has_opened or isinstance(error, FatalError)
             )
+            if isinstance(error, StartError | ConfigError) and not driver.has_opened:
+                with contextlib.suppress(OSError):  # its handles have left
+                    self._directory.mark_failed(self._version)
         return error, self._directory.write_run(run)
 
     def release(self) -> None:
