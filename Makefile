@@ -74,23 +74,27 @@ mutants: $(STAMP)
 conditions: $(STAMP)
 	$(PY) -m pytest -q -p tests.mutants.conditions --timeout 0 -m "not slow" $(ARGS)
 
+# Workloads of the rig for real faults. See docs/nemesis.md.
+MINUTES ?= 3
+
+# Members are killed and paused under load. No acknowledged write may be lost.
+KILLS := kill-leader,kill-random,kill-several,kill-all,kill-member,pause,pause-member
+ETCD_KILLS := ,etcd-kill,etcd-kill-both,etcd-lease
 kill9: $(STAMP)
-	$(PY) benchmarks/kill9.py $(WITH_SHARDS) $(WITH_LOG)
+	$(PY) -m tests.faults.rig --minutes $(MINUTES) --network proxy --faults $(KILLS)$(if $(LOG),$(ETCD_KILLS)) $(WITH_SHARDS) $(WITH_LOG)
 
-# Eight real processes mint IDS ids while they are closed, killed, stopped and forked. No id may occur twice.
-IDS ?= 100000000
+# Eight processes mint ids while they are closed, killed, stopped and forked. No id may occur twice.
 duplicates: $(STAMP)
-	$(PY) benchmarks/duplicate_hunt.py --ids $(IDS)
+	$(PY) -m tests.faults.rig --minutes $(MINUTES) --workload ids --clients 5
 
-# Transfers between databases, a service and maps, while processes are killed at random. Needs installed PostgreSQL.
-MINUTES ?= 30
+# Transfers between databases, a service and maps, while processes are killed and cut off. Needs installed PostgreSQL.
 bank: $(STAMP)
-	$(PY) benchmarks/bank.py --minutes $(MINUTES)
+	$(PY) -m tests.faults.rig --minutes $(MINUTES) --workload bank
 
 # Cut the power of a real file system under the log. Needs root.
 CUTS ?= 1000
 powercuts: $(STAMP)
-	$(PY) benchmarks/powercuts.py --cuts $(CUTS)
+	$(PY) -m tests.faults.powercuts --cuts $(CUTS)
 
 # Real faults on real processes. Some of them need root. See docs/nemesis.md.
 nemesis: $(CORE)

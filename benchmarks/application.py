@@ -16,36 +16,21 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import islice
 from operator import attrgetter
 from time import monotonic, perf_counter_ns, process_time, sleep
 from typing import Any
 
 import coordlib
-from benchmarks.load import MAPS as LOAD_MAPS
-from benchmarks.load import Load
 from coordlib.errors import CoordError
-from coordlib.machine import commands
-from coordlib.machine.transactions import Transactions
-from coordlib.node.common.driver import monotonic_ms
-from coordlib.ops.request import OpGen, Request
-from coordlib.wire.messages import RequestKind
+from tests.fleet import Fleet, Requests
 
-__all__ = ["serve_requests"]
+__all__ = ["open_fleet"]
 
 MAP = "bench"
 
-
-def serve_requests(application: object) -> None:
-    """Execute requests from standard input with the application's methods, until the input ends."""
-    for line in sys.stdin:
-        request = json.loads(line)
-        try:
-            reply = getattr(application, request["do"])(request)
-        except CoordError as error:
-            reply = {"error": f"{type(error).__name__}: {error}"}
-        sys.stdout.write(json.dumps(reply) + "\n")
-        sys.stdout.flush()
+open_fleet = partial(Fleet, program="benchmarks.application")
 
 
 class _Disturbances:
@@ -169,28 +154,19 @@ class _Watches:
         return {"heard_ns": self._heard_ns[:10_000]}
 
 
-class _ThreadApplication:
-    def __init__(self, cluster: coordlib.Cluster) -> None:
-        self._cluster = cluster
-        self._map = cluster.map(MAP)
+class _ThreadApplication(Requests):
+    def __init__(self, given: dict[str, Any]) -> None:
+        super().__init__(given)
+        self._map = self._cluster.map(MAP)
         self._disturbances = _Disturbances()
         self._writer: _Writer | None = None
-        self._load: Load | None = None
         self._watches = _Watches()
         self._tellers: Any = None
-        self._bank: Any = None
-
-    def start(self, _: dict[str, Any]) -> dict[str, Any]:
-        self._cluster.start()
-        return {}
 
     def close(self, _: dict[str, Any]) -> dict[str, Any]:
         began = monotonic()
         self._cluster.close()
         return {"seconds": monotonic() - began, "now": monotonic()}
-
-    def stats(self, _: dict[str, Any]) -> dict[str, Any]:
-        return self._cluster.stats()
 
     def put(self, request: dict[str, Any]) -> dict[str, Any]:
         put, value, keys = self._map.put, "v" * request.get("size", 100), request.get("keys", 1000)
@@ -331,22 +307,6 @@ class _ThreadApplication:
         assert self._writer is not None
         return self._writer.stop()
 
-    def load(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Start the load of `benchmarks.kill9`."""
-        self._load = Load(self._cluster, request["directory"], request["name"], request["seed"])
-        return {}
-
-    def unload(self, _: dict[str, Any]) -> dict[str, Any]:
-        """Stop it."""
-        assert self._load is not None
-        self._load.stop()
-        return {"errors": self._load.errors}
-
-    def contents(self, _: dict[str, Any]) -> dict[str, Any]:
-        """Return the items of `benchmarks.load`, as the member of this host has applied them."""
-        maps = [self._cluster.map(name, consistency="sequential") for name in LOAD_MAPS]
-        return {"contents": {key: value for one in maps for key, value in one.items()}}
-
     def tellers(self, request: dict[str, Any]) -> dict[str, Any]:
         """Open the databases of `benchmarks.transacting`. Its driver is imported only here."""
         from benchmarks.transacting import Tellers
@@ -360,40 +320,6 @@ class _ThreadApplication:
         before = counters.get("log_entries", 0)
         result = self._tellers.run(request["way"], threads=request["threads"], count=request["count"])
         return {**result, "log_entries": counters.get("log_entries", 0) - before}
-
-    def bank(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Start the tellers of `benchmarks.bank`."""
-        from benchmarks.tellers import Bank
-
-        self._bank = Bank(self._cluster, **request["arguments"])
-        return {}
-
-    def unbank(self, _: dict[str, Any]) -> dict[str, Any]:
-        """Stop them."""
-        self._bank.stop()
-        counters = dict(self._cluster._coordinator.counters)
-        return {"outcomes": self._bank.outcomes, "waits": self._bank.waits[-2000:], "counters": counters}
-
-    def books(self, _: dict[str, Any]) -> dict[str, Any]:
-        """Return the maps of `benchmarks.tellers`."""
-        transfers = dict(self._cluster.map("transfers").items())
-        return {"transfers": transfers, "balances": dict(self._cluster.map("balances").items())}
-
-    def pending(self, _: dict[str, Any]) -> dict[str, Any]:
-        """Return the unfinished branches (resource, node, branch) by transaction, as text."""
-
-        def ask() -> OpGen[list[Any]]:
-            step = Request(
-                RequestKind.QUERY, Transactions.listing.encode(None, 100, True), monotonic_ms() + 5000
-            )
-            return commands.decode_reply((yield step))
-
-        rows = self._cluster._node.run(ask())[0]
-        who = self._cluster._coordinator.process_name
-        return {
-            "who": who,
-            "pending": {gtid.hex(): [[r, n, b.hex()] for r, n, b in branches] for gtid, *_, branches in rows},
-        }
 
     def put_in_transaction(self, request: dict[str, Any]) -> dict[str, Any]:
         """Like `put`, with a transaction for each."""
@@ -479,13 +405,7 @@ def _main() -> None:
         handle = make(*given["positional"], **arguments)
         asyncio.run(_AsyncApplication(handle).serve())
         return
-    cluster = (coordlib.connect if given["kind"] == "client" else coordlib.Cluster)(
-        *given["positional"], **arguments
-    )
-    try:
-        serve_requests(_ThreadApplication(cluster))
-    finally:
-        cluster.close(timeout=1)
+    _ThreadApplication(given).serve()
 
 
 if __name__ == "__main__":

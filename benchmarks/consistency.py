@@ -11,10 +11,11 @@ from collections.abc import Callable, Sequence
 from time import perf_counter_ns, sleep
 from typing import Final
 
+from benchmarks.application import open_fleet
 from benchmarks.etcd import Etcd
 from benchmarks.figures import Line, Report, quantile, quantiles
-from benchmarks.processes import Application, Fleet
 from coordlib.testing.databases import ServerMissing
+from tests.fleet import Application
 
 __all__ = ["LINES", "lateness", "measure", "measure_etcd"]
 
@@ -42,7 +43,7 @@ ROUNDS: Final = 5
 
 def measure(report: Report, directory: str, *, count: int) -> None:
     """Add the lines. `count` is the number of samples of each."""
-    with Fleet(directory) as fleet:
+    with open_fleet(directory) as fleet:
         leader = fleet.leader()
         member, watcher = fleet.followers(leader)  # most members are followers
         _calls(report, member, fleet.client(), count)

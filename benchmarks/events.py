@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from benchmarks.application import open_fleet
 from benchmarks.consistency import lateness
 from benchmarks.figures import Line, Report, quantile, quantiles
-from benchmarks.processes import Fleet
 
 __all__ = ["LINES", "measure"]
 
@@ -19,7 +19,7 @@ MIB: Final = 1 << 20
 
 def measure(report: Report, directory: str, *, count: int, events: int) -> None:
     """Add the lines. `count` is the number of samples in each round, `events` that of replayed events."""
-    with Fleet(directory) as fleet:
+    with open_fleet(directory) as fleet:
         leader = fleet.leader()
         follower, other = fleet.followers(leader)
         puts: list[float] = []

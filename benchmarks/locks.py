@@ -12,13 +12,14 @@ from time import monotonic, process_time, sleep
 from typing import Any, Final
 
 import coordlib
+from benchmarks.application import open_fleet
 from benchmarks.etcd import Etcd, EtcdLocks
 from benchmarks.figures import Line, Report, median
-from benchmarks.processes import Application, Fleet
 from coordlib.machine import Machine, decode_reply, pack_entry
 from coordlib.machine.locks import SHARED, Locks
 from coordlib.machine.sessions import Sessions
 from coordlib.testing.databases import ServerMissing
+from tests.fleet import Application
 
 __all__ = ["LINES", "SCALE_LINES", "cycle", "measure", "measure_queue", "measure_scale", "stand_in_queue"]
 
@@ -52,7 +53,7 @@ def measure(report: Report, directory: str, *, seconds: float, rounds: int) -> N
     """Add the lines. A single process is the leader itself; contenders are clients. Clients of etcd use its leader."""
     rates: defaultdict[str, list[float]] = defaultdict(list)
     fairness = 1.0
-    with Fleet(directory) as fleet, ExitStack() as stack:
+    with open_fleet(directory) as fleet, ExitStack() as stack:
         try:
             address = stack.enter_context(Etcd(directory)).leader().address
         except ServerMissing as error:
@@ -129,7 +130,7 @@ async def stand_in_queue(cluster: coordlib.AsyncCluster, tasks: int, waiters: in
 def measure_queue(report: Report, directory: str) -> None:
     """The time of a hand-over with 10,000 waiting tasks in three members, beside that with 100."""
     us, count = {}, 0
-    with Fleet(directory, api="asyncio") as fleet:
+    with open_fleet(directory, api="asyncio") as fleet:
         for tasks in (33, 3300):
             count += 3 * tasks
             for member in fleet.members.values():

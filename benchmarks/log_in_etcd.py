@@ -12,9 +12,9 @@ import importlib
 from time import perf_counter
 from typing import Final
 
+from benchmarks.application import open_fleet
 from benchmarks.etcd import Etcd, put_request
 from benchmarks.figures import Line, Report, median
-from benchmarks.processes import Fleet
 from coordlib.testing.databases import ServerMissing
 
 __all__ = ["LINES", "measure"]
@@ -36,13 +36,13 @@ def measure(report: Report, directory: str, *, count: int) -> None:
     bare: list[float] = []
     with etcd:
         address = etcd.leader().address
-        with Fleet(directory, log=f"{etcd.url}/single", data_dir=None) as fleet:
+        with open_fleet(directory, log=f"{etcd.url}/single", data_dir=None) as fleet:
             for _ in range(TURNS):
                 own += fleet.leader().do("put", count=count)["samples_us"]
                 bare += _bare_puts_us(address, count)
         report.add(_line(LINES[0], median(own), median(bare), "p50_us", at_most=1.5))
         own, bare = [], []
-        with Fleet(directory, api="asyncio", log=f"{etcd.url}/many", data_dir=None) as fleet:
+        with open_fleet(directory, api="asyncio", log=f"{etcd.url}/many", data_dir=None) as fleet:
             for _ in range(TURNS):
                 answer = fleet.leader().do("put_in_flight", tasks=IN_FLIGHT, count=20 * count)
                 own.append(len(answer["samples_us"]) / answer["seconds"])

@@ -22,8 +22,10 @@ from time import monotonic
 from typing import Any, Final
 
 import coordlib
+from benchmarks.application import open_fleet
 from benchmarks.figures import machine
-from benchmarks.processes import Fleet, free_ports
+from coordlib.testing.etcd import free_ports
+from tests.fleet import Fleet
 
 __all__ = ["main"]
 
@@ -119,7 +121,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--dir", default=tempfile.gettempdir(), help="for the members' directories")
     arguments = parser.parse_args(argv)
-    with Fleet(arguments.dir) as fleet:
+    with open_fleet(arguments.dir) as fleet:
         report = asyncio.run(_measure(fleet, arguments.rounds))
     print(json.dumps({"machine": machine(), **report}))
     return 1 if report["failed"] or report["lost"] else 0

@@ -13,10 +13,9 @@ from itertools import pairwise
 from time import perf_counter, sleep, thread_time
 from typing import Any, Final, cast
 
-import coordlib
-from benchmarks.application import _ThreadApplication, serve_requests
+from benchmarks.application import _ThreadApplication, open_fleet
 from benchmarks.figures import Line, Report
-from benchmarks.processes import Application, Fleet
+from tests.fleet import Application
 
 __all__ = ["rolling_restart", "snapshot_rounds"]
 
@@ -27,7 +26,7 @@ DOWN_SECONDS: Final = 2.0
 def rolling_restart(report: Report, directory: str, *, rounds: int) -> None:
     """Add the longest wait of any writer. Each member restarts as soon as the one before has started."""
     answers = []
-    with Fleet(directory) as fleet:
+    with open_fleet(directory) as fleet:
         client = fleet.client()
         for writer in (client, *fleet.members.values()):
             writer.do("write", on=True)
@@ -48,7 +47,7 @@ def rolling_restart(report: Report, directory: str, *, rounds: int) -> None:
 def snapshot_rounds(report: Report, directory: str, *, keys: int) -> None:
     """Add the longest round, and the processor time of the most expensive one, for each use of a snapshot."""
     phases: dict[str, dict[str, float]] = {}
-    with Fleet(directory, program=__name__, isolation="thread", election_timeout=(2, 4)) as fleet:
+    with open_fleet(directory, program=__name__, isolation="thread", election_timeout=(2, 4)) as fleet:
         fleet.leader().do("fill", count=keys)
         leader = fleet.leader()
         away, other = fleet.followers(leader)
@@ -86,7 +85,7 @@ def _await_snapshot(member: Application, index: int) -> None:
 
 class _TimedApplication(_ThreadApplication):
     def __init__(self, given: dict[str, Any]) -> None:
-        super().__init__(coordlib.Cluster(*given["positional"], **given["arguments"]))
+        super().__init__(given)
         self._directory = given["arguments"]["data_dir"]
         self._longest = {"ms": 0.0, "cpu_ms": 0.0}
         self._driver: Any = None
@@ -129,4 +128,4 @@ class _TimedApplication(_ThreadApplication):
 
 
 if __name__ == "__main__":
-    serve_requests(_TimedApplication(json.loads(sys.stdin.readline())))
+    _TimedApplication(json.loads(sys.stdin.readline())).serve()

@@ -23,9 +23,10 @@ from typing import Any, Final
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from benchmarks import consistency, events, locks, log_in_etcd, minting, operating, shards
+from benchmarks.application import open_fleet
 from benchmarks.figures import Line, Report, median, quantile, quantiles
 from benchmarks.floor import Floor, measure_floor
-from benchmarks.processes import Application, Fleet
+from tests.fleet import Application, Fleet
 
 __all__ = ["main"]
 
@@ -105,7 +106,7 @@ class Bench:
         locks: list[int] = []
         reads: list[int] = []
         loaded: list[int] = []
-        with Fleet(self.directory) as fleet:
+        with open_fleet(self.directory) as fleet:
             leader = fleet.leader()
             follower = fleet.followers(leader)[0]
             callers = {"leader": leader, "follower": follower, "client": fleet.client()}
@@ -146,7 +147,7 @@ class Bench:
 
     def put_64_asyncio(self) -> None:
         """64 puts at the same time from the leader's application, by tasks of one event loop."""
-        with Fleet(self.directory, api="asyncio") as fleet:
+        with open_fleet(self.directory, api="asyncio") as fleet:
             leader = fleet.leader()
             leader.do("put_in_flight", tasks=64, count=2000)
             count = self.count(20_000, 4000)
@@ -156,7 +157,7 @@ class Bench:
 
     def put_64_threads(self) -> None:
         """64 puts at the same time from the leader's application, by 64 threads."""
-        with Fleet(self.directory) as fleet:
+        with open_fleet(self.directory) as fleet:
             leader = fleet.leader()
             leader.do("put_in_flight", threads=64, count=2000)
             count = self.count(20_000, 4000)
@@ -195,7 +196,7 @@ class Bench:
 
     def _gaps(self, name: str, leave: Callable[[Application], None], at_most: float) -> None:
         times = self.count(5, 3)
-        with Fleet(self.directory) as fleet:
+        with open_fleet(self.directory) as fleet:
             client = fleet.client()
             gaps = []
             for _ in range(times):
@@ -233,7 +234,7 @@ class Bench:
 
     def idle_cpu(self) -> None:
         """CPU time of the member of an idle application; the busiest of three."""
-        with Fleet(self.directory) as fleet:
+        with open_fleet(self.directory) as fleet:
             leader = fleet.leader()
             sleep(1)
             before = {name: member.member_usage() for name, member in fleet.members.items()}
@@ -251,7 +252,7 @@ class Bench:
     def million_keys(self) -> None:
         """Memory of a member that has a million keys of 100 bytes, and the time until it serves them after a kill."""
         count = self.count(1_000_000, 20_000)
-        with Fleet(self.directory, members=1) as fleet:
+        with open_fleet(self.directory, members=1) as fleet:
             member = fleet.members["n1"]
             member.do("fill", count=count)
             sleep(
@@ -275,7 +276,7 @@ class Bench:
     def rss(self) -> None:
         """Memory by which a member grows in many puts on 10^4 keys; the largest of three."""
         count = self.count(1_000_000, 50_000)
-        with Fleet(self.directory) as fleet:
+        with open_fleet(self.directory) as fleet:
             leader = fleet.leader()
             started = {name: member.member_usage()["rss_bytes"] for name, member in fleet.members.items()}
             client = fleet.client("asyncio")
@@ -304,7 +305,7 @@ class Bench:
     def _beside_burners(self) -> dict[str, Sequence[int]]:
         count = self.count(1000, 200)
         out: dict[str, Sequence[int]] = {}
-        with Fleet(self.directory) as fleet:
+        with open_fleet(self.directory) as fleet:
             leader, client = fleet.leader(), fleet.client()
             for caller in (leader, client):
                 caller.do("put", count=200)
@@ -338,7 +339,7 @@ class Bench:
         """A transaction that writes only to a map, compared with a put, from the leader's application."""
         count = self.count(2000, 400)
         samples: dict[str, list[int]] = {"put": [], "put_in_transaction": []}
-        with Fleet(self.directory) as fleet:
+        with open_fleet(self.directory) as fleet:
             leader = fleet.leader()
             for way in samples:
                 leader.do(way, count=200)
@@ -366,7 +367,7 @@ class Bench:
         single: dict[str, list[int]] = {"hand": [], "decided": [], "applied": []}
         rates: dict[str, list[float]] = {way: [] for way in single}
         entries = transfers = 0
-        with servers[0], servers[1], Fleet(self.directory) as fleet:
+        with servers[0], servers[1], open_fleet(self.directory) as fleet:
             for server in servers:
                 create_accounts(server.dsn())
             teller = fleet.leader()

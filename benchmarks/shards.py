@@ -21,13 +21,14 @@ from random import Random
 from time import monotonic, sleep
 from typing import Any, Final, NamedTuple
 
+from benchmarks.application import open_fleet
 from benchmarks.figures import Line, Report, median
-from benchmarks.processes import Fleet
 from coordlib.api.maps.map import _MapBase
 from coordlib.sharding import shard_of, tag_of
 from coordlib.storage.base import Persist
 from coordlib.testing.simulation.processes import MemberProcess
 from coordlib.testing.simulation.world import DiskProfile, NetworkProfile
+from tests.fleet import Fleet
 from tests.simulation.campaign.shards import shard_worlds
 
 __all__ = ["LINES", "measure"]
@@ -173,7 +174,7 @@ def simulated_rate(shards: int, cores: int, costs: Sequence[Cost], sync_ms: floa
 def measure(report: Report, directory: str, *, sync_ms: float, scale: int, rounds: int) -> None:
     """Add `LINES` to the report."""
     puts = 40 * IN_FLIGHT * scale
-    with Fleet(directory) as first, Fleet(directory, shards=4) as second:
+    with open_fleet(directory) as first, open_fleet(directory, shards=4) as second:
         one, four = _Cluster(first, 1), _Cluster(second, 4)
         paced = [(one.paced_us(10 * scale), four.paced_us(10 * scale)) for _ in range(rounds)]
         full = [(one.full_us(puts), four.full_us(puts)) for _ in range(rounds)]

@@ -20,8 +20,9 @@ from typing import Any
 # So that it also runs as a file, from anywhere.
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
+from benchmarks.application import open_fleet
 from benchmarks.figures import machine, quantiles
-from benchmarks.processes import Fleet
+from tests.fleet import Fleet
 
 __all__ = ["main"]
 
@@ -84,7 +85,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     with (
         tempfile.TemporaryDirectory(prefix="coordlib-soak-", dir=options.dir) as scratch,
-        Fleet(scratch) as fleet,
+        open_fleet(scratch) as fleet,
     ):
         result = _soak(fleet, options.minutes * 60, options.hold_ms)
     for who in ("leader", "follower", "client"):

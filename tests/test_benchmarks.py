@@ -11,9 +11,7 @@ from typing import Any
 import pytest
 
 from benchmarks import consistency, minting, shards
-from benchmarks.bank import prove
 from benchmarks.figures import Line, Report, median, quantile
-from benchmarks.load import check_notes
 from benchmarks.run import PARTS, _chosen
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -43,28 +41,6 @@ def test_a_quick_run_prints_each_line_and_ends_with_one_json_object(tmp_path: Pa
     assert result["floor"]["p50_us"] > 0
     assert result["stop_graceful"]["limit"] == "<= 0.15s"
     assert list(tmp_path.iterdir()) == []
-
-
-@pytest.mark.slow
-def test_kills_lose_no_data_and_leave_no_files(tmp_path: Path) -> None:
-    """Members are killed and restarted under load. There are acknowledged writes and lock sections to check."""
-    code, lines = _run("kill9.py", "--kills", "2", "--seed", "7", "--dir", str(tmp_path))
-    result = _last(lines)["kill9"]
-    assert code == 0, lines
-    assert result["violations"] == 0
-    assert result["acknowledged"] > 0
-    assert result["lock_sections"] > 0
-    assert list(tmp_path.iterdir()) == []
-
-
-def test_lost_and_repeated_writes_are_violations() -> None:
-    """An acknowledged number that a member lacks, and a counter increment that was applied twice."""
-    notes = ["try k 1", "ack k 1", "try k 2", "ack k 2", "try k 3", "add c 1", "added c 1"]
-    assert check_notes([notes], {"n1": {"k": 2, "c": 1}, "n2": {"k": 3, "c": 1}}) == []
-    assert len(check_notes([notes], {"n1": {"k": 1, "c": 1}})) == 1
-    assert len(check_notes([notes], {"n1": {"k": 2}})) == 1
-    assert len(check_notes([notes, ["add c 1", "added c 1"]], {"n1": {"k": 2, "c": 1}})) == 1
-    assert len(check_notes([["try k 1"]], {"n1": {"k": 2}})) == 1
 
 
 @pytest.mark.slow
@@ -126,38 +102,3 @@ def test_without_etcd_its_lines_say_so(
     consistency.measure_etcd(Report(), str(tmp_path), count=1)
     assert "etcd is not measured: " in capsys.readouterr().out
     assert list(tmp_path.iterdir()) == []
-
-
-def test_half_done_and_misreported_transfers_are_violations() -> None:
-    """Each is one violation. A transfer without a known outcome may be done or not, but not half."""
-    notes = [
-        [
-            "begin a first map 5",
-            "done a",
-            "begin b map vault 3",
-            "not b",
-            "begin c first second 2",
-            "unsure c",
-        ],
-        ["begin d first vault 9", "begin e vault map 1", "done e", "begin f first map 4", "done f"],
-    ]
-    stores = {
-        "first": {"a": -5, "c": -2, "f": -4},
-        "second": {"c": 2},
-        "map": {"a": 5, "f": 4},
-        "vault": {},
-    }
-    violations, counts = prove(notes, stores)
-    assert violations == ["e was acknowledged, but is missing"]
-    assert counts["unsure_and_done"] == 1
-    assert counts["died"] == 1
-    stores["vault"] = {"b": 3, "g": 1}
-    stores["map"].pop("a")
-    violations, _ = prove(notes, stores)
-    assert sorted(violations) == [
-        "a from first to map is half done: {'first': -5} (done)",
-        "b from map to vault is half done: {'vault': 3} (not)",
-        "e was acknowledged, but is missing",
-        "the total is -1, not 0",
-        "vault has g, which no teller began",
-    ]

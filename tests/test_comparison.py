@@ -11,7 +11,7 @@ from benchmarks.peers.__main__ import measure
 from benchmarks.peers.report import PAGES, RESULTS, Report
 from benchmarks.peers.rows import ROWS
 from benchmarks.peers.systems import SYSTEMS
-from benchmarks.processes import ROOT
+from tests.fleet import ROOT
 
 
 @pytest.mark.parametrize("name", PAGES)

@@ -18,8 +18,8 @@ from benchmarks.figures import machine
 from benchmarks.peers.report import ABSOLUTE_GOALS, PAGES, RATIO_GOALS, Report
 from benchmarks.peers.rows import ROWS, Measurement
 from benchmarks.peers.systems import SYSTEMS, Running, System
-from benchmarks.processes import ROOT
 from coordlib.compiled import is_compiled
+from tests.fleet import ROOT
 
 GOAL_SYSTEMS: Final = ["coordlib", "client", "etcd"]
 GOAL_ROWS: Final = [*(row for _, row, _ in RATIO_GOALS), *ABSOLUTE_GOALS]

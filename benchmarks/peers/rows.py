@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from benchmarks.figures import median
 from benchmarks.peers.systems import Running
-from benchmarks.processes import Application
+from tests.fleet import Application
 
 __all__ = ["ROWS", "Measurement", "Row"]
 

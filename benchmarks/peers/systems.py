@@ -14,9 +14,9 @@ from time import monotonic, sleep
 from typing import Final
 
 from benchmarks.peers.clients import Place
-from benchmarks.processes import Application, free_ports
-from coordlib.testing.etcd import etcd_command
+from coordlib.testing.etcd import etcd_command, free_ports
 from coordlib.wire.keys import generate_secret
+from tests.fleet import Application
 
 __all__ = ["SYSTEMS", "Running", "System"]
 

@@ -1,4 +1,4 @@
-"""A process that holds one client and times its operations. It is controlled as a `benchmarks.processes.Application`."""
+"""A process that holds one client and times its operations. It is controlled as a `tests.fleet.Application`."""
 
 from __future__ import annotations
 

@@ -84,7 +84,7 @@ def test_planted_defects_are_found(runs: dict[str, _Done]) -> None:
     assert "fault cut-two-way was applied" in text
     (evidence,) = left
     assert f"evidence: {evidence}" in text
-    assert {path.suffix for path in (evidence / "histories").iterdir()} == {".jsonl", ".sections"}
+    assert {path.suffix for path in (evidence / "histories").iterdir()} == {".jsonl", ".notes"}
     assert [path.name for path in sorted((evidence / "logs").iterdir())] == [
         f"{name}.log" for name in ("c1", "c2", "n1", "n2", "n3")
     ]
@@ -98,6 +98,15 @@ def test_a_power_cut_finds_an_fsync_that_does_nothing(runs: dict[str, _Done]) ->
     assert code == 1, text
     assert "fault power-cut-all" not in text
     assert "was acknowledged to" in text
+
+
+@pytest.mark.slow
+def test_a_child_that_keeps_the_lease_of_its_parent_mints_duplicates(tmp_path: Path) -> None:
+    arguments = ("--workload", "ids", "--faults", "fork-client", "--sabotage", "fork-keeps-lease")
+    command = [*COMMAND, *arguments, "--dir", str(tmp_path)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert done.returncode == 1
+    assert "and again by" in done.stdout
 
 
 def test_wrong_arguments_are_refused(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from tests.faults.rig.network import Seen, links_between
 from tests.faults.rig.proxy import ProxyNetwork
 from tests.faults.rig.run import Outcome
 from tests.faults.rig.shim import Shim, ShimError, build
-from tests.faults.rig.verdict import (
+from tests.faults.rig.workloads.registers_checks import (
     Contents,
     judge,
     judge_agreement,

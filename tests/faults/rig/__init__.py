@@ -5,14 +5,13 @@ them, cuts their network, fills their disks and cuts the power. Each process wri
 a run the histories and the contents of all members are checked. See docs/nemesis.md.
 
     application.py   the program of each process: it works, writes its history, and takes requests on standard input
-    work.py          its work
+    workloads/       the kinds of work, each with its check
     processes.py     one such process, or that of a member, seen from outside
     fleet.py         all processes of a run
     network.py       the faults of a network; netns.py and proxy.py implement them
     disks.py         directories, or small filesystems that can be full and lose power
     shim.py, shim.c  a library in front of libc: fsync that fails or is slow, a wall clock that jumps
     faults.py        all faults: apply them, heal them, and observe their effect
-    verdict.py       the checks at the end
     run.py           one run; __main__.py: the command
     workspace.py     resources of a run on this machine, and their removal
 

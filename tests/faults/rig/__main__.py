@@ -20,8 +20,7 @@ from coordlib.testing.databases import ServerMissing
 from tests.faults.rig import capabilities
 from tests.faults.rig.disks import DiskError
 from tests.faults.rig.faults import FAULTS, faults_of
-from tests.faults.rig.run import NO_FSYNC, OWN_SABOTAGES, Outcome, Settings, run
-from tests.faults.rig.work import SABOTAGES
+from tests.faults.rig.run import NO_FSYNC, SABOTAGES, Outcome, Settings, run
 from tests.faults.rig.workspace import CommandError, Workspace, use_own_mounts
 
 __all__ = ["main"]
@@ -48,8 +47,11 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
         epilog="faults:\n" + "\n".join(f"  {one.name:<17} {one.description}" for one in FAULTS.values()),
     )
+    parser.add_argument("--workload", choices=("registers", "bank", "ids"), default="registers")
     parser.add_argument("--minutes", type=float, default=1.0, help="duration of the faults in each run")
     parser.add_argument("--members", type=int, default=3, choices=(3, 5))
+    parser.add_argument("--clients", type=int, default=2, choices=range(1, 9))
+    parser.add_argument("--shards", type=int, default=1, choices=range(1, 9))
     parser.add_argument(
         "--faults", default="", help="separated by commas; default: all that this machine supports"
     )
@@ -97,10 +99,13 @@ async def _main(options: argparse.Namespace, workspace: Workspace) -> int:
     assert task is not None
     for stopping in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         asyncio.get_running_loop().add_signal_handler(stopping, task.cancel)
-    known = faults_of(has_etcd=bool(options.log))
+    variants = [options.workload != "registers", bool(options.log), options.shards > 1]
+    if sum(variants) > 1:
+        raise _NotRun("choose only one of --workload, --log and --shards")
+    known = faults_of(options.workload, has_etcd=bool(options.log), has_shards=options.shards > 1)
     asked = _chosen(options.faults, known, "fault")
-    sabotage = _chosen(options.sabotage, [*SABOTAGES, *OWN_SABOTAGES], "sabotage")
-    network = "proxy" if options.log else options.network
+    sabotage = _chosen(options.sabotage, SABOTAGES, "sabotage")
+    network = "proxy" if any(variants) else options.network
     is_required = options.require == "all" or os.environ.get("REQUIRE_FAULTS") == "1"
     wanted = [
         what
@@ -129,7 +134,10 @@ async def _main(options: argparse.Namespace, workspace: Workspace) -> int:
     broken = 0
     for number in range(options.runs):
         settings = Settings(
+            workload=options.workload,
             members=options.members,
+            clients=options.clients,
+            shards=options.shards,
             seconds=options.minutes * 60,
             seed=seed + number,
             faults=[name for name in possible if not asked or name in asked],
@@ -152,7 +160,7 @@ async def _main(options: argparse.Namespace, workspace: Workspace) -> int:
 
 def _report(settings: Settings, outcome: Outcome) -> None:
     _say(
-        f"seed {settings.seed}, {settings.members} members, 2 clients, network {settings.network}: "
+        f"seed {settings.seed}, {settings.members} members, {settings.clients} clients, network {settings.network}: "
         f"{outcome.seconds:.0f} s, {outcome.leaders} leaders"
     )
     for line in outcome.lines():

@@ -15,13 +15,15 @@ import signal
 import sys
 import threading
 from contextlib import suppress
+from importlib import import_module
 from time import monotonic, sleep, time
 from typing import Any, Final
 
 import coordlib
 from coordlib.errors import CoordError, DefiniteError, FatalError, IndeterminateError
-from coordlib.testing.history import HistoryWriter
-from tests.faults.rig.work import MAPS, OWN, VISITS, Sections, Work
+from tests.faults.rig.workloads import ids
+from tests.faults.rig.workloads.base import Work
+from tests.faults.rig.workloads.registers import MAPS, OWN, VISITS
 
 EXIT_FATAL: Final = 3
 GAP_CHECK_SECONDS: Final = 0.01
@@ -67,19 +69,11 @@ class _Application:
         self._cluster.start()
         return {}
 
-    def load(self, request: dict[str, Any]) -> dict[str, Any]:
+    def load(self, _: dict[str, Any]) -> dict[str, Any]:
         """Start the work."""
-        given = self._given
-        self._work = Work(
-            self._cluster,
-            name=given["incarnation"],
-            history=HistoryWriter(given["history"]),
-            sections=Sections(given["sections"]),
-            seed=request["seed"],
-            pause_ms=request["pause_ms"],
-            sabotage=tuple(request["sabotage"]),
-            on_fatal=_end_fatally,
-        )
+        kind: type[Work] = import_module(f"tests.faults.rig.workloads.{self._given['workload']}").Work
+        self._work = kind(self._cluster, self._given, _end_fatally)
+        self._work.start()
         return {}
 
     def unload(self, _: dict[str, Any]) -> dict[str, Any]:
@@ -107,6 +101,14 @@ class _Application:
         with open(request["path"], "w", encoding="utf-8") as file:
             json.dump(found, file)
         return {}
+
+    def items(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Return the items of a map."""
+        return dict(self._cluster.map(request["name"]).items())
+
+    def fork(self, _: dict[str, Any]) -> dict[str, Any]:
+        assert isinstance(self._work, ids.Work)
+        return {"exit": self._work.fork()}
 
     def versions(self, _: dict[str, Any]) -> dict[str, Any]:
         """Return how often each key of `own` was written, by the cluster's count."""

@@ -15,7 +15,7 @@ import os
 import struct
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from time import monotonic
+from time import monotonic, monotonic_ns
 from typing import Final
 
 from tests.faults.rig.workspace import command
@@ -71,7 +71,8 @@ class PlainDisk:
 class LoopDisk:
     """A small filesystem. The workspace unmounts it at the end, if nothing else has."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, size_bytes: int = SIZE_BYTES) -> None:
+        self._size_bytes = size_bytes
         self._image = directory / "disk.img"
         self._device = ""
         self._mounted = directory / "disk"
@@ -84,7 +85,7 @@ class LoopDisk:
         """
         self._mounted.mkdir(parents=True)
         with open(self._image, "wb") as image:
-            image.truncate(SIZE_BYTES)
+            image.truncate(self._size_bytes)
         # No reserved blocks: root could still write to them when the filesystem is full.
         await command("mkfs.ext4", "-q", "-F", "-m", "0", str(self._image))
         self._device = (await command("losetup", "--find", "--show", str(self._image))).strip()
@@ -132,6 +133,16 @@ class LoopDisk:
         """Undo `fill`."""
         (self._mounted / _FILLER).unlink(missing_ok=True)
 
+    def shut_down(self) -> int:
+        """Like `cut_power`, but without a probe. Returns the monotonic time just before, in ns."""
+        fd = os.open(self._mounted, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            before_ns = monotonic_ns()
+            fcntl.ioctl(fd, _SHUTDOWN, _WITHOUT_FLUSH)
+        finally:
+            os.close(fd)
+        return before_ns
+
     def cut_power(self) -> None:
         """
         Let no more data reach the disk, not even unsynced data that was written before.
@@ -141,11 +152,7 @@ class LoopDisk:
         """
         # Write the probe last, so that nothing causes it to be written to the disk.
         (self._mounted / _PROBE).write_bytes(_PROBE_TEXT)
-        fd = os.open(self._mounted, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            fcntl.ioctl(fd, _SHUTDOWN, _WITHOUT_FLUSH)
-        finally:
-            os.close(fd)
+        self.shut_down()
         try:
             (self._mounted / "after").write_bytes(b"")
         except OSError as error:

@@ -39,7 +39,9 @@ NETWORK: Final = "network"
 
 PAUSE_SECONDS: Final = (0.1, 8.0)
 BEYOND_LEASE_SECONDS: Final = 6.0  # of etcd, which adds time after its own elections
+BEYOND_WINDOW_SECONDS: Final = 3.0  # of the ids
 CUT_SECONDS: Final = (0.6, 3.0)
+DATABASE_CUT_SECONDS: Final = (0.6, 6.0)
 RESET_SECONDS: Final = (0.3, 0.6)
 HOLD_SECONDS: Final = (0.3, 2.0)
 SLOW_SECONDS: Final = (1.0, 2.5)
@@ -70,11 +72,17 @@ class Nemesis:
         self.rng = rng
         self.is_idle = is_idle
 
-    async def member(self) -> str:
+    async def member(self, shard: int = 0) -> str:
         """Return a random member. In half of the cases it is the leader."""
         if self.rng.random() < 0.5:
-            return await self.fleet.leader()
+            return await self.fleet.leader(shard=shard)
         return self.rng.choice(self.fleet.members)
+
+    async def member_process(self) -> tuple[str, MemberProcess]:
+        """Return such a member and its process; with shards, that of a random one."""
+        shard = self.rng.randrange(self.fleet.shards) if self.fleet.shards > 1 else 0
+        name = await self.member(shard)
+        return name, self.fleet.shard_processes[name][shard]
 
     def some(self, names: Iterable[str], most: int) -> list[str]:
         names = list(names)
@@ -139,11 +147,11 @@ async def _kill_all(nemesis: Nemesis) -> Effect:
 
 
 async def _kill_member(nemesis: Nemesis) -> Effect:
-    fleet, name = nemesis.fleet, await nemesis.member()
-    fleet.expect_end(fleet.member_processes[name])
-    await fleet.member_processes[name].kill()
+    fleet, (name, member) = nemesis.fleet, await nemesis.member_process()
+    fleet.expect_end(member)
+    await member.kill()
     began = monotonic()
-    is_reported = await _stops(fleet, name, "its process was killed")
+    is_reported = await _stops(fleet, name, "its process was killed", member)
     await fleet.await_member(name)
     return Effect(is_reported, {"members killed": 1}, f"{name} back in {monotonic() - began:.1f} s")
 
@@ -195,8 +203,8 @@ async def _pause_for(
 
 
 async def _pause_member(nemesis: Nemesis) -> Effect:
-    fleet, name = nemesis.fleet, await nemesis.member()
-    member, began = fleet.member_processes[name], monotonic()
+    fleet, (name, member) = nemesis.fleet, await nemesis.member_process()
+    began = monotonic()
     member.signal(signal.SIGSTOP)
     try:
         await asyncio.sleep(_pause_seconds(nemesis))
@@ -260,10 +268,10 @@ async def _operate(nemesis: Nemesis) -> Effect:
 # -- disks -------------------------------------------------------------------------------------------------
 
 
-async def _stops(fleet: Fleet, name: str, reason: str) -> bool:
+async def _stops(fleet: Fleet, name: str, reason: str, member: MemberProcess | None = None) -> bool:
     """Wait until a member has ended, and its application has logged this reason. Anything else is a violation."""
-    member, deadline = fleet.member_processes[name], monotonic() + END_SECONDS_MAX
-    report = re.compile(f"the member of this host has stopped: .*{reason}")
+    member, deadline = member or fleet.member_processes[name], monotonic() + END_SECONDS_MAX
+    report = re.compile(f"the member of this host.* has stopped: .*{reason}")
     while not (member.has_ended and report.search(fleet.processes[name].log_since_start())):
         if monotonic() > deadline:
             what = "ended without the report" if member.has_ended else "did not stop with"
@@ -446,6 +454,50 @@ async def _lose_lease(nemesis: Nemesis) -> Effect:
     return Effect(effect.is_observed and changes > 0, {"leader changes": changes}, effect.note)
 
 
+# -- clients and databases ---------------------------------------------------------------------------------
+
+
+async def _kill_client(nemesis: Nemesis) -> Effect:
+    return await _kill(nemesis, [nemesis.rng.choice(nemesis.fleet.clients)])
+
+
+async def _close_client(nemesis: Nemesis) -> Effect:
+    name = nemesis.rng.choice(nemesis.fleet.clients)
+    has_ended = await _shut_down(nemesis.fleet, name)
+    await nemesis.fleet.restart(name)
+    return Effect(has_ended, {"regular shutdowns": int(has_ended)})
+
+
+async def _pause_client(nemesis: Nemesis) -> Effect:
+    name = nemesis.rng.choice(nemesis.fleet.clients)
+    return await _pause_for(nemesis.fleet, name, nemesis.fleet.host(name), BEYOND_WINDOW_SECONDS)
+
+
+async def _fork_client(nemesis: Nemesis) -> Effect:
+    name = nemesis.rng.choice(nemesis.fleet.clients)
+    code = (await nemesis.fleet.processes[name].do("fork", timeout_seconds=2 * END_SECONDS_MAX))["exit"]
+    if code:
+        nemesis.fleet.violations.append(f"a forked child of {name} ended with {code}")
+    return Effect(code == 0, {"children": 1})
+
+
+async def _kill_database(nemesis: Nemesis) -> Effect:
+    server = nemesis.rng.choice(list(nemesis.fleet.databases.values()))
+    was_running = server.is_running
+    server.kill()
+    await asyncio.sleep(nemesis.rng.choice(DOWN_SECONDS))
+    await asyncio.to_thread(server.start)
+    return Effect(was_running, {"servers killed": int(was_running)})
+
+
+async def _cut_database(nemesis: Nemesis) -> Effect:
+    fleet, rng = nemesis.fleet, nemesis.rng
+    there = rng.choice(list(fleet.processes)), rng.choice(list(fleet.databases))
+    back = there[1], there[0]  # alone, it loses only the replies
+    links = rng.choice(({there}, {back}, {there, back}))
+    return await nemesis.network(lambda: fleet.network.cut(links), DATABASE_CUT_SECONDS)
+
+
 # -- clocks ------------------------------------------------------------------------------------------------
 
 
@@ -609,16 +661,31 @@ FAULTS: Final = {
         Fault("etcd-kill-all", NODES, "kill -9 of all etcd servers", partial(_kill_etcd, is_all=True)),
         Fault("etcd-pause", NODES, "SIGSTOP of etcd's leader", _pause_etcd),
         Fault("etcd-lease", NODES, "SIGSTOP of the leading member beyond its lease", _lose_lease),
+        Fault("kill-client", NODES, "kill -9 of a client", _kill_client),
+        Fault("close-client", NODES, "regular shutdown of a client", _close_client),
+        Fault("pause-client", NODES, "SIGSTOP of a client beyond its window of ids", _pause_client),
+        Fault("fork-client", NODES, "a client forks while it mints ids", _fork_client),
+        Fault("kill-database", NODES, "kill -9 of a database server", _kill_database),
+        Fault("cut-database", NETWORK, "cut off an application from a database", _cut_database),
     )
 }
 
+_KILLS: Final = ("kill-leader", "kill-random", "kill-several", "kill-client")
 
-def faults_of(*, has_etcd: bool) -> list[str]:
-    """The names of the faults for one kind of log. With etcd there are no disks, and members bypass the proxies."""
+
+def faults_of(workload: str, *, has_etcd: bool, has_shards: bool) -> list[str]:
+    """The names of the faults for a workload. With etcd there are no disks. With etcd or shards, members bypass the proxies."""
+    if workload == "bank":
+        return [*_KILLS, "kill-database", "cut-one-way", "isolate-leader", "cut-database"]
+    if workload == "ids":
+        return [*_KILLS, "close-client", "pause-client", "fork-client", "clock"]
+    names = [name for name in FAULTS if not name.endswith(("-client", "-database"))]
     if has_etcd:
         return [
             name
-            for name in FAULTS
+            for name in names
             if name.startswith(("etcd-", "kill-", "pause", "restart-", "operate", "clock"))
         ]
-    return [name for name in FAULTS if not name.startswith("etcd-")]
+    if has_shards:
+        return [name for name in names if name.startswith(("kill-", "pause", "restart-"))]
+    return [name for name in names if not name.startswith("etcd-")]

@@ -7,15 +7,18 @@ import os
 import random
 import signal
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from coordlib.sharding import directory_of
+from coordlib.testing.databases import PostgreSQLServer
 from coordlib.testing.etcd import EtcdCluster
 from coordlib.wire.keys import generate_secret
 from tests.faults.rig.disks import LoopDisk, PlainDisk
 from tests.faults.rig.network import Network
 from tests.faults.rig.processes import ApplicationError, MemberProcess, Process
+from tests.faults.rig.proxy import ProxyNetwork
 from tests.faults.rig.shim import Shim
 from tests.faults.rig.workspace import members_in
 
@@ -28,7 +31,6 @@ START_SECONDS_MAX: Final = 60.0
 LEADER_SECONDS_MAX: Final = 30.0
 CATCH_UP_SECONDS_MAX: Final = 60.0
 WATCH_SECONDS: Final = 0.2
-PAUSE_MS: Final = 40
 
 
 class LivenessError(Exception):
@@ -37,12 +39,13 @@ class LivenessError(Exception):
 
 class Fleet:
     """
-    The hosts, by name. That of a member has two processes: an application, and the member that it starts.
+    The hosts, by name. That of a member has an application, and the member that it starts: a process for each shard.
 
     Args:
         directory: For histories, logs and other files of the processes.
         shims: One for each process, or none.
         etcd: Keeps the log, in place of the disks.
+        databases: The servers that the workload needs. The network must have proxies for them.
     """
 
     def __init__(
@@ -56,7 +59,13 @@ class Fleet:
         rng: random.Random,
         sabotage: Iterable[str] = (),
         etcd: EtcdCluster | None = None,
+        workload: str,
+        shards: int,
+        databases: Mapping[str, PostgreSQLServer],
     ) -> None:
+        self.shards = shards
+        self.databases = databases
+        self._workload = workload
         self.etcd = etcd
         self.directory = directory
         self.network = network
@@ -66,7 +75,7 @@ class Fleet:
         self.members = list(disks)
         self.clients = list(clients)
         self.processes: dict[str, Process] = {}
-        self.member_processes: dict[str, MemberProcess] = {}
+        self.shard_processes: dict[str, list[MemberProcess]] = {}
         self.violations: list[str] = []
         self.leader_by_term: dict[int, str] = {}
         self.errors: dict[str, int] = {}
@@ -99,10 +108,14 @@ class Fleet:
         for name in self.processes:
             await self.kill(name)
 
+    @property
+    def member_processes(self) -> dict[str, MemberProcess]:
+        """The process of each member; with shards, that of the first one."""
+        return {name: processes[0] for name, processes in self.shard_processes.items()}
+
     def host(self, name: str) -> list[Process | MemberProcess]:
         """The processes of a host."""
-        member = self.member_processes.get(name)
-        return [self.processes[name], *([] if member is None else [member])]
+        return [self.processes[name], *self.shard_processes.get(name, ())]
 
     def expect_end(self, *processes: Process | MemberProcess) -> None:
         """A fault is going to end these processes. An earlier end is a violation."""
@@ -125,11 +138,21 @@ class Fleet:
         """The ids of the member processes that a host has now."""
         return members_in(self.disks[name].data_dir) if name in self.disks else []
 
+    def _dsn(self, name: str, database: str) -> str:
+        assert isinstance(self.network, ProxyNetwork)
+        server, proxy = self.databases[database], self.network.socket(name, database)
+        return server.dsn().replace(str(server.directory), os.path.dirname(proxy))
+
     def _settings(self, name: str, incarnation: str) -> dict[str, Any]:
         common = {
             "incarnation": incarnation,
-            "history": str(self.histories / f"{incarnation}.jsonl"),
-            "sections": str(self.histories / f"{incarnation}.sections"),
+            "workload": self._workload,
+            "seed": self._rng.randrange(1 << 31),
+            "sabotage": self._sabotage,
+            "hosts": len(self.members) + len(self.clients),
+            "histories": str(self.histories),
+            "home": str(self.directory / f"home-{name}"),  # for files that outlive the process
+            "dsns": {database: self._dsn(name, database) for database in self.databases},
         }
         arguments = {
             "secret": self._secret,
@@ -147,6 +170,7 @@ class Fleet:
                 **common,
             }
         arguments |= {"node": name, "members": endpoints, "data_dir": str(self.disks[name].data_dir)}
+        arguments["shards"] = self.shards
         if self.etcd is not None:
             arguments |= {"log": self.etcd.url, "data_dir": None}
         return {"kind": "member", "positional": [CLUSTER], "arguments": arguments, **common}
@@ -179,7 +203,7 @@ class Fleet:
             if name in self.members:
                 await self.await_member(name)
             if self._is_loaded:
-                await self._load(process)
+                await process.do("load")
         except ApplicationError as error:
             raise LivenessError(f"{name} does not start: {error}") from error
 
@@ -192,11 +216,14 @@ class Fleet:
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + START_SECONDS_MAX
+        data_dir = str(self.disks[name].data_dir)
+        directories = [Path(directory_of(data_dir, index, self.shards)) for index in range(self.shards)]
         while True:
-            pids, status = self.running_members(name), await self.processes[name].do("stats")
-            if "node" in status and len(pids) == 1 and pids == self.running_members(name):
+            pids, status = [members_in(path) for path in directories], await self.processes[name].do("stats")
+            is_up = all("node" in shard for shard in status.get("shards", [status]))
+            if is_up and {len(own) for own in pids} == {1} and pids == list(map(members_in, directories)):
                 self._note_ends()
-                self.member_processes[name] = MemberProcess(pids[0])
+                self.shard_processes[name] = [MemberProcess(pid) for (pid,) in pids]
                 return
             if loop.time() > deadline:
                 raise LivenessError(f"the member of {name} does not start: {status.get('problems')}")
@@ -263,14 +290,10 @@ class Fleet:
 
     # -- work ----------------------------------------------------------------------------------------------
 
-    async def _load(self, process: Process) -> None:
-        seed = self._rng.randrange(1 << 31)
-        await process.do("load", seed=seed, pause_ms=PAUSE_MS, sabotage=self._sabotage)
-
     async def load(self) -> None:
         """Start the work in all processes, also in those that start later."""
         self._is_loaded = True
-        await asyncio.gather(*(self._load(process) for process in self.processes.values()))
+        await asyncio.gather(*(process.do("load") for process in self.processes.values()))
 
     async def unload(self) -> None:
         """End the work in all processes."""
@@ -331,7 +354,7 @@ class Fleet:
         """Number of lost connections of all members that ever ran, as of the last `stats`."""
         return sum(self._connections_lost.values())
 
-    async def leader(self, timeout_seconds: float = LEADER_SECONDS_MAX) -> str:
+    async def leader(self, timeout_seconds: float = LEADER_SECONDS_MAX, *, shard: int = 0) -> str:
         """
         Return the running leader with the highest term.
 
@@ -341,7 +364,7 @@ class Fleet:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_seconds
         while True:
-            stats = await self.stats()
+            stats = {name: one.get("shards", [one])[shard] for name, one in (await self.stats()).items()}
             leading = {one["term"]: name for name, one in stats.items() if one.get("role") == "leader"}
             if leading:
                 return leading[max(leading)]
@@ -350,9 +373,9 @@ class Fleet:
                 raise LivenessError(f"no leader within {timeout_seconds:g} s: {known}")
             await asyncio.sleep(0.05)
 
-    async def agreed(self) -> int:
+    async def agreed(self) -> None:
         """
-        Wait until all members have applied the same entries. Returns the index. No work may run.
+        Wait until all members have applied the same entries. No work may run.
 
         Raises:
             LivenessError: They did not catch up in time.
@@ -361,11 +384,18 @@ class Fleet:
         deadline = loop.time() + CATCH_UP_SECONDS_MAX
         while True:
             stats = await self.stats(5.0)
-            facts = {name: (one.get("applied_index"), one.get("leader")) for name, one in stats.items()}
-            if len(facts) == len(self.members) and len(set(facts.values())) == 1:
-                (fact,) = set(facts.values())
-                if fact[0] and fact[1]:
-                    return int(fact[0])
+            facts = {
+                name: tuple(
+                    (shard.get("applied_index"), shard.get("leader")) for shard in one.get("shards", [one])
+                )
+                for name, one in stats.items()
+            }
+            if (
+                len(facts) == len(self.members)
+                and len(set(facts.values())) == 1
+                and all(map(all, facts[self.members[0]]))
+            ):
+                return
             if loop.time() > deadline:
                 raise LivenessError(f"the members do not agree within {CATCH_UP_SECONDS_MAX:g} s: {facts}")
             await asyncio.sleep(0.05)

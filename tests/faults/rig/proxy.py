@@ -19,9 +19,10 @@ import tempfile
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from coordlib.testing.ports import free_endpoints
 from tests.faults.rig.network import Link, Seen
 
-__all__ = ["ProxyNetwork"]
+__all__ = ["DirectNetwork", "ProxyNetwork"]
 
 _CHUNK_BYTES: Final = 1 << 16
 _PORT_MIN: Final = 12_000
@@ -250,3 +251,14 @@ class ProxyNetwork:
             direction.free_at = 0.0
             direction.is_open.set()
         return Seen(count, self._unit)
+
+
+class DirectNetwork(ProxyNetwork):
+    """No proxies, and so no faults. It is for shards, as each of them has a port of its own."""
+
+    def __init__(self, members: Sequence[str], shards: int) -> None:
+        super().__init__([], [])
+        self._endpoints = free_endpoints(members, shards)
+
+    def endpoints(self, seen_from: str) -> dict[str, str]:
+        return self._endpoints

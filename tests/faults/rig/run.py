@@ -4,34 +4,30 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import random
 import shutil
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from time import monotonic, monotonic_ns
-from typing import Any, Final
+from time import monotonic
+from typing import Final
 
+from coordlib.testing.databases import PostgreSQLServer
 from coordlib.testing.etcd import EtcdCluster
-from coordlib.testing.history import load
-from examples.demo.hosts import stored_maps
 from tests.faults.rig.capabilities import DISKS, SHIM
 from tests.faults.rig.disks import LoopDisk, PlainDisk
 from tests.faults.rig.faults import FAULTS, NETWORK, NODES, Effect, Fault, Nemesis
-from tests.faults.rig.fleet import CLUSTER, Fleet, LivenessError
+from tests.faults.rig.fleet import Fleet, LivenessError
 from tests.faults.rig.netns import NamespaceNetwork
 from tests.faults.rig.network import Network
 from tests.faults.rig.processes import ApplicationError
-from tests.faults.rig.proxy import ProxyNetwork
+from tests.faults.rig.proxy import DirectNetwork, ProxyNetwork
 from tests.faults.rig.shim import Shim, build
-from tests.faults.rig.verdict import Contents, judge, read_back
-from tests.faults.rig.work import MAPS
+from tests.faults.rig.workloads import verifier
 from tests.faults.rig.workspace import Workspace
 
-__all__ = ["OWN_SABOTAGES", "Outcome", "Settings", "run"]
+__all__ = ["SABOTAGES", "Outcome", "Settings", "run"]
 
-CLIENTS: Final = ("c1", "c2")
 QUIET_SECONDS: Final = (0.2, 0.8)
 FIRST_ROUND_SECONDS_MAX: Final = 240.0
 PROGRESS_SECONDS_MAX: Final = 30.0
@@ -41,12 +37,18 @@ NO_FSYNC: Final = "no-fsync"
 OWN_SABOTAGES: Final = (NO_EFFECT, NO_FSYNC)
 """Defects for tests of the run itself: network faults or fsync that do nothing."""
 
+SABOTAGES: Final = ("lost-write", "stale-read", "two-holders", "fork-keeps-lease", *OWN_SABOTAGES)
+"""All defects that the checks must find. The first ones are those of applications."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
     """Settings of a run. `faults` must be supported by this machine. `sabotage` is for tests of the run itself."""
 
+    workload: str
     members: int
+    clients: int
+    shards: int
     seconds: float
     seed: int
     faults: Sequence[str]
@@ -95,18 +97,21 @@ async def run(settings: Settings, workspace: Workspace) -> Outcome:
     rng = random.Random(settings.seed)
     directory = workspace.directory / f"run-{settings.seed}"
     directory.mkdir()
-    async with _fleet(settings, workspace, directory, rng) as fleet:
-        try:
+    async with (
+        _databases(settings) as databases,
+        _fleet(settings, workspace, directory, rng, databases) as fleet,
+    ):
+
+        async def under_faults() -> None:
             await fleet.start()
             await fleet.load()
             await _check_progress(fleet)  # from now on, a fault can destroy something
             await _apply_faults(settings, fleet, rng, outcome)
             await _check_progress(fleet)
-            contents, versions, visits = await _read_all(fleet)
-            if fleet.etcd is None:
-                await _check_disks(fleet, contents)
-            outcome.leaders = fleet.leaders_seen
-            verdict = judge(fleet.histories, contents, versions, visits)
+            await fleet.unload()
+
+        try:
+            verdict = await verifier(settings.workload)(fleet, under_faults)
             outcome.violations += verdict.violations
             outcome.counts = verdict.counts
         except (LivenessError, ApplicationError) as error:
@@ -114,6 +119,7 @@ async def run(settings: Settings, workspace: Workspace) -> Outcome:
         outcome.violations += fleet.violations
         outcome.violations += _errors_in_logs(fleet.logs)
         outcome.errors = fleet.errors
+        outcome.leaders = fleet.leaders_seen
         if outcome.violations:
             _keep_data(fleet, directory)
     for name, effects in outcome.effects.items():
@@ -124,19 +130,35 @@ async def run(settings: Settings, workspace: Workspace) -> Outcome:
 
 
 @contextlib.asynccontextmanager
+async def _databases(settings: Settings) -> AsyncIterator[dict[str, PostgreSQLServer]]:
+    with contextlib.ExitStack() as stack:
+        yield {
+            name: stack.enter_context(PostgreSQLServer(max_prepared_transactions=200, max_connections=200))
+            for name in (("first", "second") if settings.workload == "bank" else ())
+        }
+
+
+@contextlib.asynccontextmanager
 async def _fleet(
-    settings: Settings, workspace: Workspace, directory: Path, rng: random.Random
+    settings: Settings,
+    workspace: Workspace,
+    directory: Path,
+    rng: random.Random,
+    databases: dict[str, PostgreSQLServer],
 ) -> AsyncIterator[Fleet]:
     members = [f"n{number + 1}" for number in range(settings.members)]
+    clients = [f"c{number + 1}" for number in range(settings.clients)]
     network: Network
     if settings.network == "netns":
-        network = NamespaceNetwork(f"{workspace.tag}-{settings.seed}", members, CLIENTS)
+        network = NamespaceNetwork(f"{workspace.tag}-{settings.seed}", members, clients)
+    elif settings.shards > 1:
+        network = DirectNetwork(members, settings.shards)
     else:
-        network = ProxyNetwork(members, CLIENTS)
+        network = ProxyNetwork(members, clients, {name: str(one.socket) for name, one in databases.items()})
     shims: dict[str, Shim] = {}
     if SHIM in settings.capabilities:
         library = build(directory)
-        shims = {name: Shim(library, directory / f"{name}.shim") for name in (*members, *CLIENTS)}
+        shims = {name: Shim(library, directory / f"{name}.shim") for name in (*members, *clients)}
     disks: dict[str, LoopDisk] | dict[str, PlainDisk]
     if DISKS in settings.capabilities:
         disks = {name: LoopDisk(directory / name) for name in members}
@@ -146,11 +168,14 @@ async def _fleet(
         directory,
         network,
         disks,
-        CLIENTS,
+        clients,
         shims,
         rng=random.Random(rng.randrange(1 << 62)),
         sabotage=[how for how in settings.sabotage if how not in OWN_SABOTAGES],
         etcd=EtcdCluster(directory=str(directory)) if settings.has_etcd else None,
+        workload=settings.workload,
+        shards=settings.shards,
+        databases=databases,
     )
     if NO_FSYNC in settings.sabotage:
         for shim in shims.values():
@@ -233,80 +258,6 @@ async def _check_progress(fleet: Fleet) -> None:
                 f"there is no fault, but {', '.join(stuck)} make no progress: {before}, {after}"
             )
         await asyncio.sleep(0.1)
-
-
-async def _read_all(fleet: Fleet) -> tuple[dict[str, Contents], dict[str, int], dict[str, int]]:
-    """
-    Return the contents of all members, the versions of `own`, and the counts of `visits`.
-
-    Kill and restart all members first: their contents must stay the same.
-    """
-    await fleet.unload()
-    await fleet.agreed()
-    before = await _contents(fleet, "before")
-    for name in fleet.processes:
-        await fleet.kill(name)
-    await fleet.restart(*fleet.members)
-    await fleet.agreed()
-    keys = {
-        one.key for one in load(*sorted(fleet.histories.glob("*.jsonl"))) if not one.key.startswith("lock/")
-    }
-    contents = {}
-    for name in fleet.members:
-        called = monotonic_ns()
-        contents[name] = (await _contents(fleet, "after", [name]))[name]
-        read_back(
-            fleet.histories / f"read-back-{name}.jsonl", name, contents[name], keys, called, monotonic_ns()
-        )
-        if contents[name] != before[name]:
-            fleet.violations.append(
-                f"the contents of {name} changed when all members were killed and restarted"
-            )
-    asked = await fleet.processes[fleet.members[0]].do("versions", timeout_seconds=60)
-    return contents, asked["versions"], await _visits(fleet)
-
-
-async def _check_disks(fleet: Fleet, contents: dict[str, Contents]) -> None:
-    """Kill all members, and compare their disks with the contents. An application may have read those from another member."""
-    await asyncio.gather(*(fleet.kill(name) for name in fleet.members))
-    for name in fleet.members:
-        items = {key: value for one in contents[name].values() for key, value in one.items()}
-        if stored_maps(fleet.disks[name].data_dir, CLUSTER, name, MAPS) != items:
-            fleet.violations.append(f"the disk of {name} differs from what its application has read")
-
-
-async def _visits(fleet: Fleet) -> dict[str, int]:
-    """
-    Wait until all members have the same eventual counts. Return them.
-
-    Raises:
-        LivenessError: They do not agree in time.
-    """
-    deadline = monotonic() + PROGRESS_SECONDS_MAX
-    while True:
-        found = [
-            (await fleet.processes[name].do("visits", timeout_seconds=60))["visits"] for name in fleet.members
-        ]
-        if all(counts == found[0] for counts in found):
-            agreed: dict[str, int] = found[0]
-            return agreed
-        if monotonic() > deadline:
-            raise LivenessError(f"the members do not agree on an eventual map: {found}")
-        await asyncio.sleep(0.1)
-
-
-async def _contents(fleet: Fleet, when: str, names: Sequence[str] = ()) -> dict[str, Contents]:
-    found: dict[str, Contents] = {}
-    for name in names or fleet.members:
-        path = fleet.directory / f"contents-{name}-{when}.json"
-        await fleet.processes[name].do("contents", path=str(path), timeout_seconds=120)
-        found[name] = _parse(path)
-    return found
-
-
-def _parse(path: Path) -> Contents:
-    parsed: dict[str, dict[str, Any]] = json.loads(path.read_text("utf-8"))
-    return parsed
 
 
 def _errors_in_logs(logs: Path) -> list[str]:

@@ -22,12 +22,12 @@ from typing import Any, Final
 import psycopg
 
 import coordlib
-from benchmarks.tellers import Vault
 from coordlib.api.transactions import coordinator
 from coordlib.node.common.links import Links
 from coordlib.txn import commit, journal, participants
 from coordlib.txn.resources import PostgreSQL, SQLite
 from coordlib.txn.resources.postgresql import PostgreSQLBranch
+from tests.faults.rig.workloads.bank import Vault
 
 __all__ = ["CRASHES", "PAUSES", "shares"]
 

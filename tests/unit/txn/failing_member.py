@@ -1,17 +1,17 @@
 """A member of the cluster that dies at a named point of a decision while it leads, or whose clock jumps.
 
-This is `benchmarks.application` with two more requests: `arm` sets the point at which it dies, `jump` moves its wall clock.
+This is `tests.fleet.Requests` with two more requests: `arm` sets the point at which it dies, `jump` moves its wall clock.
 When it dies, it prints the state of its log to standard error.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import sys
 from typing import Any
 
-from benchmarks import application
 from coordlib import cbor
 from coordlib.machine import commands
 from coordlib.machine.effects import Applied
@@ -21,6 +21,7 @@ from coordlib.node.common.effects import Asker
 from coordlib.node.member.requests import RequestService
 from coordlib.raft.messages import Entry
 from coordlib.wire.messages import WireRequest
+from tests.fleet import Requests
 
 __all__: list[str] = []
 
@@ -60,18 +61,16 @@ def _dies_when_committed() -> None:
     RequestService.applied = applied  # type: ignore[method-assign]
 
 
-def _arm(_: Any, request: dict[str, Any]) -> dict[str, Any]:
-    {"proposed": _dies_when_proposed, "committed": _dies_when_committed}[request["moment"]]()
-    return {}
+class _Failing(Requests):
+    def arm(self, request: dict[str, Any]) -> dict[str, Any]:
+        {"proposed": _dies_when_proposed, "committed": _dies_when_committed}[request["moment"]]()
+        return {}
 
-
-def _jump(_: Any, request: dict[str, Any]) -> dict[str, Any]:
-    """Set the wall clock to the real time plus `ms`."""
-    Driver.wall_clock = staticmethod(lambda: wall_ms() + request["ms"])
-    return {}
+    def jump(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Set the wall clock to the real time plus `ms`."""
+        Driver.wall_clock = staticmethod(lambda: wall_ms() + request["ms"])
+        return {}
 
 
 if __name__ == "__main__":
-    application._ThreadApplication.arm = _arm  # type: ignore[attr-defined]
-    application._ThreadApplication.jump = _jump  # type: ignore[attr-defined]
-    application._main()
+    _Failing(json.loads(sys.stdin.readline())).serve()

@@ -24,8 +24,6 @@ import psycopg
 import pymysql
 
 import coordlib
-from benchmarks.links import Links
-from benchmarks.processes import Fleet
 from coordlib.api.transactions import coordinator
 from coordlib.config import Timing
 from coordlib.machine import commands
@@ -37,6 +35,7 @@ from coordlib.txn import commit, recovery, service_branches
 from coordlib.txn.resources import PostgreSQL, mariadb
 from coordlib.txn.resources.mariadb import MariaDB
 from coordlib.wire.messages import RequestKind
+from tests.fleet import Fleet, Links
 
 __all__ = ["EVERYWHERE", "NOWHERE", "Bounds", "Process", "Stage"]
 
@@ -232,7 +231,7 @@ class Stage:
         *,
         mariadb: MariaDBServer | None = None,
         links: Links | None = None,
-        program: str = "benchmarks.application",
+        program: str = "tests.fleet",
     ) -> None:
         self.directory = directory
         self.links = links

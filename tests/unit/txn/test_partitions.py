@@ -11,9 +11,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from benchmarks.links import Links
 from coordlib.api.transactions import coordinator
 from coordlib.testing.databases import PostgreSQLServer
+from tests.fleet import Links
 from tests.unit.txn.stage import EVERYWHERE, NOWHERE, SEARCH_EVERY_MS, Bounds, Process, Stage
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(170)]

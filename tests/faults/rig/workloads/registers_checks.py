@@ -1,25 +1,24 @@
-"""The checks after a run: histories and contents of all members against coordlib's guarantees.
-
-What must not live here: processes.
-"""
+"""The checks after a run: histories and contents of all members against coordlib's guarantees."""
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import json
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from time import monotonic
+from time import monotonic, monotonic_ns
 from typing import Any, Final, TypeAlias
 
 from coordlib.testing.checkers import check
 from coordlib.testing.history import HistoryWriter, Operation, load
-from tests.faults.rig.work import OWN, UNIQUE
+from examples.demo.hosts import stored_maps
+from tests.faults.rig.fleet import CLUSTER, Fleet, LivenessError
+from tests.faults.rig.workloads.base import UnderFaults, Verdict, read_notes
+from tests.faults.rig.workloads.registers import MAPS, OWN, UNIQUE
 
 __all__ = [
     "Contents",
-    "Verdict",
     "judge",
     "judge_agreement",
     "judge_executions",
@@ -28,21 +27,97 @@ __all__ = [
     "judge_visits",
     "judge_watches",
     "read_back",
+    "verify",
 ]
 
 Contents: TypeAlias = Mapping[str, Mapping[str, Any]]
 """The contents of one member: map -> key -> value."""
 
 CHECK_SECONDS_MAX: Final = 120.0
+AGREE_SECONDS_MAX: Final = 30.0
 SHOWN_MAX: Final = 5
 
 
-@dataclass
-class Verdict:
-    """All violations, and the numbers of checked items."""
+async def verify(fleet: Fleet, under_faults: UnderFaults) -> Verdict:
+    """Run the workload, read all members and their disks, and check the histories."""
+    await under_faults()
+    contents, versions, visits = await _read_all(fleet)
+    if fleet.etcd is None:
+        await _check_disks(fleet, contents)
+    return judge(fleet.histories, contents, versions, visits)
 
-    violations: list[str] = field(default_factory=list)
-    counts: dict[str, int] = field(default_factory=dict)
+
+async def _read_all(fleet: Fleet) -> tuple[dict[str, Contents], dict[str, int], dict[str, int]]:
+    """
+    Return the contents of all members, the versions of `own`, and the counts of `visits`.
+
+    Kill and restart all members first: their contents must stay the same.
+    """
+    await fleet.agreed()
+    before = await _contents(fleet, "before")
+    for name in fleet.processes:
+        await fleet.kill(name)
+    await fleet.restart(*fleet.members)
+    await fleet.agreed()
+    keys = {
+        one.key for one in load(*sorted(fleet.histories.glob("*.jsonl"))) if not one.key.startswith("lock/")
+    }
+    contents = {}
+    for name in fleet.members:
+        called = monotonic_ns()
+        contents[name] = (await _contents(fleet, "after", [name]))[name]
+        read_back(
+            fleet.histories / f"read-back-{name}.jsonl", name, contents[name], keys, called, monotonic_ns()
+        )
+        if contents[name] != before[name]:
+            fleet.violations.append(
+                f"the contents of {name} changed when all members were killed and restarted"
+            )
+    asked = await fleet.processes[fleet.members[0]].do("versions", timeout_seconds=60)
+    return contents, asked["versions"], await _visits(fleet)
+
+
+async def _check_disks(fleet: Fleet, contents: dict[str, Contents]) -> None:
+    """Kill all members, and compare their disks with the contents. An application may have read those from another member."""
+    await asyncio.gather(*(fleet.kill(name) for name in fleet.members))
+    for name in fleet.members:
+        items = {key: value for one in contents[name].values() for key, value in one.items()}
+        if stored_maps(fleet.disks[name].data_dir, CLUSTER, name, MAPS) != items:
+            fleet.violations.append(f"the disk of {name} differs from what its application has read")
+
+
+async def _visits(fleet: Fleet) -> dict[str, int]:
+    """
+    Wait until all members have the same eventual counts. Return them.
+
+    Raises:
+        LivenessError: They do not agree in time.
+    """
+    deadline = monotonic() + AGREE_SECONDS_MAX
+    while True:
+        found = [
+            (await fleet.processes[name].do("visits", timeout_seconds=60))["visits"] for name in fleet.members
+        ]
+        if all(counts == found[0] for counts in found):
+            agreed: dict[str, int] = found[0]
+            return agreed
+        if monotonic() > deadline:
+            raise LivenessError(f"the members do not agree on an eventual map: {found}")
+        await asyncio.sleep(0.1)
+
+
+async def _contents(fleet: Fleet, when: str, names: Sequence[str] = ()) -> dict[str, Contents]:
+    found: dict[str, Contents] = {}
+    for name in names or fleet.members:
+        path = fleet.directory / f"contents-{name}-{when}.json"
+        await fleet.processes[name].do("contents", path=str(path), timeout_seconds=120)
+        found[name] = _parse(path)
+    return found
+
+
+def _parse(path: Path) -> Contents:
+    parsed: dict[str, dict[str, Any]] = json.loads(path.read_text("utf-8"))
+    return parsed
 
 
 def judge(
@@ -55,17 +130,13 @@ def judge(
     Check a run.
 
     Args:
-        directory: Its histories (`*.jsonl`) and sections (`*.sections`).
+        directory: Its histories (`*.jsonl`) and notes (`*.notes`).
         contents: Contents of all members after the work has ended and all have applied the same entries.
         versions: How often the cluster has written each key of `own`.
         visits: The eventual counts on which all members agree.
     """
     operations = load(*sorted(directory.glob("*.jsonl")))
-    sections = [
-        json.loads(line)
-        for path in sorted(directory.glob("*.sections"))
-        for line in path.read_text("utf-8").splitlines()
-    ]
+    sections = read_notes(directory)
     watched = [one for one in sections if "watch" in one]
     visited = [one for one in sections if "visits" in one]
     sections = [one for one in sections if "lock" in one]

@@ -1,19 +1,17 @@
-"""The comparison of ids in the duplicate hunt finds every duplicate."""
+"""The checks of the workloads find every duplicate id, and every wrong transfer."""
 
 from __future__ import annotations
 
 import random
-import threading
 from array import array
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from benchmarks import duplicate_hunt
-from benchmarks.duplicate_hunt import compare
-from coordlib.ids.layout import Layout
-from coordlib.ids.minter import Minter
+from tests.faults.rig.workloads.bank import prove
+from tests.faults.rig.workloads.ids import compare
 
 BITS = 3
 STEP = 1 << BITS
@@ -42,28 +40,6 @@ def test_unique_ids_are_counted(tmp_path: Path) -> None:
     assert compare(written(tmp_path, first, second, cut=3), BITS) == (39, 2, [])
 
 
-def test_empty_and_missing_files_are_valid(tmp_path: Path) -> None:
-    """A process may be killed before its first id."""
-    assert compare(written(tmp_path, []), BITS) == (0, 0, [])
-    assert compare([], BITS) == (0, 0, [])
-
-
-@pytest.mark.parametrize(
-    ("one", "other"),
-    [
-        (ids_of(1, 0, 5), ids_of(1, 4, 5)),
-        (ids_of(1, 0, 50), ids_of(1, 7, 1)),
-        (ids_of(1, 3, 1), ids_of(1, 3, 1)),
-        ([*ids_of(1, 0, 9), *ids_of(1, 20, 1)], [*ids_of(1, 10, 5), *ids_of(1, 20, 1)]),
-    ],
-)
-def test_one_id_in_two_files_is_found(tmp_path: Path, one: Sequence[int], other: Sequence[int]) -> None:
-    """At the edge of a run, inside it, or alone, and in either order of the files."""
-    for files in ((one, other), (other, one)):
-        _, _, violations = compare(written(tmp_path, *files), BITS)
-        assert len(violations) == 1
-
-
 @pytest.mark.parametrize("ids", [[9, 9], [17, 9], [*ids_of(1, 0, 5), *ids_of(1, 4, 2)]])
 def test_ids_out_of_order_in_a_file_are_found(tmp_path: Path, ids: Sequence[int]) -> None:
     """Each id of a process must be larger than all earlier ones."""
@@ -73,7 +49,7 @@ def test_ids_out_of_order_in_a_file_are_found(tmp_path: Path, ids: Sequence[int]
 
 def test_duplicate_at_a_chunk_border_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Files are read in chunks. No id is lost or counted twice between two chunks."""
-    monkeypatch.setattr(duplicate_hunt, "CHUNK", 4)
+    monkeypatch.setattr("tests.faults.rig.workloads.ids.CHUNK", 4)
     good = [*ids_of(1, 0, 8), *ids_of(1, 10, 3)]
     assert compare(written(tmp_path, good, ids_of(2, 0, 9)), BITS) == (20, 0, [])
     _, _, violations = compare(written(tmp_path, [*ids_of(1, 0, 4), *ids_of(1, 3, 4)]), BITS)
@@ -97,23 +73,18 @@ def test_result_equals_that_of_a_set_of_all_ids(tmp_path: Path) -> None:
     assert outcomes == {True, False}
 
 
-def test_ids_of_real_minters_pass(tmp_path: Path) -> None:
-    """Single ids and blocks, in two threads with one worker each."""
-    layout = Layout(time_bits=41, sequence_bits=12, worker_bits=BITS, name="small")
-    minted: list[list[int]] = [[], []]
-
-    def mint(worker: int) -> None:
-        minter = Minter(layout)
-        minter.install(worker, 1000, 1_000_000, 1000)
-        for count in range(40):
-            minted[worker] += [minter.mint() for _ in range(count)]
-            minted[worker] += minter.mint_many(count)
-
-    threads = [threading.Thread(target=mint, args=(worker,)) for worker in (0, 1)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    count, _, violations = compare(written(tmp_path, *minted), BITS)
-    assert violations == []
-    assert count == 2 * 40 * 39
+def test_half_done_and_misreported_transfers_are_violations() -> None:
+    """A transfer without a known outcome may be done or not, but not half."""
+    outcomes = {"a": "done", "b": "aborted", "c": "unknown", "d": "unknown", "e": "done", "f": "done"}
+    notes: list[dict[str, Any]] = [
+        {"begin": one, "stores": ["first", "map"], "amount": 5} for one in outcomes
+    ]
+    notes += [{"end": number, "outcome": outcome} for number, outcome in outcomes.items()]
+    stores = {"first": {"a": -5, "b": -5, "c": -5, "f": -5}, "map": {"b": 5, "c": 5, "f": 5, "g": 1}}
+    assert prove(notes, stores).violations == [
+        "a from first to map is half done: {'first': -5} (done)",
+        "b was reported as aborted, but is there: {'first': -5, 'map': 5}",
+        "e was acknowledged, but is missing",
+        "map has g, which no teller began",
+        "the total is -4, not 0",
+    ]

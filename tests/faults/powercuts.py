@@ -13,9 +13,9 @@ unsynced data is written back, as a kernel may do at any time. This tears batche
 A control runs first, with fdatasync and fsync disabled. It must lose acknowledged writes. Otherwise the power
 is not really cut, and the test proves nothing.
 
-Needs root and a loop device. Works in its own mount namespace, so that no mount survives this process.
+It uses the disks of the rig, but no cluster: a majority would hide the loss of one log. Needs root.
 
-    python -m benchmarks.powercuts [--cuts N] [--seed N] [--sabotage no-fsync] [--dir PATH]
+    python -m tests.faults.powercuts [--cuts N] [--seed N] [--dir PATH]
 
 Exit codes: 0: nothing was lost. 1: data was lost, or the control lost nothing. 2: wrong arguments. 3: not
 possible on this machine.
@@ -24,35 +24,29 @@ possible on this machine.
 from __future__ import annotations
 
 import argparse
+import asyncio
 import ctypes
-import errno
-import fcntl
-import json
 import multiprocessing
 import os
 import random
+import shutil
 import signal
-import struct
-import subprocess
 import sys
-import tempfile
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterator
 from multiprocessing.connection import Connection
 from pathlib import Path
 from time import monotonic, monotonic_ns, sleep
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
-# So that it also runs as a file, from anywhere.
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-
-from benchmarks.figures import machine
 from coordlib.errors import CoordError
 from coordlib.raft.messages import Configuration, Entry, EntryKind, HardState, SnapshotMeta
 from coordlib.storage.base import LogStorage, Persist, Recovered, RecoveredGroup
 from coordlib.storage.files import Buffer, File, PosixFileSystem
 from coordlib.storage.memory import MemoryStorage
 from coordlib.storage.segments import SegmentStorage
+from tests.faults.rig import capabilities
+from tests.faults.rig.disks import LoopDisk
+from tests.faults.rig.workspace import Workspace, use_own_mounts
 
 __all__ = ["main"]
 
@@ -63,21 +57,8 @@ GROUPS: Final = 2
 PAGE_SIZE: Final = 4096
 LIFE_SECONDS_MAX: Final = 0.12
 START_SECONDS_MAX: Final = 20.0
-_SHUTDOWN: Final = 0x8004587D  # FS_IOC_SHUTDOWN, _IOR('X', 125, __u32)
-_WITHOUT_FLUSH: Final = 2  # FS_SHUTDOWN_FLAGS_NOLOGFLUSH
-_LOOP_CTL_GET_FREE: Final = 0x4C82
-_LOOP_CONFIGURE: Final = 0x4C0A  # since Linux 5.8
-_LO_FLAGS_AUTOCLEAR: Final = 4
-LOOP_ATTEMPTS_MAX: Final = 100
-_MS_PRIVATE_RECURSIVE: Final = (1 << 18) | (1 << 14)
-_MNT_DETACH: Final = 2
-_NEW_MOUNTS: Final = 0x00020000  # CLONE_NEWNS
 _WRITE_BACK: Final = 2 | 4  # SYNC_FILE_RANGE_WRITE | SYNC_FILE_RANGE_WAIT_AFTER
 _LIBC = ctypes.CDLL(None, use_errno=True)
-
-
-class Impossible(Exception):
-    """This machine or user cannot run the test. The text gives the reason."""
 
 
 # -- calls of the log --------------------------------------------------------------------------------------------
@@ -285,10 +266,10 @@ def _storage(fs: PosixFileSystem, directory: str, *, segment_size_bytes: int = 1
     )
 
 
-def _run_child(directory: str, out: Connection, seed: int, sabotage: str) -> None:
+def _run_child(directory: str, out: Connection, seed: int, skips_syncs: bool) -> None:
     """The child: make calls until the power cut, and report each before and after it."""
     chance = random.Random(seed)
-    fs = _DelayingFileSystem(random.Random(seed), bool(sabotage))
+    fs = _DelayingFileSystem(random.Random(seed), skips_syncs)
     storage = _storage(fs, directory, segment_size_bytes=chance.choice((1 << 16, 1 << 18, 16 << 20)))
     try:
         source = _CallSource(storage.open(), chance)
@@ -308,47 +289,19 @@ def _run_child(directory: str, out: Connection, seed: int, sabotage: str) -> Non
 class _Machine:
     """A file system that can be shut down, and a child that writes to it."""
 
-    def __init__(self, scratch: str, chance: random.Random, sabotage: str) -> None:
-        self.root = os.path.join(scratch, "disk")
-        self.directory = os.path.join(self.root, "data")
-        self._image = os.path.join(scratch, "image")
+    def __init__(self, disk: LoopDisk, chance: random.Random, skips_syncs: bool) -> None:
+        self.directory = str(disk.data_dir)
+        self._disk = disk
         self._chance = chance
-        self._sabotage = sabotage
-        self._is_mounted = False
-        self._device = -1  # the loop device is released when this is closed
+        self._skips_syncs = skips_syncs
         self._child: multiprocessing.process.BaseProcess | None = None
         self._pipe: Connection | None = None
-        os.mkdir(self.root)
-
-    def format(self) -> None:
-        """Create an empty file system."""
-        self.unmount()
-        with open(self._image, "wb") as image:
-            image.truncate(IMAGE_SIZE_BYTES)
-        try:
-            subprocess.run(["mkfs.ext4", "-q", "-F", self._image], check=True, capture_output=True)
-        except (FileNotFoundError, subprocess.CalledProcessError) as error:
-            raise Impossible(f"mkfs.ext4: {error}") from error
-        self.mount()
-
-    def mount(self) -> None:
-        self._device, path = _attach(self._image)
-        _system("mount", path.encode(), self.root.encode(), b"ext4", 0, None)
-        self._is_mounted = True
-
-    def unmount(self) -> None:
-        if self._is_mounted:
-            _system("umount2", self.root.encode(), 0)
-            self._is_mounted = False
-        if self._device >= 0:
-            os.close(self._device)
-            self._device = -1
 
     def start(self) -> None:
         """Start the child, which opens the log."""
         context = multiprocessing.get_context("fork")
         self._pipe, theirs = context.Pipe(duplex=False)
-        arguments = (self.directory, theirs, self._chance.getrandbits(60), self._sabotage)
+        arguments = (self.directory, theirs, self._chance.getrandbits(60), self._skips_syncs)
         self._child = context.Process(target=_run_child, args=arguments, daemon=True)
         self._child.start()
         theirs.close()
@@ -369,78 +322,31 @@ class _Machine:
         """Cut the power, kill the child, and mount the image again. Return the last messages and the time of the cut."""
         if self._chance.random() < 0.5:
             self._kill()
-            cut_ns = self._shut_down()
+            cut_ns = self._disk.shut_down()
         else:
-            cut_ns = self._shut_down()
+            cut_ns = self._disk.shut_down()
             self._kill()
         last = list(self.listen(START_SECONDS_MAX))
         assert self._pipe is not None and self._child is not None
         self._pipe.close()
         self._child.close()
         self._child = None
-        self.unmount()
-        self.mount()
+        asyncio.run(self._disk.restore_power())
         return last, cut_ns
+
+    def sync(self) -> None:
+        """Make the removal of the log's directory durable."""
+        PosixFileSystem().sync_directory(os.path.dirname(self.directory))
 
     def close(self) -> None:
         if self._child is not None:
             self._kill()
-        self.unmount()
+        asyncio.run(self._disk.close())
 
     def _kill(self) -> None:
         assert self._child is not None
         self._child.kill()
         self._child.join()
-
-    def _shut_down(self) -> int:
-        """Shut the file system down. Return the time just before."""
-        descriptor = os.open(self.root, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            cut_ns = monotonic_ns()
-            fcntl.ioctl(descriptor, _SHUTDOWN, struct.pack("I", _WITHOUT_FLUSH))
-            return cut_ns
-        finally:
-            os.close(descriptor)
-
-
-def _system(name: str, *arguments: Any) -> None:
-    if getattr(_LIBC, name)(*arguments) != 0:
-        raise Impossible(f"{name}{arguments}: {os.strerror(ctypes.get_errno())}")
-
-
-def _attach(image: str) -> tuple[int, str]:
-    """
-    Attach a file to a loop device, which is released when it is neither open nor mounted.
-
-    mount(8) is not safe here: with two runs at once, one mounted the device that the other had shut down.
-    This function holds the device open from before it gets the file until after the unmount, so no other
-    process can get it.
-    """
-    try:
-        control = os.open("/dev/loop-control", os.O_RDWR | os.O_CLOEXEC)
-    except OSError as error:
-        raise Impossible(f"/dev/loop-control: {error.strerror}") from error
-    file = os.open(image, os.O_RDWR | os.O_CLOEXEC)
-    try:
-        for _ in range(LOOP_ATTEMPTS_MAX):
-            path = f"/dev/loop{fcntl.ioctl(control, _LOOP_CTL_GET_FREE)}"
-            device = os.open(path, os.O_RDWR | os.O_CLOEXEC)
-            try:
-                # struct loop_config: fd, block size, struct loop_info64 (its flags at 52), 8 reserved numbers.
-                info = struct.pack("52xI176x", _LO_FLAGS_AUTOCLEAR)
-                fcntl.ioctl(device, _LOOP_CONFIGURE, struct.pack("II232s64x", file, 0, info))
-                return device, path
-            except OSError as error:
-                os.close(device)
-                if error.errno != errno.EBUSY:
-                    raise
-                # Another process took it between the two calls.
-    except OSError as error:
-        raise Impossible(f"no loop device: {error.strerror}") from error
-    finally:
-        os.close(file)
-        os.close(control)
-    raise Impossible("no loop device stays free long enough to take it")
 
 
 # -- the check -----------------------------------------------------------------------------------------------------
@@ -452,12 +358,14 @@ class _Cutting:
     def __init__(self, power: _Machine, chance: random.Random) -> None:
         self._power = power
         self._chance = chance
-        self.cuts = self.acknowledged = self.in_progress = self.torn = self.while_recovering = self.late = 0
+        self.cuts = self.acknowledged = self.in_progress = self.torn = self.while_recovering = 0
         self.violations: list[str] = []
         self._reset()
 
     def _reset(self) -> None:
-        self._power.format()
+        if os.path.exists(self._power.directory):
+            shutil.rmtree(self._power.directory)
+            self._power.sync()
         self._model = MemoryStorage(node_id="a", cluster_name="powercuts", new_disk_id=b"0123456789abcdef")
         self._model.open()
 
@@ -487,8 +395,6 @@ class _Cutting:
                     call.do(self._model)
                     uncertain = []
                     self.acknowledged += 1
-                else:
-                    self.late += 1
             elif not isinstance(message, str):
                 uncertain.append(message)
         self.in_progress += bool(uncertain)
@@ -570,110 +476,52 @@ def _difference(
 # -- the command ---------------------------------------------------------------------------------------------------
 
 
-@contextmanager
-def _own_mounts() -> Iterator[None]:
-    """Give this process its own mounts, which no other process sees and which end with it."""
-    if os.geteuid() != 0:
-        raise Impossible("mounting a file system needs root")
-    if not sys.platform.startswith("linux"):
-        raise Impossible("the test needs Linux")
-    if not os.path.exists("/dev/loop-control"):
-        raise Impossible("there are no loop devices")
-    _system("unshare", _NEW_MOUNTS)
-    _system("mount", b"none", b"/", None, _MS_PRIVATE_RECURSIVE, None)
-    # Unmount the loop devices of other processes here. Otherwise their images would stay in use after they
-    # unmount them.
-    with open("/proc/self/mounts", encoding="utf-8") as mounts:
-        others = [line.split()[1] for line in mounts if line.startswith("/dev/loop")]
-    for path in others:
-        _system("umount2", path.replace("\\040", " ").encode(), _MNT_DETACH)
-    yield
-
-
-def _cut_often(cuts: int, seed: int, sabotage: str, parent: str, progress: Callable[[str], None]) -> _Cutting:
-    chance = random.Random(seed)
-    began = monotonic()
-    with tempfile.TemporaryDirectory(prefix="coordlib-powercuts-", dir=parent) as scratch:
-        power = _Machine(scratch, chance, sabotage)
-        try:
-            cutting = _Cutting(power, chance)
-            for number in range(1, cuts + 1):
-                cutting.cut_once()
-                if number % 100 == 0:
-                    progress(
-                        f"{monotonic() - began:6.0f} s  {number} cuts, {cutting.acknowledged} acknowledged calls, "
-                        f"{len(cutting.violations)} violations"
-                    )
-        finally:
-            power.close()
+def _cut_often(cuts: int, seed: int, directory: Path, *, skips_syncs: bool) -> _Cutting:
+    chance, disk = random.Random(seed), LoopDisk(directory, IMAGE_SIZE_BYTES)
+    power = _Machine(disk, chance, skips_syncs)
+    try:
+        asyncio.run(disk.open())
+        cutting = _Cutting(power, chance)
+        for _ in range(cuts):
+            cutting.cut_once()
+    finally:
+        power.close()
     return cutting
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
+def main() -> int:
     """Run the test, print the results, and return the exit code."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.powercuts", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.faults.powercuts", description=__doc__)
     parser.add_argument("--cuts", type=int, default=1000)
-    parser.add_argument(
-        "--seed", type=int, default=0, help="for the calls and the moments of the cuts; 0: a new one"
-    )
-    parser.add_argument(
-        "--sabotage",
-        choices=["no-fsync"],
-        default="",
-        help="skip all syncs, so that acknowledged writes are lost",
-    )
-    parser.add_argument("--dir", default="/var/tmp", help="directory for the image")
-    options = parser.parse_args(arguments)
-    if options.cuts < 1:
-        parser.error("--cuts must be at least 1")
+    parser.add_argument("--seed", type=int, default=0, help="for the calls and the moments; 0: a new one")
+    parser.add_argument("--dir", type=Path, default=Path("/var/tmp"), help="directory for the image")
+    options = parser.parse_args()
     seed = options.seed or random.SystemRandom().randrange(1, 1 << 31)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     print(f"seed {seed}", flush=True)
-    began = monotonic()
-    lost_by_control = control_cuts = 0
-    try:
-        with _own_mounts():
-            if not options.sabotage:
-                control_cuts = max(CONTROL_CUTS_MIN, options.cuts // 50)
-                control = _cut_often(control_cuts, seed, "no-fsync", options.dir, _print)
-                lost_by_control = len(control.violations)
-                _print(
-                    f"control: without fsync {lost_by_control} of {control_cuts} cuts lost acknowledged writes"
-                )
-            cutting = _cut_often(options.cuts, seed, options.sabotage, options.dir, _print)
-    except Impossible as error:
-        print(f"powercuts: not possible here: {error}", file=sys.stderr)
-        return EXIT_IMPOSSIBLE
+    use_own_mounts()
+    with Workspace(options.dir) as workspace:
+        if why := asyncio.run(capabilities.find(workspace, [capabilities.DISKS]))[capabilities.DISKS]:
+            print(f"powercuts: not possible here: {why}", file=sys.stderr)
+            return EXIT_IMPOSSIBLE
+        control_cuts = max(CONTROL_CUTS_MIN, options.cuts // 50)
+        control = _cut_often(control_cuts, seed, workspace.directory / "control", skips_syncs=True)
+        print(
+            f"control: without fsync {len(control.violations)} of {control_cuts} cuts lost data", flush=True
+        )
+        cutting = _cut_often(options.cuts, seed, workspace.directory / "log", skips_syncs=False)
+    if not control.violations:
+        cutting.violations.append("the control lost nothing, so the power was not really cut")
+    if not cutting.acknowledged:
+        cutting.violations.append("no call was acknowledged")
     for violation in cutting.violations[:20]:
         print(f"VIOLATION: {violation}")
-    is_ineffective = not options.sabotage and not lost_by_control
-    if is_ineffective:
-        print("VIOLATION: the control lost nothing, so the power was not really cut")
     print(
         f"{cutting.cuts} power cuts ({cutting.while_recovering} before the log was open, "
         f"{cutting.in_progress} during a call): {cutting.acknowledged} acknowledged calls, "
         f"{cutting.torn} torn tails, {len(cutting.violations)} violations"
     )
-    result = {
-        "cuts": cutting.cuts,
-        "acknowledged": cutting.acknowledged,
-        "within_a_call": cutting.in_progress,
-        "before_open": cutting.while_recovering,
-        "torn_tails": cutting.torn,
-        "confirmed_too_late": cutting.late,
-        "violations": len(cutting.violations),
-        "sabotage": options.sabotage,
-        "control_cuts": control_cuts,
-        "control_violations": lost_by_control,
-        "seed": seed,
-        "seconds": round(monotonic() - began, 1),
-    }
-    print(json.dumps({"machine": machine(), "powercuts": result}), flush=True)
-    return 1 if cutting.violations or is_ineffective else 0
-
-
-def _print(text: str) -> None:
-    print(text, flush=True)
+    return 1 if cutting.violations else 0
 
 
 if __name__ == "__main__":

@@ -12,34 +12,33 @@ by CLOCK_MONOTONIC, which they share.
 
 One more thread watches the keys of `unique`.
 
-A second file has the sections, as JSON lines: {"lock", "token", "from_ns", "to_ns"} for a time in which the lock was held,
+A second file has the notes, as JSON lines: {"lock", "token", "from_ns", "to_ns"} for a time in which the lock was held,
 {"lock", "token", "revision"} for a guarded write, {"watch", "since"} for the begin of a watch, and {"watch", "revision", "key"}
 for a change that it returned, {"visits", "begun"} before an add, and {"visits", "safe"} when all adds so far are on a disk.
 """
 
 from __future__ import annotations
 
-import json
-import os
 import random
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic_ns
 from typing import Any, Final, TypeVar
 
 import coordlib
-from coordlib.errors import ClusterClosed, CoordError, DefiniteError, FatalError, NoQuorum, UsageError
+from coordlib.errors import ClusterClosed, DefiniteError, FatalError, NoQuorum, UsageError
 from coordlib.testing.history import HistoryWriter
+from tests.faults.rig.workloads import base
+from tests.faults.rig.workloads.base import ERROR_PAUSE_SECONDS
 
-__all__ = ["GUARDED", "MAPS", "OWN", "REGISTERS", "SABOTAGES", "UNIQUE", "VISITS", "Sections", "Work"]
+__all__ = ["GUARDED", "MAPS", "OWN", "REGISTERS", "UNIQUE", "VISITS", "Work"]
 
 T = TypeVar("T")
 
 REGISTERS: Final = "registers"
 OWN: Final = "own"
 UNIQUE: Final = "unique"
-GUARDED: Final = "guarded"
+GUARDED: Final = "guarded{0}"  # in the shard of the locks; with four shards, each has one of `MAPS`
 VISITS: Final = "visits"  # an eventual map
 MAPS: Final = (REGISTERS, OWN, UNIQUE, GUARDED)
 
@@ -48,111 +47,37 @@ COUNTER_KEYS: Final = 2
 LOCKS: Final = 3
 REGISTER_LIFE_NS: Final = 1_000_000_000
 LOCK_LIFE_NS: Final = 2_000_000_000
-ERROR_PAUSE_SECONDS: Final = 0.03
-JOIN_SECONDS: Final = 15.0
 FLUSH_EVERY: Final = 5
 FLUSH_SECONDS: Final = 1.0
 SAVED_SECONDS: Final = 1.5  # several times as long as a member needs to write its eventual maps to its disk
 
-SABOTAGES: Final = ("lost-write", "stale-read", "two-holders")
-"""Defects of an application that the checks must find."""
 
+class Work(base.Work):
+    """A thread for each kind of operation, or two."""
 
-class Sections:
-    """A file of JSON lines. Each line is one write, so a killed process leaves whole lines."""
-
-    def __init__(self, path: str) -> None:
-        self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-
-    def note(self, **facts: Any) -> None:
-        os.write(self._fd, (json.dumps(facts, separators=(",", ":")) + "\n").encode())
-
-    def close(self) -> None:
-        os.close(self._fd)
-
-
-class Work:
-    """
-    Threads that work until `stop`.
-
-    Args:
-        name: Name of the process, unique in this run of the nemesis.
-        pause_ms: Mean pause of a thread between two operations.
-        on_fatal: Called in a working thread when the handle has stopped for good.
-    """
-
-    def __init__(
-        self,
-        cluster: coordlib.Cluster,
-        *,
-        name: str,
-        history: HistoryWriter,
-        sections: Sections,
-        seed: int,
-        pause_ms: int,
-        sabotage: tuple[str, ...],
-        on_fatal: Callable[[FatalError], None],
-    ) -> None:
-        self._cluster = cluster
-        self._name = name
-        self._history = history
-        self._sections = sections
-        self._pause_seconds = pause_ms / 1000
-        self._sabotage = sabotage
-        self._on_fatal = on_fatal
-        self._stopping = threading.Event()
+    def start(self) -> None:
+        cluster = self._cluster
+        self._history = HistoryWriter(self._path("jsonl"))
         self._registers = cluster.map(REGISTERS)
         self._own = cluster.map(OWN)
         self._unique = cluster.map(UNIQUE)
         self._guarded = cluster.map(GUARDED)
         self._visits = cluster.map(VISITS, consistency="eventual", resolve="counter")
         self._watch: coordlib.Watch[Any, Any] | None = None
-        self.errors: dict[str, int] = {}
-        self.done = 0
         kinds = (_Registers, _Registers, _Counters, _Own, _Unique, _Locks, _Locks, _Visits)
-        self._threads = [
-            threading.Thread(
-                target=self._repeat,
-                args=(kind(self, f"{name}.{number}", random.Random(f"{seed}.{number}")),),
-                name=f"work-{number}",
-                daemon=True,
-            )
-            for number, kind in enumerate(kinds)
-        ]
-        self._threads.append(threading.Thread(target=self._follow, name="work-watch", daemon=True))
-        for thread in self._threads:
-            thread.start()
+        for number, kind in enumerate(kinds):
+            worker = kind(self, f"{self._name}.{number}", self._rng(number))
+            self._repeat(worker.work, worker.rng)
+        self._spawn(self._follow)
 
     def begin_stop(self) -> None:
-        """Let all threads stop after their current operation."""
-        self._stopping.set()
+        super().begin_stop()
         if self._watch is not None:
             self._watch.close()
 
-    def stop(self) -> list[str]:
-        """Wait for the end of all threads. Returns the names of those that did not end."""
-        self.begin_stop()
-        for thread in self._threads:
-            thread.join(JOIN_SECONDS)
-        return [thread.name for thread in self._threads if thread.is_alive()]
-
-    def _repeat(self, worker: _Worker) -> None:
-        while not self._stopping.wait(worker.rng.uniform(0.5, 1.5) * self._pause_seconds):
-            try:
-                worker.work()
-            except FatalError as error:
-                self._on_fatal(error)
-                return
-            except CoordError as error:
-                kind = type(error).__name__
-                self.errors[kind] = self.errors.get(kind, 0) + 1
-                self._stopping.wait(ERROR_PAUSE_SECONDS)
-            else:
-                self.done += 1
-
     def _follow(self) -> None:
         """Watch from the start to the end. A fatal error is for the other threads."""
-        note, name = self._sections.note, f"{self._name}.watch"
+        note, name = self._notes.note, f"{self._name}.watch"
         with suppress(ClusterClosed, FatalError):
             while self._watch is None and not self._stopping.wait(ERROR_PAUSE_SECONDS):
                 with suppress(NoQuorum):
@@ -277,7 +202,7 @@ class _Unique(_Worker):
 
 class _Locks(_Worker):
     def work(self) -> None:
-        name = f"lock-{monotonic_ns() // LOCK_LIFE_NS}-{self.rng.randrange(LOCKS)}"
+        name = f"lock-{monotonic_ns() // LOCK_LIFE_NS}-{self.rng.randrange(LOCKS)}{{0}}"
         # Without callbacks: the checks use only the grant's own answers.
         lock = self._work._cluster.lock(name)
         owner = {"owner": self.client, "ttl_ns": None}
@@ -309,7 +234,7 @@ class _Locks(_Worker):
             # Claim to hold the lock after its release.
             began = monotonic_ns()
             self._work._stopping.wait(1.0)
-            self._work._sections.note(lock=name, token=int(grant.token), from_ns=began, to_ns=monotonic_ns())
+            self._work._notes.note(lock=name, token=int(grant.token), from_ns=began, to_ns=monotonic_ns())
 
     def _hold(self, name: str, grant: coordlib.Grant) -> None:
         token = int(grant.token)
@@ -323,15 +248,15 @@ class _Locks(_Worker):
             value,
             lambda: self._work._guarded.put(name, value, guard=grant),
         )
-        self._work._sections.note(lock=name, token=token, revision=int(revision))
+        self._work._notes.note(lock=name, token=token, revision=int(revision))
         ended = monotonic_ns()
         grant.ensure_held()
-        self._work._sections.note(lock=name, token=token, from_ns=began, to_ns=ended)
+        self._work._notes.note(lock=name, token=token, from_ns=began, to_ns=ended)
 
 
 class _Visits(_Worker):
     def work(self) -> None:
-        note, visits = self._work._sections.note, self._work._visits
+        note, visits = self._work._notes.note, self._work._visits
         self._count += 1
         note(visits=self.client, begun=self._count)
         visits.add(self.client)

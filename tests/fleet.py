@@ -1,27 +1,36 @@
-"""The application processes of the benchmarks: start, control, kill and restart them."""
+"""
+Real members for a test or a benchmark that controls each step itself: start, ask, kill and restart them. All calls block.
+
+Random faults are the job of `tests.faults.rig`. As a program, this is the smallest application of a member.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import shutil
-import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
+import threading
+from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from pathlib import Path
 from time import monotonic, sleep
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
-from benchmarks.links import Links
-from coordlib.testing.etcd import free_ports
+import coordlib
+from coordlib.errors import CoordError
 from coordlib.testing.ports import free_endpoints
 from coordlib.wire.keys import generate_secret
 from examples.demo.hosts import kill_member, member_pids
+from tests.faults.rig.network import Link, Seen, links_between
+from tests.faults.rig.proxy import ProxyNetwork
 
-__all__ = ["Application", "Fleet", "free_ports"]
+__all__ = ["Application", "Fleet", "Links", "Requests"]
+
+T = TypeVar("T")
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -42,7 +51,7 @@ class Application:
         given: dict[str, Any],
         log_path: str,
         *,
-        program: str = "benchmarks.application",
+        program: str = "tests.fleet",
         environment: Mapping[str, str] = {},
         directory: Path | None = None,
     ) -> None:
@@ -81,11 +90,6 @@ class Application:
             "now": monotonic(),
         }
 
-    @property
-    def has_ended(self) -> bool:
-        """Whether `kill` or `end` was called."""
-        return self._process.returncode is not None
-
     def _send(self, request: dict[str, Any]) -> None:
         assert self._process.stdin is not None
         self._process.stdin.write(json.dumps(request) + "\n")
@@ -110,11 +114,6 @@ class Application:
         """Send a request, and return the reply."""
         self.begin(do, **arguments)
         return self.reply()
-
-    def pause(self) -> None:
-        """Send SIGSTOP, and return when none of its threads runs."""
-        os.kill(self.pid, signal.SIGSTOP)
-        os.waitpid(self.pid, os.WUNTRACED)
 
     def kill(self) -> int:
         """Kill the process and its member with SIGKILL, wait for their end, and return the exit code."""
@@ -146,6 +145,62 @@ class Application:
         return code
 
 
+class Links:
+    """
+    See `tests.faults.rig.proxy.ProxyNetwork`. All methods block.
+
+    Args:
+        servers: The Unix socket of each server, by name.
+    """
+
+    def __init__(self, members: Sequence[str], others: Sequence[str], servers: Mapping[str, str]) -> None:
+        self._network = ProxyNetwork(members, others, servers)
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever, name="links", daemon=True)
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        try:
+            self._do(self._network.open())
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._do(self._network.close())
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+        self._loop.close()
+
+    def _do(self, work: Coroutine[Any, Any, T]) -> T:
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+
+    def endpoints(self, seen_from: str) -> dict[str, str]:
+        """Return the endpoint of every member for this process. Its own is the address where it listens."""
+        return self._network.endpoints(seen_from)
+
+    def socket(self, seen_from: str, server: str) -> str:
+        """Return the Unix socket through which this process reaches a server."""
+        return self._network.socket(seen_from, server)
+
+    def cut(self, links: Iterable[Link]) -> None:
+        """Stop all data in these directions until `heal`."""
+        self._do(self._network.cut(links))
+
+    def isolate(self, name: str, others: Iterable[str]) -> None:
+        """Cut both directions between one process and others."""
+        self.cut(links_between([name], others))
+
+    def kept_bytes(self, source: str, target: str) -> int:
+        """Return the number of bytes that the current cut has stopped."""
+        return self._network.kept_bytes(source, target)
+
+    def heal(self) -> Seen:
+        """End all cuts. Connections that lost data are reset. Return the stopped data."""
+        return self._do(self._network.heal())
+
+
 class Fleet:
     """
     Members on loopback, each with an application and its own directory, and clients.
@@ -153,8 +208,7 @@ class Fleet:
     The end of the `with` block ends every process and removes every file.
 
     Args:
-        environment: Returns variables for the process of this name.
-        program: The program of the members; see `Application`.
+        program: The program of the applications; see `Application`.
         links: The network between the processes. It knows the members as "n1", "n2" and so on.
     """
 
@@ -164,14 +218,12 @@ class Fleet:
         *,
         members: int = 3,
         api: str = "threads",
-        environment: Callable[[str], Mapping[str, str]] = lambda _: {},
-        program: str = "benchmarks.application",
+        program: str = "tests.fleet",
         links: Links | None = None,
         **settings: Any,
     ) -> None:
         self._directory = tempfile.mkdtemp(prefix="coordlib-bench-", dir=directory)
         self._api = api
-        self._environment = environment
         self._settings = settings
         self.secret = generate_secret(os.urandom)
         self._program = program
@@ -219,9 +271,10 @@ class Fleet:
             **self._settings,
         }
         given = {"kind": "member", "api": self._api, "positional": ["bench"], "arguments": arguments}
-        directory, environment = self.data_dir(name), dict(self._environment(name))
-        if "log" in arguments:
-            environment["TMPDIR"] = str(directory)  # for the member's runtime directory
+        directory = self.data_dir(name)
+        environment = (
+            {"TMPDIR": str(directory)} if "log" in arguments else {}
+        )  # for the member's runtime directory
         log = self._log_path(name)
         return Application(
             name, given, log, program=self._program, environment=environment, directory=directory
@@ -249,7 +302,7 @@ class Fleet:
             "positional": [list(self.endpoints.values())],
             "arguments": {"cluster": "bench", "secret": self.secret},
         }
-        client = Application(name, given, self._log_path(name))
+        client = Application(name, given, self._log_path(name), program=self._program)
         self._clients.append(client)
         client.do("start")
         return client
@@ -280,3 +333,39 @@ class Fleet:
         for application in (*self._clients, *self.members.values()):
             application.end()
         shutil.rmtree(self._directory, ignore_errors=True)
+
+
+class Requests:
+    """
+    The other end of an `Application`. Each request is a JSON object on a line, and names a method.
+
+    Args:
+        given: The first line of the input.
+    """
+
+    def __init__(self, given: dict[str, Any]) -> None:
+        make = coordlib.connect if given["kind"] == "client" else coordlib.Cluster
+        self._cluster: coordlib.Cluster = make(*given["positional"], **given["arguments"])
+
+    def start(self, _: dict[str, Any]) -> dict[str, Any]:
+        self._cluster.start()
+        return {}
+
+    def stats(self, _: dict[str, Any]) -> dict[str, Any]:
+        return self._cluster.stats()
+
+    def serve(self) -> None:
+        """Execute requests until the input ends. So the process never outlives its parent."""
+        try:
+            for request in map(json.loads, sys.stdin):
+                try:
+                    reply = getattr(self, request["do"])(request)
+                except CoordError as error:
+                    reply = {"error": f"{type(error).__name__}: {error}"}
+                print(json.dumps(reply), flush=True)
+        finally:
+            self._cluster.close(timeout=1)
+
+
+if __name__ == "__main__":
+    Requests(json.loads(sys.stdin.readline())).serve()

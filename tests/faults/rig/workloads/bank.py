@@ -1,0 +1,256 @@
+"""The bank: transfers between accounts in two PostgreSQL databases, a service and replicated maps.
+
+In each store that it touches, a transfer also writes a row with its own number, in the same transaction. So every single
+transfer can be checked later. The sums alone could hide two errors. Each application has tellers, and hosts a vault.
+
+The notes are {"begin", "stores", "amount"} before a transfer, and {"end", "outcome"} after it: done, aborted or unknown.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import random
+import threading
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from time import monotonic
+from typing import Any, Final
+
+import psycopg
+
+import coordlib
+from coordlib.errors import CoordError, DefiniteError, TransactionAborted, UsageError
+from coordlib.testing.databases import PostgreSQLServer
+from coordlib.txn.resources import PostgreSQL
+from tests.faults.rig.fleet import Fleet
+from tests.faults.rig.workloads import base
+from tests.faults.rig.workloads.base import UnderFaults, Verdict, read_notes
+
+__all__ = ["Vault", "Work", "prove", "verify"]
+
+ACCOUNTS: Final = 20
+TELLERS: Final = 3
+TIMEOUT_SECONDS: Final = 4.0
+RETRY_SECONDS: Final = 0.5
+SETTLE_SECONDS_MAX: Final = 60.0
+HELD_SECONDS_MAX: Final = 30.0
+"""Longest time that a branch may stay prepared in a running database. See docs/transactions.md: session TTL, searches."""
+
+_HELD: Final = (
+    "SELECT gid, extract(epoch FROM clock_timestamp() - greatest(prepared, pg_postmaster_start_time())) "
+    "FROM pg_prepared_xacts"
+)
+
+
+class Vault:
+    """A service with its accounts in a file. Each line is NUMBER CHANGE, and is synced before a commit returns."""
+
+    def __init__(self, cluster: coordlib.Cluster, path: str) -> None:
+        self._cluster = cluster
+        self._lock = threading.Lock()
+        self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
+        with open(path, encoding="utf-8") as file:
+            text = file.read()
+        if text and not text.endswith("\n"):
+            # Remove the incomplete last line of a process that died. Its commit will be repeated.
+            os.ftruncate(self._fd, text.rfind("\n") + 1)
+        self._known = {line.split()[0] for line in text.splitlines(keepends=True) if line.endswith("\n")}
+
+    def book(self, number: str, change: int) -> None:
+        with self._cluster.transaction() as tx:
+            tx.notes["line"] = f"{number} {change}"
+
+    def prepare(self, tx: Any) -> bytes | None:
+        line: str | None = tx.notes.get("line")
+        return None if line is None else line.encode()
+
+    def restore(self, redo: bytes) -> None:
+        """Nothing to reserve, because accounts may be overdrawn."""
+
+    def commit(self, redo: bytes) -> None:
+        number = redo.decode().split()[0]
+        with self._lock:
+            if number not in self._known:
+                os.write(self._fd, redo + b"\n")
+                os.fdatasync(self._fd)
+                self._known.add(number)
+
+    def abort(self, redo: bytes) -> None:
+        pass
+
+
+class Work(base.Work):
+    """The tellers and the vault of one process."""
+
+    pause_seconds = 0.02
+    expected = (CoordError, psycopg.Error)
+
+    def start(self) -> None:
+        cluster, directory = self._cluster, self._given["home"]
+        self._databases: dict[str, PostgreSQL] = {}
+        self._numbers = itertools.count(1)
+        self._vaults = cluster.service("vault")
+        os.makedirs(directory, exist_ok=True)
+        cluster.participant("vault", directory=directory)(Vault(cluster, os.path.join(directory, "vault")))
+        for name, dsn in self._given["dsns"].items():
+            self._spawn(partial(self._open, name, dsn))
+        for rng in map(self._rng, range(TELLERS)):
+            self._repeat(partial(self._transfer, rng), rng)
+
+    def _open(self, name: str, dsn: str) -> None:
+        """Register a database. Retry while it is down."""
+        while name not in self._databases and not self._stopping.is_set():
+            try:
+                database = PostgreSQL(name, dsn, is_durable=False, connect_timeout=3)
+                self._databases[name] = self._cluster.resource(database)
+            except UsageError:
+                raise
+            except self.expected:
+                self._stopping.wait(RETRY_SECONDS)
+
+    def _transfer(self, rng: random.Random) -> None:
+        number, amount = f"{self._name}.{next(self._numbers)}", rng.randrange(1, 100)
+        stores = rng.sample(["map", "vault", *self._databases], 2)
+        self._notes.note(begin=number, stores=stores, amount=amount)
+        outcome, ack = "unknown", rng.choice(("applied", "decided"))
+        try:
+            with self._cluster.transaction(timeout=TIMEOUT_SECONDS, ack=ack) as tx:
+                for store, change in zip(stores, (-amount, amount), strict=True):
+                    self._book(tx, store, rng.randrange(ACCOUNTS), change, number)
+            outcome = "done"
+        except (TransactionAborted, DefiniteError, psycopg.Error):  # the driver raises only in the block
+            outcome = "aborted"
+            raise
+        finally:
+            self._notes.note(end=number, outcome=outcome)
+
+    def _book(self, tx: Any, store: str, account: int, change: int, number: str) -> None:
+        if store == "map":
+            balances, key = self._cluster.map("balances"), str(account)
+            balances[key] = balances.get(key, 0) + change
+            self._cluster.map("transfers")[number] = change
+            return
+        if store == "vault":
+            self._vaults.book(number, change)
+            return
+        connection = tx.enlist(self._databases[store])
+        connection.execute("UPDATE accounts SET balance = balance + %s WHERE id = %s", (change, account))
+        connection.execute("INSERT INTO transfers VALUES (%s, %s)", (number, change))
+
+
+# -- the check ---------------------------------------------------------------------------------------------
+
+
+def prove(notes: Iterable[Mapping[str, Any]], stores: Mapping[str, Mapping[str, int]]) -> Verdict:
+    """
+    Check every transfer.
+
+    Args:
+        stores: For each store, the change of every transfer that is in it, by number.
+    """
+    violations: list[str] = []
+    counts: Counter[str] = Counter()
+    begun: dict[str, tuple[str, str, int]] = {}
+    outcomes: dict[str, str] = {}
+    for one in notes:
+        if "begin" in one:
+            begun[one["begin"]] = (*one["stores"], one["amount"])
+        else:
+            outcomes[one["end"]] = one["outcome"]
+    for number, (source, target, amount) in begun.items():
+        found = {store: rows[number] for store, rows in stores.items() if number in rows}
+        outcome = outcomes.get(number, "of killed tellers")
+        counts["transfers"] += 1
+        counts[outcome] += 1
+        is_done = found == {source: -amount, target: amount}
+        if found and not is_done:
+            violations.append(f"{number} from {source} to {target} is half done: {found} ({outcome})")
+        elif outcome == "done" and not is_done:
+            violations.append(f"{number} was acknowledged, but is missing")
+        elif outcome == "aborted" and found:
+            violations.append(f"{number} was reported as aborted, but is there: {found}")
+        counts["done without an acknowledgement"] += outcome != "done" and is_done
+    for store, rows in stores.items():
+        violations += [
+            f"{store} has {number}, which no teller began" for number in rows if number not in begun
+        ]
+    total = sum(sum(rows.values()) for rows in stores.values())
+    if total:
+        violations.append(f"the total is {total}, not 0")
+    return Verdict(violations, dict(counts))
+
+
+async def verify(fleet: Fleet, under_faults: UnderFaults) -> Verdict:
+    """Run the workload, wait until no branch is in doubt, and compare every store with the notes."""
+    for server in fleet.databases.values():
+        await _query(server, "CREATE TABLE transfers (number text PRIMARY KEY, amount bigint NOT NULL)")
+        await _query(server, "CREATE TABLE accounts (id int PRIMARY KEY, balance bigint NOT NULL)")
+        await _query(server, f"INSERT INTO accounts SELECT i, 0 FROM generate_series(0, {ACCOUNTS - 1}) i")
+    held: dict[str, float] = {}
+    watch = asyncio.create_task(_watch_branches(fleet, held))
+    try:
+        await under_faults()
+        deadline = monotonic() + SETTLE_SECONDS_MAX
+        while (in_doubt := await _in_doubt(fleet)) and monotonic() < deadline:
+            await asyncio.sleep(RETRY_SECONDS)
+    finally:
+        watch.cancel()
+    with suppress(asyncio.CancelledError):
+        await watch
+    stores, balances = await _books(fleet)
+    verdict = prove(read_notes(fleet.histories), stores)
+    verdict.violations += [f"in doubt at the end: {one}" for one in in_doubt]
+    for name, balance in balances.items():
+        if balance != (moved := sum(stores[name].values())):
+            verdict.violations.append(f"{name}: accounts sum to {balance}, transfers to {moved}")
+    for branch, seconds in held.items():
+        if seconds > HELD_SECONDS_MAX:
+            verdict.violations.append(f"{branch} was prepared for {seconds:.1f} s")
+    verdict.counts["ms for the longest prepared branch"] = round(1000 * max(held.values(), default=0))
+    return verdict
+
+
+async def _query(server: PostgreSQLServer, statement: str) -> list[Any]:
+    async with await psycopg.AsyncConnection.connect(server.dsn(), connect_timeout=5) as connection:
+        cursor = await connection.execute(statement)
+        return await cursor.fetchall() if cursor.description else []
+
+
+async def _watch_branches(fleet: Fleet, held: dict[str, float]) -> None:
+    """Record how long branches have been prepared, until this is cancelled."""
+    while True:
+        for name, server in fleet.databases.items():
+            with suppress(psycopg.OperationalError):  # the server was killed
+                for gid, seconds in await _query(server, _HELD):
+                    held[f"{gid} in {name}"] = max(float(seconds), held.get(f"{gid} in {name}", 0))
+        await asyncio.sleep(RETRY_SECONDS)
+
+
+async def _in_doubt(fleet: Fleet) -> list[str]:
+    left: list[str] = []
+    for name, server in fleet.databases.items():
+        left += [f"{name}: {gid} is prepared" for gid, _ in await _query(server, _HELD)]
+    for name in fleet.members:
+        if pending := (await fleet.processes[name].do("stats"))["transactions"]["pending"]:
+            left.append(f"{name} has {pending} transactions pending")
+    return left
+
+
+async def _books(fleet: Fleet) -> tuple[dict[str, dict[str, int]], dict[str, int]]:
+    """Return the transfers in each store, and the sum of the accounts in each store that has any."""
+    member = fleet.processes[fleet.members[0]]
+    stores = {"map": await member.do("items", name="transfers", timeout_seconds=120), "vault": {}}
+    balances = {"map": sum((await member.do("items", name="balances")).values())}
+    for name, server in fleet.databases.items():
+        stores[name] = dict(await _query(server, "SELECT number, amount FROM transfers"))
+        ((balances[name],),) = await _query(server, "SELECT sum(balance) FROM accounts")
+    for path in fleet.directory.glob("home-*/vault"):
+        for number, change in map(str.split, path.read_text().splitlines()):
+            stores["vault"][number] = stores["vault"].get(number, 0) + int(
+                change
+            )  # a duplicate makes it wrong
+    return stores, balances

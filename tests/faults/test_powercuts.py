@@ -1,0 +1,23 @@
+"""A few real power cuts of a real file system. `make powercuts` runs a thousand."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.faults.powercuts import EXIT_IMPOSSIBLE
+
+
+def test_power_cuts_lose_nothing_acknowledged(tmp_path: Path) -> None:
+    """Ten cuts lose nothing. Ten control cuts without fsync must lose something, which shows that the cuts work."""
+    command = [sys.executable, "-m", "tests.faults.powercuts", "--cuts=10", "--seed=3", f"--dir={tmp_path}"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    if done.returncode == EXIT_IMPOSSIBLE and os.environ.get("REQUIRE_FAULTS") != "1":
+        pytest.skip(f"NO POWER WAS CUT: {done.stderr.strip()}")
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "10 power cuts" in done.stdout
+    assert list(tmp_path.iterdir()) == []
