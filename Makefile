@@ -50,8 +50,8 @@ docs: $(STAMP)
 
 # Ends with the goals against etcd, which must be installed: a table, and the plot build/goals.svg.
 bench: $(CORE)
-	$(PY) -m pip install --quiet --disable-pip-version-check -e '.[bench,bench-peers]'
-	$(RUN) benchmarks/run.py
+	$(PY) -m pip install --quiet --disable-pip-version-check -e '.[bench-peers]'
+	$(RUN) -m benchmarks.run
 	$(RUN) -m benchmarks.peers --goals "$(CURDIR)/build/goals.svg"
 
 # Compares with installed etcd, ZooKeeper and Redis, and with PySyncObj. Updates the figures in README.md and docs/.

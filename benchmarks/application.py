@@ -8,7 +8,6 @@ ends with its input, so it never outlives the benchmark.
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import json
 import os
 import sys
@@ -33,48 +32,6 @@ MAP = "bench"
 open_fleet = partial(Fleet, program="benchmarks.application")
 
 
-class _Disturbances:
-    """Disturbs the node like a bad application: computes in Python without a pause, or holds the GIL in C."""
-
-    def __init__(self) -> None:
-        self._stop: threading.Event | None = None
-        self._threads: list[threading.Thread] = []
-
-    def set(self, request: dict[str, Any]) -> dict[str, Any]:
-        """{"burn": bool, "hold_ms": int}: replace the current disturbances by these."""
-        if self._stop is not None:
-            self._stop.set()
-            for thread in self._threads:
-                thread.join()
-            self._stop, self._threads = None, []
-        stop = threading.Event()
-        loops: list[Callable[[], None]] = []
-        if request.get("burn"):
-            loops.append(lambda: self._burn(stop))
-        if request.get("hold_ms"):
-            loops.append(lambda: self._hold(stop, request["hold_ms"]))
-        self._threads = [threading.Thread(target=loop, daemon=True) for loop in loops]
-        if loops:
-            self._stop = stop
-        for thread in self._threads:
-            thread.start()
-        return {}
-
-    @staticmethod
-    def _burn(stop: threading.Event) -> None:
-        number = 0
-        while not stop.is_set():
-            for _ in range(10_000):
-                number = (number * 31 + 7) & 0xFFFFFFFF
-
-    @staticmethod
-    def _hold(stop: threading.Event, hold_ms: int) -> None:
-        # A PyDLL call keeps the GIL, like a C extension that never releases it.
-        library = ctypes.PyDLL(None)
-        while not stop.wait(1 - hold_ms / 1000):
-            library.usleep(hold_ms * 1000)
-
-
 def _event() -> tuple[str, dict[str, Any]]:
     return "Placed", {"text": "v" * 190}
 
@@ -89,17 +46,6 @@ def _counted(operation: Callable[[int], object], count: int, deadline: float | N
         if deadline is not None and monotonic() > deadline:
             break
     return {"samples_us": samples, "seconds": (perf_counter_ns() - began) / 1e9}
-
-
-def _counted_in_tens(operation: Callable[[int], object], count: int) -> dict[str, Any]:
-    """Operations that take about as long as a look at the clock: each sample is the mean of ten."""
-    samples: list[float] = []
-    for ten in range(count):
-        start = perf_counter_ns()
-        for number in range(10):
-            operation(10 * ten + number)
-        samples.append((perf_counter_ns() - start) / 10_000)
-    return {"samples_us": samples}
 
 
 class _Writer:
@@ -131,42 +77,12 @@ class _Writer:
         return {"acknowledged_at": self._times, "errors": self._errors[:20]}
 
 
-class _Watches:
-    """Watches in the background, and the times at which they heard of changes."""
-
-    def __init__(self) -> None:
-        self._open: list[coordlib.Watch[Any, Any] | coordlib.AsyncWatch[Any, Any]] = []
-        self._heard_ns: list[int] = []
-
-    def begin(self, state: coordlib.Map | coordlib.AsyncMap, request: dict[str, Any]) -> dict[str, Any]:
-        """{"watchers": int, "nice": int}: so many watches of "key-0". This process becomes so much nicer to others."""
-        os.nice(request.get("nice", 0))
-        self._heard_ns = []
-        for _ in range(request["watchers"]):
-            self._open.append(
-                state.watch("key-0", on_change=lambda _: self._heard_ns.append(perf_counter_ns()))
-            )
-        return {}
-
-    def end(self) -> dict[str, Any]:
-        while self._open:
-            self._open.pop().close()
-        return {"heard_ns": self._heard_ns[:10_000]}
-
-
 class _ThreadApplication(Requests):
     def __init__(self, given: dict[str, Any]) -> None:
         super().__init__(given)
         self._map = self._cluster.map(MAP)
-        self._disturbances = _Disturbances()
         self._writer: _Writer | None = None
-        self._watches = _Watches()
         self._tellers: Any = None
-
-    def close(self, _: dict[str, Any]) -> dict[str, Any]:
-        began = monotonic()
-        self._cluster.close()
-        return {"seconds": monotonic() - began, "now": monotonic()}
 
     def put(self, request: dict[str, Any]) -> dict[str, Any]:
         put, value, keys = self._map.put, "v" * request.get("size", 100), request.get("keys", 1000)
@@ -185,17 +101,6 @@ class _ThreadApplication(Requests):
         get = self._map.get
         self._map.put("key-0", "v" * 100)
         return _counted(lambda _: get("key-0"), request["count"])
-
-    def read_sequential(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Read this process's own state."""
-        get = self._cluster.map(MAP, consistency="sequential").get
-        self._map.put("key-0", "v" * 100)
-        return _counted_in_tens(lambda _: get("key-0"), request["count"])
-
-    def put_eventual(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Write to this process's own copy, which sends it to others."""
-        put, value = self._cluster.map("presence", consistency="eventual").put, "v" * 100
-        return _counted_in_tens(lambda number: put(f"key-{number % 1000}", value), request["count"])
 
     def append(self, request: dict[str, Any]) -> dict[str, Any]:
         """Append events of 200 bytes to a thousand streams, one at a time."""
@@ -240,64 +145,16 @@ class _ThreadApplication(Requests):
             returned_ns.append(perf_counter_ns())
         return {"returned_ns": returned_ns}
 
-    def watch(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Watch "key-0" in the background."""
-        return self._watches.begin(self._map, request)
+    def burn(self, _: dict[str, Any]) -> dict[str, Any]:
+        """Start a thread that computes in Python without a pause, until the process ends."""
 
-    def unwatch(self, _: dict[str, Any]) -> dict[str, Any]:
-        """End the watches. Return when they heard of each change."""
-        return self._watches.end()
+        def compute() -> None:
+            number = 0
+            while True:
+                number = (number * 31 + 7) & 0xFFFFFFFF
 
-    def put_slowly(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Change "key-0" a hundred times a second. Return when each call returned."""
-        returned_ns = []
-        for number in range(request["count"]):
-            self._map.put("key-0", number)
-            returned_ns.append(perf_counter_ns())
-            sleep(0.01)
-        return {"returned_ns": returned_ns}
-
-    def lock_unlock(self, request: dict[str, Any]) -> dict[str, Any]:
-        lock, prefix = self._cluster.lock, request["prefix"]
-
-        def once(number: int) -> None:
-            with lock(f"{prefix}-{number}"):
-                pass
-
-        return _counted(once, request["count"])
-
-    def cycle_locks(self, request: dict[str, Any]) -> dict[str, Any]:
-        from benchmarks.locks import cycle
-
-        return cycle(self._cluster, request)
-
-    def put_in_flight(self, request: dict[str, Any]) -> dict[str, Any]:
-        """`threads` threads put at the same time, `count` values in all."""
-        put, value, threads = self._map.put, "v" * 100, request["threads"]
-        each = request["count"] // threads
-        ready = threading.Barrier(threads + 1)
-        samples: list[list[int]] = [[] for _ in range(threads)]
-
-        def work(number: int) -> None:
-            own = samples[number]
-            ready.wait()
-            for turn in range(each):
-                start = perf_counter_ns()
-                put(f"key-{number}-{turn % 16}", value)
-                own.append((perf_counter_ns() - start) // 1000)
-
-        workers = [threading.Thread(target=work, args=(number,)) for number in range(threads)]
-        for worker in workers:
-            worker.start()
-        ready.wait()
-        began = perf_counter_ns()
-        for worker in workers:
-            worker.join()
-        seconds = (perf_counter_ns() - began) / 1e9
-        return {"samples_us": [sample for own in samples for sample in own], "seconds": seconds}
-
-    def disturb(self, request: dict[str, Any]) -> dict[str, Any]:
-        return self._disturbances.set(request)
+        threading.Thread(target=compute, daemon=True).start()
+        return {}
 
     def write(self, request: dict[str, Any]) -> dict[str, Any]:
         """{"on": true} starts writing in the background. false stops it, and returns the times of the acknowledgements."""
@@ -340,24 +197,13 @@ class _AsyncApplication:
     def __init__(self, cluster: coordlib.AsyncCluster) -> None:
         self._cluster = cluster
         self._map = cluster.map(MAP)
-        self._watches = _Watches()
 
     async def start(self, _: dict[str, Any]) -> dict[str, Any]:
         await self._cluster.start()
         return {}
 
-    async def close(self, _: dict[str, Any]) -> dict[str, Any]:
-        await self._cluster.close()
-        return {}
-
     async def stats(self, _: dict[str, Any]) -> dict[str, Any]:
         return await self._cluster.stats()
-
-    async def watch(self, request: dict[str, Any]) -> dict[str, Any]:
-        return self._watches.begin(self._map, request)
-
-    async def unwatch(self, _: dict[str, Any]) -> dict[str, Any]:
-        return self._watches.end()
 
     async def put_in_flight(self, request: dict[str, Any]) -> dict[str, Any]:
         """`tasks` tasks put at the same time, `count` values in all, over `keys` keys of `maps`."""

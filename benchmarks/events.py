@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from benchmarks.application import open_fleet
-from benchmarks.consistency import lateness
 from benchmarks.figures import Line, Report, quantile, quantiles
 
-__all__ = ["LINES", "measure"]
-
-LINES: Final = ("append", "subscription", "append_batches", "replay", "replay_decoded", "rss_events")
-"""What `measure` reports."""
+__all__ = ["measure"]
 
 ROUNDS: Final = 5
 MIB: Final = 1 << 20
+
+
+def _lateness(returned_ns: Sequence[int], heard_ns: Sequence[int]) -> list[float]:
+    """How long after its writer the subscriber heard of each event, in microseconds. It may be before."""
+    assert len(returned_ns) == len(heard_ns), "a subscription returns every event"
+    return [(heard - returned) / 1000 for returned, heard in zip(returned_ns, heard_ns, strict=True)]
 
 
 def measure(report: Report, directory: str, *, count: int, events: int) -> None:
@@ -34,7 +37,7 @@ def measure(report: Report, directory: str, *, count: int, events: int) -> None:
 
         follower.begin("listen", after=ROUNDS * count, count=count // 4)
         returned_ns = other.do("append_slowly", count=count // 4)["returned_ns"]
-        figures = quantiles(lateness(returned_ns, follower.reply()["heard_ns"]))
+        figures = quantiles(_lateness(returned_ns, follower.reply()["heard_ns"]))
         # A read at a follower is a message to the leader and one back. So half of it is a hop.
         hop_us = quantile(other.do("read", count=count)["samples_us"], 0.5) / 2
         ratio = figures["ratio"] = round(figures["p50_us"] / hop_us, 3)

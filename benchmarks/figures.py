@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 __all__ = ["Line", "Report", "machine", "median", "quantile", "quantiles"]
@@ -19,13 +20,6 @@ def quantile(samples: Sequence[float], fraction: float) -> float:
         return float("nan")
     ordered = sorted(samples)
     return ordered[min(len(ordered) - 1, int(fraction * len(ordered)))]
-
-
-def median(samples: Sequence[float]) -> float:
-    """Return the middle sample, or the mean of the two in the middle."""
-    ordered = sorted(samples)
-    middle = len(ordered) // 2
-    return ordered[middle] if len(ordered) % 2 else (ordered[middle - 1] + ordered[middle]) / 2
 
 
 def quantiles(samples: Sequence[float]) -> dict[str, float]:
@@ -82,13 +76,6 @@ class Report:
     def add(self, line: Line) -> None:
         self.lines.append(line)
         print(line, flush=True)
-
-    def find(self, name: str) -> Line | None:
-        """Return the latest line with this name."""
-        for line in reversed(self.lines):
-            if line.name == name:
-                return line
-        return None
 
     @property
     def missed(self) -> list[str]:

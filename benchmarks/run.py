@@ -1,85 +1,46 @@
-"""`make bench`: the cost of coordlib, as ratios to the speed of this machine's disk and sockets in the same run.
+"""`make bench`: the cost of transactions, events, shards, many locks and a large state.
 
-Starts three durable, secured members on loopback. The measuring loops run in the application processes (see
-`benchmarks.application`). Prints a table; the last line is a JSON object.
+Starts durable, secured members on loopback. Most limits are ratios to something simpler in the same run. Prints a
+table; the last line is a JSON object. Single operations are measured by `benchmarks.peers`.
 
-    python -m benchmarks.run [--quick] [--rounds N] [--only NAME ...] [--dir PATH] [--strict]
+    python -m benchmarks.run [--quick] [--rounds N] [--only PART ...] [--dir PATH] [--strict]
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import random
 import sys
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import pairwise
-from pathlib import Path
 from time import monotonic, sleep
 from typing import Any, Final
 
-# So that it also runs as a file, from anywhere.
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-
-from benchmarks import consistency, events, locks, log_in_etcd, minting, operating, shards
+from benchmarks import events, locks, shards
 from benchmarks.application import open_fleet
 from benchmarks.figures import Line, Report, median, quantile, quantiles
-from benchmarks.floor import Floor, measure_floor
-from tests.fleet import Application, Fleet
+from coordlib.testing.databases import PostgreSQLServer, ServerMissing
+from coordlib.testing.etcd import EtcdCluster
 
 __all__ = ["main"]
 
 MIB: Final = 1024 * 1024
+DOWN_SECONDS: Final = 2.0
+"""In a rolling restart. So long that the others try to connect only now and then."""
 
 
 class Bench:
-    """One run: its size, the floors measured so far, and the report."""
+    """One run: its size and its report. Each of `PARTS` is a method."""
 
     def __init__(self, directory: str, *, is_quick: bool, rounds: int) -> None:
         self.directory = directory
         self.is_quick = is_quick
         self.rounds = rounds
         self.report = Report()
-        self._floors: list[Floor] = []
-        self._late: list[Callable[[], None]] = []
-        self._put_leader_p50 = 0.0
 
     def count(self, full: int, quick: int) -> int:
         return quick if self.is_quick else full
-
-    # -- the floor -----------------------------------------------------------------------------------------
-
-    def take_floor(self) -> None:
-        self._floors.append(measure_floor(self.directory, count=self.count(1000, 300)))
-
-    @property
-    def floor_us(self) -> float:
-        """The median of all floors of this run."""
-        return median([floor.us for floor in self._floors])
-
-    def floor(self) -> None:
-        """Report the floor. It is measured before and after everything else."""
-        disk = median([floor.disk_p50 for floor in self._floors])
-        trip = median([floor.round_trip_p50 for floor in self._floors])
-        ready = median([floor.preallocated_p50 for floor in self._floors])
-        self.report.add(
-            Line(
-                "floor",
-                {
-                    "p50_us": round(self.floor_us, 1),
-                    "disk_p50_us": round(disk, 1),
-                    "disk_p99_us": round(median([floor.disk_p99 for floor in self._floors]), 1),
-                    "disk_preallocated_p50_us": round(ready, 1),
-                    "round_trip_p50_us": round(trip, 1),
-                    "round_trip_p99_us": round(median([floor.round_trip_p99 for floor in self._floors]), 1),
-                    "measured": [[round(figure, 1) for figure in floor] for floor in self._floors],
-                },
-                shown=f"p50 {self.floor_us:.0f} us: append {disk:.0f} (preallocated {ready:.0f}), round trip {trip:.0f}",
-            )
-        )
-
-    # -- latency -------------------------------------------------------------------------------------------
 
     def _latency(
         self,
@@ -98,156 +59,7 @@ class Bench:
         shown = f"p50 {figures['p50_us']:.0f}  p99 {figures['p99_us']:.0f} us  {figures['per_s']:.0f}/s"
         self.report.add(Line(name, figures, shown=shown, value=ratio, at_most=at_most, unit="x"))
 
-    def sequential(self) -> None:
-        """put_leader, put_follower, put_client, lock_unlock, read_leader_idle, read_leader_loaded"""
-        count = self.count(2000, 400)
-        puts: dict[str, list[int]] = {"leader": [], "follower": [], "client": []}
-        by_round: dict[str, list[float]] = {who: [] for who in puts}
-        locks: list[int] = []
-        reads: list[int] = []
-        loaded: list[int] = []
-        with open_fleet(self.directory) as fleet:
-            leader = fleet.leader()
-            follower = fleet.followers(leader)[0]
-            callers = {"leader": leader, "follower": follower, "client": fleet.client()}
-            for caller in callers.values():
-                caller.do("put", count=200)
-            for turn in range(self.rounds):
-                # In turns, so that other work on the machine affects all alike.
-                for who, caller in callers.items():
-                    samples = caller.do("put", count=count)["samples_us"]
-                    puts[who] += samples
-                    by_round[who].append(quantile(samples, 0.5))
-                locks += leader.do("lock_unlock", count=count // 2, prefix=f"fresh-{turn}")["samples_us"]
-                reads += leader.do("read", count=count)["samples_us"]
-                follower.do("write", on=True)
-                loaded += leader.do("read", count=count)["samples_us"]
-                follower.do("write", on=False)
-                self.take_floor()
-        floor, put = self.floor_us, quantile(puts["leader"], 0.5)
-        limits = {"leader": 2.6, "follower": 4.0, "client": 4.0}
-        for who, samples in puts.items():
-            more = {"rounds_p50_us": [round(one, 1) for one in by_round[who]]}
-            self._latency(f"put_{who}", samples, to=floor, at_most=limits[who], **more)
-        self._latency("lock_unlock", locks, to=put, at_most=2.0)
-        self._latency("read_leader_idle", reads, to=put, at_most=0.35)
-        self._latency("read_leader_loaded", loaded, to=put, at_most=0.5)
-
-    # -- throughput ----------------------------------------------------------------------------------------
-
-    def _throughput(self, name: str, rounds: Sequence[dict[str, Any]], at_least: float) -> None:
-        per_round = [1.0 * len(one["samples_us"]) / one["seconds"] for one in rounds]
-        per_s = median(per_round)
-        samples = [sample for one in rounds for sample in one["samples_us"]]
-        ratio = per_s * self.floor_us / 1e6
-        figures: dict[str, Any] = {**quantiles(samples), "per_s": round(per_s, 1), "ratio": round(ratio, 3)}
-        figures["rounds_per_s"] = [round(one) for one in per_round]
-        shown = f"{per_s:.0f}/s  p50 {figures['p50_us']:.0f}  p99 {figures['p99_us']:.0f} us"
-        self.report.add(Line(name, figures, shown=shown, value=ratio, at_least=at_least, unit="x"))
-
-    def put_64_asyncio(self) -> None:
-        """64 puts at the same time from the leader's application, by tasks of one event loop."""
-        with open_fleet(self.directory, api="asyncio") as fleet:
-            leader = fleet.leader()
-            leader.do("put_in_flight", tasks=64, count=2000)
-            count = self.count(20_000, 4000)
-            rounds = [leader.do("put_in_flight", tasks=64, count=count) for _ in range(self.rounds)]
-            self.take_floor()
-        self._throughput("put_64_asyncio", rounds, 5.0)
-
-    def put_64_threads(self) -> None:
-        """64 puts at the same time from the leader's application, by 64 threads."""
-        with open_fleet(self.directory) as fleet:
-            leader = fleet.leader()
-            leader.do("put_in_flight", threads=64, count=2000)
-            count = self.count(20_000, 4000)
-            rounds = [leader.do("put_in_flight", threads=64, count=count) for _ in range(self.rounds)]
-            self.take_floor()
-        self._throughput("put_64_threads", rounds, 2.5)
-
-    # -- gaps ----------------------------------------------------------------------------------------------
-
-    def _gap(
-        self, fleet: Fleet, client: Application, leave: Callable[[Application], None]
-    ) -> dict[str, float]:
-        """Return the longest time without an acknowledged write while the leader stops."""
-        leader = fleet.leader()
-        writers = [*fleet.followers(leader), client]
-        for writer in writers:
-            writer.do("write", on=True)
-        # At a random phase of the heartbeat.
-        sleep(0.8 + random.random() * 0.1)
-        left_at = monotonic()
-        leave(leader)
-        sleep(2.5)
-        answers = [writer.do("write", on=False) for writer in writers]
-        times = sorted(time for answer in answers for time in answer["acknowledged_at"])
-        fleet.restart(leader.name)
-        around = [(b - a, a) for a, b in pairwise(times) if b > left_at - 0.1]
-        worst = 0.0
-        for answer in answers:
-            own = [time for time in answer["acknowledged_at"] if time > left_at - 0.1]
-            worst = max(worst, *(b - a for a, b in pairwise(own)), 0.0)
-        return {
-            "gap_s": max(around)[0] if around else float("inf"),
-            "worst_writer_s": worst,
-            "errors": sum(len(answer["errors"]) for answer in answers),
-        }
-
-    def _gaps(self, name: str, leave: Callable[[Application], None], at_most: float) -> None:
-        times = self.count(5, 3)
-        with open_fleet(self.directory) as fleet:
-            client = fleet.client()
-            gaps = []
-            for _ in range(times):
-                gaps.append(self._gap(fleet, client, leave))
-                sleep(0.5)
-        seconds = [gap["gap_s"] for gap in gaps]
-        figures = {
-            "p50_us": round(median(seconds) * 1e6),
-            "max_us": round(max(seconds) * 1e6),
-            "gaps_s": [round(one, 3) for one in seconds],
-            "worst_writer_s": [round(gap["worst_writer_s"], 3) for gap in gaps],
-            "errors": sum(gap["errors"] for gap in gaps),
-        }
-        shown = f"median of {times}: {median(seconds):.3f} s, longest {max(seconds):.3f} s"
-        self.report.add(Line(name, figures, shown=shown, value=median(seconds), at_most=at_most, unit="s"))
-
-    def failover_kill9(self) -> None:
-        """Kill the leading member and its application, while the two others and a client write."""
-
-        def kill(leader: Application) -> None:
-            leader.kill()
-
-        self._gaps("failover_kill9", kill, 0.8)
-
-    def stop_graceful(self) -> None:
-        """Close the leader's handle, under the same writes."""
-
-        def leave(leader: Application) -> None:
-            leader.do("close")
-            leader.end()
-
-        self._gaps("stop_graceful", leave, 0.15)
-
     # -- footprint -----------------------------------------------------------------------------------------
-
-    def idle_cpu(self) -> None:
-        """CPU time of the member of an idle application; the busiest of three."""
-        with open_fleet(self.directory) as fleet:
-            leader = fleet.leader()
-            sleep(1)
-            before = {name: member.member_usage() for name, member in fleet.members.items()}
-            sleep(self.count(20, 5))
-            percents = {}
-            for name, member in fleet.members.items():
-                now = member.member_usage()
-                busy = now["cpu_seconds"] - before[name]["cpu_seconds"]
-                percents[name] = 100 * busy / (now["now"] - before[name]["now"])
-        figures = {"leader_percent": round(percents[leader.name], 2), "percents": sorted(percents.values())}
-        worst = max(percents.values())
-        shown = f"leader {percents[leader.name]:.2f} %, busiest {worst:.2f} % of a core"
-        self.report.add(Line("idle_cpu", figures, shown=shown, value=worst, at_most=2.0, unit="%"))
 
     def million_keys(self) -> None:
         """Memory of a member that has a million keys of 100 bytes, and the time until it serves them after a kill."""
@@ -312,12 +124,10 @@ class Bench:
             out["quiet"] = leader.do("put", count=count)["samples_us"]
             out["quiet_client"] = client.do("put", count=count)["samples_us"]
             for member in fleet.members.values():
-                member.do("disturb", burn=True)
+                member.do("burn")
             out["burning"] = leader.do("put", count=count, seconds=20)["samples_us"]
             out["burning_client"] = client.do("put", count=count, seconds=20)["samples_us"]
             out["wake_up"] = leader.do("wake_up", count=200)["samples_us"]
-            for member in fleet.members.values():
-                member.do("disturb")
         return out
 
     def busy(self) -> None:
@@ -357,7 +167,6 @@ class Bench:
         """
         # Justification: needs the drivers and installed database servers.
         from benchmarks.transacting import create_accounts
-        from coordlib.testing.databases import PostgreSQLServer, ServerMissing
 
         try:
             servers = [PostgreSQLServer(fsync="on", max_prepared_transactions=100) for _ in range(2)]
@@ -399,33 +208,49 @@ class Bench:
             )
             self.report.add(line)
 
-    # -- levels of consistency -----------------------------------------------------------------------------
-
-    def consistency(self) -> None:
-        """Reads, writes and watches of maps at each level, beside etcd"""
-        consistency.measure(self.report, self.directory, count=self.count(2000, 200))
+    # -- others --------------------------------------------------------------------------------------------
 
     def rolling_restart(self) -> None:
-        """Restart three members one after the other, while a client and the other members write."""
-        operating.rolling_restart(self.report, self.directory, rounds=self.count(3, 1))
+        """The longest wait of any writer. Each member restarts as soon as the one before has started."""
+        answers, rounds = [], self.count(3, 1)
+        with open_fleet(self.directory) as fleet:
+            client = fleet.client()
+            for writer in (client, *fleet.members.values()):
+                writer.do("write", on=True)
+            for name in [*fleet.members] * rounds:
+                answers.append(fleet.members[name].do("write", on=False))
+                fleet.members[name].end()
+                sleep(DOWN_SECONDS)
+                fleet.restart(name)
+                fleet.members[name].do("write", on=True)
+            answers += [writer.do("write", on=False) for writer in (client, *fleet.members.values())]
+        longest = max(b - a for answer in answers for a, b in pairwise(answer["acknowledged_at"]))
+        errors = sum(len(answer["errors"]) for answer in answers)
+        shown = f"longest wait {longest:.3f} s in {3 * rounds} restarts, {errors} errors"
+        figures = {"max_us": round(longest * 1e6), "errors": errors}
+        self.report.add(Line("rolling_restart", figures, shown=shown, value=longest, at_most=0.3, unit="s"))
 
-    def snapshot_rounds(self) -> None:
-        """The longest round of the node thread while a large state is saved, sent, installed and backed up."""
-        operating.snapshot_rounds(self.report, self.directory, keys=self.count(1_000_000, 20_000))
+    def log_etcd(self) -> None:
+        """Puts of a cluster whose log is in etcd. `benchmarks.peers` has the same two rows for etcd itself."""
+        try:
+            etcd = EtcdCluster(directory=self.directory)
+        except ServerMissing as error:
+            print(f"log_etcd is skipped: {error}", flush=True)
+            return
+        count = self.count(2000, 100)
+        with etcd:
+            with open_fleet(self.directory, log=f"{etcd.url}/single", data_dir=None) as fleet:
+                self._latency("log_etcd_put", fleet.leader().do("put", count=count)["samples_us"])
+            with open_fleet(self.directory, api="asyncio", log=f"{etcd.url}/many", data_dir=None) as fleet:
+                answer = fleet.leader().do("put_in_flight", tasks=64, count=20 * count)
+        rate = round(len(answer["samples_us"]) / answer["seconds"])
+        self.report.add(Line("log_etcd_put_64", {"per_s": rate}, shown=f"{rate}/s"))
 
     def events(self) -> None:
         """Event streams: appends beside those of map keys, batches, a replay, and memory"""
         events.measure(
             self.report, self.directory, count=self.count(1000, 100), events=self.count(1_000_000, 2_000)
         )
-
-    def locks(self) -> None:
-        """New, repeated and contended locks, beside etcd"""
-        locks.measure(self.report, self.directory, seconds=self.count(10, 4) / 10, rounds=self.rounds)
-
-    def log_etcd(self) -> None:
-        """Puts of a cluster whose log is in etcd, beside bare puts"""
-        log_in_etcd.measure(self.report, self.directory, count=self.count(400, 100))
 
     def lock_queue(self) -> None:
         """One lock with 10,000 waiting tasks"""
@@ -437,60 +262,22 @@ class Bench:
 
     def shards(self) -> None:
         """CPU time with 1 and 4 shards, and the simulated throughput of 16"""
-        sync_ms = self._floors[-1].preallocated_p50 / 1000
-        shards.measure(
-            self.report, self.directory, sync_ms=sync_ms, scale=self.count(2, 1), rounds=self.rounds
-        )
-
-    # -- ids -----------------------------------------------------------------------------------------------
-
-    def ids_mint(self) -> None:
-        """ids_mint, ids_mint_many, ids_cap: the cost of a cluster's id, compared with other libraries"""
-        minting.measure(self.report, scale=self.count(10, 1))
+        shards.measure(self.report, self.directory, scale=self.count(2, 1), rounds=self.rounds)
 
 
-PARTS: Final[dict[str, tuple[str, ...]]] = {
-    "sequential": (
-        "put_leader",
-        "put_follower",
-        "put_client",
-        "lock_unlock",
-        "read_leader_idle",
-        "read_leader_loaded",
-    ),
-    "put_64_asyncio": (),
-    "put_64_threads": (),
-    "failover_kill9": (),
-    "stop_graceful": (),
-    "idle_cpu": (),
-    "busy": ("busy_client",),
-    "rss": (),
-    "million_keys": ("million_keys_start",),
-    "consistency": consistency.LINES,
-    "rolling_restart": (),
-    "snapshot_rounds": (),
-    "events": events.LINES,
-    "locks": locks.LINES,
-    "log_etcd": log_in_etcd.LINES,
-    "lock_queue": (),
-    "lock_scale": locks.SCALE_LINES,
-    "ids_mint": ("ids_mint_many", "ids_cap"),
-    "shards": shards.LINES,
-    "tx_map": (),
-    "tx_databases": ("tx_decided", "tx_applied", "tx_8_threads_applied", "tx_8_threads_decided"),
-}
-"""Parts that are measured together, and their lines besides the one with the part's name."""
-
-
-def _chosen(only: Sequence[str]) -> list[str]:
-    """Return the parts with the requested lines; all parts if there are none."""
-    if not only:
-        return list(PARTS)
-    known = {line: part for part, lines in PARTS.items() for line in (part, *lines)}
-    unknown = [name for name in only if name not in known]
-    if unknown:
-        raise SystemExit(f"unknown: {', '.join(unknown)}; known are {', '.join(known)}")
-    return [part for part in PARTS if part in {known[name] for name in only}]
+PARTS: Final = (
+    "busy",
+    "rss",
+    "million_keys",
+    "rolling_restart",
+    "events",
+    "log_etcd",
+    "lock_queue",
+    "lock_scale",
+    "shards",
+    "tx_map",
+    "tx_databases",
+)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -500,22 +287,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--rounds", type=int, default=0, help="rounds of latency and throughput; default: 3, with --quick 1"
     )
-    parser.add_argument("--only", nargs="+", default=[], metavar="NAME", help="only these lines")
+    parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS, help="only these parts")
     parser.add_argument("--dir", default=None, help="directory for the logs; decides which disk is measured")
     parser.add_argument("--strict", action="store_true", help="exit with 1 if a limit was missed")
     options = parser.parse_args(arguments)
     rounds = options.rounds or (1 if options.quick else 3)
-    parts = _chosen(options.only)
     # The temporary directory is often in memory.
     directory = options.dir or "/var/tmp"
     began = monotonic()
     with tempfile.TemporaryDirectory(prefix="coordlib-bench-", dir=directory) as scratch:
         bench = Bench(scratch, is_quick=options.quick, rounds=rounds)
-        bench.take_floor()
-        for part in parts:
+        for part in options.only:
             getattr(bench, part)()
-        bench.take_floor()
-        bench.floor()
     report = bench.report
     print(
         f"\n{len(report.missed)} limits missed: {', '.join(report.missed)}"

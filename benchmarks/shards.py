@@ -18,6 +18,7 @@ from contextlib import ExitStack
 from itertools import chain, count
 from pathlib import Path
 from random import Random
+from tempfile import TemporaryFile
 from time import monotonic, sleep
 from typing import Any, Final, NamedTuple
 
@@ -31,7 +32,7 @@ from coordlib.testing.simulation.world import DiskProfile, NetworkProfile
 from tests.fleet import Fleet
 from tests.simulation.campaign.shards import shard_worlds
 
-__all__ = ["LINES", "measure"]
+__all__ = ["measure"]
 
 LINES: Final = ("shards_cpu", "shards_cpu_full", "shards_scale")
 IN_FLIGHT: Final = 256
@@ -171,7 +172,21 @@ def simulated_rate(shards: int, cores: int, costs: Sequence[Cost], sync_ms: floa
     )
 
 
-def measure(report: Report, directory: str, *, sync_ms: float, scale: int, rounds: int) -> None:
+def _sync_ms(directory: str) -> float:
+    """The median time of a small write with fdatasync, into a file that was filled before, as the log does it."""
+    samples = []
+    with TemporaryFile(dir=directory, buffering=0) as file:
+        file.write(bytes(1 << 18))
+        os.fsync(file.fileno())
+        for offset in range(0, 1 << 18, 256):
+            began = monotonic()
+            os.pwrite(file.fileno(), b"v" * 256, offset)
+            os.fdatasync(file.fileno())
+            samples.append(1000 * (monotonic() - began))
+    return median(samples)
+
+
+def measure(report: Report, directory: str, *, scale: int, rounds: int) -> None:
     """Add `LINES` to the report."""
     puts = 40 * IN_FLIGHT * scale
     with open_fleet(directory) as first, open_fleet(directory, shards=4) as second:
@@ -194,6 +209,7 @@ def measure(report: Report, directory: str, *, sync_ms: float, scale: int, round
             )
         )
 
+    sync_ms = _sync_ms(directory)
     alone, rate = (simulated_rate(shards, 16, costs, sync_ms, 10_000) for shards in (1, 16))
     figures = {"one_per_s": alone, "sixteen_per_s": rate, "costs_ms": costs, "sync_ms": sync_ms}
     shown = f"simulated: {alone:,.0f}/s with 1 shard, {rate:,.0f}/s with 16"
