@@ -220,7 +220,7 @@ class Stage:
     Args:
         mariadb: The server of the third database. Only transfers that name it use it.
         links: Proxies between the processes and the databases. Without them, connections are direct.
-        program: The module that members run.
+        program: The module of the members' applications. A member then runs on a thread there, so that it can be patched.
     """
 
     def __init__(
@@ -231,7 +231,7 @@ class Stage:
         *,
         mariadb: MariaDBServer | None = None,
         links: Links | None = None,
-        program: str = "tests.fleet",
+        program: str = "",
     ) -> None:
         self.directory = directory
         self.links = links
@@ -246,9 +246,8 @@ class Stage:
         self._processes: list[Process] = []
         self._host: Process | None = None
         self._ended: dict[str, list[str]] = {}
-        self.fleet = Fleet(
-            str(directory), members=3, session_ttl=SESSION_TTL_SECONDS, program=program, links=links
-        )
+        patched: dict[str, Any] = {"program": program, "isolation": "thread"} if program else {}
+        self.fleet = Fleet(str(directory), members=3, session_ttl=SESSION_TTL_SECONDS, links=links, **patched)
         self.cluster = self.client()
         self.resources: dict[str, Any] = {}
 
