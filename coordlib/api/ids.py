@@ -26,7 +26,7 @@ from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import Any, Final, NamedTuple, Self, TypeVar, cast
 
-from coordlib.api.core.base import Node, Runner, ask_gen
+from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import encode_name
 from coordlib.config import milliseconds
 from coordlib.errors import (
@@ -420,9 +420,7 @@ class Ids(_IdsBase):
     .. versionadded:: 0.1
     """
 
-    _node: Runner
-
-    def __init__(self, node: Runner, name: str, layout: Layout, window_ms: int) -> None:
+    def __init__(self, node: Node, name: str, layout: Layout, window_ms: int) -> None:
         super().__init__(
             node,
             name,
@@ -430,7 +428,7 @@ class Ids(_IdsBase):
             window_ms,
             clock_ns=nanosecond_clock(),
             fast_clock_ns=time.monotonic_ns,
-            begin=node.begin,
+            begin=node.run_in_background,
             on_exhausted=self._wait_for,
         )
         self._in_blocks: dict[int, bool] = {}  # threads that are in mint_many()
@@ -510,9 +508,7 @@ class AsyncIds(_IdsBase):
     .. versionadded:: 0.1
     """
 
-    _node: Runner
-
-    def __init__(self, node: Runner, name: str, layout: Layout, window_ms: int) -> None:
+    def __init__(self, node: Node, name: str, layout: Layout, window_ms: int) -> None:
         super().__init__(
             node,
             name,
@@ -520,7 +516,7 @@ class AsyncIds(_IdsBase):
             window_ms,
             clock_ns=nanosecond_clock(),
             fast_clock_ns=time.monotonic_ns,
-            begin=node.begin,
+            begin=node.run_in_background,
         )
 
     async def mint(self) -> int:
@@ -558,7 +554,7 @@ AnyIds = TypeVar("AnyIds", Ids, AsyncIds)
 class Generators:
     """The generators of one cluster handle, by name: all callers that ask for a name share one worker. A `LastingPart`."""
 
-    def __init__(self, node: Runner) -> None:
+    def __init__(self, node: Node) -> None:
         self._node = node
         self._generators: dict[str, Any] = {}  # all of them Ids, or all AsyncIds
         self._is_closed = False

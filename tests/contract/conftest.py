@@ -15,7 +15,7 @@ import pytest
 
 import coordlib
 from coordlib.api.cluster import base as cluster_base
-from coordlib.api.core.base import Runner
+from coordlib.api.core.base import Node
 from coordlib.api.core.routing import shard_for
 from coordlib.config import Tuning
 from coordlib.errors import StartError
@@ -43,7 +43,7 @@ def members_on(ports: list[int]) -> dict[str, str]:
     return {f"n{i}": f"tcp://127.0.0.1:{port}" for i, port in enumerate(ports, 1)}
 
 
-def node_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> Runner:
+def node_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> Node:
     """The node that has the locks and maps, also with `--shards`."""
     return shard_for(cluster._node, "any")
 

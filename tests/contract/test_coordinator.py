@@ -12,7 +12,7 @@ import pytest
 
 import coordlib
 from coordlib import cbor
-from coordlib.api.core.base import Runner
+from coordlib.api.core.base import Node
 from coordlib.api.transactions.coordinator import FINISHERS, FORGET_BATCH_MAX, HELPERS, LATER_MAX, Coordinator
 from coordlib.errors import NoQuorum, SessionExpired, StorageFailed
 from coordlib.machine import commands
@@ -239,9 +239,9 @@ class Offline:
 
     def __init__(self) -> None:
         self.begun: list[OpGen[None]] = []
-        self.begin = self.begun.append
+        self.run_in_background = self.begun.append
         self.may_end = threading.Event()
-        self.coordinator = Coordinator(cast(Runner, self))
+        self.coordinator = Coordinator(cast(Node, self))
         self.coordinator._thread = threading.current_thread()  # so that no agent starts
 
     def run(self, operation: OpGen[Any]) -> Any:

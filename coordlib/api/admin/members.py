@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from coordlib.api.core.base import Node, Runner, ask_gen
+from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.routing import ask_each_gen, count_gen
 from coordlib.config import check_endpoint, check_name, milliseconds
 from coordlib.errors import (
@@ -242,8 +242,6 @@ class Members(_MembersBase):
     .. versionadded:: 0.1
     """
 
-    _node: Runner
-
     def add(self, name: str, endpoint: str, *, learner: bool = False, timeout: float = 60.0) -> None:
         """
         Add a member. Start it on an empty directory, before or after this call. It votes when it has caught up.
@@ -319,8 +317,6 @@ class AsyncMembers(_MembersBase):
 
     .. versionadded:: 0.1
     """
-
-    _node: Runner
 
     async def add(self, name: str, endpoint: str, *, learner: bool = False, timeout: float = 60.0) -> None:
         """See `Members.add`."""

@@ -20,7 +20,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
 
 from coordlib import fork
-from coordlib.api.core.base import AnyPart, Background, LastingPart, NodeDriver, Part, Runner
+from coordlib.api.core.base import AnyPart, Background, LastingPart, Node, NodeDriver, Part
 from coordlib.api.core.routing import Router, sender
 from coordlib.api.locks.grants import Grant, GrantCallbacks
 from coordlib.config import ClientSettings, milliseconds
@@ -174,7 +174,7 @@ class ClusterNode:
             "a handle of a cluster, a map, a lock or the like cannot be pickled or deep-copied: make one in each process"
         )
 
-    # -- for handles, see `Runner`
+    # -- for handles, see `Node`
 
     @property
     def driver(self) -> NodeDriver:
@@ -214,7 +214,6 @@ class ClusterNode:
 
     @property
     def shard_count(self) -> int:
-        """0 until a client has learnt it. Then it never changes."""
         if not self._shard_count and (learnt := getattr(self._runtime.driver, "shard_count", 0)):
             self._shard_count = learnt
         return self._shard_count
@@ -236,7 +235,6 @@ class ClusterNode:
         return found
 
     def send(self, request: Request) -> None:
-        """Send a request, also while the handle closes. It never raises: the request ends with the error."""
         driver = self._driver
         if driver is None or driver.start_error:
             try:
@@ -295,21 +293,21 @@ class ClusterNode:
             raise UsageError("no event loop has used this AsyncCluster yet: start it within one")
         return loop
 
-    def begin(self, operation: OpGen[None]) -> None:
+    def run_in_background(self, operation: OpGen[None]) -> None:
         start(sender(self), operation)
 
-    def part(self, kind: Callable[[Runner], AnyPart]) -> AnyPart:
+    def part(self, kind: Callable[[Node], AnyPart]) -> AnyPart:
         runtime = self._current()
         found: AnyPart | None = runtime.parts.get(kind)
         return self._add_part(runtime, runtime.parts, kind) if found is None else found
 
-    def lasting_part(self, kind: Callable[[Runner], L]) -> L:
+    def lasting_part(self, kind: Callable[[Node], L]) -> L:
         """The handle's one object of this class. The first call makes it."""
         found: L | None = self._lasting_parts.get(kind)
         return self._add_part(self._current(), self._lasting_parts, kind) if found is None else found
 
     def _add_part(
-        self, runtime: _Runtime, parts: dict[object, Any], kind: Callable[[Runner], AnyPart]
+        self, runtime: _Runtime, parts: dict[object, Any], kind: Callable[[Node], AnyPart]
     ) -> AnyPart:
         with runtime.lock:
             if kind not in parts:

@@ -22,11 +22,11 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import Any, Final, NamedTuple, Self, cast
+from typing import Any, Final, NamedTuple, Self
 from zlib import crc32
 
 from coordlib.api.consumers.handlers import Background, Handler, Handlers
-from coordlib.api.core.base import AsyncBlock, Node, Runner
+from coordlib.api.core.base import AsyncBlock, Node
 from coordlib.api.core.codec import decode_value, encode_value
 from coordlib.api.core.positions import distance, earliest, index_of, just_before, latest, reaches, storable
 from coordlib.api.core.routing import shard_for
@@ -113,7 +113,7 @@ class _GroupBase:
         self.name = name
         self.error: Exception | None = None
         node = shard_for(node, name)
-        self._node = cast(Runner, node)  # operations need only a `Node`
+        self._node = node
         self._prefix = KeyPrefix(node, "consumers", name)
         self._parked = KeyPrefix(node, "parked", name)
         self._handlers = Handlers(handlers, awaits=self._awaits)

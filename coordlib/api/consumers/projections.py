@@ -20,7 +20,7 @@ from itertools import zip_longest
 from typing import Any, Final, NamedTuple, Protocol, Self
 
 from coordlib.api.consumers.handlers import Background, Handler, Handlers
-from coordlib.api.core.base import AsyncBlock, Runner
+from coordlib.api.core.base import AsyncBlock, Node
 from coordlib.api.core.positions import distance, latest, parts_of, reaches, storable, with_part
 from coordlib.api.core.routing import root_of, shard_for
 from coordlib.api.locks.grants import Grant
@@ -198,7 +198,7 @@ class MapView:
 
     batch_events = KEYS_MAX
 
-    def __init__(self, node: Runner, name: str, view: Map | None) -> None:
+    def __init__(self, node: Node, name: str, view: Map | None) -> None:
         self._node = node
         self._name = name
         self._view = view
@@ -248,7 +248,7 @@ class Projection(Background):
 
     def __init__(
         self,
-        node: Runner,
+        node: Node,
         name: str,
         handlers: Mapping[Any, Handler],
         into: Map | AsyncMap | Callable[[], Any] | None = None,

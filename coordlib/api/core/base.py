@@ -1,7 +1,7 @@
 """What all parts of the API need from a cluster: the handle's client.
 
-An operation needs a `Node`, and a handle (`Lock`, `Map`, `Ids`, ...) a `Runner`. `cluster.runtime.ClusterNode` is the real one;
-the simulator's processes are nodes, too.
+Each handle (`Lock`, `Map`, `Ids`, ...) has a `Node`. `cluster.runtime.ClusterNode` is the real one, and `routing.Shard` is its
+view for one shard. The simulator's processes have the part of it that operations use.
 """
 
 from __future__ import annotations
@@ -29,13 +29,10 @@ __all__ = [
     "AsyncBlock",
     "Background",
     "LastingPart",
-    "LockNode",
     "Node",
     "NodeDriver",
     "Part",
-    "ReadableNode",
     "Revision",
-    "Runner",
     "Token",
     "ask_gen",
 ]
@@ -78,7 +75,7 @@ class AsyncBlock:
 
 
 class Node(Protocol):
-    """The client of a handle, as an operation sees it."""
+    """What a handle and its operations need from their cluster."""
 
     @property
     def request_timeout_ms(self) -> int: ...
@@ -95,16 +92,11 @@ class Node(Protocol):
     def clock(self) -> int:
         """Now, in whole milliseconds. It never goes back. All deadlines are on it."""
 
+    # -- sequential maps
 
-class ReadableNode(Node, Protocol):
-    """
-    A node whose process can read maps without asking the cluster.
-
-    Attributes:
-        sequential_maps: Names of the maps that it has opened with consistency="sequential".
-    """
-
-    sequential_maps: set[bytes]
+    @property
+    def sequential_maps(self) -> set[bytes]:
+        """Names of the maps that it has opened with consistency="sequential"."""
 
     @property
     def maps(self) -> Maps:
@@ -114,9 +106,7 @@ class ReadableNode(Node, Protocol):
     def fresh_ms(self) -> int | None:
         """Everything that was committed before this time is in `maps`. None: that is not known yet."""
 
-
-class LockNode(Node, Protocol):
-    """A node whose process can hold locks."""
+    # -- locks
 
     @property
     def kept_locks(self) -> OrderedDict[Any, Any]:
@@ -131,6 +121,60 @@ class LockNode(Node, Protocol):
 
     def submit(self, request: Request) -> None:
         """Send a request for which nobody waits, if the node runs in this process. It never blocks or raises."""
+
+    # -- shards, for `routing`
+
+    @property
+    def shard_count(self) -> int:
+        """0 until a client has learnt it. Then it never changes."""
+
+    def shard(self, index: int) -> Node: ...
+
+    def send(self, request: Request) -> None:
+        """Send a request, also while the handle closes. It never raises: the request ends with the error."""
+
+    # -- for handles only: no operation uses the rest
+
+    @property
+    def driver(self) -> NodeDriver:
+        """
+        Raises:
+            ForkedError, ClusterClosed: It cannot be used (any more).
+        """
+
+    @property
+    def loop(self) -> AbstractEventLoop:
+        """
+        The event loop whose tasks use this node; the first one, if there are several.
+
+        Raises:
+            UsageError: There is none.
+        """
+
+    def enter_loop(self) -> None:
+        """Note the running event loop, if there is one."""
+
+    def run(self, operation: OpGen[T]) -> T:
+        """Run an operation on this thread. Raises as `driver` does."""
+
+    async def arun(self, operation: OpGen[T]) -> T:
+        """Run an operation in this task. Raises as `driver` does."""
+
+    def measured(self, operation: OpGen[T]) -> OpGen[T]:
+        """The operation, with its metrics and its span if the handle has any. `run` and `arun` call this themselves."""
+
+    def run_in_background(self, operation: OpGen[None]) -> None:
+        """Run an operation in the background, see `request.start`. Raises as `driver` does."""
+
+    def part(self, kind: Callable[[Node], AnyPart]) -> AnyPart:
+        """The node's one object of this class in this runtime. The first call makes it."""
+
+    @property
+    def background(self) -> dict[Background, None]:
+        """What must go on in a forked child and after a restart. Each adds and removes itself."""
+
+    def register_now(self, what: object) -> None:
+        """Do the registration of `what` if it is still due: see `ClusterNode.register`. Raises as it does."""
 
 
 class NodeDriver(RequestDriver, Protocol):
@@ -173,7 +217,7 @@ class NodeDriver(RequestDriver, Protocol):
 
 
 class Part(Protocol):
-    """Something that a node has once, for example its transactions. See `Runner.part`."""
+    """Something that a node has once, for example its transactions. See `Node.part`."""
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
         """The cluster is being closed. `run` still runs operations, and the handle does not. Must not raise."""
@@ -198,48 +242,6 @@ class Background(Protocol):
 
 
 AnyPart = TypeVar("AnyPart", bound=Part)
-
-
-class Runner(LockNode, ReadableNode, Protocol):
-    """The node of a cluster, as its handles use it."""
-
-    @property
-    def driver(self) -> NodeDriver:
-        """
-        Raises:
-            ForkedError, ClusterClosed: It cannot be used (any more).
-        """
-
-    @property
-    def loop(self) -> AbstractEventLoop:
-        """
-        The event loop whose tasks use this node; the first one, if there are several.
-
-        Raises:
-            UsageError: There is none.
-        """
-
-    def run(self, operation: OpGen[T]) -> T:
-        """Run an operation on this thread. Raises as `driver` does."""
-
-    async def arun(self, operation: OpGen[T]) -> T:
-        """Run an operation in this task. Raises as `driver` does."""
-
-    def measured(self, operation: OpGen[T]) -> OpGen[T]:
-        """The operation, with its metrics and its span if the handle has any. `run` and `arun` call this themselves."""
-
-    def begin(self, operation: OpGen[None]) -> None:
-        """Run an operation in the background, see `request.start`. Raises as `driver` does."""
-
-    def part(self, kind: Callable[[Runner], AnyPart]) -> AnyPart:
-        """The node's one object of this class in this runtime. The first call makes it."""
-
-    @property
-    def background(self) -> dict[Background, None]:
-        """What must go on in a forked child and after a restart. Each adds and removes itself."""
-
-    def register_now(self, what: object) -> None:
-        """Do the registration of `what` if it is still due: see `ClusterNode.register`. Raises as it does."""
 
 
 def ask_gen(

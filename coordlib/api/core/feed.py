@@ -14,9 +14,9 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final, Generic, Self, TypeVar
 
-from coordlib.api.core.base import AsyncBlock, Node, Runner
+from coordlib.api.core.base import AsyncBlock, Node
 from coordlib.api.core.positions import latest, part_of, with_part
-from coordlib.api.core.routing import Root, Router, count_gen
+from coordlib.api.core.routing import Router, count_gen
 from coordlib.errors import CoordError, NoQuorum, Overloaded
 from coordlib.machine import commands
 from coordlib.ops.request import FOREVER_MS, Interruption, Join, OpGen, Pause, Request, wake_all
@@ -58,7 +58,7 @@ class Feed:
         self.found: deque[Any] = deque()
         self.request: Request | None = None  # waits now
 
-    def interrupt(self, node: Runner) -> None:
+    def interrupt(self, node: Node) -> None:
         """End the present wait. Any thread may call this."""
         if (request := self.request) is not None:
             node.driver.submit(Interruption(request))
@@ -103,13 +103,13 @@ class ShardsFeed(Feed):
     A question waits at each shard, also between two fetches. The shards that have answered take turns.
     """
 
-    def __init__(self, root: Root, question: Callable[[int], bytes], since: int) -> None:
-        super().__init__(root, question, since)
-        self._router = Router(root, lambda: root)
+    def __init__(self, node: Node, question: Callable[[int], bytes], since: int) -> None:
+        super().__init__(node, question, since)
+        self._router = Router(node, lambda: node)
         self._asked: dict[int, Request] = {}  # by shard, the oldest first
         self._joins: deque[Request] = deque()
 
-    def interrupt(self, node: Runner) -> None:
+    def interrupt(self, node: Node) -> None:
         super().interrupt(node)
         for request in self._asked.copy().values():
             self._router.submit(Interruption(request))
@@ -175,7 +175,7 @@ class ShardsFeed(Feed):
 class FeedIteratorBase(Generic[T]):
     """What the iterators for threads and for tasks share. `since` is None: from now on."""
 
-    def __init__(self, node: Runner, question: Callable[[int], bytes], since: int | None) -> None:
+    def __init__(self, node: Node, question: Callable[[int], bytes], since: int | None) -> None:
         self._node = node
         self._feed = Feed(node, question, since or 0)
         self._has_begun = since is not None

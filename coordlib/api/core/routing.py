@@ -15,10 +15,10 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from coordlib import cbor
-from coordlib.api.core.base import AnyPart, Node, NodeDriver, Runner, ask_gen
+from coordlib.api.core.base import Node, NodeDriver, ask_gen
 from coordlib.errors import CommitTimeout, DefiniteError, NoQuorum, UsageError
 from coordlib.machine import commands
 from coordlib.machine.transactions import Transactions
@@ -43,12 +43,10 @@ if TYPE_CHECKING:
     from coordlib.machine.maps import Maps
 
 __all__ = [
-    "Root",
     "Router",
     "Shard",
     "ask_each_gen",
     "count_gen",
-    "may_have_shards",
     "once_routable",
     "root_of",
     "sender",
@@ -57,26 +55,12 @@ __all__ = [
     "together",
 ]
 
-N = TypeVar("N", bound=Node)
 T = TypeVar("T")
-
-
-class Root(Runner, Protocol):
-    """A `ClusterNode`, as far as shards need it."""
-
-    @property
-    def shard_count(self) -> int: ...
-
-    def shard(self, index: int) -> Root: ...
-
-    def send(self, request: Request) -> None: ...
-
-    def enter_loop(self) -> None: ...
 
 
 class Shard:
     """
-    A `Runner` for the names with one tag. It shares everything but the driver with its root.
+    A `Node` for the names with one tag. It shares everything but the driver with its root.
 
     Args:
         name: One of these names, for errors.
@@ -84,7 +68,7 @@ class Shard:
             shards.
     """
 
-    def __init__(self, root: Root, name: str, tag: str, apart: str | None = None) -> None:
+    def __init__(self, root: Node, name: str, tag: str, apart: str | None = None) -> None:
         self.root = root
         self.name = name
         self.tag = tag
@@ -92,6 +76,10 @@ class Shard:
         self.request_timeout_ms = root.request_timeout_ms
         self.sequential_maps = root.sequential_maps
         self.background = root.background
+        self.shard = root.shard
+        self.enter_loop = root.enter_loop
+        self.part = root.part
+        self.register_now = root.register_now
         self._index: int | None = None
 
     @property
@@ -102,10 +90,10 @@ class Shard:
         return self._index or 0
 
     @property
-    def node(self) -> Root:
+    def node(self) -> Node:
         return self.root.shard(self.index)
 
-    # -- see `Runner`
+    # -- see `Node`
 
     def clock(self) -> int:
         return self.root.clock()
@@ -139,6 +127,13 @@ class Shard:
     def loop(self) -> AbstractEventLoop:
         return self.root.loop
 
+    @property
+    def shard_count(self) -> int:
+        return self.root.shard_count
+
+    def send(self, request: Request) -> None:
+        self.node.send(request)
+
     def grant_ended(self, grant: Any) -> None:
         self.node.grant_ended(grant)
 
@@ -155,17 +150,11 @@ class Shard:
         from coordlib.ops.tasks import arun  # a program without tasks does not load it
 
         driver = sender(self)
-        self.root.enter_loop()
+        self.enter_loop()
         return await arun(driver, self.measured(operation))
 
-    def begin(self, operation: OpGen[None]) -> None:
+    def run_in_background(self, operation: OpGen[None]) -> None:
         start(sender(self), once_routable(self, operation))
-
-    def part(self, kind: Callable[[Runner], AnyPart]) -> AnyPart:
-        return self.root.part(kind)
-
-    def register_now(self, what: object) -> None:
-        self.root.register_now(what)
 
 
 class Router:
@@ -176,35 +165,35 @@ class Router:
         home: Returns the node of the handle, for the requests that have no destination. Calls go to shard 0, as services do.
     """
 
-    def __init__(self, root: Root, home: Callable[[], Node]) -> None:
-        self._root = root
+    def __init__(self, node: Node, home: Callable[[], Node]) -> None:
+        self._node = node
         self._home = home
 
     def clock(self) -> int:
-        return self._root.clock()
+        return self._node.clock()
 
     def submit(self, request: Request) -> None:
         """It never raises: the request ends with the error."""
-        root, to = self._root, request.to
+        node, to = self._node, request.to
         if to is None:
             home = self._home()
             to = home.index if isinstance(home, Shard) and request.kind != RequestKind.CALL else 0
         if isinstance(to, int):
-            shard = root.shard(to)
+            shard = node.shard(to)
             # Without a driver nothing waits, so an interruption starts none.
             (shard.submit if isinstance(request, Interruption) else shard.send)(request)
-        elif root.shard_count > 1:
-            _send_to_all(root, request, to)
-        elif root.shard_count == 1:
-            root.send(request)
+        elif node.shard_count > 1:
+            _send_to_all(node, request, to)
+        elif node.shard_count == 1:
+            node.send(request)
         else:
             request.error = NoQuorum("the number of shards is not known yet; nothing was sent")
             wake_all([request])
 
 
-def _send_to_all(root: Root, request: Request, to: AllShards) -> None:
+def _send_to_all(node: Node, request: Request, to: AllShards) -> None:
     """End a request with the merged replies of all shards."""
-    count = root.shard_count
+    count = node.shard_count
     replies: dict[int, list[Any]] = {}
     ended: list[Request] = []
     waiting = {0: request}  # the node threads of all shards call `take`, and one of them pops it
@@ -229,42 +218,37 @@ def _send_to_all(root: Root, request: Request, to: AllShards) -> None:
     for index in range(count):
         copy = Request(request.kind, request.body, request.deadline_ms, is_detached=request.is_detached)
         copy.wake = partial(take, index, copy)
-        root.shard(index).send(copy)
+        node.shard(index).send(copy)
 
 
-def sender(node: Runner, home: Callable[[], Node] | None = None) -> RequestDriver:
+def sender(node: Node, home: Callable[[], Node] | None = None) -> RequestDriver:
     """
     What takes the requests of this node's operations. Raises as its `driver` does.
 
     Args:
         home: See `Router`; by default the node itself. A transaction knows its shard only when it has used a name.
     """
-    driver, root = node.driver, cast(Root, root_of(node))
-    return Router(root, home or (lambda: node)) if may_have_shards(root) else driver
+    driver = node.driver
+    return driver if node.shard_count == 1 else Router(node, home or (lambda: node))
 
 
-def may_have_shards(node: Node) -> bool:
-    """Whether this is a root whose cluster has shards, or that does not know it yet."""
-    return getattr(node, "shard_count", 1) != 1
+def root_of(node: Node) -> Node:
+    return node.root if isinstance(node, Shard) else node
 
 
-def root_of(node: N) -> N:
-    return cast(N, node.root) if isinstance(node, Shard) else node
-
-
-def shard_for(node: N, name: str, default_tag: str = "") -> N:
+def shard_for(node: Node, name: str, default_tag: str = "") -> Node:
     """The node for the handle of a name. A `Shard` stays as it is: so a recipe keeps all its derived names together."""
-    if not may_have_shards(node) or not isinstance(name, str):  # the handle refuses what is no name
-        return node
-    return cast(N, Shard(cast(Root, node), name, tag_of(name, default_tag)))
+    if node.shard_count == 1 or isinstance(node, Shard) or not isinstance(name, str):
+        return node  # the handle refuses what is no name
+    return Shard(node, name, tag_of(name, default_tag))
 
 
-def stream_shard(node: N, name: str) -> N:
+def stream_shard(node: Node, name: str) -> Node:
     """`shard_for` a stream. All streams without braces are together, so their events keep one order."""
     return shard_for(node, name, EVENTS_TAG)
 
 
-def together(node: N, other: Node) -> N:
+def together(node: Node, other: Node) -> Node:
     """
     The node for one log entry that has the names of both. The other one may belong to another handle of the cluster.
 
@@ -277,11 +261,11 @@ def together(node: N, other: Node) -> N:
         return node
     if not isinstance(node, Shard):
         return shard_for(node, other.name, other.tag)
-    if node.tag == other.tag or node.root.shard_count == 1:
+    if node.tag == other.tag or node.shard_count == 1:
         return node
-    if node.root.shard_count > 1 or other.root.shard_count > 1:
+    if node.shard_count > 1 or other.shard_count > 1:
         raise _apart(node.name, other.name)
-    return cast(N, Shard(node.root, node.name, node.tag, other.name))
+    return Shard(node.root, node.name, node.tag, other.name)
 
 
 def _apart(one: str, other: str) -> UsageError:
@@ -302,17 +286,14 @@ def count_gen(node: Node, before: Request | None = None) -> OpGen[int]:
     Raises:
         NoQuorum: The cluster does not answer.
     """
-    root = cast(Root, root_of(node))
-    if not may_have_shards(root):
-        return 1
-    if not root.shard_count:
+    if not node.shard_count:
         is_local = before is not None and before.kind in (RequestKind.LOCAL_QUERY, RequestKind.COPY_QUERY)
         deadline_ms = node.clock() + node.request_timeout_ms if before is None else before.deadline_ms
         kind = RequestKind.LOCAL_QUERY if is_local else RequestKind.QUERY
         yield Request(kind, Transactions.read.encode(), deadline_ms)
-        if not root.shard_count:
+        if not node.shard_count:
             raise NoQuorum("the cluster has not formed yet; nothing was sent")
-    return root.shard_count
+    return node.shard_count
 
 
 def ask_each_gen(node: Node, kind: RequestKind, body: bytes) -> OpGen[list[list[Any]]]:
@@ -325,7 +306,7 @@ def ask_each_gen(node: Node, kind: RequestKind, body: bytes) -> OpGen[list[list[
 
 def once_routable(node: Node, operation: OpGen[T]) -> OpGen[T]:
     """The operation, whose requests wait until the shard of the node is known."""
-    if not isinstance(node, Shard) or (node.root.shard_count and node.apart is None):
+    if not isinstance(node, Shard) or (node.shard_count and node.apart is None):
         return operation
 
     held: list[Request] = []  # detached requests only undo others, so they wait until another is sent
@@ -333,7 +314,7 @@ def once_routable(node: Node, operation: OpGen[T]) -> OpGen[T]:
     def step_gen(step: Step) -> OpGen[Any]:
         if not isinstance(step, Request) or isinstance(step, Join):
             return (yield step)
-        if step.is_detached and not node.root.shard_count:
+        if step.is_detached and not node.shard_count:
             held.append(step)
             return b""
         if not step.is_detached and (yield from count_gen(node, step)) > 1 and node.apart is not None:

@@ -26,7 +26,7 @@ from contextlib import suppress
 from functools import partial, wraps
 from typing import Any, Final, ParamSpec, TypeVar, cast
 
-from coordlib.api.core.base import LockNode, Runner
+from coordlib.api.core.base import Node
 from coordlib.api.core.guards import EncodedGuard, OpenGuard
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import (
@@ -79,7 +79,7 @@ _USER: Final = 0
 _CONNECTED: Final = SessionState.CONNECTED
 
 
-def _set_timer(node: LockNode, due_ms: Callable[[int], int], ring: Callable[[], None]) -> None:
+def _set_timer(node: Node, due_ms: Callable[[int], int], ring: Callable[[], None]) -> None:
     """Have the node thread call `ring`. For `due_ms`, see `Expiry`: this one has no command to undo."""
     timer = Expiry(Request(RequestKind.COMMAND, b""), bytes, due_ms)
     timer.wake = ring
@@ -364,7 +364,7 @@ class AsyncKeptLock(_Kept, AsyncLock):
 
 
 def hold_in(
-    node: Runner,
+    node: Node,
     function: Callable[P, T],
     name: LockName,
     timeout: float | None,

@@ -17,7 +17,7 @@ from contextlib import suppress
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Protocol
 
-from coordlib.api.core.base import LockNode, Token
+from coordlib.api.core.base import Node, Token
 from coordlib.api.core.guards import EncodedGuard
 from coordlib.errors import FlavourError, LockLost, UsageError, invariant
 from coordlib.machine import commands
@@ -50,7 +50,7 @@ class _Handle(Protocol):
     _on_suspended: GrantCallback | None
 
     @property
-    def _node(self) -> LockNode: ...
+    def _node(self) -> Node: ...
 
 
 class GrantState:
@@ -98,7 +98,7 @@ class Grant:
         return self._lock._lock_name
 
     @property
-    def _node(self) -> LockNode:
+    def _node(self) -> Node:
         return self._lock._node
 
     @property

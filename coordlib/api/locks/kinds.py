@@ -9,7 +9,7 @@ import threading
 from contextlib import AsyncExitStack, ExitStack
 from typing import TYPE_CHECKING, Generic, TypeVar, Unpack
 
-from coordlib.api.core.base import LockNode, Runner
+from coordlib.api.core.base import Node
 from coordlib.api.core.routing import root_of
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import AsyncLock, Lock, LockOptions, _Attempt, _LockBase
@@ -27,7 +27,7 @@ L = TypeVar("L", bound=_LockBase)
 class _Owned(dict[tuple[bytes, "Owner | None"], Grant]):
     """A part of a node: the grants of reentrant locks, by lock and owner. All handles of a name share them."""
 
-    def __init__(self, node: Runner) -> None:
+    def __init__(self, node: Node) -> None:
         super().__init__()
 
     def close(self, run: object, timeout_seconds: float) -> None:
@@ -36,8 +36,6 @@ class _Owned(dict[tuple[bytes, "Owner | None"], Grant]):
 
 class _Reentrant(_LockBase):
     """Counts the acquisitions of an owner. As in the base class, the change is the last step of each method."""
-
-    _node: Runner
 
     def _own(self, owner: Owner | None) -> Grant | None:
         grant = self._node.part(_Owned).get((self._lock_name, owner))
@@ -110,7 +108,7 @@ class AsyncRLock(_Reentrant, AsyncLock):
 class _Shared(_LockBase):
     """A handle that can hold several grants at once."""
 
-    def __init__(self, node: LockNode, name: str, permits: int, **options: Unpack[LockOptions]) -> None:
+    def __init__(self, node: Node, name: str, permits: int, **options: Unpack[LockOptions]) -> None:
         if type(permits) is not int or not 1 <= permits <= SHARED:
             raise UsageError(f"permits must be a whole number from 1 to {SHARED}; got {permits!r}")
         super().__init__(node, name, **options)
@@ -248,7 +246,7 @@ class RWLock(_RWLockBase[Lock]):
     .. versionadded:: 0.1
     """
 
-    def __init__(self, node: Runner, name: str, **options: Unpack[LockOptions]) -> None:
+    def __init__(self, node: Node, name: str, **options: Unpack[LockOptions]) -> None:
         super().__init__(Semaphore(node, name, SHARED, **options), Lock(node, name, **options), options)
 
 
@@ -259,7 +257,7 @@ class AsyncRWLock(_RWLockBase[AsyncLock]):
     .. versionadded:: 0.1
     """
 
-    def __init__(self, node: Runner, name: str, **options: Unpack[LockOptions]) -> None:
+    def __init__(self, node: Node, name: str, **options: Unpack[LockOptions]) -> None:
         super().__init__(
             AsyncSemaphore(node, name, SHARED, **options), AsyncLock(node, name, **options), options
         )

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypedDict, cast
 
-from coordlib.api.core.base import AsyncBlock, LockNode, Runner, ask_gen
+from coordlib.api.core.base import AsyncBlock, Node, ask_gen
 from coordlib.api.core.codec import encode_name
 from coordlib.api.core.routing import shard_for, together
 from coordlib.api.locks.grants import Grant, GrantCallback, GrantState, _Limit, cancel_task, check_callback
@@ -147,7 +147,7 @@ class _LockBase:
 
     def __init__(
         self,
-        node: LockNode,
+        node: Node,
         name: str,
         timeout: float | None = None,
         on_lost: GrantCallback | None = None,
@@ -157,9 +157,7 @@ class _LockBase:
         keep: bool | None = None,
     ) -> None:
         self.name = name
-        self._node = (
-            node if getattr(node, "shard_count", 1) == 1 else shard_for(node, name)
-        )  # saves two calls
+        self._node = node if node.shard_count == 1 else shard_for(node, name)  # saves a call
         # Only a str is surely hashable. Anything else gets the error of `encode_name`.
         encode = _encode_cached if type(name) is str else encode_name
         self._lock_name = encode(name, "lock")
@@ -191,7 +189,7 @@ class _LockBase:
         self._attempts: dict[_Attempt, None] = {}
 
     @classmethod
-    def _of_all(cls, node: LockNode, names: Iterable[str], options: LockOptions) -> Self:
+    def _of_all(cls, node: Node, names: Iterable[str], options: LockOptions) -> Self:
         """One handle for several locks."""
         if isinstance(names, str | bytes) or not isinstance(names, Iterable):
             raise UsageError(f"multilock takes a list of names; got {names!r}")
@@ -678,8 +676,6 @@ class Lock(_LockBase):
     .. versionadded:: 0.1
     """
 
-    _node: Runner
-
     def acquire(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
         """
         Acquire the lock, as threading.Lock does. Returns the grant, or None if the lock was not granted in time.
@@ -827,8 +823,6 @@ class AsyncLock(_LockBase, AsyncBlock):
 
     .. versionadded:: 0.1
     """
-
-    _node: Runner
 
     async def acquire(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
         """See `Lock.acquire`."""

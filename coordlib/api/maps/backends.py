@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple, Protocol
 
-from coordlib.api.core.base import Node, ReadableNode, ask_gen
+from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import EVERYTHING, Span, decode_key, decode_value, encode_value
 from coordlib.api.core.guards import EncodedGuard, write_gen
 from coordlib.api.core.write_buffer import WriteBuffer, scan_gen
@@ -193,7 +193,7 @@ class LocalMap(ReplicatedMap):
         maps: For threads that read a single key themselves: see `Maps.peek`. None before the first query.
     """
 
-    def __init__(self, node: ReadableNode, name: bytes) -> None:
+    def __init__(self, node: Node, name: bytes) -> None:
         super().__init__(node, name)
         self.node = node
         self.maps: Maps | None = None
@@ -201,7 +201,7 @@ class LocalMap(ReplicatedMap):
 
     @property
     def fresh_ms(self) -> int | None:
-        """As `ReadableNode.fresh_ms`. After the first query it is known."""
+        """As `Node.fresh_ms`. After the first query it is known."""
         fresh_ms = self.node.fresh_ms
         if (
             fresh_ms is None and self.maps is not None and self.maps is self.node.maps
@@ -232,7 +232,7 @@ class LocalMap(ReplicatedMap):
             raise
 
 
-def reach_gen(node: ReadableNode, name: bytes, revision: int) -> OpGen[None]:
+def reach_gen(node: Node, name: bytes, revision: int) -> OpGen[None]:
     """
     Wait until this process can read a map at this revision or a later one. That takes no time if it can already.
 
@@ -252,7 +252,7 @@ def reach_gen(node: ReadableNode, name: bytes, revision: int) -> OpGen[None]:
         ) from error
 
 
-def reach_writes_gen(node: ReadableNode, writes: Iterable[Part], revision: int) -> OpGen[None]:
+def reach_writes_gen(node: Node, writes: Iterable[Part], revision: int) -> OpGen[None]:
     """
     Wait until this process can read the writes of a transaction, if they are to its sequential maps.
 

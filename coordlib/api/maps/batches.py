@@ -18,7 +18,7 @@ from __future__ import annotations
 from functools import reduce
 from typing import Any, Final, NamedTuple, Self
 
-from coordlib.api.core.base import ReadableNode, Revision, Runner, ask_gen
+from coordlib.api.core.base import Node, Revision, ask_gen
 from coordlib.api.core.codec import encode_key
 from coordlib.api.core.guards import Guard, guard_of
 from coordlib.api.core.routing import root_of, together
@@ -90,7 +90,7 @@ class BatchResult(NamedTuple):
 class _BatchBase:
     """What `Batch` and `AsyncBatch` share. Immutable: each method returns a new batch."""
 
-    def __init__(self, node: ReadableNode, conditions: tuple[Any, ...] = ()) -> None:
+    def __init__(self, node: Node, conditions: tuple[Any, ...] = ()) -> None:
         self._node = node
         self._conditions = tuple([self._condition(condition) for condition in conditions])
         self._node = self._shard_with(conditions)
@@ -109,7 +109,7 @@ class _BatchBase:
         made.__dict__.update(self.__dict__, **changes)
         return made
 
-    def _shard_with(self, items: tuple[Any, ...]) -> ReadableNode:
+    def _shard_with(self, items: tuple[Any, ...]) -> Node:
         return reduce(together, [item.map._node for item in items], self._node)
 
     def then(self, *writes: Put | Delete) -> Self:
@@ -193,8 +193,6 @@ class Batch(_BatchBase):
     .. versionadded:: 0.1
     """
 
-    _node: Runner
-
     def commit(self) -> BatchResult:
         """
         Execute it: one log entry, or none if there is nothing to write. A batch can be committed several times.
@@ -216,8 +214,6 @@ class AsyncBatch(_BatchBase):
 
     .. versionadded:: 0.1
     """
-
-    _node: Runner
 
     async def commit(self) -> BatchResult:
         """See `Batch.commit`."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Protocol
 
-from coordlib.api.core.base import Node, Runner, ask_gen
+from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import encode_name
 from coordlib.api.core.guards import EncodedGuard, Guard, guard_of, write_gen
 from coordlib.api.core.routing import shard_for
@@ -132,8 +132,6 @@ class Counter(_CounterBase):
     .. versionadded:: 0.1
     """
 
-    _node: Runner
-
     def value(self) -> int:
         """The present value. In a transaction, the value at its revision, with its own changes."""
         return self._node.run(self._value_gen())
@@ -163,8 +161,6 @@ class AsyncCounter(_CounterBase):
 
     .. versionadded:: 0.1
     """
-
-    _node: Runner
 
     async def value(self) -> int:
         """See `Counter.value`."""

@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from coordlib.api.core.base import ABSENT, Revision, Runner
+from coordlib.api.core.base import ABSENT, Node, Revision
 from coordlib.api.core.codec import (
     EVERYTHING,
     Codec,
@@ -50,7 +50,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
     def __init__(
         self,
-        node: Runner,
+        node: Node,
         name: str,
         resolve: str | None,
         codec: Codec | None = None,

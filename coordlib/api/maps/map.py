@@ -24,7 +24,7 @@ from functools import partial
 from itertools import starmap
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypedDict, Unpack, cast
 
-from coordlib.api.core.base import ABSENT, Absent, Node, Revision, Runner, ask_gen
+from coordlib.api.core.base import ABSENT, Absent, Node, Revision, ask_gen
 from coordlib.api.core.codec import CANONICAL, Codec, Span, decode_key, encode_key, encode_name, key_range
 from coordlib.api.core.guards import Guard, guard_of
 from coordlib.api.core.routing import shard_for
@@ -361,8 +361,6 @@ class _PastBase(_MapBase[K, V]):
 class _MapReader(_MapBase[K, V], Mapping[K, V]):
     """What `Map` and `PastMap` share."""
 
-    _node: Runner
-
     def __getitem__(self, key: K) -> V:
         return self._node.run(self._get_gen(key, NOT_GIVEN))
 
@@ -415,8 +413,6 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
 
     .. versionadded:: 0.1
     """
-
-    _node: Runner
 
     def get(
         self,
@@ -673,8 +669,6 @@ class PastMap(_PastBase[K, V], _MapReader[K, V]):
 class _AsyncMapReader(_MapBase[K, V]):
     """What `AsyncMap` and `AsyncPastMap` share."""
 
-    _node: Runner
-
     async def contains(self, key: K) -> bool:
         """Whether the key is there."""
         return await self._node.arun(self._contains_gen(key))
@@ -719,8 +713,6 @@ class AsyncMap(_AsyncMapReader[K, V]):
 
     .. versionadded:: 0.1
     """
-
-    _node: Runner
 
     def __eq__(self, other: object) -> bool:
         if isinstance(other, Mapping):

@@ -15,7 +15,7 @@ from dataclasses import fields, is_dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from coordlib.api.core.base import Absent, ReadableNode, Revision
+from coordlib.api.core.base import Absent, Node, Revision
 from coordlib.api.core.codec import CANONICAL, Codec, encode_key
 from coordlib.api.core.routing import shard_for
 from coordlib.api.core.values import K, V
@@ -57,7 +57,7 @@ class _SequentialBase(_MapBase[K, V]):
 
     def __init__(
         self,
-        node: ReadableNode,
+        node: Node,
         name: str,
         codec: Codec | None = None,
         value_type: type[V] | None = None,

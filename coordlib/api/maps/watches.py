@@ -12,7 +12,7 @@ from functools import lru_cache, partial
 from inspect import isawaitable, iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Self, TypeVar, cast
 
-from coordlib.api.core.base import ABSENT, Absent, Node, Revision, Runner, ask_gen
+from coordlib.api.core.base import ABSENT, Absent, Node, Revision, ask_gen
 from coordlib.api.core.codec import Span, decode_key, encode_name
 from coordlib.api.core.feed import AsyncFeedIterator, Feed, FeedIterator, FeedIteratorBase
 from coordlib.config import milliseconds
@@ -138,7 +138,7 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     _unfinished: Change[K, V] | None = None  # its callback has not returned, so a forked child repeats it
 
     def __init__(
-        self, node: Runner, name: str, span: Span, since: int | None, decode: Callable[[K, bytes], V]
+        self, node: Node, name: str, span: Span, since: int | None, decode: Callable[[K, bytes], V]
     ) -> None:
         if since is not None and (type(since) is not int or since < 0):
             raise UsageError(f"since is a revision, as `revision()` returns it; got {since!r}")

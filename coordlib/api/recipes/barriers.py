@@ -18,7 +18,7 @@ from functools import partial
 from inspect import isawaitable, iscoroutinefunction
 from typing import ClassVar, Final
 
-from coordlib.api.core.base import AsyncBlock, Node, Runner
+from coordlib.api.core.base import AsyncBlock, Node
 from coordlib.api.core.codec import decode_value, encode_name, encode_value
 from coordlib.api.core.routing import shard_for
 from coordlib.api.recipes.prefixes import EphemeralKey, Items, KeyPrefix, WatchCache, deadline_of, unique_name
@@ -210,8 +210,6 @@ class Barrier(_BarrierBase):
     .. versionadded:: 0.1
     """
 
-    _node: Runner
-
     def wait(self, timeout: float | None = None) -> int:
         """
         Wait until `parties` parties wait. Returns a number from 0 to `parties - 1`, another one for each party.
@@ -256,7 +254,6 @@ class AsyncBarrier(_BarrierBase, AsyncBlock):
     .. versionadded:: 0.1
     """
 
-    _node: Runner
     _error = asyncio.BrokenBarrierError
 
     async def wait(self, timeout: float | None = None) -> int:
@@ -334,8 +331,6 @@ class Latch(_LatchBase):
     .. versionadded:: 0.1
     """
 
-    _node: Runner
-
     def count_down(self, part: str | None = None) -> None:
         """
         Finish one part.
@@ -364,8 +359,6 @@ class AsyncLatch(_LatchBase):
 
     .. versionadded:: 0.1
     """
-
-    _node: Runner
 
     async def count_down(self, part: str | None = None) -> None:
         """See `Latch.count_down`."""

@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, ExitStack, suppress
 from typing import Any, ClassVar, Final, NamedTuple, ParamSpec, TypeVar, overload
 
-from coordlib.api.core.base import AsyncBlock, Node, Runner, Token, ask_gen
+from coordlib.api.core.base import AsyncBlock, Node, Token, ask_gen
 from coordlib.api.core.codec import decode_value, encode_key, encode_name, encode_value
 from coordlib.api.core.guards import guard_of
 from coordlib.api.core.routing import shard_for
@@ -54,7 +54,7 @@ class _ElectionBase:
 
     def __init__(
         self,
-        node: Runner,
+        node: Node,
         name: str,
         payload: Any = None,
         on_lost: GrantCallback | None = None,
@@ -281,7 +281,7 @@ class AsyncElection(_ElectionBase, AsyncBlock):
 class LeaderOnly:
     """The decorator that `Cluster.leader_only` returns."""
 
-    def __init__(self, node: Runner, name: str, *, is_async: bool) -> None:
+    def __init__(self, node: Node, name: str, *, is_async: bool) -> None:
         if callable(name):
             raise UsageError('leader_only needs the name of an election: @cluster.leader_only("name")')
         self._node = node = shard_for(node, name)

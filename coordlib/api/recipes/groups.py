@@ -16,7 +16,7 @@ from hashlib import blake2b
 from itertools import count
 from typing import Any, TypeVar
 
-from coordlib.api.core.base import NodeDriver, Runner
+from coordlib.api.core.base import Node, NodeDriver
 from coordlib.api.core.codec import decode_value, encode_key, encode_name, encode_value
 from coordlib.api.core.routing import shard_for
 from coordlib.api.recipes.prefixes import AsyncObserver, EphemeralKey, Items, KeyPrefix, Observer, unique_name
@@ -145,9 +145,9 @@ class _Membership:
 
 
 class _Memberships:
-    """The memberships of this process, by handle. A forked child has none. See `Runner.part`."""
+    """The memberships of this process, by handle. A forked child has none. See `Node.part`."""
 
-    def __init__(self, node: Runner) -> None:
+    def __init__(self, node: Node) -> None:
         self.by_handle: dict[_GroupBase, _Membership] = {}
         self._listened: dict[NodeDriver, None] = {}  # one for each shard
 
@@ -172,7 +172,7 @@ class _Memberships:
 class _GroupBase:
     """What `Group` and `AsyncGroup` share."""
 
-    def __init__(self, node: Runner, name: str) -> None:
+    def __init__(self, node: Node, name: str) -> None:
         self.name = name
         self._node = node = shard_for(node, name)
         self._prefix = KeyPrefix(node, "group", name)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from coordlib.api.core.base import Node, Runner, ask_gen
+from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import decode_key, encode_key, encode_name, key_range
 from coordlib.api.core.feed import RETRY_SECONDS, AsyncFeedIterator, FeedIterator, FeedIteratorBase
 from coordlib.api.maps.watches import feed_of
@@ -210,7 +210,7 @@ class WatchCache:
 class _ObserverBase(FeedIteratorBase[T]):
     """What `Observer` and `AsyncObserver` share. `show` makes the user's view of the items."""
 
-    def __init__(self, node: Runner, prefix: KeyPrefix, show: Callable[[Items], T]) -> None:
+    def __init__(self, node: Node, prefix: KeyPrefix, show: Callable[[Items], T]) -> None:
         super().__init__(node, bytes, 0)
         self._cache = WatchCache(prefix)
         self._feed = self._cache.feed  # `close` interrupts it

@@ -16,7 +16,7 @@ from dataclasses import MISSING, dataclass, fields
 from functools import cache
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar, dataclass_transform
 
-from coordlib.api.core.base import Runner
+from coordlib.api.core.base import Node
 from coordlib.api.core.codec import decode_value
 from coordlib.api.core.routing import stream_shard
 from coordlib.api.core.value_types import codec_for
@@ -179,9 +179,7 @@ _BEGINNING: Final = _State(0, 0, 0, b"")
 class _AggregatesBase(Generic[A]):
     """What `Aggregates` and `AsyncAggregates` share."""
 
-    def __init__(
-        self, node: Runner, kind: type[A], snapshot_every: int = 100, cache_size: int = 1000
-    ) -> None:
+    def __init__(self, node: Node, kind: type[A], snapshot_every: int = 100, cache_size: int = 1000) -> None:
         self._node = node
         self._kind = kind
         self._codec = codec_for(kind)
@@ -200,7 +198,7 @@ class _AggregatesBase(Generic[A]):
             raise UsageError(f"the id of an aggregate must be a non-empty str; got {id!r}")
         return f"{self._kind._category}-{id}"
 
-    def _shard(self, id: str) -> Runner:
+    def _shard(self, id: str) -> Node:
         return stream_shard(self._node, self._stream(id))
 
     def _load_gen(self, id: str, refusal: str = "") -> OpGen[A]:

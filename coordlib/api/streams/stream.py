@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from coordlib.api.core.base import Node, Runner, ask_gen
+from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import encode_name, encode_value
 from coordlib.api.core.guards import Guard, guard_of
 from coordlib.api.core.positions import part_of, with_part
@@ -198,10 +198,10 @@ class _Reading:
             self._left -= len(found)
         return found
 
-    def iterate(self, node: Runner) -> Iterator[Event]:
+    def iterate(self, node: Node) -> Iterator[Event]:
         return itertools.chain.from_iterable(iter(lambda: node.run(self.next_gen()), []))
 
-    async def iterate_async(self, node: Runner) -> AsyncIterator[Event]:
+    async def iterate_async(self, node: Node) -> AsyncIterator[Event]:
         while events := await node.arun(self.next_gen()):
             for event in events:
                 yield event
@@ -356,8 +356,6 @@ class Stream(_StreamBase):
     .. versionadded:: 0.1
     """
 
-    _node: Runner
-
     def append(
         self,
         events: Any,
@@ -428,8 +426,6 @@ class AsyncStream(_StreamBase):
 
     .. versionadded:: 0.1
     """
-
-    _node: Runner
 
     async def append(
         self,

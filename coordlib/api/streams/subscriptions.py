@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache, partial
-from typing import Any, Final, cast
+from typing import Any, Final
 
-from coordlib.api.core.base import Runner
+from coordlib.api.core.base import Node
 from coordlib.api.core.feed import AsyncFeedIterator, FeedIterator, FeedIteratorBase, ShardsFeed
 from coordlib.api.core.positions import with_part
-from coordlib.api.core.routing import Root, may_have_shards, root_of
+from coordlib.api.core.routing import root_of
 from coordlib.api.streams.backends import ReplicatedStreams, unpack
 from coordlib.api.streams.stream import Event, Readers, encode_category
 from coordlib.errors import UsageError
@@ -29,15 +29,15 @@ def _question(category: bytes | None, types: tuple[str, ...], after: int) -> byt
 class _SubscriptionBase(FeedIteratorBase[Event]):
     """What `Subscription` and `AsyncSubscription` share."""
 
-    def __init__(self, node: Runner, after: int | None, types: Sequence[Any], category: str | None) -> None:
+    def __init__(self, node: Node, after: int | None, types: Sequence[Any], category: str | None) -> None:
         if after is not None and (type(after) is not int or after < 0):
             raise UsageError(f"after is a position, as events and subscriptions have it; got {after!r}")
         self._readers = Readers(types)
         name = encode_category(category)
         node, question = root_of(node), partial(_question, name, tuple(self._readers.names))
         super().__init__(node, question, after)
-        if may_have_shards(node):
-            self._feed = ShardsFeed(cast(Root, node), question, after or 0)
+        if node.shard_count != 1:
+            self._feed = ShardsFeed(node, question, after or 0)
 
     @property
     def position(self) -> int:

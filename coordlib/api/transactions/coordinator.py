@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from coordlib.api.core.base import Runner, ask_gen
+from coordlib.api.core.base import Node, ask_gen
 from coordlib.errors import (
     ClusterClosed,
     CoordError,
@@ -73,7 +73,7 @@ def decider_service(tag: bytes) -> str:
 class Coordinator:
     """One for each cluster handle. Thread-safe."""
 
-    def __init__(self, node: Runner) -> None:
+    def __init__(self, node: Node) -> None:
         self._node = node
         self.clock = node.clock
         self.request_timeout_ms = node.request_timeout_ms
@@ -230,7 +230,7 @@ class Coordinator:
                 return
             self._is_forgetting = True
             self._forget_at = self.clock() + FORGET_EVERY_MS
-        self._node.begin(self._forget_gen(FOREVER_MS))
+        self._node.run_in_background(self._forget_gen(FOREVER_MS))
 
     def _forget_gen(self, deadline_ms: int) -> OpGen[None]:
         is_more = True

@@ -26,7 +26,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, cast
 
 from coordlib import fork
-from coordlib.api.core.base import Runner, ask_gen
+from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import decode_value, encode_value
 from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, current_transaction
 from coordlib.api.transactions.coordinator import Coordinator, decider_service
@@ -90,7 +90,7 @@ class JoinedTransaction(Transaction):
 
     is_remote = True
 
-    def __init__(self, node: Runner, branch: ServiceBranch) -> None:
+    def __init__(self, node: Node, branch: ServiceBranch) -> None:
         super().__init__(node, Options.of(read_only=True))
         self._service_branch = branch
         self._has_returned = False
@@ -206,7 +206,7 @@ def _exit_of(error: BaseException) -> RuntimeError:
 class Host:
     """All services of one cluster handle. It runs their operations on its own threads."""
 
-    def __init__(self, node: Runner) -> None:
+    def __init__(self, node: Node) -> None:
         self._node = node
         self._driver = node.driver
         coordinator = self._coordinator = node.part(Coordinator)

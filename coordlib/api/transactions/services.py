@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from coordlib.api.core.base import Node, Runner, ask_gen
+from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import decode_value, encode_value
 from coordlib.api.core.write_buffer import Enclosing, enclosing
 from coordlib.errors import (
@@ -191,8 +191,6 @@ class Service(_ServiceBase):
     .. versionadded:: 0.1
     """
 
-    _node: Runner
-
     def call(self, operation: str, /, *args: Any, **kwargs: Any) -> Any:
         """Run an operation there, and return its result."""
         return self._node.run(self._call_gen(operation, args, kwargs))
@@ -209,8 +207,6 @@ class AsyncService(_ServiceBase):
 
     .. versionadded:: 0.1
     """
-
-    _node: Runner
 
     async def call(self, operation: str, /, *args: Any, **kwargs: Any) -> Any:
         """See `Service.call`."""

@@ -26,7 +26,7 @@ from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, ParamSpec, Self, TypedDict, TypeVar, cast
 
 from coordlib import fork
-from coordlib.api.core.base import AsyncBlock, Node, Revision, Runner, ask_gen
+from coordlib.api.core.base import AsyncBlock, Node, Revision, ask_gen
 from coordlib.api.core.codec import Codec
 from coordlib.api.core.guards import Guard, guard_of
 from coordlib.api.core.routing import count_gen, once_routable, sender
@@ -184,7 +184,7 @@ class _TransactionBase:
 
     is_remote = False  # begun by another application, whose call this process serves
 
-    def __init__(self, node: Runner, options: Options) -> None:
+    def __init__(self, node: Node, options: Options) -> None:
         self._node = node
         self._options = options
         self._driver: RequestDriver | None = None  # kept, because the cluster may be closed before the end
@@ -524,7 +524,7 @@ class _TransactionBase:
                 coordinator.ended(record.gtid)
         late: CommitTimeout | None = None
         try:
-            yield from reach_writes_gen(cast(Runner, buffer.shard), record.change.writes, self.revision)
+            yield from reach_writes_gen(buffer.shard, record.change.writes, self.revision)
         except CommitTimeout as error:
             late = error
         yield from self._call_hooks_gen(record)
@@ -876,11 +876,11 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
 class Retries(NamedTuple):
     """How often, and when, a decorated function runs again after conflicts."""
 
-    node: Runner
+    node: Node
     limit: int
 
     @classmethod
-    def of(cls, node: Runner, limit: int) -> Retries:
+    def of(cls, node: Node, limit: int) -> Retries:
         if type(limit) is not int or not 0 <= limit <= 100:
             raise UsageError(f"retries is a number from 0 to 100; got {limit!r}")
         return cls(node, limit)

@@ -13,10 +13,11 @@ from asyncio import CancelledError
 from collections import OrderedDict, deque
 from collections.abc import Callable, Generator, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from hashlib import sha256
 from operator import itemgetter
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from coordlib.api.locks.grants import GrantCallbacks
 from coordlib.errors import CoordError, NoQuorum
@@ -227,12 +228,22 @@ class Operation:
             self._done()
 
 
-class ImpatientNode(NamedTuple):
+class _OperationsOnly:
+    """A `Node` without the part that only handles use. A type checker takes that part as given."""
+
+    if TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any: ...
+
+
+@dataclass(frozen=True)
+class ImpatientNode(_OperationsOnly):
     """A node with a short request timeout, for operations of the API."""
 
     clock: Callable[[], int]
     request_timeout_ms: int
     cluster_uuid: bytes = b""
+    shard_count: int = 1
 
 
 class Guest(Protocol):
@@ -704,7 +715,7 @@ class _Tap:
         self._kernel.peer_messages(name, messages, now)
 
 
-class ClientProcess(SimulatedProcess, ClientDriver):
+class ClientProcess(SimulatedProcess, ClientDriver, _OperationsOnly):
     """
     A client that knows the addresses of some members.
 

@@ -268,7 +268,7 @@ class Bank(Service):
         mine = stream.choice(PAIR)
 
         def withdraw(task: Task) -> OpGen[None]:
-            buffer = WriteBuffer(bank_process, is_read_only=False, is_serializable=True)
+            buffer = WriteBuffer(bank_process.process, is_read_only=False, is_serializable=True)
             values = {}
             for key in PAIR:
                 value = yield from buffer.get_gen(SKEW, key)
@@ -291,7 +291,7 @@ class Bank(Service):
         since = self.site.revision_min
 
         def look(task: Task) -> OpGen[dict[tuple[bytes, bytes], bytes | None]]:
-            buffer = WriteBuffer(bank_process, is_read_only=True, is_serializable=True)
+            buffer = WriteBuffer(bank_process.process, is_read_only=True, is_serializable=True)
             found = {}
             for name, key in places:
                 found[name, key] = yield from buffer.get_gen(name, key)

@@ -682,7 +682,7 @@ class BankProcess:
         if any(leg.kind == "last" for leg in transfer.plan):
             tx.set_decider(self.local.tag)
             transfer.decider = self.local.book
-        buffer = WriteBuffer(self, is_read_only=False, is_serializable=True)
+        buffer = WriteBuffer(self.process, is_read_only=False, is_serializable=True)
         if transfer.decider is None and self._vault_stream.random() < self.bank.vault_share:
             yield from self._take_vault_gen(transfer, buffer)
         for number, leg in enumerate(transfer.plan):

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple, cast
+from typing import Final, NamedTuple
 from uuid import UUID
 
-from coordlib.api.core.base import Runner
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import ANY, EXISTS, Event, ReadingAll, _Reading, _StreamBase, keep_events_gen
 from coordlib.api.streams.subscriptions import _SubscriptionBase
@@ -47,8 +46,8 @@ class _Subscriber:
 
 
 def _subscribe(worker: Worker, after: int, category: str | None) -> _SubscriptionBase:
-    # It needs a `Runner` only when it is closed.
-    return _SubscriptionBase(cast(Runner, worker.process), after, (), category)
+    # It needs a `Node` only when it is closed.
+    return _SubscriptionBase(worker.process, after, (), category)
 
 
 def _read_gen(reading: _Reading) -> OpGen[list[Event]]:

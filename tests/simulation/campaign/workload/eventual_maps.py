@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, cast
 
-from coordlib.api.core.base import Runner
+from coordlib.api.core.base import Node
 from coordlib.api.core.codec import decode_value, encode_key
 from coordlib.api.maps.eventual import EventualMap
 from coordlib.eventual.replica import Contents, Replica
@@ -35,6 +35,7 @@ class _Node(NamedTuple):
     """A process, as the handles of eventual maps use it."""
 
     driver: ClientProcess
+    shard_count: int = 1
 
     @property
     def clock(self) -> Callable[[], int]:
@@ -100,7 +101,7 @@ class EventualMaps(Service):
     def begin(self, worker: Worker) -> None:
         stream = worker.stream(self.site, self.name)
         strategy = stream.choice(list(STRATEGIES.values()))
-        map = _Map(cast(Runner, _Node(worker.process)), strategy.name, strategy.name)
+        map = _Map(cast(Node, _Node(worker.process)), strategy.name, strategy.name)
         key = f"k{stream.randrange(KEYS)}"
         is_flushed = stream.random() < FLUSH_SHARE
         written = self._written.setdefault(worker, {})
