@@ -19,7 +19,7 @@ RUN := $(RUN_$(CORE))
 LOG ?=
 WITH_LOG := $(if $(LOG),--log $(LOG))
 
-# SHARDS=4 runs demo, test or kill9 with so many shards.
+# SHARDS=4 runs demo or kill9 with so many shards, and test with four.
 SHARDS ?=
 WITH_SHARDS := $(if $(SHARDS),--shards $(SHARDS))
 
@@ -30,8 +30,10 @@ demo: $(STAMP)
 
 # One process more than there are processors, because tests often wait. `.venv/bin/pytest` runs them one after another.
 WORKERS ?= $(shell expr $$(getconf _NPROCESSORS_ONLN) + 1)
+# CELLS=all runs the whole matrix of the contract suite, and nothing else. Without it, one column and a sample of the others run.
+CELLS ?= $(or $(LOG),$(if $(SHARDS),shards))
 test: $(CORE)
-	$(RUN) -m pytest --numprocesses $(WORKERS) --dist worksteal -m "not slow" $(if $(LOG),-p tests.$(LOG).plugin tests/contract) $(if $(SHARDS),$(WITH_SHARDS) tests/contract) $(ARGS)
+	$(RUN) -m pytest --numprocesses $(WORKERS) --dist worksteal -m "not slow" $(if $(CELLS),--cells $(CELLS) tests/contract) $(ARGS)
 
 # The tests that take many seconds each: real servers and browsers.
 test-slow: $(CORE)

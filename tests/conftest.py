@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import signal
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-import coordlib
 from coordlib.compiled import is_compiled
-from coordlib.sharding import shard_of, tag_of
 from coordlib.testing.etcd import EtcdCluster
+from tests.clusters import Trio
 from tests.etcd.servers import servers
 
 
@@ -43,25 +43,30 @@ def etcd_url(etcd: EtcdCluster) -> str:
     return f"{etcd.url}/{os.urandom(8).hex()}"
 
 
+@pytest.fixture
+def make_trio(tmp_path: Path) -> Iterator[Callable[..., Trio]]:
+    trios: list[Trio] = []
+
+    def make(**settings: Any) -> Trio:
+        trio = Trio(tmp_path, **settings)
+        trios.append(trio)
+        trio.start()
+        return trio
+
+    yield make
+    for trio in trios:
+        trio.close()
+
+
+@pytest.fixture
+def trio(make_trio: Callable[..., Trio]) -> Trio:
+    return make_trio()
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--shards", type=int, default=1, help="let local() make clusters with so many shards")
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    count = config.getoption("--shards")
-    if count > 1:
-        # The tests have no braces. All names but those of streams get one tag, which is not on shard 0.
-        tag = next(tag for tag in map(str, itertools.count()) if shard_of(tag, count))
-        patch = pytest.MonkeyPatch()
-        patch.setattr("coordlib.api.core.routing.tag_of", lambda name, default: tag_of(name, default or tag))
-        patch.setitem(coordlib.local.__kwdefaults__ or {}, "shards", count)
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
-    try:
-        yield
-    except coordlib.UsageError as error:
-        if item.config.getoption("--shards") > 1 and "in braces" in str(error):
-            pytest.skip("it uses a stream and another name in one atomic step, which needs braces")
-        raise
+    parser.addoption(
+        "--cells",
+        default="sample",
+        choices=["sample", "all", "local", "members", "etcd", "shards"],
+        help="which cells of the contract suite run: see tests/contract/conftest.py",
+    )

@@ -27,7 +27,7 @@ import coordlib
 from coordlib.api.cluster.runtime import ClusterNode
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.txn import resources
-from tests.contract.conftest import SECRET, free_ports
+from tests.clusters import SECRET, free_ports
 from tests.unit.txn.conftest import mariadb_server, postgresql_server
 
 __all__ = ["mariadb_server", "postgresql_server"]  # fixtures for the pages

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 from celery import Celery
 
-from tests.contract.conftest import SECRET, free_ports
+from tests.clusters import SECRET, free_ports
 from tests.programs import HERE, has_ended, host_of
 
 APPLICATION = """

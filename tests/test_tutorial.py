@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.contract.conftest import free_ports
+from tests.clusters import free_ports
 
 PAGE = (Path(__file__).parent.parent / "docs" / "tutorial.md").read_text("utf-8")
 

@@ -15,7 +15,7 @@ from coordlib.node.common.driver import wall_ms
 from coordlib.node.process.restore import restore
 from coordlib.storage.backups import BackupWriter, read_backup
 from tests.cli.conftest import Command, Members
-from tests.contract.conftest import member_of
+from tests.clusters import member_of
 from tests.programs import until
 
 QUICK = ("--timeout", "0.1")

@@ -1,146 +1,100 @@
-"""Clusters for the tests of the API."""
+"""
+The contract suite: each test of the public API is written once, and runs in each cell of a matrix.
+
+A cell is a face (threads or asyncio) and a backend (local, members, etcd or shards: see `backends.py`).
+
+- `def test_...(cluster)` runs in all eight cells. For asyncio, see `asyncio_face.py`.
+- `async def test_...(cluster)` is about tasks, for example their cancellation. It runs on all backends with an `AsyncCluster`.
+- `@pytest.mark.threads_only("why")` is about what only `Cluster` has, for example signals. It runs on all backends, too.
+- `@pytest.mark.refused_on("etcd")` uses a feature that this backend lacks. There it must end with the words of `REFUSALS`.
+- A test without `cluster` makes its own clusters, processes or simulation, and runs once.
+
+`--cells all` runs every cell, and `--cells etcd` those of one backend. The default runs each test in its first cell, and a
+fixed sample of the others.
+"""
 
 from __future__ import annotations
 
-import os
-import socket
-from collections.abc import Callable, Iterator
-from dataclasses import replace
-from functools import partial
-from pathlib import Path
-from typing import Any
-from unittest.mock import patch
+import inspect
+import zlib
+from collections.abc import Generator, Iterator
+from contextlib import closing
+from typing import Any, NamedTuple
 
 import pytest
 
 import coordlib
-from coordlib.api.cluster import base as cluster_base
-from coordlib.api.core.base import Node
-from coordlib.api.core.routing import shard_for
-from coordlib.config import Tuning
-from coordlib.errors import StartError
-from coordlib.wire.keys import generate_secret
+from tests.contract.asyncio_face import Face
+from tests.contract.backends import BACKENDS
 
-SECRET = generate_secret(bytes)
-OTHER_SECRET = generate_secret(lambda size: b"x" * size)
-PORT_ATTEMPTS = 5
-LOCAL_OWNER = f"local.{os.getpid()}"
+REFUSALS = {
+    "etcd": "event streams need members with disks, and this cluster has its log in etcd",
+    "shards": "cannot be used in one atomic step: this cluster has shards",
+}
+SAMPLE_ONE_IN = 40
+FACE = pytest.StashKey[Face]()
 
 
-def free_ports(count: int) -> list[int]:
-    """Ports that were free a moment ago. Another process may take one, so callers try again."""
-    sockets = [socket.socket() for _ in range(count)]
-    try:
-        for s in sockets:
-            s.bind(("127.0.0.1", 0))
-        return [s.getsockname()[1] for s in sockets]
-    finally:
-        for s in sockets:
-            s.close()
+class Cell(NamedTuple):
+    face: str
+    backend: str
 
 
-def members_on(ports: list[int]) -> dict[str, str]:
-    return {f"n{i}": f"tcp://127.0.0.1:{port}" for i, port in enumerate(ports, 1)}
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    if "cell" not in metafunc.fixturenames:
+        return
+    faces = ["threads", "asyncio"]
+    if inspect.iscoroutinefunction(metafunc.function):
+        faces = ["asyncio"]
+    elif metafunc.definition.get_closest_marker("threads_only"):
+        faces = ["threads"]
+    cells = [Cell(face, backend) for backend in BACKENDS for face in faces]
+    wanted = metafunc.config.getoption("--cells")
+    if wanted == "sample":
+        cells[1:] = [cell for cell in cells[1:] if _is_in_sample(metafunc.definition.name, cell)]
+    elif wanted != "all":
+        cells = [cell for cell in cells if cell.backend == wanted]
+    metafunc.parametrize("cell", cells, ids="-".join)
 
 
-def node_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> Node:
-    """The node that has the locks and maps, also with `--shards`."""
-    return shard_for(cluster._node, "any")
-
-
-def member_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> Any:
-    """The driver of a member that runs on a thread of this handle."""
-    driver: Any = node_of(cluster).driver
-    return getattr(driver.supervisor, "member", None) or driver.supervisor._server.driver
-
-
-class Trio:
-    """Three members in this process, on real sockets and files."""
-
-    def __init__(self, directory: Path, **settings: Any) -> None:
-        self.directory = directory
-        self.settings = {"isolation": "thread", "session_ttl": 3.0, "start_timeout": 15.0, **settings}
-        self.members: dict[str, str] = {}
-        self.nodes: dict[str, coordlib.Cluster] = {}
-
-    def make(self, name: str, **settings: Any) -> coordlib.Cluster:
-        arguments: dict[str, Any] = {"secret": SECRET, **self.settings, **settings}
-        tuning = arguments.pop("tuning", Tuning())
-        with patch.object(cluster_base, "Tuning", partial(replace, tuning)):
-            return coordlib.Cluster(
-                "trio", node=name, members=self.members, data_dir=self.directory / name, **arguments
-            )
-
-    def start(self) -> None:
-        for attempt in range(PORT_ATTEMPTS):
-            self.members = members_on(free_ports(3))
-            try:
-                self.start_together(list(self.members))
-                return
-            except StartError as error:
-                self.close()
-                if attempt == PORT_ATTEMPTS - 1 or "taken" not in str(error):
-                    raise
-
-    def start_together(self, names: list[str]) -> None:
-        import threading
-
-        errors: list[BaseException] = []
-
-        def start(cluster: coordlib.Cluster) -> None:
-            try:
-                cluster.start()
-            except BaseException as error:
-                errors.append(error)
-
-        threads = []
-        for name in names:
-            self.nodes[name] = self.make(name)
-            threads.append(threading.Thread(target=start, args=(self.nodes[name],)))
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-        if errors:
-            raise errors[0]
-
-    @property
-    def leader(self) -> str:
-        leader = next(iter(self.nodes.values())).stats()["leader"]
-        assert isinstance(leader, str)
-        return leader
-
-    def connect(self, **settings: Any) -> coordlib.Cluster:
-        arguments = {"secret": SECRET, "cluster": "trio", "session_ttl": 3.0, **settings}
-        return coordlib.connect(",".join(self.members.values()), **arguments)
-
-    def close(self) -> None:
-        for node in self.nodes.values():
-            node.close(timeout=1)
-        self.nodes.clear()
+def _is_in_sample(test: str, cell: Cell) -> bool:
+    return zlib.crc32(f"{test} {cell.face} {cell.backend}".encode()) % SAMPLE_ONE_IN == 0
 
 
 @pytest.fixture
-def cluster() -> Iterator[coordlib.Cluster]:
-    with coordlib.local() as cluster:
-        yield cluster
+def cluster(cell: Cell, request: pytest.FixtureRequest) -> Iterator[Any]:
+    """A started handle of a new cluster."""
+    backend = BACKENDS[cell.backend]
+    if cell.face == "threads":
+        with backend(coordlib.Cluster, request) as handle, handle:
+            yield handle
+        return
+    with backend(coordlib.AsyncCluster, request) as handle, closing(Face()) as face:
+        request.node.stash[FACE] = face
+        try:
+            face.run_task(handle.start())
+            yield handle if inspect.iscoroutinefunction(request.function) else face.wrap(handle)
+        finally:
+            face.run_task(handle.close())
 
 
-@pytest.fixture
-def make_trio(tmp_path: Path) -> Iterator[Callable[..., Trio]]:
-    trios: list[Trio] = []
-
-    def make(**settings: Any) -> Trio:
-        trio = Trio(tmp_path, **settings)
-        trios.append(trio)
-        trio.start()
-        return trio
-
-    yield make
-    for trio in trios:
-        trio.close()
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    """Run an `async def` in the event loop of its cluster."""
+    test = pyfuncitem.obj
+    if not inspect.iscoroutinefunction(test):
+        return None
+    arguments = {name: pyfuncitem.funcargs[name] for name in inspect.signature(test).parameters}
+    pyfuncitem.stash[FACE].run_task(test(**arguments))
+    return True
 
 
-@pytest.fixture
-def trio(make_trio: Callable[..., Trio]) -> Trio:
-    return make_trio()
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
+    """In a cell that refuses the feature, the test passes if it meets that refusal, and only then."""
+    cell = getattr(item, "funcargs", {}).get("cell")
+    if cell is None or not any(cell.backend in marker.args for marker in item.iter_markers("refused_on")):
+        yield
+        return
+    with pytest.raises(coordlib.UsageError, match=REFUSALS[cell.backend]):
+        yield

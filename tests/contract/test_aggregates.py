@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 from dataclasses import dataclass, field
 from typing import Any, assert_type
@@ -83,6 +82,7 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return found
 
 
+@pytest.mark.refused_on("etcd")
 def test_events_change_an_aggregate_and_are_stored(
     cluster: coordlib.Cluster, accounts: Aggregates[Account]
 ) -> None:
@@ -102,6 +102,7 @@ def test_events_change_an_aggregate_and_are_stored(
     assert accounts.get("bob").version == 0
 
 
+@pytest.mark.refused_on("etcd")
 def test_type_checkers_know_the_types(accounts: Aggregates[Account]) -> None:
     """mypy checks this function. It complains about an `ignore` without an error."""
     with accounts.edit("alice") as account:
@@ -114,6 +115,7 @@ def test_type_checkers_know_the_types(accounts: Aggregates[Account]) -> None:
     assert_type(accounts.update("alice", lambda account: account.balance), int)
 
 
+@pytest.mark.refused_on("etcd")
 def test_an_exception_in_the_block_appends_nothing(accounts: Aggregates[Account]) -> None:
     with pytest.raises(Overdrawn), accounts.edit("alice") as account:
         account.deposited(10)
@@ -121,6 +123,7 @@ def test_an_exception_in_the_block_appends_nothing(accounts: Aggregates[Account]
     assert accounts.get("alice").version == 0
 
 
+@pytest.mark.refused_on("etcd")
 def test_only_one_of_two_writers_wins(accounts: Aggregates[Account]) -> None:
     """The other one changes nothing, also not what later readers get."""
     with accounts.edit("alice") as account:
@@ -132,6 +135,8 @@ def test_only_one_of_two_writers_wins(accounts: Aggregates[Account]) -> None:
     assert accounts.get("alice") == Account(balance=30)
 
 
+@pytest.mark.refused_on("etcd")
+@pytest.mark.threads_only("its function uses the cluster, which would block the event loop")
 def test_update_repeats_the_change_after_a_conflict(accounts: Aggregates[Account]) -> None:
     """With the new state. It gives up after the given number of retries."""
     seen = []
@@ -151,6 +156,7 @@ def test_update_repeats_the_change_after_a_conflict(accounts: Aggregates[Account
     assert accounts.get("alice").balance == 41
 
 
+@pytest.mark.refused_on("etcd")
 def test_events_are_appended_once_if_the_reply_is_lost(
     accounts: Aggregates[Account], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -173,6 +179,7 @@ def test_events_are_appended_once_if_the_reply_is_lost(
     assert (accounts.get("alice").balance, account.version) == (3, 2)
 
 
+@pytest.mark.refused_on("etcd")
 def test_no_event_is_lost_unnoticed(accounts: Aggregates[Account]) -> None:
     """Events are refused where they would not be stored."""
     with accounts.edit("alice") as account:
@@ -205,6 +212,7 @@ class Careless(Aggregate):
         self.note = "new"
 
 
+@pytest.mark.refused_on("etcd")
 @pytest.mark.parametrize(
     ("name", "arguments", "error", "why"),
     [
@@ -226,7 +234,7 @@ def test_nothing_is_stored_after_an_event_that_failed(
     assert careless.get("x").version == 0
 
 
-def test_an_event_keeps_the_arguments_of_its_moment(accounts: Aggregates[Account]) -> None:
+def test_an_event_keeps_the_arguments_of_its_moment() -> None:
     """The aggregate does not share mutable arguments with its caller."""
 
     class Basket(Aggregate):
@@ -245,6 +253,7 @@ def test_an_event_keeps_the_arguments_of_its_moment(accounts: Aggregates[Account
 # --- snapshots and the cache
 
 
+@pytest.mark.refused_on("etcd")
 def test_a_snapshot_is_written_every_n_events(cluster: coordlib.Cluster, reads: list[int]) -> None:
     """With the next events, before them. Another process then reads only what follows."""
     accounts = cluster.aggregates(Account, snapshot_every=20)
@@ -259,6 +268,7 @@ def test_a_snapshot_is_written_every_n_events(cluster: coordlib.Cluster, reads: 
     assert len(reads) == 1
 
 
+@pytest.mark.refused_on("etcd")
 def test_a_cached_state_catches_up(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], reads: list[int]
 ) -> None:
@@ -273,6 +283,7 @@ def test_a_cached_state_catches_up(
     assert reads == [2]
 
 
+@pytest.mark.refused_on("etcd")
 def test_a_reader_cannot_change_the_cache(accounts: Aggregates[Account]) -> None:
     with accounts.edit("alice") as account:
         for _ in range(20):
@@ -281,6 +292,7 @@ def test_a_reader_cannot_change_the_cache(accounts: Aggregates[Account]) -> None
     assert len(accounts.get("alice").notes) == 20
 
 
+@pytest.mark.refused_on("etcd")
 def test_a_stream_that_began_again_is_not_mixed_with_the_old_one(
     cluster: coordlib.Cluster, accounts: Aggregates[Account]
 ) -> None:
@@ -293,6 +305,7 @@ def test_a_stream_that_began_again_is_not_mixed_with_the_old_one(
         assert accounts.get("alice").balance == count * count
 
 
+@pytest.mark.refused_on("etcd")
 def test_snapshots_of_another_class_are_ignored(cluster: coordlib.Cluster) -> None:
     """A new field has what the events say, and a new `schema` applies them again."""
     cluster.aggregates(Account, snapshot_every=10).update(
@@ -318,6 +331,7 @@ def test_snapshots_of_another_class_are_ignored(cluster: coordlib.Cluster) -> No
     assert cluster.aggregates(Account).get("alice").balance == 16
 
 
+@pytest.mark.refused_on("etcd")
 def test_an_aggregate_is_not_built_from_a_part_of_its_events(cluster: coordlib.Cluster) -> None:
     """If old events are no longer kept, there must be a snapshot. Without any event it is as if it had never been."""
     cluster.aggregates(Account).update("alice", lambda a: [a.deposited(1) for _ in range(15)])
@@ -328,6 +342,7 @@ def test_an_aggregate_is_not_built_from_a_part_of_its_events(cluster: coordlib.C
     assert cluster.aggregates(Account).get("alice") == Account()
 
 
+@pytest.mark.refused_on("etcd")
 def test_the_cache_has_a_bound(cluster: coordlib.Cluster) -> None:
     accounts = cluster.aggregates(Account, cache_size=3)
     for name in "abcde":
@@ -337,6 +352,7 @@ def test_the_cache_has_a_bound(cluster: coordlib.Cluster) -> None:
     assert set(accounts._cache) == {"a", "d", "e"}
 
 
+@pytest.mark.refused_on("etcd")
 def test_a_state_that_cannot_be_stored_is_loaded_from_events(
     cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -474,18 +490,7 @@ def test_wrong_declarations_are_refused() -> None:
         coordlib.local().aggregates(Twice)
 
 
-def test_tasks_have_aggregates_too() -> None:
-    async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            accounts = cluster.aggregates(Account)
-            async with accounts.edit("alice") as account:
-                account.deposited(100)
-            await accounts.update("alice", lambda account: account.withdraw(30))
-            assert (await accounts.get("alice")).balance == 70
-
-    asyncio.run(main())
-
-
+@pytest.mark.refused_on("etcd")
 def test_threads_share_the_cache(cluster: coordlib.Cluster) -> None:
     """Many ids, a small cache, and no error."""
     accounts = cluster.aggregates(Account, cache_size=2)
@@ -509,6 +514,7 @@ def test_threads_share_the_cache(cluster: coordlib.Cluster) -> None:
 # --- in transactions
 
 
+@pytest.mark.refused_on("etcd", "shards")
 def test_events_of_a_transaction_are_appended_by_its_commit(
     cluster: coordlib.Cluster, accounts: Aggregates[Account]
 ) -> None:
@@ -532,6 +538,7 @@ def test_events_of_a_transaction_are_appended_by_its_commit(
     assert (found.balance, found.version, found.position) == (35, 17, 17)
 
 
+@pytest.mark.refused_on("etcd", "shards")
 def test_a_transaction_conflicts_with_other_writers(
     cluster: coordlib.Cluster, accounts: Aggregates[Account]
 ) -> None:
@@ -550,6 +557,7 @@ def test_a_transaction_conflicts_with_other_writers(
         accounts.update("alice", lambda a: a.deposited(1))
 
 
+@pytest.mark.refused_on("etcd")
 def test_update_refuses_an_async_function(cluster: coordlib.Cluster) -> None:
     async def deposit(account: Account) -> None:
         account.deposited(1)

@@ -13,45 +13,39 @@ import coordlib
 from coordlib.testing import Simulation
 
 
-def test_many_tasks_pass_in_rounds_and_leave_no_key() -> None:
-    async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            rounds = cluster.counter("rounds")
-            barrier = cluster.barrier("b", 4, rounds.add)
-            numbers = await asyncio.gather(*[barrier.wait() for _ in range(20)])
-            assert sorted(numbers) == sorted([0, 1, 2, 3] * 5)
-            assert await rounds.add(0) == 5
-            assert await cluster.map("coordlib.barrier").size() == 0
-
-    asyncio.run(main())
+async def test_many_tasks_pass_in_rounds_and_leave_no_key(cluster: coordlib.AsyncCluster) -> None:
+    rounds = cluster.counter("rounds")
+    barrier = cluster.barrier("b", 4, rounds.add)
+    numbers = await asyncio.gather(*[barrier.wait() for _ in range(20)])
+    assert sorted(numbers) == sorted([0, 1, 2, 3] * 5)
+    assert await rounds.add(0) == 5
+    assert await cluster.map("coordlib.barrier").size() == 0
 
 
-def test_a_cancelled_party_leaves_and_a_wrong_one_is_refused() -> None:
-    async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster, cluster.map("coordlib.barrier").watch() as keys:
-            barrier = cluster.barrier("b", 2)
-            waiting = asyncio.create_task(barrier.wait())
-            await anext(keys)
-            with pytest.raises(coordlib.UsageError, match="for 2 parties, not for 3"):
-                await cluster.barrier("b", 3).wait()
-            waiting.cancel()
-            await anext(keys)
-            assert (await barrier.n_waiting, await barrier.broken) == (0, False)
-            await barrier.abort()
-            with pytest.raises(asyncio.BrokenBarrierError):
-                await barrier.wait()
-            await barrier.reset()
-            async with cluster.barrier("b", 1, timeout=0) as number:
-                assert number == 0
-
-    asyncio.run(main())
+async def test_a_cancelled_party_leaves_and_a_wrong_one_is_refused(cluster: coordlib.AsyncCluster) -> None:
+    async with cluster.map("coordlib.barrier").watch() as keys:
+        barrier = cluster.barrier("b", 2)
+        waiting = asyncio.create_task(barrier.wait())
+        await anext(keys)
+        with pytest.raises(coordlib.UsageError, match="for 2 parties, not for 3"):
+            await cluster.barrier("b", 3).wait()
+        waiting.cancel()
+        await anext(keys)
+        assert (await barrier.n_waiting, await barrier.broken) == (0, False)
+        await barrier.abort()
+        with pytest.raises(asyncio.BrokenBarrierError):
+            await barrier.wait()
+        await barrier.reset()
+        async with cluster.barrier("b", 1, timeout=0) as number:
+            assert number == 0
 
 
 def test_an_action_that_raises_breaks_the_barrier(cluster: coordlib.Cluster) -> None:
+    broken = threading.BrokenBarrierError if type(cluster) is coordlib.Cluster else asyncio.BrokenBarrierError
     barrier = cluster.barrier("b", 1, lambda: cluster.map("m")["missing"])
     with pytest.raises(KeyError):
         barrier.wait()
-    with pytest.raises(threading.BrokenBarrierError, match="reset"):
+    with pytest.raises(broken, match="reset"):
         barrier.wait()
 
 
@@ -101,17 +95,13 @@ def test_a_latch_counts_each_named_part_once(cluster: coordlib.Cluster) -> None:
     assert (latch.remaining(), len(cluster.map("coordlib.latch"))) == (3, 0)
 
 
-def test_a_waiter_sees_a_latch_that_is_reset_at_once() -> None:
-    async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            latch = cluster.latch("l", 1)
-            waiting = asyncio.create_task(latch.wait())
-            assert await latch.remaining() == 1
-            await latch.count_down()
-            await latch.reset()
-            assert await waiting
-
-    asyncio.run(main())
+async def test_a_waiter_sees_a_latch_that_is_reset_at_once(cluster: coordlib.AsyncCluster) -> None:
+    latch = cluster.latch("l", 1)
+    waiting = asyncio.create_task(latch.wait())
+    assert await latch.remaining() == 1
+    await latch.count_down()
+    await latch.reset()
+    assert await waiting
 
 
 @pytest.mark.parametrize("arguments", [(0,), (1001,), ("2",), (2, 5), (2, None, -1), (2, asyncio.sleep)])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -15,7 +15,7 @@ from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.node.common.driver import monotonic_ms
 from coordlib.ops.request import OpGen, Request
 from coordlib.wire.messages import RequestKind
-from tests.contract.conftest import node_of
+from tests.clusters import node_of
 
 
 def entries(cluster: coordlib.Cluster) -> int:
@@ -140,14 +140,10 @@ def test_a_quota_exceeded_at_apply_time_is_an_error(cluster: coordlib.Cluster) -
         operation.send(encode((0, TxStatus.ABORTED.value, "quota", 7, 0, -1)))
 
 
-def test_async_batches_do_the_same() -> None:
-    async def work() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            stock = cluster.map("stock")
-            batch = cluster.compare(Equals(stock, "a", ABSENT)).then(Put(stock, "a", 1))
-            results = await asyncio.gather(*[batch.commit() for _ in range(8)])
-            assert sum(result.succeeded for result in results) == 1
-            assert await stock.get("a") == 1
-            assert "1 conditions, 1 writes" in repr(batch)
-
-    asyncio.run(work())
+def test_one_of_several_equal_batches_succeeds(cluster: coordlib.Cluster) -> None:
+    stock = cluster.map("stock")
+    batch = cluster.compare(Equals(stock, "a", ABSENT)).then(Put(stock, "a", 1))
+    with ThreadPoolExecutor(8) as pool:
+        assert sum(pool.map(lambda _: batch.commit().succeeded, range(8))) == 1
+    assert stock["a"] == 1
+    assert "1 conditions, 1 writes" in repr(batch)

@@ -27,7 +27,7 @@ from coordlib.node.common.effects import InboundCall
 from coordlib.ops.request import Request, run
 from coordlib.ops.tasks import arun
 from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, CallStatus, RequestKind
-from tests.contract.conftest import SECRET, Trio, free_ports
+from tests.clusters import SECRET, Trio, free_ports
 
 
 def driver_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> ClientDriver:

@@ -12,7 +12,7 @@ import pytest
 
 import coordlib
 from coordlib.config import Tuning
-from tests.contract.conftest import OTHER_SECRET, SECRET, Trio
+from tests.clusters import OTHER_SECRET, SECRET, Trio
 
 PATIENCE_SECONDS = 15.0
 

@@ -83,22 +83,6 @@ def test_the_bytes_of_a_value_are_the_same_in_every_version(value: Any, encoded:
     assert encoded == encode_value(value).hex()
 
 
-def test_values_that_python_writes_differently_are_different_values(cluster: coordlib.Cluster) -> None:
-    """As 1 and 1.0 are. What comes back keeps its digits, its offset and its type."""
-    ours = cluster.map("m")
-    noon = datetime(2026, 7, 1, 12, tzinfo=UTC)
-    for value, equal in (
-        (Decimal("1.10"), Decimal("1.1")),
-        (noon, noon.astimezone(timezone(timedelta(hours=2)))),
-        (1, 1.0),
-    ):
-        ours["k"] = value
-        assert value == equal
-        assert not ours.compare_and_set("k", equal, "new")
-        assert repr(ours["k"]) == repr(value)
-        assert ours.compare_and_set("k", ours["k"], "new")
-
-
 def test_a_time_zone_comes_back_as_its_offset() -> None:
     """The instant and the local time are the same."""
     summer = datetime(2026, 7, 1, 12, tzinfo=ZoneInfo("Europe/Berlin"))

@@ -50,6 +50,8 @@ class ByHand:
         self.run(self.group._prefix.write_gen({self.worker._name: None}))
 
 
+@pytest.mark.refused_on("etcd")
+@pytest.mark.threads_only("it runs the rounds of a worker by hand")
 def test_workers_share_out_the_streams(cluster: coordlib.Cluster) -> None:
     """A partition moves only when its owner gives it up."""
     one, other = ByHand(cluster, "one"), ByHand(cluster, "other")
@@ -62,6 +64,8 @@ def test_workers_share_out_the_streams(cluster: coordlib.Cluster) -> None:
     assert {position % 20 for position in one.handled}.isdisjoint(position % 20 for position in other.handled)
 
 
+@pytest.mark.refused_on("etcd")
+@pytest.mark.threads_only("it runs the rounds of a worker by hand")
 def test_a_worker_that_lost_its_share_can_neither_acknowledge_nor_park(cluster: coordlib.Cluster) -> None:
     def fail_late(event: coordlib.Event) -> None:
         late.lose_ephemeral_key()
@@ -75,6 +79,8 @@ def test_a_worker_that_lost_its_share_can_neither_acknowledge_nor_park(cluster: 
     assert [len(worker.share()) for worker in (late, late, other, late)] == [0, 0, 16, 16]  # it joins again
 
 
+@pytest.mark.refused_on("etcd")
+@pytest.mark.threads_only("it runs the rounds of a worker by hand")
 def test_a_failed_event_holds_up_only_its_partition(cluster: coordlib.Cluster) -> None:
     worker = ByHand(cluster, "one", lambda event: 1 / (event.position - 2), retry_delay=1000)
     pay(cluster, 1, 1, 1, 2)
@@ -82,6 +88,8 @@ def test_a_failed_event_holds_up_only_its_partition(cluster: coordlib.Cluster) -
     assert (worker.handled, worker.group.position()) == ([1, 4], 1)
 
 
+@pytest.mark.refused_on("etcd")
+@pytest.mark.threads_only("it runs the rounds of a worker by hand")
 def test_an_event_is_retried_parked_and_replayed(cluster: coordlib.Cluster) -> None:
     failures = [1, 1, 2, 2, 2, 2, 3, 3, 3]
 
@@ -104,6 +112,8 @@ def test_an_event_is_retried_parked_and_replayed(cluster: coordlib.Cluster) -> N
         group.replay(2)
 
 
+@pytest.mark.refused_on("etcd")
+@pytest.mark.threads_only("it runs the rounds of a worker by hand")
 def test_dropped_events_stop_the_group_until_it_may_skip_them(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -118,6 +128,8 @@ def test_dropped_events_stop_the_group_until_it_may_skip_them(
     worker.until(lambda: worker.handled == [4])
 
 
+@pytest.mark.refused_on("etcd")
+@pytest.mark.threads_only("the worker is a thread")
 def test_a_closed_worker_has_acknowledged_its_events(cluster: coordlib.Cluster) -> None:
     """A function may close it. It also ends with the cluster."""
     handled = []
@@ -140,62 +152,53 @@ def test_a_closed_worker_has_acknowledged_its_events(cluster: coordlib.Cluster) 
     group._thread.join()
 
 
-def test_the_event_of_a_cancelled_task_comes_again() -> None:
-    async def main() -> None:
-        has_begun, handled = asyncio.Event(), []
+@pytest.mark.refused_on("etcd")
+async def test_the_event_of_a_cancelled_task_comes_again(cluster: coordlib.AsyncCluster) -> None:
+    has_begun, handled = asyncio.Event(), []
 
-        async def handle(event: coordlib.Event) -> None:
-            if not has_begun.is_set():
-                has_begun.set()
-                await asyncio.Future()
-            handled.append(event)
+    async def handle(event: coordlib.Event) -> None:
+        if not has_begun.is_set():
+            has_begun.set()
+            await asyncio.Future()
+        handled.append(event)
 
-        async with coordlib.AsyncCluster.local() as cluster:
-            await cluster.stream("order-1").append(("Paid", {}))
-            group = cluster.consumer_group("mails", {"Paid": handle}, attempts=1)
-            task = asyncio.create_task(group.run())
-            await has_begun.wait()
-            task.cancel()
-            with pytest.raises(asyncio.CancelledError):
-                await task
-            async with group:
-                assert await group.wait(1)
-            assert handled == [event async for event in cluster.events()]
-            assert (await group.lag(), await group.parked()) == (0, [])
-
-    asyncio.run(main())
+    await cluster.stream("order-1").append(("Paid", {}))
+    group = cluster.consumer_group("mails", {"Paid": handle}, attempts=1)
+    task = asyncio.create_task(group.run())
+    await has_begun.wait()
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    async with group:
+        assert await group.wait(1)
+    assert handled == [event async for event in cluster.events()]
+    assert (await group.lag(), await group.parked()) == (0, [])
 
 
-def test_an_async_function_may_close_its_worker() -> None:
-    async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            await cluster.stream("order-1").append([("Paid", {})] * 2)
-            group: Any = cluster.consumer_group("mails", {"Paid": lambda event: group.close()})
-            task = asyncio.create_task(group.run())
-            assert await group.wait(1)
-            await task
-            assert await group.position() == 1
-
-    asyncio.run(main())
+@pytest.mark.refused_on("etcd")
+async def test_an_async_function_may_close_its_worker(cluster: coordlib.AsyncCluster) -> None:
+    await cluster.stream("order-1").append([("Paid", {})] * 2)
+    group: Any = cluster.consumer_group("mails", {"Paid": lambda event: group.close()})
+    task = asyncio.create_task(group.run())
+    assert await group.wait(1)
+    await task
+    assert await group.position() == 1
 
 
-def test_a_function_that_awaits_something_cancelled_has_failed() -> None:
+@pytest.mark.refused_on("etcd")
+async def test_a_function_that_awaits_something_cancelled_has_failed(cluster: coordlib.AsyncCluster) -> None:
     """Nobody has cancelled the worker, so it goes on."""
 
-    async def main() -> None:
-        cancelled = asyncio.Future[None]()
-        cancelled.cancel()
-        async with coordlib.AsyncCluster.local() as cluster:
-            await cluster.stream("order-1").append(("Paid", {}))
-            async with cluster.consumer_group(
-                "mails", {"Paid": lambda event: cancelled}, attempts=1
-            ) as group:
-                assert await group.wait(1)
-                assert [parked.position for parked in await group.parked()] == [1]
-
-    asyncio.run(main())
+    cancelled = asyncio.Future[None]()
+    cancelled.cancel()
+    await cluster.stream("order-1").append(("Paid", {}))
+    async with cluster.consumer_group("mails", {"Paid": lambda event: cancelled}, attempts=1) as group:
+        assert await group.wait(1)
+        assert [parked.position for parked in await group.parked()] == [1]
 
 
+@pytest.mark.refused_on("etcd")
+@pytest.mark.threads_only("the worker is a thread")
 def test_a_closed_worker_ends_although_its_handle_starts_again(cluster: coordlib.Cluster) -> None:
     """Otherwise it would keep its partitions, and handle nothing."""
 
@@ -217,7 +220,6 @@ def test_a_closed_worker_ends_although_its_handle_starts_again(cluster: coordlib
     ("how", "text"),
     [
         ({"handlers": {}}, "a function for each type"),
-        ({"handlers": {"Paid": asyncio.sleep}}, "nothing would await it"),
         ({"attempts": 0}, "attempts is"),
         ({"after": None}, "after is"),
         ({"retry_delay": -1}, "retry_delay"),
@@ -227,6 +229,11 @@ def test_a_closed_worker_ends_although_its_handle_starts_again(cluster: coordlib
 def test_wrong_arguments_are_refused(cluster: coordlib.Cluster, how: dict[str, Any], text: str) -> None:
     with pytest.raises(coordlib.UsageError, match=text):
         cluster.consumer_group("mails", **{"handlers": {"Paid": print}, **how})
+
+
+def test_a_plain_cluster_refuses_an_async_function() -> None:
+    with pytest.raises(coordlib.UsageError, match="nothing would await it"):
+        coordlib.local().consumer_group("mails", {"Paid": asyncio.sleep})
 
 
 @pytest.mark.coordlib(seeds=2, faults="all", session_ttl=3)

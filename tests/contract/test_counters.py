@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 from collections.abc import Callable
 
@@ -99,20 +98,6 @@ def test_a_transaction_reads_counters_and_maps_at_one_revision(cluster: coordlib
         assert hits.value() == 0
         change_outside(cluster, 1)
         cluster.counter("other").value()
-
-
-def test_tasks_count_as_well() -> None:
-    """The same operations with awaits."""
-
-    async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            hits = cluster.counter("hits")
-            assert sorted(await asyncio.gather(*[hits.add() for _ in range(5)])) == [1, 2, 3, 4, 5]
-            async with cluster.transaction():
-                await hits.set(await hits.value() * 2)
-            assert await hits.value() == 10
-
-    asyncio.run(main())
 
 
 def change_outside(cluster: coordlib.Cluster, amount: int) -> None:

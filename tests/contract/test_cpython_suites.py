@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import count
 from typing import Any
 
@@ -13,6 +14,13 @@ lock_tests = pytest.importorskip("test.lock_tests")
 mapping_tests = pytest.importorskip("test.mapping_tests")
 BarrierSuite: Any = lock_tests.BarrierTests
 MappingSuite: Any = mapping_tests.TestMappingProtocol
+
+
+@pytest.fixture
+def cluster() -> Iterator[coordlib.Cluster]:
+    """Not the matrix: these tests are for threads, and some allow an operation only a few milliseconds."""
+    with coordlib.local() as cluster:
+        yield cluster
 
 
 class TestBarrier(BarrierSuite):  # type: ignore[misc]

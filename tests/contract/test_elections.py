@@ -12,7 +12,7 @@ import pytest
 import coordlib
 from coordlib import Leader
 from coordlib.testing import Simulation
-from tests.contract.conftest import LOCAL_OWNER
+from tests.clusters import LOCAL_OWNER
 
 
 def test_one_candidate_leads_and_all_see_it(cluster: coordlib.Cluster) -> None:
@@ -35,53 +35,47 @@ def test_one_candidate_leads_and_all_see_it(cluster: coordlib.Cluster) -> None:
 
 
 @pytest.mark.parametrize("steps", range(3))
-def test_a_cancelled_campaign_leaves_nothing(steps: int) -> None:
-    async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            election = cluster.election("e", payload="next")
+async def test_a_cancelled_campaign_leaves_nothing(cluster: coordlib.AsyncCluster, steps: int) -> None:
+    election = cluster.election("e", payload="next")
 
-            async def lead() -> None:
-                async with cluster.election("e"):
-                    await asyncio.Event().wait()
+    async def lead() -> None:
+        async with cluster.election("e"):
+            await asyncio.Event().wait()
 
-            task = asyncio.create_task(lead())
-            await asyncio.sleep(0)
-            for _ in range(steps):
-                await cluster.counter("steps").add()
-            task.cancel()
-            async with election as grant:
-                await election.proclaim("now")
-                assert await election.leader() == Leader(LOCAL_OWNER, grant.token, "now")
-            assert await election.leader() is None
-            async for leader in election.watch():  # the announcement is removed in the background
-                if leader is None:
-                    break
-
-    asyncio.run(main())
+    task = asyncio.create_task(lead())
+    await asyncio.sleep(0)
+    for _ in range(steps):
+        await cluster.counter("steps").add()
+    task.cancel()
+    async with election as grant:
+        await election.proclaim("now")
+        assert await election.leader() == Leader(LOCAL_OWNER, grant.token, "now")
+    assert await election.leader() is None
+    async for leader in election.watch():  # the announcement is removed in the background
+        if leader is None:
+            break
 
 
-def test_a_deposed_leader_is_cancelled_and_a_candidate_can_give_up() -> None:
-    async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
+async def test_a_deposed_leader_is_cancelled_and_a_candidate_can_give_up(
+    cluster: coordlib.AsyncCluster,
+) -> None:
 
-            async def lead() -> None:
-                async with cluster.election("e", on_lost=coordlib.cancel_task):
-                    elected.set()
-                    await asyncio.Event().wait()
+    async def lead() -> None:
+        async with cluster.election("e", on_lost=coordlib.cancel_task):
+            elected.set()
+            await asyncio.Event().wait()
 
-            elected, other = asyncio.Event(), cluster.election("e")
-            leading = asyncio.create_task(lead())
-            await elected.wait()
-            campaign, leaders = asyncio.create_task(other.campaign()), other.watch()
-            assert await anext(leaders) is not None
-            await other.resign()
-            assert await campaign is None
-            await cluster.lock("coordlib.election.e").break_()
-            with pytest.raises(coordlib.LockLost):
-                await leading
-            assert await anext(leaders) is None
-
-    asyncio.run(main())
+    elected, other = asyncio.Event(), cluster.election("e")
+    leading = asyncio.create_task(lead())
+    await elected.wait()
+    campaign, leaders = asyncio.create_task(other.campaign()), other.watch()
+    assert await anext(leaders) is not None
+    await other.resign()
+    assert await campaign is None
+    await cluster.lock("coordlib.election.e").break_()
+    with pytest.raises(coordlib.LockLost):
+        await leading
+    assert await anext(leaders) is None
 
 
 def test_a_leader_that_is_cut_off_is_told_before_the_next_one_leads() -> None:
@@ -121,17 +115,13 @@ def test_leader_only_stays_with_one_process_until_it_dies() -> None:
     assert len(list(groupby(ran))) == 2
 
 
-def test_all_first_calls_of_the_leading_process_run() -> None:
-    async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
+async def test_all_first_calls_of_the_leading_process_run(cluster: coordlib.AsyncCluster) -> None:
 
-            @cluster.leader_only("e")
-            async def job(number: int) -> int:
-                return number
+    @cluster.leader_only("e")
+    async def job(number: int) -> int:
+        return number
 
-            assert await asyncio.gather(*map(job, range(5))) == list(range(5))
-
-    asyncio.run(main())
+    assert await asyncio.gather(*map(job, range(5))) == list(range(5))
 
 
 def test_bad_arguments_are_refused(cluster: coordlib.Cluster) -> None:
@@ -170,9 +160,5 @@ def test_once_per_has_one_winner_in_each_period_also_over_a_restart() -> None:
     assert all(later - earlier > 9 for earlier, later in pairwise(won))
 
 
-def test_callers_at_the_same_moment_have_one_winner() -> None:
-    async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            assert sum(await asyncio.gather(*[cluster.once_per("report", 3600) for _ in range(10)])) == 1
-
-    asyncio.run(main())
+async def test_callers_at_the_same_moment_have_one_winner(cluster: coordlib.AsyncCluster) -> None:
+    assert sum(await asyncio.gather(*[cluster.once_per("report", 3600) for _ in range(10)])) == 1

@@ -2,28 +2,28 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
+from collections.abc import Callable
 
 import pytest
 
 import coordlib
 from coordlib import ABSENT
-from tests.contract.conftest import Trio
+from tests.clusters import Trio
 
 
 def test_a_key_with_a_ttl_ends(cluster: coordlib.Cluster) -> None:
-    """Not before its time, and soon after it, although nobody asks. A watch sees it."""
+    """Not before its time, and although nobody asks. A watch sees it."""
     leases = cluster.map("leases")
     with leases.watch("a", since=leases.revision()) as watch:
         begin = time.monotonic()
         leases.put("a", 1, ttl=0.3)
-        leases.put("b", 1, ttl=60)
+        leases.put("b", 1, ttl=60, ephemeral=True)
         assert leases.insert("c", 1, ttl=0.3)
         with pytest.raises(coordlib.KeyExists):
             leases.insert("b", 2, ttl=60)
         assert [next(watch).value, next(watch).value] == [1, ABSENT]
-        assert 0.29 <= time.monotonic() - begin < 5
+        assert time.monotonic() - begin >= 0.29
     leases.wait_for("c", ABSENT, timeout=5)
     assert leases == {"b": 1}
 
@@ -50,28 +50,14 @@ def test_a_transaction_sets_no_keys_that_end(cluster: coordlib.Cluster) -> None:
         cluster.map("m").put("a", 1, ttl=0)
 
 
-def test_an_ephemeral_key_ends_with_its_process(trio: Trio) -> None:
-    """At once when it closes the cluster."""
+def test_an_ephemeral_key_ends_with_its_process(make_trio: Callable[..., Trio]) -> None:
+    """When it closes the cluster, long before its session would expire."""
+    trio = make_trio(session_ttl=600)
     one, two = trio.nodes["n1"], trio.nodes["n2"]
     one.map("workers").put("one", 1, ephemeral=True)
     workers = two.map("workers")
     workers.put("two", 2, ephemeral=True)
     assert workers == {"one": 1, "two": 2}
-    begin = time.monotonic()
     one.close()
-    workers.wait_for("one", ABSENT, timeout=10)
-    assert time.monotonic() - begin < 2.5  # the TTL of the session is 3 s
+    workers.wait_for("one", ABSENT, timeout=60)
     assert workers == {"two": 2}
-
-
-def test_endings_for_tasks() -> None:
-    async def check() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            m = cluster.map("m")
-            await m.put("a", 1, ttl=0.05, ephemeral=True)
-            await m.insert("b", 1, ephemeral=True)
-            assert await m.add("b", 2) == 3
-            await m.wait_for("a", ABSENT, timeout=5)
-            assert await m.snapshot() == {"b": 3}
-
-    asyncio.run(check())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -33,6 +32,7 @@ def test_an_eventual_map_is_a_mapping(cluster: coordlib.Cluster) -> None:
     online = eventual(cluster)
     online["ada"] = {"room": 1}
     online.update(bob=2, eve=3)
+    online.flush()
     assert dict(online) == online.snapshot() == {"ada": {"room": 1}, "bob": 2, "eve": 3}
     assert (online["bob"], online.get("dan"), online.get("dan", 0), "eve" in online, len(online)) == (
         2,
@@ -170,22 +170,6 @@ def test_a_watch_tells_of_changes(cluster: coordlib.Cluster) -> None:
     online["dan"] = 1
     soon(lambda: [change.key for change in called] == ["dan"])
     watch.close()
-
-
-def test_tasks_use_the_same_methods_and_await_changes() -> None:
-    async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            online = cluster.map("online", consistency="eventual")
-            online["ada"] = 1
-            await online.flush()
-            watch = online.watch()
-            asyncio.get_running_loop().call_later(0.05, online.put, "bob", 2)
-            async for change in watch:
-                assert change[2:] == ("bob", 2, ABSENT)
-                break
-            assert dict(online) == {"ada": 1, "bob": 2}
-
-    asyncio.run(main())
 
 
 # -- on real sockets -----------------------------------------------------------------------------------------

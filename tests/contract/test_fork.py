@@ -16,7 +16,7 @@ import pytest
 import coordlib
 from coordlib import system
 from coordlib.txn.resources.sqlite import SQLite
-from tests.contract.conftest import SECRET, free_ports
+from tests.clusters import SECRET, free_ports
 from tests.forking import in_child
 
 pytestmark = [

@@ -83,20 +83,16 @@ def test_shares_are_even_and_the_same_everywhere(count: int) -> None:
     assert {len(share) for share in shares.values()} <= {count // 5, count // 5 + 1}
 
 
-def test_a_cancelled_join_is_undone() -> None:
-    async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            group = cluster.group("g")
-            joining = asyncio.create_task(group.join(member="cancelled"))
-            await asyncio.sleep(0)
-            joining.cancel()
-            await asyncio.wait([joining])
-            await group.join(member="a")
-            assert await anext(group.watch()) == {"a": None}
-            await group.leave()
-            assert await group.members() == {}
-
-    asyncio.run(main())
+async def test_a_cancelled_join_is_undone(cluster: coordlib.AsyncCluster) -> None:
+    group = cluster.group("g")
+    joining = asyncio.create_task(group.join(member="cancelled"))
+    await asyncio.sleep(0)
+    joining.cancel()
+    await asyncio.wait([joining])
+    await group.join(member="a")
+    assert await anext(group.watch()) == {"a": None}
+    await group.leave()
+    assert await group.members() == {}
 
 
 def test_a_join_that_arrives_after_its_withdrawal_is_refused() -> None:

@@ -21,7 +21,7 @@ from coordlib.machine.limits import Limits
 from coordlib.node.common.driver import monotonic_ms
 from coordlib.ops.request import OpGen, Request
 from coordlib.wire.messages import RequestKind
-from tests.contract.conftest import SECRET, free_ports
+from tests.clusters import SECRET, free_ports
 
 TINY = Layout(time_bits=41, sequence_bits=12, worker_bits=1, name="two workers")
 
@@ -74,25 +74,21 @@ def test_ids_rise_strictly(cluster: coordlib.Cluster) -> None:
     assert {DEFAULT.decompose(number)[2] for number in minted} == {ids.worker} == {0}
 
 
-def test_async_ids_do_the_same() -> None:
-    """With a window, they do not suspend: no other task runs."""
+async def test_a_task_with_a_window_is_not_suspended(cluster: coordlib.AsyncCluster) -> None:
+    """No other task runs while it mints."""
 
-    async def check() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            ids = cluster.ids()
-            minted = [await ids.mint()]
-            turns: list[int] = []
-            asyncio.get_running_loop().call_soon(turns.append, 1)
-            minted += [await ids.mint(), await ids.next(), *await ids.mint_many(1000)]
-            async for number in ids:
-                minted.append(number)
-                if len(minted) == 2000:
-                    break
-            assert turns == []
-            assert all(before < after for before, after in pairwise(minted))
-            assert ids.worker == 0
-
-    asyncio.run(check())
+    ids = cluster.ids()
+    minted = [await ids.mint()]
+    turns: list[int] = []
+    asyncio.get_running_loop().call_soon(turns.append, 1)
+    minted += [await ids.mint(), await ids.next(), *await ids.mint_many(1000)]
+    async for number in ids:
+        minted.append(number)
+        if len(minted) == 2000:
+            break
+    assert turns == []
+    assert all(before < after for before, after in pairwise(minted))
+    assert ids.worker == 0
 
 
 def test_mint_many_returns_a_range_or_a_sequence(cluster: coordlib.Cluster) -> None:
@@ -172,21 +168,17 @@ def test_threads_share_one_request_for_a_window(cluster: coordlib.Cluster) -> No
     assert ids.counters["leases"] == 1
 
 
-def test_tasks_share_one_request_for_a_window() -> None:
+async def test_tasks_share_one_request_for_a_window(cluster: coordlib.AsyncCluster) -> None:
     """The others get it even if the first task is cancelled."""
 
-    async def check() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            ids = cluster.ids()
-            tasks = [asyncio.create_task(ids.mint()) for _ in range(20)]
-            await asyncio.sleep(0)
-            tasks[0].cancel()
-            minted = await asyncio.gather(*tasks, return_exceptions=True)
-            assert isinstance(minted[0], asyncio.CancelledError)
-            assert len(set(minted[1:])) == 19
-            assert ids.counters["leases"] == 1
-
-    asyncio.run(check())
+    ids = cluster.ids()
+    tasks = [asyncio.create_task(ids.mint()) for _ in range(20)]
+    await asyncio.sleep(0)
+    tasks[0].cancel()
+    minted = await asyncio.gather(*tasks, return_exceptions=True)
+    assert isinstance(minted[0], asyncio.CancelledError)
+    assert len(set(minted[1:])) == 19
+    assert ids.counters["leases"] == 1
 
 
 def test_each_process_has_its_own_worker(tmp_path: Path) -> None:
@@ -246,15 +238,14 @@ def test_inspect_names_the_process_that_minted_an_id(tmp_path: Path) -> None:
         assert asyncio.run(ask()) == info
 
 
-def test_first_windows_are_small() -> None:
+def test_first_windows_are_small(cluster: coordlib.Cluster) -> None:
     """So a process that dies at once blocks its worker only shortly."""
-    with coordlib.local() as cluster:
-        for window, expected_ms in ((60, FIRST_WINDOW_MS), (2, 2000)):
-            ids = cluster.ids(f"w{window}", window=window)
-            number = ids.mint()
-            assert ids.window_ends is not None
-            span = ids.window_ends - ids.layout.time_of(number)
-            assert 0 < span.total_seconds() * 1000 <= expected_ms
+    for window, expected_ms in ((60, FIRST_WINDOW_MS), (2, 2000)):
+        ids = cluster.ids(f"w{window}", window=window)
+        number = ids.mint()
+        assert ids.window_ends is not None
+        span = ids.window_ends - ids.layout.time_of(number)
+        assert 0 < span.total_seconds() * 1000 <= expected_ms
 
 
 def error_of(mint: Callable[[], int]) -> type[BaseException]:

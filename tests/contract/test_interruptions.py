@@ -24,9 +24,11 @@ import coordlib
 from coordlib.api.core.write_buffer import WriteBuffer
 from coordlib.ops.pool import WorkerPool
 from coordlib.txn.resources.sqlite import SQLite
-from tests.contract.conftest import SECRET, free_ports, members_on
+from tests.clusters import SECRET, free_ports, members_on
 from tests.contract.test_locks import lose_session
 from tests.unit.ids.test_threads import InterruptAt
+
+pytestmark = pytest.mark.threads_only("signal handlers interrupt the main thread")
 
 NONSENSE = (-1, -0.5, math.nan, math.inf, "5", True, b"")
 

@@ -22,7 +22,7 @@ import pytest
 
 import coordlib
 from coordlib.txn.resources import SQLite
-from tests.contract.conftest import OTHER_SECRET, SECRET, free_ports
+from tests.clusters import OTHER_SECRET, SECRET, free_ports
 from tests.programs import until
 
 

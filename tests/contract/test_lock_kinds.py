@@ -16,7 +16,7 @@ import coordlib
 from coordlib.api.locks import cache as kept_locks
 from coordlib.node.member.requests import RequestService
 from coordlib.testing import Simulation
-from tests.contract.conftest import LOCAL_OWNER, node_of
+from tests.clusters import LOCAL_OWNER, node_of
 from tests.contract.test_locks import Background, lose_session, run_simulated, wait_for_waiters
 
 Make = Callable[..., Any]
@@ -273,20 +273,16 @@ def test_another_thread_cancels_a_wait(cluster: coordlib.Cluster, make: Make) ->
 
 
 @every_kind
-def test_a_task_is_cancelled_when_its_lock_is_lost(make: Make) -> None:
+async def test_a_task_is_cancelled_when_its_lock_is_lost(cluster: coordlib.AsyncCluster, make: Make) -> None:
     """Its block raises LockLost, and the task can go on."""
 
-    async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            with pytest.raises(coordlib.LockLost):
-                async with make(cluster, on_lost=coordlib.cancel_task):
-                    await cluster.lock("a").break_(force=True)
-                    await asyncio.sleep(10)
-                    raise AssertionError("not cancelled")
-            task = asyncio.current_task()
-            assert task and not task.cancelling()
-
-    asyncio.run(main())
+    with pytest.raises(coordlib.LockLost):
+        async with make(cluster, on_lost=coordlib.cancel_task):
+            await cluster.lock("a").break_(force=True)
+            await asyncio.sleep(10)
+            raise AssertionError("not cancelled")
+    task = asyncio.current_task()
+    assert task and not task.cancelling()
 
 
 # --- kept locks ---------------------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ from coordlib.machine.sessions import Sessions
 from coordlib.node.common.driver import Driver, monotonic_ms
 from coordlib.ops.request import Request, SessionState, SessionView
 from coordlib.testing import Simulation
-from tests.contract.conftest import LOCAL_OWNER, Trio, member_of, node_of
+from tests.clusters import LOCAL_OWNER, Trio, member_of, node_of
 
 
 class Background:
@@ -130,7 +130,7 @@ def test_a_block_does_not_run_after_a_timeout(cluster: coordlib.Cluster) -> None
     """The `with` statement raises instead, and says who holds the lock if it is this process."""
     with (
         cluster.lock("a"),
-        pytest.raises(TimeoutError, match=r"this process \(thread 'MainThread'\)") as caught,
+        pytest.raises(TimeoutError, match=r"this process \((thread|task) 'MainThread'\)") as caught,
         cluster.lock("a", timeout=0.02),
     ):
         raise AssertionError("entered")
@@ -234,16 +234,6 @@ def test_a_decorated_function_runs_while_holding_the_lock(cluster: coordlib.Clus
     assert not cluster.lock("invoice-7").locked()
 
 
-def test_both_clusters_decorate_coroutines(cluster: coordlib.Cluster) -> None:
-    """It holds the lock while it runs."""
-
-    @cluster.locked("a")
-    async def work() -> bool:
-        return await asyncio.to_thread(cluster.lock("a").locked)
-
-    assert asyncio.run(work())
-
-
 def test_decorators_refuse_the_wrong_kind_of_function(cluster: coordlib.Cluster) -> None:
     """A generator would run after the release. A plain function would block the event loop."""
 
@@ -344,6 +334,7 @@ def test_a_block_may_release_its_lock(cluster: coordlib.Cluster) -> None:
         assert not lock.locked()
 
 
+@pytest.mark.threads_only("threading.Condition takes a plain lock")
 def test_a_condition_can_use_a_lock(cluster: coordlib.Cluster) -> None:
     """As threading.Condition promises: wait, notify, and timeouts. Nobody waits or notifies without the lock."""
     lock = cluster.lock("a")
@@ -374,6 +365,7 @@ def test_a_condition_can_use_a_lock(cluster: coordlib.Cluster) -> None:
             use()
 
 
+@pytest.mark.threads_only("threading.Condition takes a plain lock")
 def test_a_condition_does_not_go_on_without_its_lock(cluster: coordlib.Cluster) -> None:
     """If the lock is not granted again within the timeout of the handle, `wait` raises, as the `with` block would."""
     condition = threading.Condition(cluster.lock("a", timeout=0))  # type: ignore[arg-type]  # see above
@@ -425,122 +417,43 @@ def test_a_block_releases_its_own_grant(cluster: coordlib.Cluster) -> None:
     assert not lock.locked()
 
 
-def test_async_locks_do_the_same() -> None:
-    """Order, timeout, exceptions, decorator."""
-
-    async def check() -> None:
-        task = asyncio.current_task()
-        assert task
-        task.set_name("first")
-        async with coordlib.AsyncCluster.local() as cluster:
-            order: list[int] = []
-            first = cluster.lock("a")
-            await first.acquire()
-
-            async def wait(number: int) -> None:
-                async with cluster.lock("a"):
-                    order.append(number)
-
-            tasks = []
-            for number in range(3):
-                tasks.append(asyncio.create_task(wait(number)))
-                while (await first.info()).waiters != number + 1:
-                    pass
-            assert await cluster.lock("a").acquire(timeout=0.02) is None
-            assert await cluster.lock("a", timeout=5).acquire(False) is None
-            with pytest.raises(coordlib.LockTimeout, match=r"this process \(task 'first'\)"):
-                async with cluster.lock("a", timeout=0):
-                    raise AssertionError("entered")
-            await first.release()
-            await asyncio.gather(*tasks)
-            assert order == [0, 1, 2]
-            with pytest.raises(ZeroDivisionError):
-                async with cluster.lock("a"):
-                    raise ZeroDivisionError
-
-            @cluster.locked("a")
-            async def work() -> bool:
-                return await cluster.lock("a").locked()
-
-            assert await work()
-            assert not await cluster.lock("a").locked()
-
-    asyncio.run(check())
-
-
-def test_a_block_of_a_task_releases_its_own_grant() -> None:
-    """Two tasks share a handle."""
-
-    async def check() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            lock = cluster.lock("a")
-            entered, leave = asyncio.Event(), asyncio.Event()
-
-            async def hold() -> coordlib.Grant:
-                async with lock as grant:
-                    entered.set()
-                    await leave.wait()
-                    grant.ensure_held()
-                return grant
-
-            with pytest.raises(coordlib.LockLost):
-                async with lock as first:
-                    await asyncio.to_thread(lose_session, cluster)
-                    second = asyncio.create_task(hold())
-                    await entered.wait()
-            assert lock.grant is not None
-            assert (await lock.info()).token == lock.grant.token > first.token
-            leave.set()
-            assert (await second).state == GrantState.RELEASED
-            assert not await lock.locked()
-
-    asyncio.run(check())
-
-
-def test_a_cancelled_acquire_is_withdrawn() -> None:
+async def test_a_cancelled_acquire_is_withdrawn(cluster: coordlib.AsyncCluster) -> None:
     """The task gets its CancelledError, and the place in the queue is given up in the background."""
 
-    async def check() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            lock = cluster.lock("a")
-            await lock.acquire()
-            task = asyncio.create_task(cluster.lock("a").acquire())
-            while (await lock.info()).waiters != 1:
-                pass
-            task.cancel()
-            with pytest.raises(asyncio.CancelledError):
-                await task
-            while (await lock.info()).waiters != 0:
-                pass
-            await lock.release()
-            assert not await lock.locked()
-
-    asyncio.run(check())
+    lock = cluster.lock("a")
+    await lock.acquire()
+    task = asyncio.create_task(cluster.lock("a").acquire())
+    while (await lock.info()).waiters != 1:
+        pass
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    while (await lock.info()).waiters != 0:
+        pass
+    await lock.release()
+    assert not await lock.locked()
 
 
-def test_a_task_cancelled_at_any_moment_holds_nothing() -> None:
+async def test_a_task_cancelled_at_any_moment_holds_nothing(cluster: coordlib.AsyncCluster) -> None:
     """The lock is free in the end."""
 
-    async def check() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            for pauses in range(30):
-                lock = cluster.lock("a")
-                task = asyncio.create_task(lock.acquire())
-                for _ in range(pauses):
-                    await asyncio.sleep(0)
-                task.cancel()
-                try:
-                    await task
-                except asyncio.CancelledError:
-                    pass
-                else:
-                    await lock.release()
-                while await cluster.lock("a").locked():
-                    pass
-
-    asyncio.run(check())
+    for pauses in range(30):
+        lock = cluster.lock("a")
+        task = asyncio.create_task(lock.acquire())
+        for _ in range(pauses):
+            await asyncio.sleep(0)
+        task.cancel()
+        try:
+            await task
+        except asyncio.CancelledError:
+            pass
+        else:
+            await lock.release()
+        while await cluster.lock("a").locked():
+            pass
 
 
+@pytest.mark.threads_only("a block belongs to its task")
 def test_another_thread_can_leave_a_block(cluster: coordlib.Cluster) -> None:
     """For example if an ExitStack was passed to it."""
     with contextlib.ExitStack() as stack:
@@ -552,6 +465,7 @@ def test_another_thread_can_leave_a_block(cluster: coordlib.Cluster) -> None:
     assert not cluster.lock("handed-on").locked()
 
 
+@pytest.mark.threads_only("it is about Cluster")
 def test_a_plain_cluster_decorates_coroutines(cluster: coordlib.Cluster) -> None:
     """One runs after the other. Waiting for the lock does not block the event loop."""
     seen: list[str] = []
@@ -711,6 +625,7 @@ def test_only_a_lock_with_a_ttl_can_be_extended(cluster: coordlib.Cluster) -> No
         grant.extend()
 
 
+@pytest.mark.threads_only("it is about `__exit__`")
 def test_dropping_the_exit_method_does_not_release_the_lock(cluster: coordlib.Cluster) -> None:
     """`ExitStack.pop_all()` does this since Python 3.15, and elections use it."""
     lock = cluster.lock("x")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import threading
 import unittest
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -19,6 +19,13 @@ NOT_APPLICABLE = {
     "test_locked_repr": "the same",
     "test_at_fork_reinit": "a forked child must not free the lock of its parent",
 }
+
+
+@pytest.fixture
+def cluster() -> Iterator[coordlib.Cluster]:
+    """Not the matrix: these tests are for threads, and some allow an operation only a few milliseconds."""
+    with coordlib.local() as cluster:
+        yield cluster
 
 
 def semaphore(cluster: coordlib.Cluster, name: str, value: int = 1) -> object:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import copy
 import pickle
@@ -101,7 +100,9 @@ def test_a_range_is_read_in_the_order_of_its_keys(cluster: coordlib.Cluster, in_
                 found = ours.snapshot(prefix=prefix, start=start, stop=stop, limit=limit)
                 assert wanted[:limit] == list(found)
                 assert {key: model[key] for key in wanted[:limit]} == found
-                assert list(found) == list(ours.keys(prefix=prefix, start=start, stop=stop, limit=limit))
+                for part in ("keys", "values", "items"):
+                    read = getattr(ours, part)(prefix=prefix, start=start, stop=stop, limit=limit)
+                    assert list(read) == list(getattr(found, part)())
 
 
 def test_a_range_of_a_wrong_type_is_refused(cluster: coordlib.Cluster) -> None:
@@ -151,6 +152,7 @@ def test_update_names_the_key_whose_value_cannot_be_stored(cluster: coordlib.Clu
     assert ours == {}
 
 
+@pytest.mark.threads_only("an AsyncMap has no operators")
 def test_a_map_equals_every_mapping_with_the_same_items(cluster: coordlib.Cluster) -> None:
     """As a dict does: so it is not hashable, and it is false if it is empty."""
     ours, theirs = cluster.map("m"), cluster.map("n")
@@ -168,6 +170,7 @@ def test_a_map_equals_every_mapping_with_the_same_items(cluster: coordlib.Cluste
         hash(ours)
 
 
+@pytest.mark.threads_only("a proxy would be copied, not the handle")
 def test_handles_are_copied_but_not_pickled(cluster: coordlib.Cluster) -> None:
     """A copy is another handle of the same map. Another process has to make its own."""
     ours = cluster.map("m")
@@ -276,42 +279,3 @@ def test_a_large_map_is_read_at_one_revision(cluster: coordlib.Cluster) -> None:
         ours.update(page)
     assert ours.snapshot() == expected
     assert len(ours) == 5000
-
-
-def test_async_maps_do_the_same() -> None:
-    """Every operation, awaited."""
-
-    async def check() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            ours = cluster.map("m")
-            first = await ours.put("a", 1)
-            assert await ours.insert("b", 2) > first
-            assert await ours.get("a") == 1
-            assert await ours.get("x", 9) == 9
-            assert await ours.contains("a")
-            assert await ours.size() == 2
-            assert sorted(await ours.keys()) == ["a", "b"]
-            assert sorted(await ours.items()) == [("a", 1), ("b", 2)]
-            assert sorted(await ours.values()) == [1, 2]
-            assert sorted([key async for key in ours]) == ["a", "b"]
-            assert await ours.snapshot() == {"a": 1, "b": 2}
-            assert (await ours.get_versioned("a")) == (1, first, first, 1)
-            assert await ours.compare_and_set("a", 1, 3)
-            assert await ours.setdefault("a", 4) == 3
-            assert await ours.delete("a")
-            assert not await ours.delete("a")
-            assert await ours.pop("b") == 2
-            with pytest.raises(KeyError):
-                await ours.pop("b")
-            await ours.update({"c": 1}, d=2)
-            assert await ours.items(start="d") == [("d", 2)]
-            assert await ours.keys(prefix="c") == ["c"]
-            assert await ours.values(limit=1) == [1]
-            assert await ours.snapshot(stop="d") == {"c": 1}
-            assert await ours.popitem() == ("c", 1)
-            await ours.clear()
-            assert await ours.size() == 0
-            await asyncio.gather(*(ours.put(i, i) for i in range(200)))
-            assert await ours.size() == 200
-
-    asyncio.run(check())

@@ -56,6 +56,7 @@ def deposit(accounts: Aggregates[Account], *amounts: int) -> int:
     return account.position
 
 
+@pytest.mark.refused_on("etcd")
 def test_a_table_follows_the_events(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
 ) -> None:
@@ -73,6 +74,7 @@ def test_a_table_follows_the_events(
     assert balances(connect) == {"Account-alice": 301}
 
 
+@pytest.mark.refused_on("etcd")
 def test_an_event_counts_once_in_spite_of_errors(
     cluster: coordlib.Cluster,
     accounts: Aggregates[Account],
@@ -99,6 +101,7 @@ def test_an_event_counts_once_in_spite_of_errors(
     assert ", position 3" in caplog.text
 
 
+@pytest.mark.refused_on("etcd")
 def test_a_worker_without_the_lock_changes_nothing(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
 ) -> None:
@@ -115,6 +118,7 @@ def test_a_worker_without_the_lock_changes_nothing(
     assert balances(connect) == {"Account-alice": 3}
 
 
+@pytest.mark.refused_on("etcd")
 def test_only_one_worker_runs_and_another_goes_on(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
 ) -> None:
@@ -136,6 +140,7 @@ def test_only_one_worker_runs_and_another_goes_on(
     assert balances(connect) == {"Account-alice": 6}
 
 
+@pytest.mark.refused_on("etcd")
 def test_a_map_follows_the_events(cluster: coordlib.Cluster, accounts: Aggregates[Account]) -> None:
     """The map and the position change in one transaction."""
 
@@ -152,6 +157,7 @@ def test_a_map_follows_the_events(cluster: coordlib.Cluster, accounts: Aggregate
         assert totals.snapshot() == {"Account-alice": 10}
 
 
+@pytest.mark.refused_on("etcd")
 def test_side_effects_happen_at_least_once(cluster: coordlib.Cluster, accounts: Aggregates[Account]) -> None:
     """Only the event that failed is repeated. Types can also be names; then the data is a dict."""
     sent: list[Any] = []
@@ -171,6 +177,7 @@ def test_side_effects_happen_at_least_once(cluster: coordlib.Cluster, accounts: 
     assert sent == [Renamed("Alice"), {"amount": 1}, {"amount": 1}]
 
 
+@pytest.mark.refused_on("etcd")
 def test_a_new_view_is_built_beside_the_old_one_and_switched(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
 ) -> None:
@@ -204,6 +211,7 @@ def test_a_new_view_is_built_beside_the_old_one_and_switched(
     assert balances(connect, "present") == {"Account-alice": 302}
 
 
+@pytest.mark.refused_on("etcd")
 def test_events_of_other_types_do_not_count_as_lag_for_long(
     cluster: coordlib.Cluster,
     accounts: Aggregates[Account],
@@ -243,6 +251,7 @@ def test_it_ends_with_the_cluster(connect: Any, caplog: pytest.LogCaptureFixture
     assert caplog.text == ""
 
 
+@pytest.mark.refused_on("etcd")
 def test_an_engine_of_sqlalchemy_has_connections(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
 ) -> None:
@@ -256,25 +265,6 @@ def test_an_engine_of_sqlalchemy_has_connections(
     assert balances(connect) == {"Account-alice": 3}
 
 
-def test_tasks_have_projections_too() -> None:
-    """Their functions run on a thread, where a map is a plain one."""
-
-    def total(event: Any, view: coordlib.Map) -> None:
-        view[event.stream] = view.get(event.stream, 0) + event.data.amount
-
-    async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            accounts, totals = cluster.aggregates(Account), cluster.map("totals")
-            async with cluster.projection("totals", {Account.deposited: total}, into=totals) as projection:
-                async with accounts.edit("alice") as account:
-                    account.deposited(5)
-                assert await projection.wait(account.position)
-                assert await totals.snapshot() == {"Account-alice": 5}
-                assert await projection.lag() == 0
-
-    asyncio.run(main())
-
-
 def until(is_true: Callable[[], bool]) -> None:
     end = time.monotonic() + 10
     while not is_true():
@@ -282,6 +272,7 @@ def until(is_true: Callable[[], bool]) -> None:
         time.sleep(0.01)
 
 
+@pytest.mark.refused_on("etcd")
 def test_a_view_that_is_ahead_of_its_cluster_waits_for_a_rebuild(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
 ) -> None:

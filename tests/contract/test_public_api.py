@@ -7,7 +7,7 @@ import inspect
 import pytest
 
 import coordlib
-from tests.contract.conftest import SECRET
+from tests.clusters import SECRET
 
 
 def test_the_public_names_are_sorted_and_complete() -> None:

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 import coordlib
-from tests.contract.conftest import Trio
+from coordlib.testing import Simulation
+from tests.clusters import Trio
 from tests.forking import in_child
 
 
@@ -119,15 +120,25 @@ def write_in_every_way(cluster: coordlib.Cluster, number: int) -> None:
     assert len(flags) == 0
 
 
-def test_every_process_reads_its_own_writes(trio: Trio) -> None:
-    """The leader, followers and clients. No write waits there for a heartbeat."""
-    with trio.connect() as client:
-        for cluster in (*trio.nodes.values(), client):
-            write_in_every_way(cluster, 1)
-            began = time.monotonic()
-            for number in range(1, 21):
-                write_in_every_way(cluster, number)
-            assert time.monotonic() - began < 20 * 11 * 0.04
+def test_a_process_reads_its_own_writes(cluster: coordlib.Cluster) -> None:
+    for number in range(1, 6):
+        write_in_every_way(cluster, number)
+
+
+def test_no_write_waits_for_a_heartbeat() -> None:
+    """In simulated time: beside the leader, beside followers, and in a client."""
+
+    def main(cluster: coordlib.Cluster) -> None:
+        write_in_every_way(cluster, 1)
+        began = time.monotonic()
+        for number in range(1, 21):
+            write_in_every_way(cluster, number)
+        assert time.monotonic() - began < 20 * 11 * 0.02  # 11 writes each; a heartbeat comes every 0.05 s
+
+    with Simulation(1) as sim:
+        for name in ("n1", "n2", "n3", "client"):
+            application = sim.start(name, main)
+            sim.run_until(lambda: application.is_done, seconds=60)  # noqa: B023  # called at once
 
 
 def test_reads_go_on_without_a_quorum(trio: Trio) -> None:

@@ -28,7 +28,7 @@ from coordlib.ops.request import OpGen, Request
 from coordlib.txn.branches import BranchFailed
 from coordlib.wire.keys import generate_secret
 from coordlib.wire.messages import RequestKind
-from tests.contract.conftest import Trio
+from tests.clusters import Trio
 from tests.contract.test_transactions import LastStore, Store
 
 
@@ -404,6 +404,7 @@ def test_an_async_cluster_hosts_coroutines() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.threads_only("it is about Cluster")
 def test_operations_of_a_plain_cluster_are_plain_functions(cluster: coordlib.Cluster) -> None:
     """A coroutine would be made and never run."""
 

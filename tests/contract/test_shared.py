@@ -23,7 +23,7 @@ import pytest
 import coordlib
 from coordlib.node.process import host_supervisor
 from coordlib.system import monotonic_ms
-from tests.contract.conftest import OTHER_SECRET, SECRET, Trio, free_ports, member_of
+from tests.clusters import OTHER_SECRET, SECRET, Trio, free_ports, member_of
 from tests.forking import in_child
 from tests.programs import Program, has_ended, host_of, until
 

@@ -43,6 +43,7 @@ def versions(stream: coordlib.Stream, **how: Any) -> list[int]:
     return [event.version for event in stream.read(**how)]
 
 
+@pytest.mark.refused_on("etcd")
 def test_what_is_appended_is_read(cluster: coordlib.Cluster) -> None:
     """Objects come back as such if their classes are given, and else as dicts."""
     order = cluster.stream("order-17")
@@ -61,6 +62,7 @@ def test_what_is_appended_is_read(cluster: coordlib.Cluster) -> None:
     assert repr(sent) == "<coordlib.Event Sent order-17@3, position 3>"
 
 
+@pytest.mark.refused_on("etcd")
 def test_an_expected_version_must_be_the_present_one(cluster: coordlib.Cluster) -> None:
     """Whoever was slower reads the new events, and decides again."""
     order = cluster.stream("order-17")
@@ -79,6 +81,7 @@ def test_an_expected_version_must_be_the_present_one(cluster: coordlib.Cluster) 
     assert (order.version(), versions(order)) == (0, [])
 
 
+@pytest.mark.refused_on("etcd")
 @pytest.mark.parametrize("expected", [ANY, 1])
 def test_an_append_with_an_id_is_made_once(cluster: coordlib.Cluster, expected: int) -> None:
     """With an expected version, even if others have appended since."""
@@ -99,6 +102,7 @@ def test_an_append_with_an_id_is_made_once(cluster: coordlib.Cluster, expected: 
     assert order.version() == 5
 
 
+@pytest.mark.refused_on("etcd")
 def test_a_long_stream_is_read_in_pages(cluster: coordlib.Cluster) -> None:
     """In both directions, from a version on, up to a number, and only the wanted types."""
     order = cluster.stream("order-17")
@@ -139,6 +143,7 @@ def test_mistakes_are_refused_before_anything_is_sent(
         call(cluster.stream("order-17"))
 
 
+@pytest.mark.refused_on("etcd")
 def test_an_event_that_does_not_fit_its_class_can_still_be_looked_at(cluster: coordlib.Cluster) -> None:
     """Only its data cannot be read."""
     order = cluster.stream("order-17")
@@ -150,6 +155,7 @@ def test_an_event_that_does_not_fit_its_class_can_still_be_looked_at(cluster: co
     assert paid.data == Paid(7)
 
 
+@pytest.mark.refused_on("etcd", "shards")
 def test_a_guard_protects_a_stream(cluster: coordlib.Cluster) -> None:
     """A former holder cannot append."""
     order = cluster.stream("order-17")
@@ -163,9 +169,11 @@ def test_a_guard_protects_a_stream(cluster: coordlib.Cluster) -> None:
 # --- transactions -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.refused_on("etcd", "shards")
 def test_a_transaction_appends_to_several_streams_at_once(cluster: coordlib.Cluster) -> None:
     """It reads its own events, and appends all or none."""
     order, user, totals = cluster.stream("order-17"), cluster.stream("user-1"), cluster.map("totals")
+    outside: list[list[int]] = []
     order.append(Placed("a"))
     with cluster.transaction() as tx:
         assert order.append(Paid(7), expected=1) == (2, 0)
@@ -188,9 +196,7 @@ def test_a_transaction_appends_to_several_streams_at_once(cluster: coordlib.Clus
     assert order.version() == 3
 
 
-outside: list[list[int]] = []
-
-
+@pytest.mark.refused_on("etcd")
 @pytest.mark.parametrize(
     ("work", "is_conflict"),
     [
@@ -222,6 +228,7 @@ def test_a_transaction_conflicts_if_its_versions_have_changed(
 # --- subscriptions ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.refused_on("etcd")
 def test_a_subscription_goes_from_the_past_into_the_present(cluster: coordlib.Cluster) -> None:
     """Each event comes once and in order, and one can go on from a position."""
     for number in range(5):
@@ -244,6 +251,7 @@ def append_two(cluster: coordlib.Cluster) -> None:
     cluster.stream("order-9").append(Paid(99))
 
 
+@pytest.mark.refused_on("etcd")
 def test_a_new_subscription_begins_now(cluster: coordlib.Cluster) -> None:
     """Unless a position is given."""
     cluster.stream("order-1").append(Placed("old"))
@@ -255,6 +263,7 @@ def test_a_new_subscription_begins_now(cluster: coordlib.Cluster) -> None:
         cluster.subscribe(after=-1)
 
 
+@pytest.mark.refused_on("etcd")
 def test_old_events_are_dropped(cluster: coordlib.Cluster) -> None:
     """A subscription that needs them says so."""
     order = cluster.stream("order-1")
@@ -275,29 +284,14 @@ def test_old_events_are_dropped(cluster: coordlib.Cluster) -> None:
         cluster.keep_events(seconds=-1)
 
 
-def test_tasks_have_streams_as_well() -> None:
-    """The same operations with awaits."""
-
-    async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            order = cluster.stream("order-1")
-            await order.append([Placed("a"), Paid(7)], expected=NO_STREAM)
-            assert [event.data async for event in order.read(types=[Paid])] == [Paid(7)]
-            assert await order.version() == 2
-            async with cluster.transaction():
-                await order.append(Paid(8))
-                assert [event.version async for event in order.read()] == [1, 2, 3]
-            async with cluster.subscribe(after=2) as subscription:
-                assert (await anext(subscription)).position == 3
-                waiting = asyncio.ensure_future(anext(subscription))
-                await asyncio.sleep(0.01)
-                waiting.cancel()
-                await order.append(Paid(9))
-                assert (await anext(subscription)).position == 4
-            await cluster.keep_events(count=1)
-            assert await order.delete() == 4
-
-    asyncio.run(main())
+@pytest.mark.refused_on("etcd")
+async def test_a_cancelled_wait_loses_no_event(cluster: coordlib.AsyncCluster) -> None:
+    async with cluster.subscribe(after=0) as subscription:
+        waiting = asyncio.ensure_future(anext(subscription))
+        await asyncio.sleep(0.01)
+        waiting.cancel()
+        await cluster.stream("order-1").append(Paid(9))
+        assert (await anext(subscription)).position == 1
 
 
 def test_clients_and_members_read_the_same(make_trio: Callable[..., Any]) -> None:
@@ -310,6 +304,7 @@ def test_clients_and_members_read_the_same(make_trio: Callable[..., Any]) -> Non
         assert [event.version for event in islice(node.subscribe(after=0), 600)] == list(range(1, 601))
 
 
+@pytest.mark.refused_on("etcd")
 def test_a_long_append_is_repeated_after_others(cluster: coordlib.Cluster) -> None:
     """It has more events than a page."""
     order, events = cluster.stream("order-17"), [Paid(1)] * 300
@@ -318,6 +313,7 @@ def test_a_long_append_is_repeated_after_others(cluster: coordlib.Cluster) -> No
     assert first == order.append(events, expected=0, id=UUID(int=1))
 
 
+@pytest.mark.refused_on("etcd")
 def test_all_streams_are_read_in_both_directions(cluster: coordlib.Cluster) -> None:
     """Over pages that end by their number of events, and by their size."""
 
@@ -348,6 +344,7 @@ class Parcel(coordlib.Aggregate):
     def sent(self) -> None: ...
 
 
+@pytest.mark.refused_on("etcd")
 def test_events_name_their_cause(cluster: coordlib.Cluster) -> None:
     """The correlation id stays the same along the chain."""
     order, events = cluster.stream("order-17"), cluster.subscribe()

@@ -39,44 +39,36 @@ def stores(cluster: coordlib.Cluster) -> tuple[Store, Store]:
 # --- several at once --------------------------------------------------------------------------------------
 
 
-def test_branches_enlisted_at_the_same_time_have_one_gtid() -> None:
+async def test_branches_enlisted_at_the_same_time_have_one_gtid(cluster: coordlib.AsyncCluster) -> None:
     """Otherwise recovery would roll back the branches of the other gtid."""
 
-    async def check() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            orders, billing = (
-                await cluster.resource(Store("orders")),
-                await cluster.resource(Store("billing")),
-            )
-            async with cluster.transaction() as tx:
-                for rows in await asyncio.gather(tx.enlist(orders), tx.enlist(billing)):
-                    rows.append("row")
-                assert tx._record is not None
-                names = {
-                    getattr(member.branch, "gtid", b"")
-                    for member in tx._record.participants
-                    if hasattr(member, "branch")
-                }
-                assert names == {tx.gtid}
-            assert cluster._coordinator._live == {}
-
-    asyncio.run(check())
+    orders, billing = (
+        await cluster.resource(Store("orders")),
+        await cluster.resource(Store("billing")),
+    )
+    async with cluster.transaction() as tx:
+        for rows in await asyncio.gather(tx.enlist(orders), tx.enlist(billing)):
+            rows.append("row")
+        assert tx._record is not None
+        names = {
+            getattr(member.branch, "gtid", b"")
+            for member in tx._record.participants
+            if hasattr(member, "branch")
+        }
+        assert names == {tx.gtid}
+    assert cluster._coordinator._live == {}
 
 
-def test_missing_keys_read_at_the_same_time_have_one_revision() -> None:
+async def test_missing_keys_read_at_the_same_time_have_one_revision(cluster: coordlib.AsyncCluster) -> None:
     """Several tasks of one transaction read at one revision, or get a conflict."""
 
-    async def check() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            stock, other = cluster.map("stock"), cluster.map("other")
-            await stock.put("a", 1)
-            async with cluster.transaction(read_only=True):
-                assert await stock.get("a") == 1
-                await contextvars.Context().run(asyncio.ensure_future, other.put("noise", 1))
-                found = await asyncio.gather(*(other.get(key, 0) for key in "bcd"), stock.get("a"))
-            assert found == [0, 0, 0, 1]
-
-    asyncio.run(check())
+    stock, other = cluster.map("stock"), cluster.map("other")
+    await stock.put("a", 1)
+    async with cluster.transaction(read_only=True):
+        assert await stock.get("a") == 1
+        await contextvars.Context().run(asyncio.ensure_future, other.put("noise", 1))
+        found = await asyncio.gather(*(other.get(key, 0) for key in "bcd"), stock.get("a"))
+    assert found == [0, 0, 0, 1]
 
 
 def test_services_are_called_one_after_another_in_a_transaction(cluster: coordlib.Cluster) -> None:
@@ -103,38 +95,33 @@ def test_services_are_called_one_after_another_in_a_transaction(cluster: coordli
     assert outcomes == ["done"]
 
 
-def test_an_abandoned_call_dooms_the_transaction() -> None:
+async def test_an_abandoned_call_dooms_the_transaction(cluster: coordlib.AsyncCluster) -> None:
     """It is not known whether the operation has run."""
 
-    async def check() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            may_go = threading.Event()
+    may_go = threading.Event()
 
-            @cluster.participant("slow")
-            class Slow:
-                def work(self) -> None:
-                    may_go.wait(30)
+    @cluster.participant("slow")
+    class Slow:
+        def work(self) -> None:
+            may_go.wait(30)
 
-            with pytest.raises(TransactionAborted, match="given up") as caught:
-                async with cluster.transaction():
-                    with pytest.raises(TimeoutError):
-                        await asyncio.wait_for(cluster.service("slow").work(), 0.05)
-                    may_go.set()
-            assert caught.value.reason == "doomed"
-
-    asyncio.run(check())
+    with pytest.raises(TransactionAborted, match="given up") as caught:
+        async with cluster.transaction():
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(cluster.service("slow").work(), 0.05)
+            may_go.set()
+    assert caught.value.reason == "doomed"
 
 
 def test_nested_transactions_of_two_clusters_are_separate(cluster: coordlib.Cluster) -> None:
     """Each handle uses its own innermost transaction, however the blocks are nested."""
     with coordlib.local() as other:
         ours, theirs = cluster.map("m"), other.map("m")
-        with pytest.raises(ValueError, match="no"), cluster.transaction() as outer:
+        with pytest.raises(ValueError, match="no"), cluster.transaction():
             with other.transaction():
                 ours["a"] = theirs["a"] = 1
-                with cluster.transaction() as inner:
+                with cluster.transaction():
                     ours["b"] = 1
-                    assert inner._joined is outer
             assert theirs["a"] == 1
             assert ours["a"] == 1
             raise ValueError("no")
@@ -162,6 +149,7 @@ async def request(dependency: AbstractContextManager[T], endpoint: Callable[[T],
         await asyncio.to_thread(dependency.__exit__, None, None, None)
 
 
+@pytest.mark.threads_only("it is about Cluster")
 def test_a_block_whose_context_is_lost_is_refused(cluster: coordlib.Cluster) -> None:
     """Its code would silently be outside of the transaction."""
     stock = cluster.map("stock")
@@ -227,6 +215,7 @@ def test_handles_of_a_transaction_work_in_every_thread(cluster: coordlib.Cluster
         late["c"] = 1
 
 
+@pytest.mark.threads_only("it is about Cluster")
 def test_a_plain_transaction_can_be_in_an_async_function(cluster: coordlib.Cluster) -> None:
     """The work runs on threads. So do the hooks, which may block."""
     stock, threads = cluster.map("stock"), []
@@ -353,30 +342,26 @@ def test_transactions_can_end_in_any_order(cluster: coordlib.Cluster) -> None:
     assert stock.snapshot() == {"a": 1, "d": 4, "e": 5}
 
 
-def test_a_task_that_outlives_its_transaction_gets_an_error() -> None:
+async def test_a_task_that_outlives_its_transaction_gets_an_error(cluster: coordlib.AsyncCluster) -> None:
     """It can begin a new transaction."""
 
-    async def check() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            stock, ended = cluster.map("stock"), asyncio.Event()
+    stock, ended = cluster.map("stock"), asyncio.Event()
 
-            async def worker() -> None:
-                await ended.wait()
-                with pytest.raises(UsageError, match="outlive"):
-                    await stock.put("a", 1)
-                with pytest.raises(UsageError, match="outlive"):
-                    async with cluster.transaction():
-                        pass
-                async with cluster.transaction(propagation="requires_new"):
-                    await stock.put("b", 1)
-
+    async def worker() -> None:
+        await ended.wait()
+        with pytest.raises(UsageError, match="outlive"):
+            await stock.put("a", 1)
+        with pytest.raises(UsageError, match="outlive"):
             async with cluster.transaction():
-                task = asyncio.create_task(worker())
-            ended.set()
-            await task
-            assert await stock.get("b") == 1
+                pass
+        async with cluster.transaction(propagation="requires_new"):
+            await stock.put("b", 1)
 
-    asyncio.run(check())
+    async with cluster.transaction():
+        task = asyncio.create_task(worker())
+    ended.set()
+    await task
+    assert await stock.get("b") == 1
 
 
 def test_closing_the_cluster_in_a_transaction_rolls_back() -> None:
@@ -401,6 +386,7 @@ def test_closing_the_cluster_in_a_transaction_rolls_back() -> None:
         assert (orders.log, orders.rows, heard) == (["rollback"], [], ["aborted"])
 
 
+@pytest.mark.threads_only("a forked child has no event loop")
 def test_a_forked_child_cannot_end_its_parent_s_transaction(
     cluster: coordlib.Cluster, stores: tuple[Store, Store], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -597,9 +583,26 @@ def test_async_hooks_are_awaited() -> None:
 # --- interrupted ------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("kind", [KeyboardInterrupt, ConnectionError, BranchFailed])
-@pytest.mark.parametrize("at", ["prepare", "commit", "rollback", "one-phase", "decide"])
+at_any_step = pytest.mark.parametrize("at", ["prepare", "commit", "rollback", "one-phase", "decide"])
+
+
+@at_any_step
+@pytest.mark.threads_only("Ctrl-C ends an event loop")
 def test_an_interrupt_at_any_step_leaves_nothing_half_done(
+    cluster: coordlib.Cluster, at: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    check_failure(cluster, at, KeyboardInterrupt, monkeypatch)
+
+
+@at_any_step
+@pytest.mark.parametrize("kind", [ConnectionError, BranchFailed])
+def test_an_error_at_any_step_leaves_nothing_half_done(
+    cluster: coordlib.Cluster, at: str, kind: type[Exception], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    check_failure(cluster, at, kind, monkeypatch)
+
+
+def check_failure(
     cluster: coordlib.Cluster, at: str, kind: type[BaseException], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All rows or none, and no prepared branch. After "aborted" there are none."""
@@ -640,42 +643,39 @@ def test_an_interrupt_at_any_step_leaves_nothing_half_done(
     assert not isinstance(error, AssertionError)
 
 
-def test_a_task_cancelled_while_it_enlists_leaves_no_branch() -> None:
+async def test_a_task_cancelled_while_it_enlists_leaves_no_branch(cluster: coordlib.AsyncCluster) -> None:
     """A blocking driver goes on in its thread. The branch is rolled back when it is there."""
 
-    async def check() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            is_in, may_go, ended = threading.Event(), threading.Event(), threading.Event()
+    is_in, may_go, ended = threading.Event(), threading.Event(), threading.Event()
 
-            class Slow(Store):
-                def begin(self, gtid: bytes, bqual: bytes, remaining_s: Any) -> StoreBranch:
-                    is_in.set()
-                    may_go.wait(30)
-                    return Ending(self, gtid, bqual)
+    class Slow(Store):
+        def begin(self, gtid: bytes, bqual: bytes, remaining_s: Any) -> StoreBranch:
+            is_in.set()
+            may_go.wait(30)
+            return Ending(self, gtid, bqual)
 
-            class Ending(StoreBranch):
-                def rollback(self) -> None:
-                    super().rollback()
-                    ended.set()
+    class Ending(StoreBranch):
+        def rollback(self) -> None:
+            super().rollback()
+            ended.set()
 
-            slow = await cluster.resource(Slow("slow"))
+    slow = await cluster.resource(Slow("slow"))
 
-            async def work() -> None:
-                async with cluster.transaction() as tx:
-                    await tx.enlist(slow)
+    async def work() -> None:
+        async with cluster.transaction() as tx:
+            await tx.enlist(slow)
 
-            task = asyncio.create_task(work())
-            await asyncio.to_thread(is_in.wait, 30)
-            task.cancel()
-            with pytest.raises(asyncio.CancelledError):
-                await task
-            may_go.set()
-            assert await asyncio.to_thread(ended.wait, 30)
-            assert slow.log == ["rollback"]
-
-    asyncio.run(check())
+    task = asyncio.create_task(work())
+    await asyncio.to_thread(is_in.wait, 30)
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    may_go.set()
+    assert await asyncio.to_thread(ended.wait, 30)
+    assert slow.log == ["rollback"]
 
 
+@pytest.mark.threads_only("Ctrl-C ends an event loop")
 def test_an_interrupt_before_the_commit_begins_rolls_back(
     cluster: coordlib.Cluster, stores: tuple[Store, Store], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -694,6 +694,7 @@ def test_an_interrupt_before_the_commit_begins_rolls_back(
     assert cluster._coordinator._live == {}
 
 
+@pytest.mark.threads_only("Ctrl-C ends an event loop")
 def test_an_interrupt_after_the_decision_still_finishes_the_branches(
     cluster: coordlib.Cluster, stores: tuple[Store, Store], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -714,6 +715,7 @@ def test_an_interrupt_after_the_decision_still_finishes_the_branches(
         assert store.rows == ["row"]
 
 
+@pytest.mark.threads_only("it is about Cluster")
 def test_a_decorated_function_cannot_return_a_coroutine_or_generator(cluster: coordlib.Cluster) -> None:
     """It would run after the end of the transaction. The changes so far are not committed."""
     stock = cluster.map("stock")

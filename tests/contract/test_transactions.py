@@ -30,7 +30,7 @@ from coordlib.txn.branches import BranchFailed, BranchHeuristic, Finish, Prepare
 from coordlib.txn.gtid import BranchName, cluster_tag, join_gtid, resource_tag
 from coordlib.txn.outcomes import ALL_OUTCOMES
 from coordlib.wire.messages import RequestKind
-from tests.contract.conftest import node_of
+from tests.clusters import node_of
 from tests.forking import in_child
 
 
@@ -331,6 +331,7 @@ def test_begin_and_commit_work_without_a_block(cluster: coordlib.Cluster) -> Non
     assert stock["a"] == 1
 
 
+@pytest.mark.threads_only("a forked child has no event loop")
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_forked_child_is_not_in_its_parent_s_transaction(cluster: coordlib.Cluster) -> None:
     """A write there raises, because the child cannot commit it."""
@@ -426,21 +427,6 @@ def test_transactional_needs_no_parentheses(cluster: coordlib.Cluster) -> None:
         fill(-1)
     assert stock.snapshot() == {"a": 3, "b": 3}
 
-    async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            stock = cluster.map("stock")
-
-            @cluster.transactional
-            async def fill(count: int) -> int:
-                await stock.put("a", count)
-                raise ValueError("too late")
-
-            with pytest.raises(ValueError):
-                await fill(3)
-            assert await stock.get("a") is None
-
-    asyncio.run(main())
-
 
 def test_many_threads_lose_no_update(cluster: coordlib.Cluster) -> None:
     """Each transfer is atomic: the sum stays the same."""
@@ -465,6 +451,7 @@ def test_many_threads_lose_no_update(cluster: coordlib.Cluster) -> None:
     assert accounts.snapshot() == {str(i): 100 for i in range(4)}
 
 
+@pytest.mark.threads_only("it is about Cluster")
 def test_decorators_refuse_the_wrong_kind_of_function(cluster: coordlib.Cluster) -> None:
     """Also generators, which would run later, and invalid options."""
 
@@ -863,68 +850,40 @@ def test_an_unregistered_resource_is_refused(cluster: coordlib.Cluster) -> None:
 # --- tasks ------------------------------------------------------------------------------------------------
 
 
-def test_async_transactions_do_the_same() -> None:
-    """Conflicts, retries, databases. Each task has its own transaction."""
+async def test_each_task_has_its_own_transaction(cluster: coordlib.AsyncCluster) -> None:
+    """They conflict with each other, and run again."""
+    accounts = cluster.map("accounts")
+    await accounts.update(a=100, b=100)
 
-    async def check() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            accounts = cluster.map("accounts")
-            await accounts.put("a", 100)
-            await accounts.put("b", 100)
-            orders, billing = (
-                await cluster.resource(Store("orders")),
-                await cluster.resource(Store("billing")),
-            )
+    @cluster.transactional(retries=100, timeout=60)
+    async def transfer() -> None:
+        await accounts.put("a", await accounts.get("a", 0) - 1)
+        await accounts.put("b", await accounts.get("b", 0) + 1)
 
-            @cluster.transactional(retries=100, timeout=60)
-            async def transfer() -> None:
-                await accounts.put("a", await accounts.get("a", 0) - 1)
-                await accounts.put("b", await accounts.get("b", 0) + 1)
-
-            await asyncio.gather(*(transfer() for _ in range(5)))
-            assert dict(await accounts.items()) == {"a": 95, "b": 105}
-            for ack in ("applied", "decided"):
-                async with cluster.transaction(ack=ack) as tx:
-                    (await tx.enlist(orders)).append(ack)
-                    (await tx.enlist(billing)).append(ack)
-                    await accounts.put("a", 0)
-                assert await cluster.outcome(tx.gtid) == "committed"
-            with pytest.raises(ValueError, match="no"):
-                async with cluster.transaction():
-                    await accounts.put("a", 1)
-                    raise ValueError("no")
-            assert await accounts.get("a") == 0
-            await asyncio.to_thread(orders.ended.wait, 30)
-            await asyncio.to_thread(billing.ended.wait, 30)
-            assert orders.rows[0] == billing.rows[0] == "applied"
-
-    asyncio.run(check())
+    await asyncio.gather(*(transfer() for _ in range(5)))
+    assert await accounts.snapshot() == {"a": 95, "b": 105}
 
 
-def test_a_cancelled_task_rolls_back() -> None:
+async def test_a_cancelled_task_rolls_back(cluster: coordlib.AsyncCluster) -> None:
     """Before the CancelledError leaves the block."""
 
-    async def check() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            stock, orders = cluster.map("stock"), await cluster.resource(Store("orders"))
-            is_in = asyncio.Event()
+    stock, orders = cluster.map("stock"), await cluster.resource(Store("orders"))
+    is_in = asyncio.Event()
 
-            async def work() -> None:
-                async with cluster.transaction() as tx:
-                    (await tx.enlist(orders)).append("order")
-                    await stock.put("a", 1)
-                    is_in.set()
-                    await asyncio.Event().wait()
+    async def work() -> None:
+        async with cluster.transaction() as tx:
+            (await tx.enlist(orders)).append("order")
+            await stock.put("a", 1)
+            is_in.set()
+            await asyncio.Event().wait()
 
-            task = asyncio.create_task(work())
-            await is_in.wait()
-            task.cancel()
-            with pytest.raises(asyncio.CancelledError):
-                await task
-            assert orders.log == ["rollback"]
-            assert not await stock.contains("a")
-
-    asyncio.run(check())
+    task = asyncio.create_task(work())
+    await is_in.wait()
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    assert orders.log == ["rollback"]
+    assert not await stock.contains("a")
 
 
 def test_hooks_run_after_the_transaction_like_any_code_behind_it(cluster: coordlib.Cluster) -> None:
@@ -965,14 +924,3 @@ def test_a_hook_of_an_inner_transaction_is_in_the_outer_one(cluster: coordlib.Cl
         assert log == {"inner": 1, "outer": 1}
         raise ZeroDivisionError
     assert log == {"inner": 1}
-
-
-def test_an_async_hook_runs_after_the_transaction() -> None:
-    async def check() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            log = cluster.map("log")
-            async with cluster.transaction() as tx:
-                tx.on_commit(lambda: log.put("a", 1))
-            assert await log.snapshot() == {"a": 1}
-
-    asyncio.run(check())

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import enum
 import pickle
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from typing import Any, Literal, NewType, assert_type
 
@@ -135,16 +134,6 @@ def test_only_maps_of_ints_can_add(cluster: coordlib.Cluster) -> None:
         with pytest.raises(coordlib.UsageError):
             cluster.map("others", value_type=value_type).add("a")
     assert len(cluster.map("others")) == 0
-
-
-def test_tasks_have_typed_maps_too() -> None:
-    async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            orders = cluster.map("orders", value_type=Order)
-            await orders.put("o", ORDER)
-            assert await orders.get("o") == ORDER
-
-    asyncio.run(main())
 
 
 def test_without_the_type_the_values_are_dicts(cluster: coordlib.Cluster) -> None:
@@ -325,3 +314,19 @@ def test_msgspec_structs(cluster: coordlib.Cluster) -> None:
     plain["c"] = {"cartId": 1, "items": [{"sku": "a", "count": "many"}]}
     with pytest.raises(coordlib.ValueUnreadable, match=r"key 'c' of map 'carts': .*`\$\.items\[0\]\.count`"):
         carts["c"]
+
+
+def test_values_that_python_writes_differently_are_different_values(cluster: coordlib.Cluster) -> None:
+    """As 1 and 1.0 are. What comes back keeps its digits, its offset and its type."""
+    ours = cluster.map("m")
+    noon = datetime(2026, 7, 1, 12, tzinfo=UTC)
+    for value, equal in (
+        (Decimal("1.10"), Decimal("1.1")),
+        (noon, noon.astimezone(timezone(timedelta(hours=2)))),
+        (1, 1.0),
+    ):
+        ours["k"] = value
+        assert value == equal
+        assert not ours.compare_and_set("k", equal, "new")
+        assert repr(ours["k"]) == repr(value)
+        assert ours.compare_and_set("k", ours["k"], "new")

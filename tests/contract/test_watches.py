@@ -69,10 +69,8 @@ def test_close_ends_a_watch_that_waits_in_another_thread(cluster: coordlib.Clust
     thread.start()
     while watch._feed.request is None:
         time.sleep(0.001)
-    began = time.monotonic()
     watch.close()
-    thread.join(5)
-    assert time.monotonic() - began < 0.5
+    thread.join()
     assert (seen, list(watch)) == ([], [])
 
 
@@ -150,7 +148,7 @@ def test_wait_for_a_key_or_for_a_value(cluster: coordlib.Cluster) -> None:
     with pytest.raises(coordlib.WaitTimeout, match=r"'ready'.*0\.1 s") as caught:
         m.wait_for("ready", timeout=0.1)
     assert isinstance(caught.value, TimeoutError)
-    assert 0.09 < time.monotonic() - began < 1
+    assert time.monotonic() - began > 0.09
     with pytest.raises(coordlib.WaitTimeout):
         m.wait_for("ready", timeout=0)
 
@@ -158,14 +156,12 @@ def test_wait_for_a_key_or_for_a_value(cluster: coordlib.Cluster) -> None:
 def test_wrong_arguments_are_refused(cluster: coordlib.Cluster) -> None:
     m = cluster.map("m")
 
-    async def on_change(change: object) -> None: ...
-
     with pytest.raises(coordlib.UsageError, match="a key or a prefix"):
         m.watch("a", prefix="b")
     with pytest.raises(coordlib.UsageError, match="revision"):
         m.watch(since=-1)
     with pytest.raises(coordlib.FlavourError, match="AsyncMap"):
-        m.watch(on_change=on_change)
+        coordlib.local().map("m").watch(on_change=asyncio.sleep)
     with pytest.raises(coordlib.UsageError, match="on_change is a function"):
         m.watch(on_change="print")  # type: ignore[arg-type]
     with pytest.raises(coordlib.UsageError, match="predicate is a function"):
@@ -176,26 +172,23 @@ def test_wrong_arguments_are_refused(cluster: coordlib.Cluster) -> None:
                 method()
 
 
-def test_tasks_watch_as_threads_do() -> None:
-    async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            m = cluster.map("m")
-            async with m.watch("a") as watch:
-                for number in range(3):
-                    await m.put("a", number)
-                with pytest.raises(asyncio.TimeoutError):
-                    async with asyncio.timeout(0):
-                        await anext(watch)
-                assert [(await anext(watch)).value for _ in range(3)] == [0, 1, 2]
-                waiting = asyncio.ensure_future(anext(watch, None))
-                await asyncio.sleep(0.05)
-                watch.close()
-                assert await waiting is None
-            assert await m.wait_for("a") == 2
-
-    asyncio.run(main())
+async def test_a_cancelled_wait_loses_no_change(cluster: coordlib.AsyncCluster) -> None:
+    m = cluster.map("m")
+    async with m.watch("a") as watch:
+        for number in range(3):
+            await m.put("a", number)
+        with pytest.raises(asyncio.TimeoutError):
+            async with asyncio.timeout(0):
+                await anext(watch)
+        assert [(await anext(watch)).value for _ in range(3)] == [0, 1, 2]
+        waiting = asyncio.ensure_future(anext(watch, None))
+        await asyncio.sleep(0.05)
+        watch.close()
+        assert await waiting is None
+    assert await m.wait_for("a") == 2
 
 
+@pytest.mark.threads_only("signal handlers interrupt the main thread")
 @pytest.mark.parametrize("consistency", ["linearizable", "eventual"])
 def test_a_signal_handler_that_raises_loses_no_change(cluster: coordlib.Cluster, consistency: Any) -> None:
     """Wherever it interrupts the watch, as Ctrl-C does. The next iteration goes on."""

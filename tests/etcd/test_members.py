@@ -17,8 +17,8 @@ from coordlib.cli import main
 from coordlib.cli.http import serving
 from coordlib.testing.etcd import EtcdCluster, free_ports
 from tests.cli.conftest import SECRET, _no_settings
-from tests.contract.conftest import OTHER_SECRET
-from tests.etcd.servers import etcdctl, require_etcd, servers, until
+from tests.clusters import OTHER_SECRET
+from tests.etcd.servers import etcdctl, servers, until
 from tests.etcd.test_client import PASSWORD, Secured, secured
 
 __all__ = ["_no_settings", "secured"]  # fixtures
@@ -58,15 +58,6 @@ def python(*arguments: str) -> str:
     assert ended.returncode == 0, ended.stdout + ended.stderr
     assert "Traceback" not in ended.stderr, ended.stderr
     return ended.stdout
-
-
-def test_a_part_of_the_tests_of_the_api() -> None:
-    """`make test LOG=etcd` runs all."""
-    require_etcd()
-    files = [
-        f"tests/contract/test_{name}.py" for name in ("counters", "batches", "endings", "transaction_errors")
-    ]
-    python("-m", "pytest", "-p", "tests.etcd.plugin", "-p", "no:cacheprovider", *files)
 
 
 def test_forked_workers_are_further_members(etcd_url: str) -> None:

@@ -16,7 +16,7 @@ import pytest
 import coordlib
 from coordlib import system
 from coordlib.system import ProcessWatcher, identify_process
-from tests.contract.conftest import SECRET, free_ports
+from tests.clusters import SECRET, free_ports
 from tests.programs import HERE
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="imitates the others, and looks into /proc")

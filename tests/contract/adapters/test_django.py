@@ -8,6 +8,8 @@ from django.conf import LazySettings
 import coordlib
 from coordlib.contrib.django import lock
 
+pytestmark = pytest.mark.threads_only("the adapter takes a Cluster")
+
 
 def configure(monkeypatch: pytest.MonkeyPatch, handle: object) -> None:
     """Django's own settings are global, and can be made only once."""

@@ -11,6 +11,8 @@ from dogpile.testing import fixtures
 import coordlib
 from coordlib.contrib.dogpile import MutexProxy
 
+pytestmark = pytest.mark.threads_only("the adapter takes a Cluster")
+
 ARGUMENTS: dict[str, object] = {"ttl": 600}
 
 

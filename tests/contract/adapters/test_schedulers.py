@@ -16,6 +16,8 @@ import coordlib
 from coordlib.contrib.apscheduler import OnceExecutor
 from coordlib.contrib.celery import RETRY_SECONDS, Scheduler
 
+pytestmark = pytest.mark.threads_only("the adapter takes a Cluster")
+
 START = datetime(2030, 10, 26, 22, 10, tzinfo=UTC)  # summer time ends three hours later in Berlin
 BERLIN = ZoneInfo("Europe/Berlin")
 

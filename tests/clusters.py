@@ -1,0 +1,146 @@
+"""Real members in the process of a test, and ways to look into a handle."""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+import time
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import coordlib
+from coordlib.api.cluster import base as cluster_base
+from coordlib.api.core.base import Node
+from coordlib.api.core.routing import shard_for
+from coordlib.config import Tuning
+from coordlib.errors import StartError
+from coordlib.wire.keys import generate_secret
+
+SECRET = generate_secret(bytes)
+OTHER_SECRET = generate_secret(lambda size: b"x" * size)
+PORT_ATTEMPTS = 5
+LOCAL_OWNER = f"local.{os.getpid()}"
+
+
+def free_ports(count: int) -> list[int]:
+    """Ports that were free a moment ago. Another process may take one, so callers try again."""
+    sockets = [socket.socket() for _ in range(count)]
+    try:
+        for s in sockets:
+            s.bind(("127.0.0.1", 0))
+        return [s.getsockname()[1] for s in sockets]
+    finally:
+        for s in sockets:
+            s.close()
+
+
+def members_on(ports: list[int]) -> dict[str, str]:
+    return {f"n{i}": f"tcp://127.0.0.1:{port}" for i, port in enumerate(ports, 1)}
+
+
+def node_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> Node:
+    """The node that has the locks and maps, also if there are shards."""
+    return shard_for(cluster._node, "any")
+
+
+def member_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> Any:
+    """The driver of a member that runs on a thread of this handle."""
+    driver: Any = node_of(cluster).driver
+    return getattr(driver.supervisor, "member", None) or driver.supervisor._server.driver
+
+
+class Trio:
+    """Three members in this process, on real sockets and files."""
+
+    def __init__(self, directory: Path, **settings: Any) -> None:
+        self.directory = directory
+        self.settings = {"isolation": "thread", "session_ttl": 3.0, "start_timeout": 15.0, **settings}
+        self.members: dict[str, str] = {}
+        self.nodes: dict[str, coordlib.Cluster] = {}
+
+    def make(self, name: str, kind: Any = coordlib.Cluster, **settings: Any) -> coordlib.Cluster:
+        arguments: dict[str, Any] = {"secret": SECRET, **self.settings, **settings}
+        tuning = arguments.pop("tuning", Tuning())
+        with patch.object(cluster_base, "Tuning", partial(replace, tuning)):
+            made: coordlib.Cluster = kind(
+                "trio", node=name, members=self.members, data_dir=self.directory / name, **arguments
+            )
+        return made
+
+    def start(self) -> None:
+        for attempt in range(PORT_ATTEMPTS):
+            self.members = members_on(free_ports(3))
+            try:
+                self.start_together(list(self.members))
+                return
+            except StartError as error:
+                self.close()
+                if attempt == PORT_ATTEMPTS - 1 or "taken" not in str(error):
+                    raise
+
+    def start_at_once(self, names: list[str], *, leader: str, kinds: dict[str, Any]) -> None:
+        """Start members of these names, and let one campaign before its election timeout. `kinds` are classes of handles."""
+        for attempts_left in reversed(range(PORT_ATTEMPTS)):
+            self.members = dict(zip(names, members_on(free_ports(3)).values(), strict=True))
+            self.nodes = {name: self.make(name, kinds.get(name, coordlib.Cluster)) for name in names}
+            try:
+                self._elect(leader)
+                return
+            except StartError as error:
+                self.close(timeout=0)
+                if not attempts_left or "taken" not in str(error):
+                    raise
+
+    def _elect(self, leader: str) -> None:
+        def campaign() -> None:
+            log = getattr(server.driver._kernel, "raft_log", None)  # as soon as the cluster has formed
+            if log is not None and log.raft.term == 0:
+                log.raft.campaign()
+
+        drivers: dict[str, Any] = {name: node._node.launch() for name, node in self.nodes.items()}
+        while not all(driver.view.session_id for driver in drivers.values()):
+            for driver in drivers.values():
+                if driver.start_error:  # at the latest after `start_timeout`
+                    raise driver.start_error
+            if (server := drivers[leader].supervisor._server) and server.driver.has_opened:
+                server.driver.ask(campaign, 30)
+            time.sleep(0.01)
+
+    def start_together(self, names: list[str]) -> None:
+        errors: list[BaseException] = []
+
+        def start(cluster: coordlib.Cluster) -> None:
+            try:
+                cluster.start()
+            except BaseException as error:
+                errors.append(error)
+
+        threads = []
+        for name in names:
+            self.nodes[name] = self.make(name)
+            threads.append(threading.Thread(target=start, args=(self.nodes[name],)))
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        if errors:
+            raise errors[0]
+
+    @property
+    def leader(self) -> str:
+        leader = next(iter(self.nodes.values())).stats()["leader"]
+        assert isinstance(leader, str)
+        return leader
+
+    def connect(self, **settings: Any) -> coordlib.Cluster:
+        arguments = {"secret": SECRET, "cluster": "trio", "session_ttl": 3.0, **settings}
+        return coordlib.connect(",".join(self.members.values()), **arguments)
+
+    def close(self, timeout: float = 1) -> None:
+        for node in self.nodes.values():
+            node._node.close(timeout)
+        self.nodes.clear()
