@@ -1,4 +1,4 @@
-"""The tables of projections in real databases. See tests/contract/test_projections.py for projections as a whole."""
+"""The tables of projections in real databases. See tests/contract/consumers/test_projections.py for projections as a whole."""
 
 from __future__ import annotations
 

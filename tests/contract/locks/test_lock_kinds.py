@@ -17,7 +17,7 @@ from coordlib.api.locks import cache as kept_locks
 from coordlib.node.member.requests import RequestService
 from coordlib.testing import Simulation
 from tests.clusters import LOCAL_OWNER, node_of
-from tests.contract.test_locks import Background, lose_session, run_simulated, wait_for_waiters
+from tests.contract.locks.test_locks import Background, lose_session, run_simulated, wait_for_waiters
 
 Make = Callable[..., Any]
 KINDS: dict[str, Make] = {

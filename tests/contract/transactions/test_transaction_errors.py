@@ -17,7 +17,7 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.txn.resources import SQLite
-from tests.contract.test_transactions import Store
+from tests.contract.transactions.test_transactions import Store
 
 
 @pytest.mark.parametrize("wrong", ["postgresql://shop", object(), None])

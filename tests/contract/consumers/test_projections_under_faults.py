@@ -9,7 +9,7 @@ import pytest
 
 import coordlib
 from coordlib.testing import Simulation
-from tests.contract.test_aggregates import Account
+from tests.contract.streams.test_aggregates import Account
 
 SECONDS = 20
 

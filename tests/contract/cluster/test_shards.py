@@ -24,7 +24,7 @@ from coordlib.storage.files import DirectoryLocked, PosixFileSystem
 from coordlib.testing.ports import free_endpoints
 from coordlib.txn.outcomes import _listing
 from tests.clusters import SECRET
-from tests.contract.test_transactions import Store, _resolve
+from tests.contract.transactions.test_transactions import Store, _resolve
 
 TAGS = [next(f"{{{n}}}" for n in range(99) if shard_of(str(n), 3) == index) for index in range(3)]
 """One for each shard."""

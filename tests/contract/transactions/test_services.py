@@ -29,7 +29,7 @@ from coordlib.txn.branches import BranchFailed
 from coordlib.wire.keys import generate_secret
 from coordlib.wire.messages import RequestKind
 from tests.clusters import Trio
-from tests.contract.test_transactions import LastStore, Store
+from tests.contract.transactions.test_transactions import LastStore, Store
 
 
 class Shelf:

@@ -25,7 +25,7 @@ from coordlib.errors import (
     ValueUnreadable,
     VersionConflict,
 )
-from tests.contract.test_counters import in_a_thread
+from tests.contract.maps.test_counters import in_a_thread
 
 
 @dataclass(frozen=True)

@@ -17,7 +17,7 @@ import coordlib
 from coordlib import Aggregates
 from coordlib.api.consumers import projections as module
 from coordlib.errors import UsageError
-from tests.contract.test_aggregates import Account, Renamed
+from tests.contract.streams.test_aggregates import Account, Renamed
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.txn.branches import BranchFailed, BranchHeuristic, BranchUnknown, Finish
-from tests.contract.test_transactions import LastStore, Store, StoreBranch, in_another_thread
+from tests.contract.transactions.test_transactions import LastStore, Store, StoreBranch, in_another_thread
 
 T = TypeVar("T")
 

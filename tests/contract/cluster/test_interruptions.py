@@ -25,7 +25,7 @@ from coordlib.api.core.write_buffer import WriteBuffer
 from coordlib.ops.pool import WorkerPool
 from coordlib.txn.resources.sqlite import SQLite
 from tests.clusters import SECRET, free_ports, members_on
-from tests.contract.test_locks import lose_session
+from tests.contract.locks.test_locks import lose_session
 from tests.unit.ids.test_threads import InterruptAt
 
 pytestmark = pytest.mark.threads_only("signal handlers interrupt the main thread")
