@@ -96,19 +96,21 @@ class Trio:
                     raise
 
     def _elect(self, leader: str) -> None:
-        def campaign() -> None:
-            log = getattr(server.driver._kernel, "raft_log", None)  # as soon as the cluster has formed
+        def hurry(member: Any, is_candidate: bool) -> None:
+            log = getattr(member._kernel, "raft_log", None)  # as soon as the cluster has formed
             if log is not None and log.raft.term == 0:
-                log.raft.campaign()
+                log.raft._election.silent_until = 0  # it has promised nothing, so it may vote at once
+                if is_candidate:
+                    log.raft.campaign()
 
         drivers: dict[str, Any] = {name: node._node.launch() for name, node in self.nodes.items()}
         while not all(driver.view.session_id for driver in drivers.values()):
-            for driver in drivers.values():
+            for name, driver in drivers.items():
                 if driver.start_error:  # at the latest after `start_timeout`
                     raise driver.start_error
-            if (server := drivers[leader].supervisor._server) and server.driver.has_opened:
-                server.driver.ask(campaign, 30)
-            time.sleep(0.01)
+                if (server := driver.supervisor._server) and server.driver.has_opened:
+                    server.driver.ask(partial(hurry, server.driver, name == leader), 30)
+            time.sleep(0.02)
 
     def start_together(self, names: list[str]) -> None:
         errors: list[BaseException] = []

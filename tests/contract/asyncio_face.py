@@ -248,4 +248,5 @@ class EventualMapProxy(Proxy):
         return int(self._face.call(len, self._handle))
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self._face.call(list, self._handle))
+        keys: list[Any] = self._face.call(list, self._handle)
+        return iter(keys)

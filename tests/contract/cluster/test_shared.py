@@ -423,7 +423,7 @@ def test_the_member_starts_and_stops_under_gevent(environment: dict[str, str], t
 
 
 JOURNAL = """
-from tests.contract.test_shared import Shelf, until
+from tests.contract.cluster.test_shared import Shelf, until
 cluster.participant("shelf")(Shelf("shelf"))
 cluster.start()
 if os.fork():

@@ -379,8 +379,10 @@ def test_a_condition_does_not_go_on_without_its_lock(cluster: coordlib.Cluster) 
     other.release()
 
 
-def lose_session(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> None:
+def lose_session(cluster: coordlib.Cluster) -> None:
     """End the session in the cluster and in this process. Its locks are free at once."""
+    if cluster.stats()["leader"] != "local":  # only the leader can end a session
+        cluster.transfer_leadership("local")
     driver: Any = node_of(cluster).driver
     session, member = driver._kernel.session, member_of(cluster)
     expire = Sessions.expire.encode([session.id])

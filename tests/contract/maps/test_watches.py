@@ -156,12 +156,14 @@ def test_wait_for_a_key_or_for_a_value(cluster: coordlib.Cluster) -> None:
 def test_wrong_arguments_are_refused(cluster: coordlib.Cluster) -> None:
     m = cluster.map("m")
 
+    async def on_change(change: object) -> None: ...
+
     with pytest.raises(coordlib.UsageError, match="a key or a prefix"):
         m.watch("a", prefix="b")
     with pytest.raises(coordlib.UsageError, match="revision"):
         m.watch(since=-1)
     with pytest.raises(coordlib.FlavourError, match="AsyncMap"):
-        coordlib.local().map("m").watch(on_change=asyncio.sleep)
+        coordlib.local().map("m").watch(on_change=on_change)
     with pytest.raises(coordlib.UsageError, match="on_change is a function"):
         m.watch(on_change="print")  # type: ignore[arg-type]
     with pytest.raises(coordlib.UsageError, match="predicate is a function"):
