@@ -311,7 +311,7 @@ def test_an_exit_in_a_callback_ends_no_other_callback(cluster: coordlib.Cluster)
 
 def test_an_exit_in_background_work_ends_no_thread() -> None:
     """The only thread does the next work."""
-    pool, is_done = WorkerPool("coordlib-crew", 1), threading.Event()
+    pool, is_done = WorkerPool("coordlib-pool", 1), threading.Event()
     pool.submit(sys.exit)
     pool.submit(is_done.set)
     assert is_done.wait(10)

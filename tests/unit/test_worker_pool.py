@@ -13,7 +13,7 @@ from coordlib.ops.pool import WorkerPool
 
 def test_hanging_work_blocks_only_its_own_thread() -> None:
     """Threads are started as needed, up to the limit."""
-    pool = WorkerPool("crew", 2)
+    pool = WorkerPool("pool", 2)
     let_go, first, second, third = (threading.Event() for _ in range(4))
 
     def hang(begun: threading.Event) -> None:
@@ -27,11 +27,11 @@ def test_hanging_work_blocks_only_its_own_thread() -> None:
     pool.submit(lambda: hang(threading.Event()))
     pool.submit(third.set)
     assert pool.backlog >= 3
-    assert sum(thread.name == "crew" for thread in threading.enumerate()) == 2
+    assert sum(thread.name == "pool" for thread in threading.enumerate()) == 2
     let_go.set()
     assert third.wait(30)
     pool.close(30)
-    assert not any(thread.name == "crew" for thread in threading.enumerate())
+    assert not any(thread.name == "pool" for thread in threading.enumerate())
 
 
 def test_failed_work_is_logged_unless_the_cluster_was_closed(caplog: pytest.LogCaptureFixture) -> None:
@@ -40,7 +40,7 @@ def test_failed_work_is_logged_unless_the_cluster_was_closed(caplog: pytest.LogC
     def fail(error: Exception) -> None:
         raise error
 
-    pool = WorkerPool("crew", 1)
+    pool = WorkerPool("pool", 1)
     done = threading.Event()
     with caplog.at_level(logging.WARNING, logger="coordlib"):
         pool.submit(lambda: fail(ClusterClosed("closed")))
@@ -54,7 +54,7 @@ def test_failed_work_is_logged_unless_the_cluster_was_closed(caplog: pytest.LogC
 
 def test_closing_drops_waiting_work() -> None:
     """Closing twice is fine."""
-    pool = WorkerPool("crew", 1)
+    pool = WorkerPool("pool", 1)
     let_go, begun, never = (threading.Event() for _ in range(3))
 
     def hang() -> None:

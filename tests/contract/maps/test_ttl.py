@@ -1,4 +1,4 @@
-"""Keys that end by themselves, and `add`; for threads and for tasks."""
+"""Keys with a ttl, ephemeral keys, and `add`."""
 
 from __future__ import annotations
 
