@@ -22,7 +22,7 @@ _PREFIXES: Final = {
     "core/feed": "following",
     "core/routing": "shards",
     "core/write_buffer": "overlay",
-    "locks/cache": "kept_locks",
+    "locks/cache": "locks",
     "locks/kinds": "lock_kinds",
     "locks/lock": "locks",
     "maps/backends": "maps",

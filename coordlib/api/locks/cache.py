@@ -261,12 +261,15 @@ class _Kept(_LockBase):
             self._grant = grant
         return grant
 
-    def _obtain_gen(self, timeout: float | None, attempt: _Attempt) -> OpGen[Grant]:
+    def _acquire_gen(self, timeout: float | None, attempt: _Attempt | None = None) -> OpGen[Grant]:
+        """Wait for the other threads and tasks of this process. Then use the cached grant, or get a new one."""
         if self._keep is False or (not self._keep and self._node.is_worker):
-            return (yield from super()._obtain_gen(timeout, attempt))
+            return (yield from super()._acquire_gen(timeout, attempt))
+        attempt = attempt or _Attempt()
         queue, start = self._queue(), self._node.clock()
         attempt.wake = queue.wake
         try:
+            self._attempts[attempt] = None
             queue.waiters.append(attempt)
             if queue.next() is not attempt:
                 yield from self._sleep_gen(queue, attempt, timeout, start)
@@ -277,6 +280,9 @@ class _Kept(_LockBase):
         except BaseException:
             queue.leave(attempt)
             raise
+        finally:
+            self._attempts.pop(attempt, None)
+        self._grant = grant
         return grant
 
     def _sleep_gen(self, queue: _Queue, attempt: _Attempt, timeout: float | None, start: int) -> OpGen[None]:
@@ -330,9 +336,9 @@ class _Kept(_LockBase):
         queue.cached = cached
         return grant
 
-    def _return_gen(self, grant: Grant) -> OpGen[bool]:
-        if not isinstance(grant, _LocalGrant):
-            return (yield from super()._return_gen(grant))
+    def _release_gen(self, grant: Grant) -> OpGen[bool]:
+        if not isinstance(grant, _LocalGrant) or grant._view.state is SessionState.INHERITED:
+            return (yield from super()._release_gen(grant))
         cached = grant._cached
         cached.close()
         if cached._user is not grant:  # another thread has released it meanwhile
@@ -340,7 +346,7 @@ class _Kept(_LockBase):
         try:
             cached._released()  # so the local grant sends no release of its own
             grant._released()
-            return (yield from super()._return_gen(cached))
+            return (yield from super()._release_gen(cached))
         except BaseException:
             grant._released()
             cached._send_release()

@@ -2,6 +2,9 @@
 
 `_LockBase` has the operations of every kind of lock. `Lock` and `AsyncLock` run them for threads and for tasks. `kinds`
 and `cache` build on these three. `grants` has what a holder gets.
+
+To follow an acquisition, read `Lock._acquire`, `_acquire_gen`, `_claim_gen` and `_wait_gen`. `cache` has an `_acquire_gen` and
+a `_release_gen` of its own, which use the same steps.
 """
 
 from __future__ import annotations
@@ -261,7 +264,15 @@ class _LockBase:
         attempt = attempt or _Attempt()
         try:
             self._attempts[attempt] = None
-            grant = self._grant = yield from self._obtain_gen(timeout, attempt)
+            view, sequence, token = yield from self._claim_gen(timeout, attempt, self._terms)
+            grant = attempt.grant = Grant(self, view, sequence, token)
+            grant._owner = attempt.owner
+            if attempt.limit is not None:
+                attempt.limit.begin(grant)
+            self._register(grant)
+            if self._base is not None and self._terms.permits > 1:
+                self._base._give_back()  # a downgrade
+            self._grant = grant
             return grant
         except BaseException:
             if attempt.limit is not None:
@@ -269,17 +280,6 @@ class _LockBase:
             raise
         finally:
             self._attempts.pop(attempt, None)
-
-    def _obtain_gen(self, timeout: float | None, attempt: _Attempt) -> OpGen[Grant]:
-        view, sequence, token = yield from self._claim_gen(timeout, attempt, self._terms)
-        grant = attempt.grant = Grant(self, view, sequence, token)
-        grant._owner = attempt.owner
-        if attempt.limit is not None:
-            attempt.limit.begin(grant)
-        self._register(grant)
-        if self._base is not None and self._terms.permits > 1:
-            self._base._give_back()  # a downgrade
-        return grant
 
     def _register(self, grant: Grant) -> int:
         """Have the node thread watch a new grant. Returns the `Demand` that came before."""
@@ -432,10 +432,6 @@ class _LockBase:
         """Release it, and wait for the cluster. Returns whether the lock was still held."""
         if grant._view.state is SessionState.INHERITED:
             raise ForkedError(grant._whose())
-        return (yield from self._return_gen(grant))
-
-    def _return_gen(self, grant: Grant) -> OpGen[bool]:
-        """The part of `_release_gen` that a kind of lock may replace. Metrics have the name of that one."""
         grant._released()
         view, body = grant._view, self._release_body(grant._sequence)
         try:
