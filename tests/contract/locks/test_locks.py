@@ -607,7 +607,7 @@ def test_a_grant_is_extended_or_released_but_not_both(start: int, moment: int) -
         now += 1
         return now
 
-    node: Any = SimpleNamespace(clock=clock)
+    node: Any = SimpleNamespace(clock=clock, shard_count=1)
     view = SessionView(1000)
     view.state, view.valid_until_ms = SessionState.CONNECTED, 1000
     limit = _Limit(100)

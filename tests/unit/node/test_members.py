@@ -152,7 +152,7 @@ def test_the_last_old_member_stays_until_a_new_one_has_the_eventual_maps() -> No
     with Site(members=1, network=NetworkProfile(delay_ms_min=20, delay_ms_mean=21, delay_ms_max=22)) as site:
 
         def notes(process: MemberProcess) -> _Map:
-            return _Map(cast(Any, SimpleNamespace(driver=process)), "notes", None)
+            return _Map(cast(Any, SimpleNamespace(driver=process, shard_count=1)), "notes", None)
 
         notes(site.member("n1")).update({str(number): bytes(130_000) for number in range(60)})
         newcomer = site.start("n2", at("n1"))
