@@ -27,7 +27,7 @@ from benchmarks.figures import Line, Report, median
 from coordlib.api.maps.map import _MapBase
 from coordlib.sharding import shard_of, tag_of
 from coordlib.storage.base import Persist
-from coordlib.testing.simulation.processes import MemberProcess
+from coordlib.testing.simulation.processes import ImpatientNode, MemberProcess
 from coordlib.testing.simulation.world import DiskProfile, NetworkProfile
 from tests.fleet import Fleet
 from tests.simulation.campaign.shards import shard_worlds
@@ -152,7 +152,8 @@ def simulated_rate(shards: int, cores: int, costs: Sequence[Cost], sync_ms: floa
         name = f"order-{chance.randrange(NAMES * shards)}"
         shard = shard_of(tag_of(name), shards)
         client = clients[shard]
-        operation = client.start_operation(_MapBase(client, name)._put_gen("key", "v" * 100, None), done)
+        node = ImpatientNode(client.clock, client.request_timeout_ms)  # it has no shards to route between
+        operation = client.start_operation(_MapBase(node, name)._put_gen("key", "v" * 100, None), done)
 
     with ExitStack() as stack:
         for world in worlds:

@@ -13,6 +13,7 @@ from benchmarks.peers.__main__ import measure
 from benchmarks.peers.report import PAGES, RESULTS, Report
 from benchmarks.peers.rows import ROWS
 from benchmarks.peers.systems import SYSTEMS
+from benchmarks.shards import Cost, simulated_rate
 from tests.fleet import ROOT
 
 
@@ -54,3 +55,10 @@ def test_a_quick_run_ends_with_its_figures(tmp_path: Path) -> None:
     out = subprocess.check_output(command, cwd=ROOT, text=True, timeout=100)
     assert json.loads(out.splitlines()[-1])["tx_map"]["p50_us"] > 0
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.slow
+def test_simulated_shards_add_speed_only_with_cores() -> None:
+    """With 0.05 ms for an entry, one core can do 20,000 a simulated second."""
+    costs = [Cost(write_ms=0.1, entry_ms=0.05)] * 2
+    assert simulated_rate(2, 1, costs, 0.1, 5000) < 22_000 < 30_000 < simulated_rate(2, 2, costs, 0.1, 5000)
