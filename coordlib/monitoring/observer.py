@@ -5,14 +5,14 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, Self
 
 from coordlib.config import ClientSettings
 from coordlib.machine import commands
 from coordlib.monitoring.health import Survey
 from coordlib.node.client.driver import ClientDriver
-from coordlib.ops.request import Failure, OpGen, Request, Together, run
+from coordlib.ops.parallel import do_all
+from coordlib.ops.request import Do, Failure, OpGen, Request, Together, run
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["Observer"]
@@ -67,9 +67,13 @@ class Observer:
 
     def surveys(self) -> list[Survey]:
         """The survey of each shard. They run at the same time, because each waits for silent members."""
-        first = [] if self._others else [self.survey()]  # it tells the number of shards
-        with ThreadPoolExecutor(len(self.shards)) as pool:
-            return [*first, *pool.map(Observer.survey, self.shards[len(first) :])]
+        surveys = [] if self._others else [self.survey()]  # it tells the number of shards
+        ended = do_all(dict(enumerate(Do(shard.survey) for shard in self.shards[len(surveys) :])))
+        for survey, error in ended.values():
+            if error is not None:
+                raise error
+            surveys.append(survey)
+        return surveys
 
     def survey(self) -> Survey:
         """Ask every member for its status in this shard."""

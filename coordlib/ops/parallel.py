@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import queue
+import sys
 import threading
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -11,11 +11,12 @@ from typing import Any, Final, Protocol, TypeAlias
 from coordlib import fork
 from coordlib.errors import CoordError
 from coordlib.ops.polling import Polled, poll_all
+from coordlib.ops.pool import WorkerPool
 
 __all__ = ["do_all"]
 
 IDLE_SECONDS: Final = 1.0
-"""How long a helper thread is kept for the next work."""
+"""How long a helper thread is kept for the next work. Starting one costs as much as the work."""
 
 Ended: TypeAlias = tuple[Any, Exception | None]
 """The result of some work, or its error."""
@@ -56,7 +57,7 @@ def do_all(steps: Mapping[int, Work]) -> dict[int, Ended]:
         blocking = [place for place in steps if place not in polled]
         here = [] if polled else blocking[:1]
         for place in blocking[len(here) :]:
-            helped.append(_helpers.get().submit(partial(do, place)))
+            helped.append(_begin(partial(do, place)))
         for place in here:
             do(place)
         if polled:
@@ -75,52 +76,20 @@ def do_all(steps: Mapping[int, Work]) -> dict[int, Ended]:
     return ended
 
 
-class _Helpers:
-    """
-    Threads that are kept for a moment after their work, because starting one costs as much as the work.
+def _begin(work: Callable[[], None]) -> threading.Lock:
+    """Begin the work on another thread. The returned lock is released when it has ended."""
+    ended = threading.Lock()
+    ended.acquire()
 
-    There are as many as are needed at once. None of them keeps the process alive.
-    """
-
-    def __init__(self) -> None:
-        self._lock = threading.RLock()
-        self._idle: list[queue.SimpleQueue[Callable[[], None]]] = []
-
-    def submit(self, work: Callable[[], None]) -> threading.Lock:
-        """Begin the work on another thread. The returned lock is released when it has ended. `work` does not raise."""
-        ended = threading.Lock()
-        ended.acquire()
-
-        def work_and_tell() -> None:
-            try:
-                work()
-            finally:
-                ended.release()
-
-        with self._lock:
-            idle = self._idle.pop() if self._idle else None
-        if idle is not None:
-            idle.put(work_and_tell)
-        else:
-            threading.Thread(
-                target=self._work, args=(work_and_tell,), name="coordlib-io", daemon=True
-            ).start()
-        return ended
-
-    def _work(self, work: Callable[[], None]) -> None:
-        inbox: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        while True:
+    def work_and_tell() -> None:
+        try:
             work()
-            with self._lock:
-                self._idle.append(inbox)
-            try:
-                work = inbox.get(timeout=IDLE_SECONDS)
-            except queue.Empty:
-                with self._lock:
-                    if inbox in self._idle:
-                        self._idle.remove(inbox)
-                        return
-                work = inbox.get()  # work arrived at this very moment
+        finally:
+            ended.release()
+
+    _pool.get().submit(work_and_tell)
+    return ended
 
 
-_helpers: Final = fork.PerProcess(_Helpers)
+# No bound: a step must not wait for a thread, because it may hold a lock that the others wait for.
+_pool: Final = fork.PerProcess(lambda: WorkerPool("coordlib-io", sys.maxsize, idle_seconds=IDLE_SECONDS))

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import logging
+import queue
 import threading
+from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
+from coordlib.api.transactions.coordinator import _log_failure
 from coordlib.errors import ClusterClosed, NoQuorum
 from coordlib.ops.pool import WorkerPool
 
@@ -40,7 +44,7 @@ def test_failed_work_is_logged_unless_the_cluster_was_closed(caplog: pytest.LogC
     def fail(error: Exception) -> None:
         raise error
 
-    pool = WorkerPool("pool", 1)
+    pool = WorkerPool("pool", 1, on_error=_log_failure)
     done = threading.Event()
     with caplog.at_level(logging.WARNING, logger="coordlib"):
         pool.submit(lambda: fail(ClusterClosed("closed")))
@@ -73,3 +77,50 @@ def test_closing_drops_waiting_work() -> None:
     closing.join()
     pool.close(0)
     assert not never.is_set()
+
+
+def test_draining_does_waiting_work_in_order() -> None:
+    """`close` tells whether a thread still runs."""
+    pool, let_go = WorkerPool("pool", 1), threading.Lock()
+    done: list[int] = []
+
+    def work(number: int) -> None:
+        with let_go:
+            done.append(number)
+
+    with let_go:
+        for number in range(3):
+            pool.submit(partial(work, number))
+        assert not pool.close(0, drain=True)
+    assert pool.close(30)
+    assert done == [0, 1, 2]
+
+
+def test_idle_threads_end_and_new_ones_take_over() -> None:
+    pool = WorkerPool("pool", 1, idle_seconds=0.001)
+    workers: queue.SimpleQueue[threading.Thread] = queue.SimpleQueue()
+    for _ in range(2):
+        pool.submit(lambda: workers.put(threading.current_thread()))
+        worker = workers.get(timeout=30)
+        worker.join(30)
+        assert not worker.is_alive()
+
+
+def test_work_ends_while_a_signal_handler_interrupts_a_submit() -> None:
+    """The interrupted thread holds the pool's lock."""
+    pool, done = WorkerPool("pool", 1, idle_seconds=0.001), threading.Semaphore(0)
+    with pool._lock:
+        for _ in range(2):
+            pool.submit(done.release)
+            assert done.acquire(timeout=30)
+    assert pool.close(30)
+
+
+def test_work_that_gets_no_thread_never_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    pool, never, later = WorkerPool("pool", 1), threading.Event(), threading.Event()
+    with monkeypatch.context() as patch, pytest.raises(RuntimeError):
+        patch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("can't start new thread")))
+        pool.submit(never.set)
+    pool.submit(later.set)
+    assert pool.close(30, drain=True)
+    assert (never.is_set(), later.is_set(), pool.backlog) == (False, True, 0)

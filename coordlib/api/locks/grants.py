@@ -14,7 +14,7 @@ import logging
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from queue import SimpleQueue
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from coordlib.api.core.base import Node, Token
@@ -22,6 +22,7 @@ from coordlib.api.core.guards import EncodedGuard
 from coordlib.errors import FlavourError, LockLost, UsageError, invariant
 from coordlib.machine import commands
 from coordlib.machine.locks import AcquisitionState, Demand, Locks
+from coordlib.ops.pool import WorkerPool
 from coordlib.ops.request import FOREVER_MS, PiggybackedCommand, Request, SessionState, SessionView
 
 if TYPE_CHECKING:
@@ -279,7 +280,7 @@ class GrantCallbacks:
     """Calls `on_suspended` and `on_lost` on a thread of their own, because the node thread must not block."""
 
     def __init__(self) -> None:
-        self._queue: SimpleQueue[tuple[GrantCallback, Grant] | None] | None = None
+        self._pool = WorkerPool("coordlib-callbacks", 1)
 
     def session_changed(self, view: SessionView, state: SessionState) -> None:
         """Called in the node thread."""
@@ -306,29 +307,19 @@ class GrantCallbacks:
     def _tell(self, grant: Grant, event: str, text: str, callback: GrantCallback | None) -> None:
         extra = {"event": f"lock.{event}", "lock": grant.name}
         log.warning("lock %r (token %d): %s", grant.name, grant._token, text, extra=extra)
-        if callback is None:
-            return
-        if self._queue is None:
-            self._queue = SimpleQueue()
-            thread = threading.Thread(target=_call_back, args=(self._queue,), name="coordlib-callbacks")
-            thread.daemon = True
-            thread.start()
-        self._queue.put((callback, grant))
+        if callback is not None:
+            self._pool.submit(partial(_call_back, callback, grant))
 
     def close(self) -> None:
-        if self._queue is not None:
-            self._queue.put(None)
-            self._queue = None
+        """The thread ends after the callbacks that are due. This does not wait for them."""
+        self._pool.close(0, drain=True)
 
 
-def _call_back(waiting: SimpleQueue[tuple[GrantCallback, Grant] | None]) -> None:
-    while (item := waiting.get()) is not None:
-        callback, grant = item
-        try:
-            callback(grant)
-        except BaseException:
-            # Also sys.exit(): other callbacks need this thread.
-            log.exception("lock %r: the callback failed", grant.name, extra={"event": "lock.callback-failed"})
+def _call_back(callback: GrantCallback, grant: Grant) -> None:
+    try:
+        callback(grant)
+    except BaseException:
+        log.exception("lock %r: the callback failed", grant.name, extra={"event": "lock.callback-failed"})
 
 
 def check_callback(name: str, callback: object) -> None:

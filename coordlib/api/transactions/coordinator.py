@@ -70,6 +70,16 @@ def decider_service(tag: bytes) -> str:
     return f"coordlib.decider.{tag.hex()}"
 
 
+def _log_failure(error: BaseException) -> None:
+    """Log the error of work in the background."""
+    if isinstance(error, ClusterClosed | ForkedError | FatalError):
+        return  # other processes with the same resources finish the work
+    if isinstance(error, CoordError):
+        log.warning("transactions: %s", error, extra={"event": "transaction.agent"})
+    else:
+        log.error("transactions: a bug", exc_info=error, extra={"event": "transaction.bug"})
+
+
 class Coordinator:
     """One for each cluster handle. Thread-safe."""
 
@@ -88,10 +98,10 @@ class Coordinator:
         self.resources: dict[str, Resource] = {}
         self.service_branches: ServiceBranches | None = None  # of the services that this handle hosts
         # Three pools: a dead participant must not delay the delivery of other decisions.
-        self._notifiers = WorkerPool("coordlib-transactions-tell", NOTIFIERS)
-        self._helpers = WorkerPool("coordlib-transactions-help", HELPERS)
+        self._notifiers = WorkerPool("coordlib-transactions-tell", NOTIFIERS, on_error=_log_failure)
+        self._helpers = WorkerPool("coordlib-transactions-help", HELPERS, on_error=_log_failure)
         # Work for a dead participant takes up to a minute and a half.
-        self._finishers = WorkerPool("coordlib-transactions-finish", FINISHERS)
+        self._finishers = WorkerPool("coordlib-transactions-finish", FINISHERS, on_error=_log_failure)
         self._forgotten: list[tuple[bytes, bytes]] = []
         self._forget_at = 0
         self._is_forgetting = False

@@ -19,10 +19,9 @@ from __future__ import annotations
 import inspect
 import logging
 import os
-import queue
 import threading
-import time
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, Final, cast
 
 from coordlib import fork
@@ -44,7 +43,7 @@ from coordlib.errors import (
 from coordlib.machine import commands
 from coordlib.machine.services import Services
 from coordlib.node.common.effects import InboundCall
-from coordlib.ops.pool import join
+from coordlib.ops.pool import WorkerPool
 from coordlib.ops.request import Do, OpGen, Pause, SessionState, SessionView
 from coordlib.ops.tasks import wait_in_loop
 from coordlib.txn.branches import DecidingResource
@@ -216,8 +215,7 @@ class Host:
         )
         self._hosted: dict[str, _Hosted] = {}
         self._deciders: dict[str, None] = {}
-        self._waiting: queue.SimpleQueue[InboundCall | None] = queue.SimpleQueue()
-        self._threads: list[threading.Thread] = []
+        self._pool = WorkerPool("coordlib-services", THREADS)
         self._journal: Journal | None = None
         self._lock = threading.RLock()
         self._session = 0
@@ -244,7 +242,6 @@ class Host:
             hosted = self._hosted.get(name)
             if hosted is None:
                 hosted = self._hosted[name] = self._host(name, handler, directory, is_async)
-                self._start_threads()
             elif hosted.handler is not handler or hosted.is_registered:
                 raise UsageError(f"service {name!r} is hosted here already")
         if hosted.resource is not None:
@@ -262,12 +259,6 @@ class Host:
         resource = JournalResource(name, self._journal, cast(Handler, handler))
         resource.start()
         return _Hosted(name, handler, operations, resource)
-
-    def _start_threads(self) -> None:
-        while len(self._threads) < THREADS:
-            thread = threading.Thread(target=self._work, name="coordlib-services", daemon=True)
-            self._threads.append(thread)
-            thread.start()
 
     def _register_gen(self, name: str) -> OpGen[None]:
         body = Services.register.encode(name, self._name)
@@ -293,29 +284,29 @@ class Host:
 
     def _take(self, inbound: InboundCall) -> None:
         """In the node thread: must not block."""
-        if self._waiting.qsize() >= WAITING_MAX:
-            error = Overloaded(
-                f"{WAITING_MAX} calls wait for the services of this process; back off and retry"
-            )
-            self._driver.answer(inbound, CallStatus.ERROR, commands.encode_error(error))
+        if self._pool.backlog >= THREADS + WAITING_MAX:
+            self._refuse(inbound, f"{WAITING_MAX} calls wait for the services of this process")
             return
-        self._waiting.put(inbound)
+        try:
+            self._pool.submit(partial(self._serve, inbound))
+        except RuntimeError:
+            self._refuse(inbound, "this process cannot start a thread for its services")
 
-    def _work(self) -> None:
-        while True:
-            inbound = self._waiting.get()
-            if inbound is None:
-                return
-            try:
-                body = self._answer(inbound)
-            except CoordError as error:
-                self._reply(inbound, CallStatus.ERROR, commands.encode_error(error))
-            except BaseException:
-                # Also sys.exit() in prepare() of a handler: other calls need this thread.
-                log.exception("a call could not be answered", extra={"event": "service.bug"})
-                self._reply(inbound, CallStatus.UNKNOWN, b"")
-            else:
-                self._reply(inbound, CallStatus.OK, body)
+    def _refuse(self, inbound: InboundCall, why: str) -> None:
+        error = Overloaded(f"{why}; back off and retry")
+        self._driver.answer(inbound, CallStatus.ERROR, commands.encode_error(error))
+
+    def _serve(self, inbound: InboundCall) -> None:
+        try:
+            body = self._answer(inbound)
+        except CoordError as error:
+            self._reply(inbound, CallStatus.ERROR, commands.encode_error(error))
+        except BaseException:
+            # Also sys.exit() in prepare() of a handler: the caller needs an answer.
+            log.exception("a call could not be answered", extra={"event": "service.bug"})
+            self._reply(inbound, CallStatus.UNKNOWN, b"")
+        else:
+            self._reply(inbound, CallStatus.OK, body)
 
     def _reply(self, inbound: InboundCall, status: int, body: bytes) -> None:
         try:
@@ -358,7 +349,6 @@ class Host:
         name = decider_service(resource.tag)
         with self._lock:
             self._deciders[name] = None
-            self._start_threads()
         self._node.run(self._register_gen(name))
 
     def _execute(self, branch: ServiceBranch, operation: str, payload: bytes) -> Do:
@@ -405,12 +395,8 @@ class Host:
         """Take no more calls. Never raises."""
         with self._lock:
             self._is_closed = True
-            threads, self._threads = self._threads, []
-        for _ in threads:
-            self._waiting.put(None)
-        deadline = time.monotonic() + timeout_seconds
-        for thread in threads:  # an operation that hangs is left behind: its thread ends with the process
-            join(thread, max(0.0, deadline - time.monotonic()))
+        # An operation that hangs is left behind: its thread ends with the process.
+        self._pool.close(timeout_seconds, drain=True)
         if self._journal is not None:
             self._journal.close()
 

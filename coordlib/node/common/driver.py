@@ -14,6 +14,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from coordlib import fork
@@ -23,6 +24,7 @@ from coordlib.eventual.clock import HybridClock
 from coordlib.eventual.replica import Replica
 from coordlib.node.common.effects import Effects, LogEvent
 from coordlib.node.common.links import Links, PeerListener
+from coordlib.ops.pool import WorkerPool
 from coordlib.sharding import place_of
 from coordlib.system import monotonic_ms
 from coordlib.transport.base import Transport, TransportEvent, TransportKeys, TransportSettings
@@ -44,6 +46,7 @@ NO_QUORUM_MS: Final = 3000  # the log says why there is no leader after this tim
 STOP_GRACE_SECONDS: Final = 5.0  # beyond the timeout of a stop, for closing files and sockets
 SIGNAL_LATENCY_SECONDS: Final = 0.25
 LOG_WAIT_SECONDS: Final = 0.1  # for the handlers of a record, unless they are still busy with earlier ones
+LOG_IDLE_SECONDS: Final = 1.0  # the thread of the handlers ends after so long without a record
 LOG_BACKLOG_MAX: Final = 1000  # records that wait for slow handlers; older ones are dropped
 RECENT_LOG_MAX: Final = 20  # lines of the log that the status has
 
@@ -71,27 +74,34 @@ class _NodeThread(threading.Thread):
     def __init__(self, target: Callable[[], None], name: str) -> None:
         super().__init__(target=target, name=name, daemon=True)
         self._records: deque[logging.LogRecord] = deque(maxlen=LOG_BACKLOG_MAX)
-        self._writing = threading.Lock()
+        self._writer = WorkerPool("coordlib-log", 1, idle_seconds=LOG_IDLE_SECONDS)
+        self._written = Flag()  # of the latest call of `_write`
+        self._written.set()
+
+    def run(self) -> None:
+        try:
+            super().run()
+        finally:
+            self._writer.close(0, drain=True)
 
     def log(self, record: logging.LogRecord) -> None:
         self._records.append(record)
-        if self._writing.acquire(blocking=False):
-            writer = threading.Thread(target=self._write, name="coordlib-log", daemon=True)
-            try:
-                writer.start()
-            except RuntimeError:  # there is no free thread, or the interpreter is ending
-                self._writing.release()
-                logging.Logger.handle(log, self._records.pop())
-                return
-            writer.join(LOG_WAIT_SECONDS)  # as a rule, a record comes before what the node does next
+        if self._writer.backlog > 1:
+            return  # a call of `_write` has yet to begin
+        was_idle, written = self._written.is_set(), Flag()
+        try:
+            self._writer.submit(partial(self._write, written))
+        except RuntimeError:  # there is no free thread, or the interpreter is ending
+            logging.Logger.handle(log, self._records.pop())
+            return
+        self._written = written
+        if was_idle:
+            written.wait(LOG_WAIT_SECONDS)  # as a rule, a record comes before what the node does next
 
-    def _write(self) -> None:
-        while True:
-            while self._records:
-                _handle(self._records.popleft())
-            self._writing.release()
-            if not self._records or not self._writing.acquire(blocking=False):
-                return
+    def _write(self, written: Flag) -> None:
+        while self._records:
+            _handle(self._records.popleft())
+        written.set()
 
 
 def wall_ms() -> int:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import logging
-import queue
-import threading
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from coordlib.errors import StorageFailed
 from coordlib.node.common.effects import SaveStates
+from coordlib.ops.pool import WorkerPool
 
 __all__ = ["MapsStore", "MemoryMaps", "SavingThread"]
 
@@ -56,25 +55,12 @@ class SavingThread:
         self._file = file
         self.load = file.load
         self._name = name
-        self._batches: queue.SimpleQueue[tuple[SaveStates, Callable[[bool], None]] | None] = (
-            queue.SimpleQueue()
-        )
-        self._thread: threading.Thread | None = None
+        self._pool = WorkerPool(f"coordlib-{name}-saving", 1)
         self._has_failed = False
 
     def begin(self, batch: SaveStates, ended: Callable[[bool], None]) -> None:
         """Store a batch in the background. Then call `ended`, in any thread, with whether it is durable."""
-        if self._thread is None:
-            self._thread = threading.Thread(
-                target=self._work, name=f"coordlib-{self._name}-saving", daemon=True
-            )
-            self._thread.start()
-        self._batches.put((batch, ended))
-
-    def _work(self) -> None:
-        while (item := self._batches.get()) is not None:
-            batch, ended = item
-            ended(self._write(batch))
+        self._pool.submit(lambda: ended(self._write(batch)))
 
     def _write(self, batch: SaveStates) -> bool:
         try:
@@ -92,8 +78,5 @@ class SavingThread:
         """Store the last batch, after those that were begun, and close the file."""
         if batch is not None:
             self.begin(batch, lambda _: None)
-        self._batches.put(None)
-        if self._thread is not None:
-            self._thread.join(timeout_seconds)
-        if self._thread is None or not self._thread.is_alive():
+        if self._pool.close(timeout_seconds, drain=True):
             self._file.close()

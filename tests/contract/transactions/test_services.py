@@ -329,7 +329,7 @@ def test_every_exception_and_result_is_answered(cluster: coordlib.Cluster) -> No
         odd.again()  # a service that calls itself
     assert runs == [operation for operation in expected for _ in range(2)] + ["again"]
     host = cluster._node.part(Host)
-    assert all(thread.is_alive() for thread in host._threads)
+    assert all(thread.is_alive() for thread in host._pool._threads)
     assert odd.answer() == 42
 
 

@@ -325,7 +325,7 @@ def test_an_interrupt_at_the_beginning_waits_for_steps_that_have_begun(
     engine: Scripted, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A rollback must not overtake the vote that was begun before it."""
-    begin, interrupted, ended = parallel._helpers.get().submit, threading.Event(), []
+    begin, interrupted, ended = parallel._begin, threading.Event(), []
 
     def work() -> None:
         interrupted.wait(30)
@@ -339,7 +339,7 @@ def test_an_interrupt_at_the_beginning_waits_for_steps_that_have_begun(
         return begin(work)
 
     submitted: list[Callable[[], None]] = []
-    monkeypatch.setattr(parallel._helpers.get(), "submit", submit)
+    monkeypatch.setattr(parallel, "_begin", submit)
 
     def operation() -> OpGen[Any]:
         return (yield Together([Do(lambda: None), Do(work), Do(work)]))
