@@ -16,11 +16,12 @@ ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "coordlib"
 
 # Every layer may import itself and what its entry names. What is not listed here fails the test.
-BASE = {"errors", "cbor", "compiled", "sharding", "fork", "system"}
+BASE = {"backoff", "errors", "cbor", "compiled", "sharding", "fork", "system"}
 ARROWS: dict[str, set[str]] = {
     "errors": set(),
     "fork": {"errors"},
     "system": {"errors", "fork"},
+    "backoff": set(),
     "compiled": set(),
     "cbor": {"errors", "compiled"},
     "sharding": {"errors"},

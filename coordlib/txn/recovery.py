@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
+from coordlib.backoff import backoff
 from coordlib.errors import FatalError, UsageError, invariant
 from coordlib.machine import commands
 from coordlib.machine.transactions import Transactions, TxStatus
@@ -274,12 +275,10 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
     """
     gtid, is_committed, waiting, decider, is_one_phase = unfinished
     participants: list[Participant] = list(waiting)
-    pause = PAUSE_SECONDS
     is_resolved = is_committed is True or is_one_phase or not participants
     for attempt in range(ATTEMPTS_MAX):
         if attempt:
-            yield Pause(pause)
-            pause = min(2 * pause, PAUSE_SECONDS_MAX)
+            yield Pause(backoff(attempt - 1, PAUSE_SECONDS, PAUSE_SECONDS_MAX))
         try:
             if not is_resolved:
                 # An abort is resolved too. Otherwise a participant in doubt would wait until the deadline.

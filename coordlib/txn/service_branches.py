@@ -24,6 +24,7 @@ from contextlib import AbstractContextManager
 from enum import Enum
 from typing import Any, Final
 
+from coordlib.backoff import backoff
 from coordlib.errors import CoordError, UsageError, invariant
 from coordlib.ops.request import Do, OpGen, Outcome, Together
 from coordlib.txn.branches import Branch, Finish
@@ -80,7 +81,7 @@ class ServiceBranch:
         "node_tag",
         "notes",
         "participants",
-        "question_pause_ms",
+        "questions",
         "replies",
         "seq",
         "service",
@@ -105,7 +106,7 @@ class ServiceBranch:
         self.doomed = ""
         self.decision: bool | None = None
         self.next_question_ms = 0
-        self.question_pause_ms = ASK_AFTER_MS
+        self.questions = 0
         self.notes: dict[Any, Any] = {}
         self._branch_count = 0
 
@@ -312,7 +313,7 @@ class ServiceBranches:
         prepared = [list(key) for participant in branch.participants for key in participant.prepared]
         with self._lock:
             branch.state = BranchState.PREPARED
-            branch.next_question_ms = self._recovery.clock() + branch.question_pause_ms
+            branch.next_question_ms = self._recovery.clock() + ASK_AFTER_MS
         return ServiceReply(Status.VOTED, prepared)
 
     def _one_phase_gen(self, branch: ServiceBranch) -> OpGen[ServiceReply]:
@@ -370,8 +371,9 @@ class ServiceBranches:
                 branch.decision = None
                 yield from self._finish_gen(branch, False)
                 return
-            branch.question_pause_ms = min(2 * branch.question_pause_ms, ASK_EVERY_MS_MAX)
-            branch.next_question_ms = self._recovery.clock() + branch.question_pause_ms
+            branch.questions += 1
+            pause_ms = backoff(branch.questions, ASK_AFTER_MS, ASK_EVERY_MS_MAX)
+            branch.next_question_ms = self._recovery.clock() + pause_ms
             if branch.decision is None:
                 bqual = branch.participants[0].branch.bqual
                 try:

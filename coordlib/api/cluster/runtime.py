@@ -23,6 +23,7 @@ from coordlib import fork
 from coordlib.api.core.base import AnyPart, Background, LastingPart, Node, NodeDriver, Part
 from coordlib.api.core.routing import Router, sender
 from coordlib.api.locks.grants import Grant, GrantCallbacks
+from coordlib.backoff import backoff
 from coordlib.config import ClientSettings, milliseconds
 from coordlib.errors import ClusterClosed, CoordError, ForkedError, NoQuorum, StorageFailed, UsageError
 from coordlib.node.client.driver import ClientDriver
@@ -377,14 +378,14 @@ class ClusterNode:
             return
 
         def work() -> None:
-            pause_seconds = REGISTER_SECONDS
+            attempts = 0
             while runtime.due:
-                time.sleep(pause_seconds)
+                time.sleep(backoff(attempts, REGISTER_SECONDS, REGISTER_SECONDS_MAX))
                 if driver is not runtime.driver or driver.start_error or runtime.is_closed:
                     return
                 if driver.view.session_id:
                     self.register_due()
-                    pause_seconds = min(2 * pause_seconds, REGISTER_SECONDS_MAX)
+                    attempts += 1
 
         threading.Thread(target=work, name="coordlib-registrations", daemon=True).start()
 

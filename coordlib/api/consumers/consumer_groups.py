@@ -35,6 +35,7 @@ from coordlib.api.recipes.prefixes import EphemeralKey, Items, KeyPrefix, deadli
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import Event, ReadingAll, encode_category
 from coordlib.api.streams.subscriptions import _SubscriptionBase
+from coordlib.backoff import backoff
 from coordlib.config import milliseconds
 from coordlib.errors import ClusterClosed, CoordError, ForkedError, KeyMissing, UsageError
 from coordlib.ops.request import FOREVER_MS, Do, OpGen, Pause
@@ -337,7 +338,7 @@ class Worker:
             if (yield from self._write_gen(group._parked, parked, [partition])):
                 log.error("consumer group %r has parked %r", group.name, event, exc_info=failure)
                 return True
-        delay_ms = min(group._delay_ms << min(attempts - 1, 20), max(group._delay_ms, DELAY_MS_MAX))
+        delay_ms = backoff(attempts - 1, group._delay_ms, max(group._delay_ms, DELAY_MS_MAX))
         self._retries[place] = _Retry(event.position, attempts, self._clock() + delay_ms)
         log.warning("consumer group %r tries %r again in %d ms: %r", group.name, event, delay_ms, failure)
         return False

@@ -30,6 +30,7 @@ from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import Event
 from coordlib.api.streams.subscriptions import Subscription
 from coordlib.api.transactions.transaction import Options, Transaction
+from coordlib.backoff import backoff
 from coordlib.errors import ClusterClosed, ConditionFailed, FlavourError, UsageError
 
 __all__ = ["AsyncProjection", "Projection"]
@@ -274,7 +275,7 @@ class Projection(Background):
         # Its lock and its mark are together with its map.
         self._shard = shard_for(node, into.name if isinstance(into, _MapBase) else name)
         self._on_live = on_live
-        self._pause_seconds = PAUSE_SECONDS
+        self._failures = 0  # since the last success
 
     def __repr__(self) -> str:
         return f"<coordlib.Projection {self.name!r}>"
@@ -332,15 +333,10 @@ class Projection(Background):
                 return
             except Exception as error:
                 self.error = error
-                log.warning(
-                    "projection %r goes on in %.1f s: %s",
-                    self.name,
-                    self._pause_seconds,
-                    error,
-                    exc_info=True,
-                )
-                self._is_closed.wait(self._pause_seconds)
-                self._pause_seconds = min(2 * self._pause_seconds, PAUSE_SECONDS_MAX)
+                seconds = backoff(self._failures, PAUSE_SECONDS, PAUSE_SECONDS_MAX)
+                self._failures += 1
+                log.warning("projection %r goes on in %.1f s: %s", self.name, seconds, error, exc_info=True)
+                self._is_closed.wait(seconds)
 
     def _work(self, lock: Lock) -> None:
         grant = lock.acquire(timeout=LOCK_SECONDS)
@@ -361,7 +357,7 @@ class Projection(Background):
                 after = Mark(to, mark.is_live or is_live)
                 view.advance(mark, after, change, grant)
                 mark = after
-                self.error, self._pause_seconds = None, PAUSE_SECONDS
+                self.error, self._failures = None, 0
 
             if not reaches(self._newest(), mark.position):
                 # New events will fill these positions and hide the loss. So the view must remember it.

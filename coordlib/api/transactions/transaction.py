@@ -39,6 +39,7 @@ from coordlib.api.maps.map import AsyncMap, Map, _MapBase
 from coordlib.api.streams.stream import AsyncStream, Stream, _StreamBase
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.services import AsyncService, Service, _ServiceBase
+from coordlib.backoff import backoff
 from coordlib.config import milliseconds
 from coordlib.errors import (
     CommitTimeout,
@@ -897,8 +898,7 @@ class Retries(NamedTuple):
         if is_inner or attempt == self.limit or not self._is_conflict(error):
             raise error
         # Random, so that two conflicting transactions do not conflict again.
-        seconds = min(BACK_OFF_SECONDS_MAX, BACK_OFF_SECONDS * float(1 << attempt))
-        return random.uniform(0.5, 1.0) * seconds
+        return random.uniform(0.5, 1.0) * backoff(attempt, BACK_OFF_SECONDS, BACK_OFF_SECONDS_MAX)
 
     def _is_conflict(self, error: BaseException) -> bool:
         """Whether another transaction had changed or locked the same data."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from coordlib.backoff import backoff
 from coordlib.node.etcd.layout import EtcdGen
 from coordlib.node.etcd.requests import EtcdReply, EtcdRequest, Failed
 
@@ -44,7 +45,7 @@ class Job:
         self._begin = begin
         self._is_long = is_long
         self._running: tuple[EtcdGen[None], EtcdRequest] | None = None
-        self._pause_ms = self._paused_until_ms = 0
+        self._failures = self._paused_until_ms = 0
 
     @property
     def deadline(self) -> int:
@@ -64,8 +65,8 @@ class Job:
             if not self._is_long:
                 self.cancel()
             self.problem = reply.reason
-            self._pause_ms = min(max(2 * self._pause_ms, RETRY_MS_MIN), RETRY_MS_MAX)
-            self._paused_until_ms = now + self._pause_ms
+            self._paused_until_ms = now + backoff(self._failures, RETRY_MS_MIN, RETRY_MS_MAX)
+            self._failures += 1
         else:
             self._step(self._running[0], reply)
 
@@ -80,6 +81,6 @@ class Job:
         try:
             request = operation.send(reply)
         except StopIteration:
-            self.problem, self._pause_ms = "", 0
+            self.problem, self._failures = "", 0
         else:
             self._running, self.number = (operation, request), self._send(request)

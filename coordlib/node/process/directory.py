@@ -127,7 +127,8 @@ class Run:
         problem: Why it has ended. "": it was asked to.
         is_final: A restart would not help, or could do harm.
         reported: The last problem that a handle has logged.
-        next_ms, backoff_ms: The next run begins no earlier, which is so long after the start of this one.
+        next_ms: The next run begins no earlier.
+        failures: Of the runs just before this one.
     """
 
     version: Version | None = None
@@ -136,7 +137,7 @@ class Run:
     is_final: bool = False
     reported: str = ""
     next_ms: int = 0
-    backoff_ms: int = 0
+    failures: int = 0
 
 
 class MemberDirectory:

@@ -27,6 +27,7 @@ from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Final
 
 from coordlib import fork
+from coordlib.backoff import backoff
 from coordlib.config import MemberSettings
 from coordlib.errors import CoordError, StartError, StorageFailed
 from coordlib.machine import commands
@@ -207,10 +208,11 @@ class HostSupervisor(Supervisor):
 
     def _start(self, lock: PosixLock, last: Run, now: int) -> None:
         is_failing = bool(last.problem) and not self._is_first and now < last.next_ms + STABLE_MS
-        backoff_ms = min(max(BACKOFF_MS_MIN, 2 * last.backoff_ms * is_failing), BACKOFF_MS_MAX)
+        failures = last.failures + 1 if is_failing else 0
+        backoff_ms = backoff(failures, BACKOFF_MS_MIN, BACKOFF_MS_MAX)
         # Each kill is logged. Another problem is logged once for as long as it lasts.
         reported = last.reported if is_failing and last.reported != _KILLED else ""
-        run = Run(self._version, True, reported=reported, next_ms=now + backoff_ms, backoff_ms=backoff_ms)
+        run = Run(self._version, True, reported=reported, next_ms=now + backoff_ms, failures=failures)
         differences = self._version.differences(last.version or self._version)
         if differences and (self.has_run or last.version in self._directory.attached()):
             text = "%s: the member of this host is replaced by one that differs in: %s"
