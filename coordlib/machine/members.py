@@ -65,11 +65,12 @@ class Members(Kind):
         version: Index of the entry that last changed the records. 0: the cluster has its founding members, as it always had.
     """
 
+    FIELDS = ("version",)
     TABLES = ("table",)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        # Disk: name -> endpoint, disk id. After the first change the other fields of the record follow, and the version.
+        # Disk: name -> the other fields of its record
         self.table: Table[tuple[Any, ...]] = Table(context, encode)
         self.version = 0
 
@@ -79,22 +80,20 @@ class Members(Kind):
 
     def records(self) -> dict[str, MemberRecord]:
         """The records by name, sorted."""
-        return {key.decode(): MemberRecord(key.decode(), *record[:7]) for key, record in self.table.items()}
+        return {key.decode(): MemberRecord(key.decode(), *record) for key, record in self.table.items()}
 
     def all(self) -> list[tuple[str, str, bytes]]:
         """Return (node, endpoint, disk id) of every member, sorted by node."""
         return [record[:3] for record in self.records().values()]
 
     def load(self, table: str, key: bytes, record: bytes) -> None:
-        fields = tuple(decode(record))
-        self.table.put(key, fields)
-        self.version = fields[7] if len(fields) > 2 else 0
+        self.table.put(key, tuple(decode(record)))
 
     def _store(self, records: Iterable[MemberRecord], version: int) -> None:
         for name in self.records():
             self.table.delete(name.encode())
         for record in records:
-            self.table.put(record.name.encode(), (*record[1:], version) if version else record[1:3])
+            self.table.put(record.name.encode(), record[1:])
         self.version = version
 
     def _update(self, records: dict[str, MemberRecord], version: int) -> Reply:

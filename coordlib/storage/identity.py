@@ -32,8 +32,7 @@ _CHECKSUM = struct.Struct("<I")
 
 
 def encode_identity(identity: DiskIdentity) -> bytes:
-    member_list = [identity.member_list] if identity.member_list else []
-    body = cbor.encode_canonical((*identity[1:8], identity.cut or (), *member_list))
+    body = cbor.encode_canonical((*identity[1:8], identity.cut or (), identity.member_list))
     header = _HEADER.pack(_MAGIC, identity.format_version, len(body))
     return header + _CHECKSUM.pack(crc32(body, crc32(header))) + body
 
@@ -60,7 +59,7 @@ def decode_identity(data: bytes, path: str) -> DiskIdentity:
         raise damaged
     check_format(path, version)
     try:
-        node_id, disk_id, cluster_name, cluster_uuid, disks, backs, recorded, cut, *member_list = cbor.decode(
+        node_id, disk_id, cluster_name, cluster_uuid, disks, backs, recorded, cut, member_list = cbor.decode(
             body
         )
         return DiskIdentity(
@@ -73,7 +72,7 @@ def decode_identity(data: bytes, path: str) -> DiskIdentity:
             backs,
             tuple((node, disk) for node, disk in recorded),
             LogCut(*((term, index) for term, index in cut)) if cut else None,
-            *member_list,
+            member_list,
         )
     except (cbor.CBORError, ValueError, TypeError) as exc:
         raise damaged from exc
