@@ -213,9 +213,9 @@ class Driver(Generic[K]):
 
     def begin(self) -> None:
         """Start the node thread, and return at once. The node tries to reach the cluster until it is stopped."""
-        self._thread = _NodeThread(self._main, f"coordlib-{self.name}")
+        thread = self._thread = _NodeThread(self._main, f"coordlib-{self.name}")
         fork.register(self)
-        self._thread.start()
+        thread.start()  # not `self._thread`: a signal handler may have replaced it, see `_wake_or_begin`
 
     def begin_stop(self, timeout_seconds: float) -> None:
         """Let the node thread begin what `stop` waits for."""
