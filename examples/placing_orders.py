@@ -176,7 +176,7 @@ class StoppableBranch:
         self.hold = hold
 
     def __getattr__(self, name: str) -> Any:
-        return None if name.startswith("polled_") else getattr(self.branch, name)
+        return getattr(self.branch, name)
 
     def commit(self) -> None:
         self.hold.stop_if_set()

@@ -12,7 +12,7 @@ from coordlib.machine import commands
 from coordlib.monitoring.health import Survey
 from coordlib.node.client.driver import ClientDriver
 from coordlib.ops.parallel import do_all
-from coordlib.ops.request import Do, Failure, OpGen, Request, Together, run
+from coordlib.ops.request import Failure, OpGen, Request, Together, run
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["Observer"]
@@ -68,7 +68,7 @@ class Observer:
     def surveys(self) -> list[Survey]:
         """The survey of each shard. They run at the same time, because each waits for silent members."""
         surveys = [] if self._others else [self.survey()]  # it tells the number of shards
-        ended = do_all(dict(enumerate(Do(shard.survey) for shard in self.shards[len(surveys) :])))
+        ended = do_all(dict(enumerate(shard.survey for shard in self.shards[len(surveys) :])))
         for survey, error in ended.values():
             if error is not None:
                 raise error

@@ -6,11 +6,10 @@ import sys
 import threading
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from coordlib import fork
 from coordlib.errors import CoordError
-from coordlib.ops.polling import Polled, poll_all
 from coordlib.ops.pool import WorkerPool
 
 __all__ = ["do_all"]
@@ -22,46 +21,31 @@ Ended: TypeAlias = tuple[Any, Exception | None]
 """The result of some work, or its error."""
 
 
-class Work(Protocol):
-    """See `request.Do`."""
-
-    run: Callable[[], Any]
-    polled: Callable[[], Polled[Any] | None] | None
-
-
-def do_all(steps: Mapping[int, Work]) -> dict[int, Ended]:
+def do_all(steps: Mapping[int, Callable[[], Any]]) -> dict[int, Ended]:
     """
     Do all at once. Returns the results and errors under the same keys.
 
-    Those that can be polled share this thread. The others get helper threads; if nothing is polled, this thread does
-    the first of them.
+    This thread does the first step, and each other step gets a worker thread.
 
     Raises:
         BaseException: The interrupt of this thread, after all have ended. The next step may use the same connections.
     """
     ended: dict[int, Ended] = dict.fromkeys(steps, (None, CoordError("it was interrupted before it ended")))
-    polled: dict[int, Polled[Any]] = {}
     helped: list[threading.Lock] = []
     interrupt: BaseException | None = None
 
     def do(place: int) -> None:
         try:
-            ended[place] = steps[place].run(), None
+            ended[place] = steps[place](), None
         except Exception as error:
             ended[place] = None, error
 
     try:
-        for place, step in steps.items() if len(steps) > 1 else ():
-            if step.polled is not None and (begun := step.polled()) is not None:
-                polled[place] = begun
-        blocking = [place for place in steps if place not in polled]
-        here = [] if polled else blocking[:1]
-        for place in blocking[len(here) :]:
+        places = list(steps)
+        for place in places[1:]:
             helped.append(_begin(partial(do, place)))
-        for place in here:
+        for place in places[:1]:
             do(place)
-        if polled:
-            ended.update(zip(polled, poll_all(polled.values()), strict=True))
     except BaseException as error:
         interrupt = error
     for helper_ended in helped:

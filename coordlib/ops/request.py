@@ -295,21 +295,13 @@ class Do:
     Args:
         run: Blocks, but not for ever: a caller that is interrupted still waits for its end.
         arun: The same as a coroutine, if there is one. It is cancelled together with its task.
-        polled: The same as a generator that never blocks, so that several share one thread. It returns None if it would
-            block.
     """
 
-    __slots__ = ("arun", "polled", "run")
+    __slots__ = ("arun", "run")
 
-    def __init__(
-        self,
-        run: Callable[[], Any],
-        arun: Callable[[], Awaitable[Any]] | None = None,
-        polled: Callable[[], Generator[Any, None, Any] | None] | None = None,
-    ) -> None:
+    def __init__(self, run: Callable[[], Any], arun: Callable[[], Awaitable[Any]] | None = None) -> None:
         self.run = run
         self.arun = arun
-        self.polled = polled
 
 
 class Together:
@@ -458,7 +450,7 @@ def _perform_together(driver: RequestDriver, steps: Sequence[Request | Do]) -> l
     requests = {
         place: (step, _submit(driver, step)) for place, step in enumerate(steps) if isinstance(step, Request)
     }
-    own = {place: step for place, step in enumerate(steps) if isinstance(step, Do)}
+    own = {place: step.run for place, step in enumerate(steps) if isinstance(step, Do)}
     if own:
         with fork.importing:
             from coordlib.ops.parallel import do_all  # only transactions over databases need it

@@ -19,8 +19,6 @@ from collections.abc import Awaitable
 from enum import Enum
 from typing import NamedTuple, Protocol, runtime_checkable
 
-from coordlib.ops.polling import Polled
-
 __all__ = [
     "AsyncBranch",
     "Branch",
@@ -30,7 +28,6 @@ __all__ = [
     "DecidingBranch",
     "DecidingResource",
     "Finish",
-    "PolledBranch",
     "PreparedBranch",
     "Resource",
     "Vote",
@@ -212,18 +209,3 @@ class AsyncBranch(Branch, Protocol):
     def acommit(self) -> Awaitable[None]: ...
 
     def arollback(self) -> Awaitable[None]: ...
-
-
-@runtime_checkable
-class PolledBranch(Branch, Protocol):
-    """
-    A branch with non-blocking I/O. All such branches of a transaction run at the same time on one thread.
-
-    A method returns None if it cannot poll this time. Then the blocking method is called instead.
-    """
-
-    def polled_prepare(self) -> Polled[Vote] | None: ...
-
-    def polled_commit(self) -> Polled[None] | None: ...
-
-    def polled_rollback(self) -> Polled[None] | None: ...

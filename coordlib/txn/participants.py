@@ -187,13 +187,9 @@ class LocalParticipant:
         return self._do("commit" if commit else "rollback")
 
     def _do(self, method: str) -> Do:
-        # `isinstance` with AsyncBranch and PolledBranch is as slow as some databases.
+        # `isinstance` with AsyncBranch is as slow as some databases.
         branch = self.branch
-        return Do(
-            getattr(branch, method),
-            getattr(branch, f"a{method}", None),
-            getattr(branch, f"polled_{method}", None),
-        )
+        return Do(getattr(branch, method), getattr(branch, f"a{method}", None))
 
     def read_finish(self, commit: bool, outcome: Outcome) -> FinishResult:
         bqual = self.branch.bqual

@@ -1,7 +1,7 @@
 """Parts that the database adapters share: resources, branches, idle connections, and flows.
 
 A *flow* is code for a driver that has a blocking and an asynchronous flavour: a generator that yields what a driver's
-method returned. `run`, `polled` and `arun` run it.
+method returned. `run` and `arun` run it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from coordlib import fork
 from coordlib.errors import UsageError, invariant
-from coordlib.ops.polling import Polled, Wait
 from coordlib.txn.gtid import BranchName, resource_tag, text_of
 from coordlib.txn.resources.watchdog import watchdog
 
@@ -37,7 +36,6 @@ __all__ = [
     "attempts",
     "error_of",
     "missing_driver",
-    "polled",
     "run",
 ]
 
@@ -60,10 +58,7 @@ R = TypeVar("R", bound="ResourceBase")
 E = TypeVar("E", bound=BaseException)
 
 Flow = Generator[Any, Any, T]
-"""
-Yields what a driver's method returned: the result if the driver blocks, an awaitable if it does not. It may also yield a
-`Wait`, if a blocking driver's connection is polled.
-"""
+"""Yields what a driver's method returned: the result if the driver blocks, an awaitable if it does not."""
 
 
 class ResourceBusy(Exception):
@@ -82,25 +77,6 @@ def run(flow: Flow[T]) -> T:
         except StopIteration as stop:
             result: T = stop.value
             return result
-
-
-def polled(flow: Flow[T]) -> Polled[T]:
-    """Run a flow with a blocking driver whose connection is polled. Yields only the waits."""
-    value: Any = None
-    error: BaseException | None = None
-    while True:
-        try:
-            value = flow.send(value) if error is None else flow.throw(error)
-        except StopIteration as stop:
-            result: T = stop.value
-            return result
-        error = None
-        if type(value) is Wait:
-            try:
-                yield value
-            except BaseException as exc:  # the flow handles interrupts, too
-                error = exc
-            value = None
 
 
 async def arun(flow: Flow[T]) -> T:

@@ -29,7 +29,6 @@ from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 from coordlib.errors import ConfigError, FlavourError, UsageError, invariant
-from coordlib.ops.polling import Polled, poll
 from coordlib.ops.tasks import wait_in_loop
 from coordlib.txn.branches import BranchFailed, BranchHeuristic, BranchUnknown, Finish, PreparedBranch, Vote
 from coordlib.txn.gtid import FORMAT_ID, BranchName, parse_postgresql_gid, postgresql_gid, text_of
@@ -45,7 +44,7 @@ from coordlib.txn.resources.common import (
     attempts,
     error_of,
     missing_driver,
-    polled,
+    run,
 )
 
 try:
@@ -686,20 +685,6 @@ class PostgreSQLBranch(_Branch):
     def rollback(self) -> None:
         run(self._rollback_gen())
 
-    def polled_prepare(self) -> Polled[Vote] | None:
-        return None if self._has_to_connect else polled(self._prepare_gen())
-
-    def polled_commit(self) -> Polled[None] | None:
-        return None if self._has_to_connect else polled(self._commit_gen())
-
-    def polled_rollback(self) -> Polled[None] | None:
-        return None if self._has_to_connect else polled(self._rollback_gen())
-
-    @property
-    def _has_to_connect(self) -> bool:
-        """Connecting blocks, and takes long if the server is away. So the branch cannot be polled then."""
-        return self._state == "preparing" or self.connection.closed
-
     def _pause(self, seconds: float) -> None:
         time.sleep(seconds)
 
@@ -777,10 +762,6 @@ async def _abegin_branch(*arguments: Any, **options: Any) -> AsyncPostgreSQLBran
     return branch
 
 
-def run(flow: Flow[_T]) -> _T:
-    return poll(polled(flow))
-
-
 def _finish_gen(connection: Any, gid: str, bqual: bytes, commit: bool) -> Flow[Finish]:
     try:
         if isinstance(connection, psycopg.AsyncConnection):
@@ -788,9 +769,7 @@ def _finish_gen(connection: Any, gid: str, bqual: bytes, commit: bool) -> Flow[F
         elif connection.pgconn.transaction_status == TransactionStatus.INTRANS:
             raise psycopg.ProgrammingError(f"{gid} cannot be ended within another transaction")
         else:
-            yield from statements.exchange_gen(
-                connection, f"{'COMMIT' if commit else 'ROLLBACK'} PREPARED '{gid}'"
-            )
+            statements.exchange(connection, f"{'COMMIT' if commit else 'ROLLBACK'} PREPARED '{gid}'")
     except pg.UndefinedObject:
         evidence = _Evidence.read(bqual)
         if evidence is None:

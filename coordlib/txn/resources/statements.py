@@ -1,6 +1,6 @@
 """Send the adapter's own statements on psycopg 3 connections.
 
-On a blocking connection they bypass the driver and are polled, so that all branches of a transaction wait at the same time.
+On a blocking connection they bypass the driver, which is slower and would begin a transaction of its own.
 
 What must not live here: the purpose of the statements.
 """
@@ -16,10 +16,10 @@ from psycopg.pq import ExecStatus, PipelineStatus, TransactionStatus
 from psycopg.pq.abc import PGresult
 from psycopg.rows import tuple_row
 
-from coordlib.ops.polling import READABLE, WRITABLE, Wait
+from coordlib import system
 from coordlib.txn.resources.common import Flow
 
-__all__ = ["Answer", "begin_gen", "exchange_gen", "execute_gen", "prepared_gen", "query_gen"]
+__all__ = ["Answer", "begin_gen", "exchange", "execute_gen", "prepared_gen", "query_gen"]
 
 _CANCEL_S: Final = 5.0
 _HAS_START_COMMAND: Final = hasattr(psycopg.Connection, "_get_tx_start_command")
@@ -45,7 +45,7 @@ def begin_gen(connection: Any, xid: Any, settings: str) -> Flow[None]:
         return
     # Justification: psycopg has no method for this. These are the parts of its tpc_begin().
     connection._tpc = (xid, False)
-    yield from exchange_gen(connection, f"{connection._get_tx_start_command().decode()}; {settings}")
+    exchange(connection, f"{connection._get_tx_start_command().decode()}; {settings}")
 
 
 def prepared_gen(connection: Any) -> Flow[None]:
@@ -59,7 +59,7 @@ def prepared_gen(connection: Any) -> Flow[None]:
 def execute_gen(connection: Any, sql: str) -> Flow[Answer]:
     """Run statements in the connection's transaction. Without one, the driver begins one."""
     if _is_exchangeable(connection) and connection.pgconn.transaction_status == TransactionStatus.INTRANS:
-        return (yield from exchange_gen(connection, sql))
+        return exchange(connection, sql)
     cursor = connection.cursor(row_factory=tuple_row)
     yield cursor.execute(sql, prepare=False)
     row = (yield cursor.fetchone()) if cursor.description is not None else ()
@@ -67,17 +67,18 @@ def execute_gen(connection: Any, sql: str) -> Flow[Answer]:
 
 
 def _is_exchangeable(connection: Any) -> bool:
-    """Whether `exchange_gen` can use the connection."""
+    """Whether `exchange` can use the connection."""
     return (
         isinstance(connection, psycopg.Connection) and connection.pgconn.pipeline_status == PipelineStatus.OFF
     )
 
 
-def exchange_gen(connection: psycopg.Connection[Any], sql: str) -> Flow[Answer]:
+def exchange(connection: psycopg.Connection[Any], sql: str) -> Answer:
     """
-    Send statements without the driver, and poll for the answer. No transaction is begun.
+    Send statements without the driver, and wait for the answer. No transaction is begun.
 
-    The first interrupt cancels the statements on the server. A second one closes the connection.
+    The first interrupt cancels the statements on the server. A second one closes the connection, and so does a server
+    that ignores the cancel request for `_CANCEL_S`.
 
     Raises:
         psycopg.Error: The same errors that the driver raises.
@@ -89,17 +90,15 @@ def exchange_gen(connection: psycopg.Connection[Any], sql: str) -> Flow[Answer]:
         pgconn.send_query(sql.encode())
         try:
             while pgconn.flush():
-                yield Wait(pgconn.socket, READABLE | WRITABLE)
+                _wait(pgconn.socket, system.POLLIN | system.POLLOUT, None)
                 pgconn.consume_input()
             while True:
                 while pgconn.is_busy():
                     try:
-                        yield Wait(pgconn.socket, READABLE)
-                    except GeneratorExit:
-                        raise
+                        _wait(pgconn.socket, system.POLLIN, None if interrupt is None else _CANCEL_S)
                     except BaseException as error:
                         if interrupt is not None:
-                            raise
+                            raise interrupt from error
                         interrupt = error
                         with suppress(psycopg.Error):
                             connection.cancel_safe(timeout=_CANCEL_S)
@@ -125,6 +124,14 @@ def exchange_gen(connection: psycopg.Connection[Any], sql: str) -> Flow[Answer]:
         return Answer(tag, ())
     values = [last.get_value(0, column) for column in range(last.nfields)]
     return Answer(tag, tuple([None if value is None else value.decode() for value in values]))
+
+
+def _wait(file: int, events: int, timeout_s: float | None) -> None:
+    """Wait until the socket is ready for these events, or broken. Raises TimeoutError."""
+    poller = system.open_poll()
+    poller.register(file, events)
+    if not poller.poll(None if timeout_s is None else timeout_s * 1000):
+        raise TimeoutError("the server does not answer")
 
 
 def query_gen(connection: Any, sql: str, parameters: Any = None) -> Flow[Any]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import threading
 from collections.abc import Callable
 from queue import SimpleQueue
@@ -15,7 +14,6 @@ import coordlib
 from coordlib.errors import ClusterClosed, CommitTimeout, NoQuorum
 from coordlib.node.common.driver import monotonic_ms
 from coordlib.ops import parallel
-from coordlib.ops.polling import READABLE, Polled, Wait
 from coordlib.ops.request import (
     FOREVER_MS,
     Do,
@@ -263,35 +261,6 @@ def test_a_task_prefers_the_coroutine() -> None:
     do = Do(lambda: "thread", here)
     assert on(Answering(), "task", several([do])) == [Success("coroutine")]
     assert on(Answering(), "thread", several([do])) == [Success("thread")]
-
-
-def test_polled_steps_share_the_caller_s_thread(engine: Scripted) -> None:
-    """Polled steps run on the caller's thread, and blocking steps beside them get threads of their own."""
-    here = threading.get_ident()
-    left, right = socket.socketpair()
-
-    def polled() -> Polled[int]:
-        yield Wait(left.fileno(), READABLE)
-        left.recv(1)
-        return threading.get_ident()
-
-    def fails() -> Polled[None]:
-        raise ValueError("boom")
-        yield
-
-    def wakes() -> int:
-        right.send(b"ab")
-        return threading.get_ident()
-
-    with left, right:
-        kinds = [Do(boom, polled=polled), Do(wakes), Do(boom, polled=fails), Do(boom, polled=polled)]
-        would_block = Do(threading.get_ident, polled=lambda: None)
-        first, other, failed, last, blocked = run(engine, several([*kinds, would_block]))
-    assert first.value == last.value == here
-    assert here not in (other.value, blocked.value)
-    assert isinstance(failed, Failure)
-    alone = Do(threading.get_ident, polled=fails)
-    assert run(engine, several([alone])) == [Success(here)]
 
 
 def test_an_interrupt_waits_for_running_steps(engine: Scripted) -> None:

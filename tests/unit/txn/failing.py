@@ -61,7 +61,7 @@ def _dies_before(owner: Any, name: str) -> None:
 
 
 def _dies_after_one_promise() -> None:
-    original = PostgreSQLBranch._prepare_gen  # blocking and polled alike
+    original = PostgreSQLBranch._prepare_gen
 
     def prepare(self: PostgreSQLBranch) -> Any:
         yield from original(self)

@@ -14,7 +14,6 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import dict_row
 
 from coordlib.errors import ConfigError, FlavourError, InvariantViolation, UsageError
-from coordlib.ops import polling
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.txn.branches import (
     AsyncBranch,
@@ -22,13 +21,12 @@ from coordlib.txn.branches import (
     BranchHeuristic,
     BranchUnknown,
     Finish,
-    PolledBranch,
     PreparedBranch,
     Vote,
 )
 from coordlib.txn.gtid import BranchName, cluster_tag
 from coordlib.txn.resources import statements
-from coordlib.txn.resources.common import ResourceBusy, polled
+from coordlib.txn.resources.common import ResourceBusy
 from coordlib.txn.resources.postgresql import AsyncPostgreSQLBranch, PostgreSQL, PostgreSQLBranch
 from tests.unit.txn.conftest import Names
 
@@ -224,14 +222,14 @@ def test_a_branch_sets_its_timeouts_in_one_message(
     """With an unknown version of the driver it takes two messages. The behaviour is the same."""
     _begin(orders, names).rollback()  # the connection's facts are cached now
     messages: list[str] = []
-    exchange = statements.exchange_gen
+    exchange = statements.exchange
 
     def noted(connection: psycopg.Connection[Any], sql: str) -> Any:
         messages.append(sql)
         return exchange(connection, sql)
 
     monkeypatch.setattr(statements, "_HAS_START_COMMAND", is_known)
-    monkeypatch.setattr(statements, "exchange_gen", noted)
+    monkeypatch.setattr(statements, "exchange", noted)
     branch = _begin(orders, names)
     connection = branch.connection
     (first,) = messages
@@ -533,18 +531,18 @@ class _Cut:
         is_done: bool,
     ) -> None:
         connection, pid = branch.connection, _backend(branch)
-        exchange, tpc_commit = statements.exchange_gen, connection.tpc_commit
+        exchange, tpc_commit = statements.exchange, connection.tpc_commit
 
         def cut() -> None:
             look.execute("SELECT pg_terminate_backend(%s, 10000)", (pid,))
 
         def exchanged(where: psycopg.Connection[Any], sql: str) -> Any:
             if where is not connection or not sql.startswith(at):
-                return (yield from exchange(where, sql))
+                return exchange(where, sql)
             if is_done:
-                yield from exchange(where, sql)
+                exchange(where, sql)
             cut()
-            return (yield from exchange(where, "SELECT 1" if is_done else sql))
+            return exchange(where, "SELECT 1" if is_done else sql)
 
         def committed() -> None:
             if is_done:
@@ -558,7 +556,7 @@ class _Cut:
         if at == "COMMIT":
             monkeypatch.setattr(connection, "tpc_commit", committed)
         else:
-            monkeypatch.setattr(statements, "exchange_gen", exchanged)
+            monkeypatch.setattr(statements, "exchange", exchanged)
 
 
 @pytest.mark.parametrize("is_done", [True, False])
@@ -642,21 +640,21 @@ def test_ctrl_c_leaves_a_connection_in_a_known_state(
     times: int,
 ) -> None:
     """The first Ctrl-C cancels the statement and waits for its end. A second one closes the connection."""
-    ready, left = polling._ready, [times]
+    wait, left = statements._wait, [times]
 
-    def interrupted(waits: Any, until: float | None) -> list[int]:
+    def interrupted(*arguments: Any) -> None:
         if left[0]:
             # PostgreSQL ignores a cancel request that arrives before the statement does.
             while left[0] == times and not _is_active(look, branch.connection.info.backend_pid):
                 pass
             left[0] -= 1
             raise KeyboardInterrupt
-        return ready(waits, until)
+        wait(*arguments)
 
     branch = _begin(orders, names)
-    monkeypatch.setattr(polling, "_ready", interrupted)
+    monkeypatch.setattr(statements, "_wait", interrupted)
     with pytest.raises(KeyboardInterrupt):
-        polling.poll(polled(statements.exchange_gen(branch.connection, "SELECT pg_sleep(600)")))
+        statements.exchange(branch.connection, "SELECT pg_sleep(600)")
     status = branch.connection.info.transaction_status
     assert status is (TransactionStatus.INERROR if times == 1 else TransactionStatus.UNKNOWN)
     assert branch.connection.closed == (times == 2)
@@ -698,26 +696,6 @@ def test_an_interrupt_while_a_branch_begins_closes_its_connection(
 
     interrupt = asyncio.CancelledError()
     asyncio.run(work())
-
-
-def test_two_branches_are_polled_by_one_thread(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
-    """Both prepare, then both commit. A branch that has to connect first cannot be polled."""
-    branches: list[PolledBranch] = [_written(orders, names, name) for name in "ab"]
-    votes = polling.poll_all([vote for branch in branches if (vote := branch.polled_prepare())])
-    assert votes == [(Vote.YES, None)] * 2
-    assert len(orders.prepared()) == 2
-    first, second = branches
-    assert isinstance(first, PostgreSQLBranch)
-    first.connection.close()
-    assert first.polled_commit() is None
-    assert first.polled_rollback() is None
-    told = second.polled_commit()
-    assert told is not None
-    assert polling.poll_all([told]) == [(None, None)]
-    first.commit()
-    assert _rows(look) == ["a", "b"]
 
 
 def test_no_room_for_prepared_transactions_is_a_no(
