@@ -78,11 +78,9 @@ class _NodeThread(threading.Thread):
         self._written = Flag()  # of the latest call of `_write`
         self._written.set()
 
-    def run(self) -> None:
-        try:
-            super().run()
-        finally:
-            self._writer.close(0, drain=True)
+    def close_log(self) -> None:
+        """After the last record: let the writer end. A handler that hangs is left behind."""
+        self._writer.close(LOG_WAIT_SECONDS, drain=True)
 
     def log(self, record: logging.LogRecord) -> None:
         self._records.append(record)
@@ -350,6 +348,8 @@ class Driver(Generic[K]):
             log.exception("coordlib: the node could not close cleanly", extra={"event": "node.bug"})
         if not self._started.is_set() and self.start_error is None:
             self.start_error = ClusterClosed("closed while starting")
+        if isinstance(self._thread, _NodeThread):
+            self._thread.close_log()
         self._stopped.set()
         self._started.set()
         self._questions.clear()

@@ -192,6 +192,7 @@ def test_what_was_registered_goes_on_after_a_restart(tmp_path: Path) -> None:
             assert cluster.service("names").upper("a") == "A"
             with cluster.transaction() as transaction:
                 transaction.enlist(database).execute(f"create table t{number} (a)")
+    database.close()
     assert changes.empty()
 
 
