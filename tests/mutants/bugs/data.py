@@ -20,7 +20,7 @@ MUTANTS = (
     Mutant(
         "key-ends-at-half-of-its-ttl",
         "a lease in a map ends while its owner relies on it",
-        Seeds(0),
+        unit_test("machine/test_expiry.py", "test_a_key_ends_when_its_time_is_over_and_not_before"),
         [
             Edit(
                 "coordlib.machine.maps:Maps.put_expiring",
@@ -81,7 +81,7 @@ MUTANTS = (
     Mutant(
         "subscription-skips-an-event",
         "protean #1088, Eventuous #222: a subscriber goes on after a position that it has not seen",
-        Seeds(0),
+        Seeds(3),
         [
             Edit(
                 "coordlib.machine.streams:Streams.feed",

@@ -156,7 +156,7 @@ MUTANTS = (
         "directory-is-not-synced-after-a-snapshot",
         "a rename without fsync of the directory: after a power cut the new snapshot is gone, and "
         "the old one is deleted",
-        Seeds(0),
+        unit_test("storage/test_crash.py", "test_a_crash_before_any_effect_loses_nothing_acknowledged"),
         [
             Edit(
                 "coordlib.storage.segments:SegmentStorage._install_snapshot",
@@ -168,7 +168,7 @@ MUTANTS = (
     Mutant(
         "segments-are-removed-before-a-snapshot-covers-them",
         "RedisRaft #43: the log is compacted past the snapshot",
-        Seeds(1),
+        unit_test("storage/test_crash.py", "test_a_crash_before_any_effect_loses_nothing_acknowledged"),
         [
             Edit(
                 "coordlib.storage.segments:SegmentStorage._remove_segments",
@@ -214,7 +214,7 @@ MUTANTS = (
     Mutant(
         "etcd-refused-batch-counts-as-written",
         "a deposed leader acknowledges writes that etcd does not have",
-        Seeds(17, step=20),
+        Seeds(77, step=20),
         [
             Edit(
                 "coordlib.node.etcd.log:EtcdLog._append_gen",

@@ -8,7 +8,7 @@ MUTANTS = (
     Mutant(
         "release-compares-only-the-session",
         "two threads of one process: the release of one frees the lock of the other",
-        Seeds(0),
+        unit_test("machine/test_locks.py", "test_a_late_release_does_not_free_a_later_acquisition"),
         [
             Edit(
                 "coordlib.machine.locks:Locks._release",
@@ -136,7 +136,7 @@ MUTANTS = (
     Mutant(
         "session-has-no-margin-for-drift",
         "clock drift: the holder with the slower clock trusts its session too long",
-        Seeds(1),
+        unit_test("node/test_session.py", "test_a_keep_alive_counts_from_its_sending"),
         [
             Edit(
                 "coordlib.node.client.session:SessionClient._promise",

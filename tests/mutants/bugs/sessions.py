@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.mutants.mutant import Edit, Mutant, Seeds, unit_test
+from tests.mutants.mutant import Edit, Mutant, Seeds, scenario, unit_test
 
 MUTANTS = (
     Mutant(
@@ -48,7 +48,7 @@ MUTANTS = (
     Mutant(
         "timeout-is-reported-as-failure",
         'Jepsen (many clients): no reply does not mean "it did not happen"',
-        Seeds(0),
+        scenario("sessions-a-timeout-is-not-a-failure"),
         [
             Edit(
                 "coordlib.node.client.session:SessionClient._timeout_error",
@@ -129,7 +129,7 @@ MUTANTS = (
     Mutant(
         "client-takes-no-detour-around-a-silent-leader",
         "Alquraan et al., OSDI 2018: a partial partition stops clients that could reach a majority",
-        Seeds(15),
+        unit_test("node/test_client.py", "test_a_client_goes_around_a_silent_leader_and_returns_later"),
         [
             Edit(
                 "coordlib.node.client.kernel:ClientKernel.tick",
@@ -141,7 +141,7 @@ MUTANTS = (
     Mutant(
         "client-uses-only-its-nearest-member",
         "Huang et al., HotOS 2017 (gray failure): a member whose disk hangs stops the applications of its host",
-        Seeds(4),
+        "tests/simulation/test_minority.py::test_applications_go_on",
         [
             Edit(
                 "coordlib.node.client.kernel:ClientKernel.collect",

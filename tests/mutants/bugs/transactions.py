@@ -8,7 +8,7 @@ MUTANTS = (
     Mutant(
         "recovery-presumes-abort-after-a-commit",
         "presumed abort without a log: one participant rolls back what another has committed",
-        Seeds(0),
+        unit_test("txn/test_recovery.py", "test_a_branch_that_cannot_be_finished_keeps_no_other_waiting"),
         [
             Edit(
                 "coordlib.txn.recovery:outcome_gen",
@@ -65,7 +65,10 @@ MUTANTS = (
     Mutant(
         "tombstone-is-dropped-too-early",
         'presumed abort: no record means "aborted" only if no late decision can still commit',
-        Seeds(0),
+        unit_test(
+            "machine/test_transactions.py",
+            "test_an_abort_is_forgotten_when_its_transaction_could_not_be_committed_any_more",
+        ),
         [
             Edit(
                 "coordlib.machine.transactions:Transactions._tidy",
