@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.mutants.mutant import Edit, Mutant, Seeds, scenario
+from tests.mutants.mutant import Edit, Mutant, Seeds, scenario, unit_test
 
 MUTANTS = (
     Mutant(
@@ -81,7 +81,7 @@ MUTANTS = (
     Mutant(
         "follower-answers-queries",
         "jgroups-raft #208: stale reads by default",
-        Seeds(0),
+        unit_test("node/test_requests.py", "test_a_follower_points_to_the_leader"),
         [
             Edit(
                 "coordlib.node.member.requests:RequestService._put_off",

@@ -72,7 +72,7 @@ MUTANTS = (
     Mutant(
         "definite-error-for-what-may-commit",
         "RedisRaft #23: NOLEADER for a command that the next leader commits",
-        Seeds(0),
+        unit_test("node/test_requests.py", "test_losing_the_leadership_answers_everybody"),
         [
             Edit(
                 "coordlib.node.member.requests:RequestService._hand_back",

@@ -129,7 +129,7 @@ MUTANTS = (
     Mutant(
         "last-resource-says-no-without-a-fence",
         'logging last resource: it reports "not committed" and commits later',
-        Seeds(0),
+        Seeds(4),
         [
             Edit(
                 "coordlib.txn.recovery:_ask_last_resource_gen",
