@@ -39,7 +39,6 @@ from typing import Any, Final, TypeAlias, TypeVar
 import zmq
 
 from coordlib import fork, system
-from coordlib.backoff import backoff
 from coordlib.compiled import mypyc_attr
 from coordlib.errors import ClusterClosed, ConfigError, ForkedError, LocalProtocolError, StartError
 from coordlib.transport.base import (
@@ -613,9 +612,8 @@ class ZmqTransport:
         settings = self._settings
         self._close_connection(connection)
         connection.attempts = 0
-        interval_ms = backoff(
-            connection.failed, settings.reconnect_interval_ms, settings.reconnect_interval_ms_max
-        )
+        doublings = min(connection.failed, 16)
+        interval_ms = min(settings.reconnect_interval_ms << doublings, settings.reconnect_interval_ms_max)
         connection.connect_at = now + interval_ms / 1000 * random.uniform(0.5, 1.0)
         self._due = min(self._due, connection.connect_at)
         if self._names is not None and connection.where.host in self._names.known:
