@@ -74,7 +74,7 @@ mutants: $(STAMP)
 
 # Has each condition of a module a test? ARGS="--mutate=coordlib/machine/locks.py tests/unit/machine"
 conditions: $(STAMP)
-	$(PY) -m pytest -q -p tests.mutants.conditions --timeout 0 -m "not slow" $(ARGS)
+	$(PY) -m pytest -q -p tests.mutants.conditions -m "not slow" $(ARGS)
 
 # Workloads of the rig for real faults. See docs/nemesis.md.
 MINUTES ?= 3

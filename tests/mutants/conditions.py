@@ -64,7 +64,7 @@ def with_probes(path: str) -> CodeType:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--mutate", action="append", help="the path of a module to mutate; may be repeated")
     parser.addoption("--only", type=Path, help="the output of an earlier run: try only its survivors")
-    parser.addoption("--seconds", type=float, default=5.0, help="processor time for the tests of one mutant")
+    parser.addoption("--seconds", type=float, default=5.0, help="time for the tests of one mutant")
 
 
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
@@ -123,7 +123,8 @@ def pytest_runtestloop(session: pytest.Session) -> bool:
     options, items, say = session.config.option, session.items, partial(print, flush=True)
     gc.freeze()  # otherwise each child copies all memory
     traces = in_child(partial(trace, items))
-    say(f"\n{len(traces)} of {len(items)} tests pass without a mutant")
+    for number in set(range(len(items))) - {number for number, *_ in traces}:
+        say("left out, because it fails without a mutant:", items[number].nodeid)
     kills: Counter[str] = Counter()
     for mutant in mutants:
         text = f"{mutant[0]} -> {mutant[1]}"
@@ -131,9 +132,9 @@ def pytest_runtestloop(session: pytest.Session) -> bool:
             continue
         tests = [(items[number], cpu_s, real_s) for number, cpu_s, real_s, seen in traces if mutant in seen]
         # Cheap tests first, and those that have killed before.
-        tests.sort(key=lambda test: (test[1] + 0.005) / (1 + kills[test[0].nodeid]))
+        tests.sort(key=lambda test: (test[2] + 0.005) / (1 + kills[test[0].nodeid]))
         spent = 0.0
-        chosen = [test for test in tests if (spent := spent + test[1]) <= options.seconds] or tests[:1]
+        chosen = [test for test in tests if (spent := spent + test[2]) <= options.seconds] or tests[:1]
         killer = in_child(partial(attack, mutant, chosen))[-1] if chosen else None
         kills[killer or ""] += 1
         say(f"killed by {killer}:" if killer else f"survived {len(chosen)} of {len(tests)} tests:", text)

@@ -111,9 +111,19 @@ def test_the_newest_member_list_of_this_cluster_wins(
 def test_a_newcomer_keeps_to_the_first_cluster_that_it_hears_of() -> None:
     """It has no member list to pass on before it has joined."""
     peers = member(identity=DiskIdentity(1, "a", b"A", "shop", b"", ()))
+    assert peers.heard("b", word(b"B")), "its list of members may differ from that of a cluster"
+    peers.heard("b", word(b"B", b""))
+    assert not peers.knows_this_disk("b")
     for cluster, version in ((b"", 9), (OURS, 5), (OTHER, 9), (OURS, 4)):
         assert not peers.take_member_list(LIST._replace(cluster_uuid=cluster, version=version))
     assert (peers.membership.cluster_uuid, peers.membership.version) == (OURS, 5)
+
+
+def test_a_member_that_is_writing_down_its_cluster_ignores_another_one() -> None:
+    peers = member(identity=DiskIdentity(1, "a", b"A", "shop", b"", ()))
+    peers.disk.change(cluster_uuid=OURS)
+    peers.take_member_list(LIST._replace(cluster_uuid=OTHER))
+    assert peers.membership.cluster_uuid == b""
 
 
 def test_an_endpoint_that_only_others_knew_is_written_once_and_outlasts_a_restart() -> None:

@@ -1,0 +1,275 @@
+"""One replica against scripted peers: the moments between two messages. `test_gossip.py` has whole clusters."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from coordlib.config import Tuning
+from coordlib.errors import ClusterClosed
+from coordlib.eventual.clock import time_of
+from coordlib.eventual.log import Change, Place
+from coordlib.eventual.strategies import LastWriterWins, Stamp
+from coordlib.node.common.effects import SaveStates, Source
+from coordlib.node.common.gossip import (
+    BATCH_MS,
+    ROUND_MS,
+    SAVE_AGAIN_MS,
+    SAVE_MS,
+    SILENT_MS,
+    Gossip,
+    SavedMaps,
+)
+from coordlib.ops.request import Request
+from coordlib.wire.messages import GossipQuery, GossipReply, RequestKind
+from tests.replicas import WALL_MS, new_replica
+
+LWW = LastWriterWins()
+MEMORY_MS = 8000
+HORIZON_MS = WALL_MS + MEMORY_MS
+NOTHING, THEIRS = Place(0, 0), Place(2, 9)
+
+
+class Node:
+    """It has written these keys, and has asked the members "a" and "b". A client has asked only "b"."""
+
+    def __init__(
+        self, keys: str = "xy", *, is_member: bool = True, quorum: int = 2, saved: SavedMaps | None = None
+    ) -> None:
+        self.now, self.members = 0, ["a", "b"]
+        self.queries: dict[Source, GossipQuery] = {}  # the latest ones that it has sent
+        self.replies: dict[Source, GossipReply] = {}
+        self.out = Mock(send_to=self._send, completed=[], save=None)
+        self.replica = new_replica(1, lambda: self.now)
+        links = Mock(reachable_members=lambda: self.members, can_reach=lambda name: name in self.members)
+        tuning = Tuning(eventual_memory_ms=MEMORY_MS)
+        self.gossip = Gossip(
+            links, self.out, self.replica, tuning, is_member=is_member, quorum=lambda: quorum, saved=saved
+        )
+        self.map = self.replica.open("m", LWW.name)
+        self.put(keys)
+        self.run(0)
+
+    def _send(self, source: Source, message: Any) -> None:
+        (self.queries if isinstance(message, GossipQuery) else self.replies)[source] = message
+
+    def put(self, keys: str) -> None:
+        for key in keys:
+            self.replica.write(self.map, key.encode(), lambda _, stamp: LWW.put(b"", stamp, 0))
+
+    def keys(self) -> str:
+        return "".join(sorted(key.decode() for key in self.map.entries if self.map.live(key)))
+
+    def run(self, ms: int) -> None:
+        end = self.now + ms
+        while self.gossip.deadline <= end:
+            self.now = max(self.now, self.gossip.deadline)
+            self.gossip.tick(self.now)
+        self.now = end
+
+    def hear_reply(self, source: Source, keys: str = "", **fields: Any) -> None:
+        """To its latest query. The keys were written at the start."""
+        state = LWW.put(b"", Stamp(time_of(WALL_MS), 2), 0)
+        rows = tuple(Change(self.map.id, key.encode(), state) for key in keys)
+        reply = GossipReply(
+            self.queries[source].number, WALL_MS + self.now, 0, 0, THEIRS, True, rows, False, NOTHING
+        )
+        self.gossip.receive(source, reply._replace(**fields), self.now)
+
+    def hear_query(self, source: Source, has: int = 0) -> GossipReply | None:
+        """Returns the reply, if it comes soon."""
+        self.gossip.receive(
+            source, GossipQuery(1, 1000, 2, Place(1, has) if has else NOTHING, (), ()), self.now
+        )
+        self.run(BATCH_MS)
+        return self.replies.pop(source, None)
+
+    def save(self, is_durable: bool = True) -> SaveStates:
+        batch: SaveStates = self.out.save
+        self.out.save = None
+        self.gossip.saved(batch, is_durable, self.now)
+        return batch
+
+
+def starting_anew() -> Node:
+    """It was away for too long, and has read a first piece from "a". The key "y" was deleted meanwhile."""
+    node = Node()
+    node.hear_reply("a")
+    assert node.queries["a"].seen
+    node.now += 3 * MEMORY_MS
+    node.hear_reply("a", horizon_ms=HORIZON_MS)
+    assert (node.queries["a"].since, node.queries["a"].seen) == (NOTHING, ())
+    node.hear_reply("a", "z", horizon_ms=HORIZON_MS, since=Place(2, 3), is_complete=False)
+    return node
+
+
+def test_a_new_start_ends_only_with_the_last_piece_of_its_own_member() -> None:
+    """Until then it passes nothing on."""
+    node = starting_anew()
+    node.hear_reply("b", horizon_ms=HORIZON_MS)
+    node.gossip.link_down("b")
+    assert (node.keys(), node.hear_query(b"client")) == ("xyz", None)
+    node.hear_reply("a", "x", horizon_ms=HORIZON_MS)
+    assert (node.keys(), node.replica.horizon_ms, node.gossip.counters["new_starts"]) == ("xz", HORIZON_MS, 1)
+    node.hear_reply("b", "w")
+    assert node.keys() == "xz", "a peer with a lower horizon may have missed a deletion"
+
+
+def test_a_new_start_begins_again_with_another_member_if_its_own_is_gone() -> None:
+    node = starting_anew()
+    node.gossip.source_gone("a", node.now)
+    node.hear_reply("b", horizon_ms=HORIZON_MS)
+    node.hear_reply("b", "xz", horizon_ms=HORIZON_MS)
+    node.gossip.link_up("a", node.now)
+    assert (node.keys(), node.queries["a"].since) == ("xz", THEIRS)
+
+
+@pytest.mark.parametrize(("keys", "is_in_sync"), [("", False), ("xy", True)])
+def test_a_replica_that_is_empty_or_in_sync_takes_over_the_horizon_of_a_member(
+    keys: str, is_in_sync: bool
+) -> None:
+    node = Node(keys)
+    node.now += 3 * MEMORY_MS
+    node.hear_query(b"client")
+    node.hear_reply(b"client", horizon_ms=HORIZON_MS + 1)
+    node.hear_reply("b", is_complete=is_in_sync)
+    node.hear_reply("a", horizon_ms=HORIZON_MS)
+    assert (node.keys(), node.replica.horizon_ms, node.gossip.counters["new_starts"]) == (keys, HORIZON_MS, 0)
+
+
+def test_a_reply_from_before_a_new_connection_is_ignored() -> None:
+    node = Node()
+    old = node.queries["a"].number
+    node.gossip.link_up("a", node.now)
+    node.hear_reply("a", "z", number=old)
+    node.gossip.source_gone("b", node.now)
+    node.hear_reply("b", "z")
+    assert node.keys() == "xy"
+
+
+def test_a_peer_that_restarts_leaves_no_work_behind() -> None:
+    node = Node()
+    node.gossip.seal()  # both are due for an answer
+    for name in "ab":
+        node.gossip.source_gone(name, node.now)
+    node.gossip._peer("a", node.now)
+    node.run(2 * ROUND_MS)
+    assert [source for _, _, source in node.gossip._timers] == ["a"]
+
+
+def test_a_piece_of_a_backlog_is_not_safe(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A key that was overwritten has moved to its end. A lone member that saves in etcd waits, too."""
+    monkeypatch.setattr("coordlib.node.common.gossip.REPLY_SIZE_BYTES", 1)
+    node = Node(quorum=1)
+    node.gossip.saved_elsewhere(0)
+    for has, safe in ((0, 0), (1, 0), (2, 2)):
+        node.hear_query("a", has)
+        assert node.gossip._safe == safe
+
+
+def test_a_closing_member_without_a_disk_takes_no_changes_and_asks_again_who_has_its_own() -> None:
+    node = Node()
+    node.hear_query("a", has=2)
+    node.gossip.seal()
+    node.hear_reply("a", "z")
+    assert (node.keys(), node.gossip.is_kept_by("a")) == ("xy", False)
+    node.run(BATCH_MS)
+    assert "a" in node.replies
+    node.hear_query("a", has=2)
+    node.gossip.seal()
+    assert node.gossip.is_kept_by("a")
+
+
+@pytest.mark.parametrize(("keys", "has_all"), [("", True), ("x", False)])
+def test_a_newcomer_that_has_not_asked_yet_has_all_only_of_an_empty_replica(keys: str, has_all: bool) -> None:
+    assert Node(keys).gossip.has_read_all("new") == has_all
+
+
+def test_a_client_takes_turns_among_silent_members_and_counts_on_no_former_one() -> None:
+    node = Node(is_member=False)
+    node.hear_query("b", has=2)
+    node.put("z")
+    node.run(BATCH_MS)
+    assert node.gossip.is_safe is False and node.gossip._safe == 2
+    node.run(SILENT_MS)
+    node.hear_reply("b", "w")
+    assert (node.gossip._member, node.gossip._safe, node.keys()) == ("a", 0, "xyz")
+    node.run(SILENT_MS)
+    assert node.gossip._member == "b"
+    node.members.remove("a")
+    node.run(SILENT_MS)
+    del node.replies["b"], node.queries["a"]
+    assert (node.gossip._member, node.hear_query("a"), "a" in node.queries) == ("b", None, False)
+
+
+@pytest.mark.parametrize(
+    ("is_member", "ahead_ms", "shift_ms"), [(False, 5000, 5000), (False, -50, 0), (True, 5000, 0)]
+)
+def test_a_client_follows_the_clock_of_its_member_and_forgets_its_checkpoints(
+    is_member: bool, ahead_ms: int, shift_ms: int
+) -> None:
+    """A reply that took 100 ms may be that old. One other member is no majority."""
+    node = Node(is_member=is_member)
+    node.run(100)
+    node.hear_reply("b", time_ms=WALL_MS + node.now + ahead_ms)
+    assert node.replica.clock.now_ms() == WALL_MS + node.now + shift_ms
+    assert bool(node.gossip.checkpoints) == (not shift_ms)
+
+
+def test_each_flush_has_its_own_deadline() -> None:
+    node = Node(is_member=False)
+    first, second = (Request(RequestKind.FLUSH, b"", ms, sequence=2) for ms in (100, 200))
+    node.gossip.flush(first, 0)
+    node.gossip.flush(second, 0)
+    node.run(100)
+    node.members.clear()
+    node.gossip.flush(third := Request(RequestKind.FLUSH, b"", 300, sequence=2), node.now)
+    assert node.out.completed == [first]
+    node.gossip.fail_all(error := ClusterClosed("closed"))
+    assert second.error is third.error is error
+
+
+def test_a_save_that_fails_is_repeated_with_its_forgotten_deletions() -> None:
+    node = Node(quorum=1, saved=SavedMaps((), b""))
+    node.replica.write(node.map, b"y", LWW.remove)
+    while not node.out.save.gone:
+        node.save()
+        node.run(MEMORY_MS // 8)
+    node.put("z")
+    node.run(2 * SAVE_MS)  # no second save begins meanwhile
+    failed = node.save(is_durable=False)
+    node.run(SAVE_AGAIN_MS - SAVE_MS)
+    assert node.out.save is None
+    node.run(SAVE_MS)
+    again = node.save()
+    assert again.gone
+    assert (again.gone, [key for _, key, _, _ in again.states]) == (failed.gone, [b"z"])
+
+
+def test_a_restart_goes_on_only_from_places_whose_changes_are_all_saved() -> None:
+    node = Node(saved=SavedMaps((), b""))
+    node.hear_reply("a", "vw")
+    for size_bytes_max, since in ((1, NOTHING), (1000, THEIRS)):
+        batch = node.gossip.unsaved(size_bytes_max)
+        assert Node("", saved=SavedMaps(batch.states, batch.notes)).queries["a"].since == since
+
+
+def test_a_horizon_rises_only_in_sync_with_a_majority_and_after_etcd_has_it() -> None:
+    node = Node()
+    node.gossip.saved_elsewhere(0)
+    node.run(2 * MEMORY_MS)
+    assert node.gossip.wanted_horizon_ms == 0
+    node.hear_reply("a")
+    node.run(MEMORY_MS // 8)
+    assert node.gossip.wanted_horizon_ms > WALL_MS and node.replica.horizon_ms == 0
+
+
+def test_a_client_never_raises_the_horizon() -> None:
+    node = Node(is_member=False)
+    for _ in range(16):
+        node.hear_query("b", has=2)
+        node.hear_reply("b", synced_ms=WALL_MS + node.now)
+        node.run(MEMORY_MS // 8)
+    assert node.replica.horizon_ms == 0

@@ -1,0 +1,306 @@
+"""A lock's handle and its grant against a scripted cluster: what may happen between two steps, or in a pause."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextlib import nullcontext
+from typing import Any, cast
+
+import pytest
+
+from coordlib.api.locks.grants import Grant, GrantCallbacks, cancel_task
+from coordlib.api.locks.lock import PENDING_RELEASE_MS, AsyncLock, Lock
+from coordlib.cbor import encode
+from coordlib.errors import CommitTimeout, ForkedError, LockLost, NoQuorum, NotHolder, SessionExpired
+from coordlib.machine.locks import Demand, Locks
+from coordlib.ops.request import FOREVER_MS, Expiry, OpGen, Pause, Request, SessionState, SessionView
+
+LEASE_MS = 10_000
+GRANTED, QUEUED, REFUSED = (True, 7, 0), (False, 0, 1), (False, 0, 0)
+LEAVING = (False, [(b"a", 6, False)])  # the release of this holder may be on its way
+
+
+class Node:
+    """Answers each request with the next step of its script: results, an error, or a function that returns one of them."""
+
+    shard_count = 1
+    request_timeout_ms = 5000
+
+    def __init__(self, *script: Any, **options: Any) -> None:
+        self.script, self.now = list(script), 0
+        self.view = SessionView(LEASE_MS)
+        self.view.state, self.view.valid_until_ms = SessionState.CONNECTED, LEASE_MS
+        self.asked: list[Request] = []
+        self.background: list[Request] = []
+        self.callbacks = GrantCallbacks()
+        self.submit, self.grant_ended = self.background.append, self.callbacks.ended
+        self.lock = Lock(cast(Any, self), "a", **options)
+
+    def clock(self) -> int:
+        return self.now
+
+    def run(self, operation: OpGen[Any]) -> Any:
+        answer: Any = None
+        while True:
+            try:
+                step = operation.throw(answer) if isinstance(answer, Exception) else operation.send(answer)
+            except StopIteration as end:
+                return end.value
+            answer = self._answer(step)
+
+    async def arun(self, operation: OpGen[Any]) -> Any:
+        return self.run(operation)
+
+    def _answer(self, step: Any) -> Any:
+        if isinstance(step, Pause):
+            self.now += round(step.seconds * 1000)
+        elif step.is_detached:
+            self.submit(step)
+        else:
+            self.asked.append(step)
+            step.view, step.sequence = self.view, step.sequence or len(self.asked)
+            answer = self.script.pop(0)
+            answer = answer(self) if callable(answer) else answer
+            step.reply = None if isinstance(answer, Exception) else encode((0, *answer))
+            return step.reply or answer
+        return None
+
+    def grant(self) -> Grant:
+        grant = self.lock.acquire()
+        assert grant is not None
+        return grant
+
+    def become(self, state: SessionState) -> None:
+        self.view.state = state
+        self.callbacks.session_changed(self.view, state)
+
+    def pause(self) -> None:
+        """The whole process stands still, so its node thread has not noticed that the lease is over."""
+        self.now += LEASE_MS
+
+
+def test_a_grant_ends_by_the_clock_alone_when_its_lease_runs_out_in_a_pause() -> None:
+    node = Node(GRANTED, ttl=60)
+    grant = node.grant()
+    node.pause()
+    assert (grant.state, grant.lost, grant.remaining()) == ("lost", True, 0)
+    for use in (grant.ensure_held, grant.extend, grant._guard):
+        with pytest.raises(LockLost, match="could not reach the cluster"):
+            use()
+
+
+@pytest.mark.parametrize(
+    ("state", "words"),
+    [
+        (SessionState.LOST, "could not reach"),
+        (SessionState.CLOSED, "was closed"),
+        (SessionState.INHERITED, "parent process"),
+    ],
+)
+def test_a_grant_ends_with_its_session_and_sends_no_release_in_it(state: SessionState, words: str) -> None:
+    node = Node(GRANTED)
+    grant = node.grant()
+    node.view.state = state
+    assert grant.remaining() == 0
+    with pytest.raises(LockLost, match=words):
+        grant.ensure_held()
+    with pytest.raises(ForkedError if state is SessionState.INHERITED else LockLost):
+        node.lock.release(wait=False)
+    assert node.background == []
+
+
+@pytest.mark.parametrize(
+    ("state", "shown", "events"),
+    [
+        (SessionState.CONNECTED, "held", []),
+        (SessionState.SUSPENDED, "suspended", ["lock.suspended"]),
+        (SessionState.LOST, "lost", ["lock.lost"]),
+        (SessionState.CLOSED, "lost", []),
+    ],
+)
+def test_a_holder_is_told_of_its_session(
+    state: SessionState, shown: str, events: list[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    node = Node(GRANTED)
+    grant = node.grant()
+    node.become(state)
+    assert (grant.state, [vars(record)["event"] for record in caplog.records]) == (shown, events)
+    assert bool(node.view.grants) != grant.lost
+
+
+def test_a_released_grant_is_never_lost(caplog: pytest.LogCaptureFixture) -> None:
+    """The node thread may have read the list of grants just before the release."""
+    node = Node(GRANTED)
+    grant = node.grant()
+    node.lock.release(wait=False)
+    assert grant.remaining() == 0
+    node.view.grants[1] = grant
+    node.grant_ended(grant)
+    assert node.view.grants
+    node.become(SessionState.SUSPENDED)
+    node.become(SessionState.LOST)
+    cancel_task(grant)
+    assert (grant.lost, caplog.records, node.view.grants) == (False, [], {})
+
+
+def test_a_broken_grant_is_told_once_guards_nothing_and_fails_its_release(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """The cluster may see the holder's own release first."""
+    node = Node(GRANTED, ("held",))
+    grant = node.grant()
+    for _ in range(2):
+        grant._demanded(Demand.BREAK)
+    assert (grant.remaining(), caplog.text.count("it was broken")) == (0, 1)
+    for use in (grant._guard, node.lock.release):
+        with pytest.raises(LockLost):
+            use()
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "error"),
+    [(Node.pause, SessionExpired), (lambda node: node.view.notices.update({1: (7, Demand.BREAK)}), LockLost)],
+    ids=["pause", "break"],
+)
+def test_a_grant_that_ends_before_its_caller_has_it_is_given_back(
+    meanwhile: Any, error: type[Exception]
+) -> None:
+    node = Node(lambda node: meanwhile(node) or GRANTED)
+    with pytest.raises(error, match="lost before this process could use it"):
+        node.lock.acquire()
+    assert (node.lock.grant, node.view.grants, len(node.background)) == (None, {}, 1)
+
+
+@pytest.mark.parametrize(
+    ("script", "error"),
+    [([("none", 0, 0)], LockLost), ([NoQuorum("late"), NoQuorum("cut off")], CommitTimeout)],
+)
+def test_a_wait_can_end_without_a_grant_or_a_confirmed_withdrawal(
+    script: list[Any], error: type[Exception]
+) -> None:
+    node = Node(QUEUED, *script)
+    with pytest.raises(error):
+        node.lock.acquire(timeout=1)
+    assert len(node.background) == (error is CommitTimeout)
+
+
+def test_a_cancel_before_the_wait_begins_ends_it() -> None:
+    node = Node(lambda node: node.lock.cancel() or QUEUED, NoQuorum("late"), ("queued",))
+    assert node.lock.acquire() is None
+    assert (node.asked[1].deadline_ms, node.background) == (0, [])
+
+
+@pytest.mark.parametrize(
+    ("script", "is_granted"),
+    [
+        ([REFUSED, (True, [])], False),
+        ([REFUSED, (False, []), GRANTED], True),
+        ([REFUSED, LEAVING, (True, []), REFUSED], False),
+        ([REFUSED, (False, [(b"a", 6, True)]), (False, [(b"a", 8, False)]), GRANTED], True),
+        ([REFUSED, *[LEAVING] * 7, REFUSED], False),
+        ([QUEUED, QUEUED, ("held", 7, 0)], True),  # the refusal has recalled a kept lock
+    ],
+)
+def test_a_caller_that_does_not_block_asks_once_more_if_the_holder_may_have_left(
+    script: list[Any], is_granted: bool
+) -> None:
+    """No release waits for a ttl of an attempt that was refused."""
+    node = Node(*script, ttl=1)
+    assert (bool(node.lock.acquire(blocking=False)), node.script) == (is_granted, [])
+    assert node.now <= PENDING_RELEASE_MS
+    assert sum(cast(Expiry, each).hold_until(0) != FOREVER_MS for each in node.background) == is_granted
+
+
+@pytest.mark.parametrize("end", ["released", "broken", "timed out"])
+def test_a_ttl_counts_only_while_the_lock_is_held(end: str) -> None:
+    def wait(node: Node) -> Any:
+        node.asked[1].reply = node.asked[0].reply  # the node thread may look before the wait has begun
+        cast(Expiry, node.background[0]).hold_until(0)
+        node.now = 5000
+        return NoQuorum("late") if end == "timed out" else ("held", 7, 0)
+
+    node = Node(QUEUED, wait, ("held",), ttl=1)
+    if grant := node.lock.acquire(timeout=5):
+        assert grant.remaining() == 1
+        node.lock.release() if end == "released" else grant._demanded(Demand.BREAK)
+    assert cast(Expiry, node.background[0]).hold_until(node.now) == FOREVER_MS
+
+
+@pytest.mark.parametrize("state", [SessionState.SUSPENDED, SessionState.LOST])
+def test_a_release_without_an_answer_is_retried_unless_the_session_is_lost(state: SessionState) -> None:
+    node = Node(GRANTED, lambda node: node.become(state) or NoQuorum("cut off"))
+    node.grant()
+    with pytest.raises(LockLost) if state is SessionState.LOST else nullcontext():
+        node.lock.release()
+    assert len(node.background) == (state is SessionState.SUSPENDED)
+
+
+def test_a_reader_whose_lease_has_run_out_does_not_ask_for_an_upgrade() -> None:
+    node = Node(GRANTED)
+    node.lock._permitting(1, node.grant())
+    node.pause()
+    with pytest.raises(LockLost):
+        node.lock.acquire()
+
+
+@pytest.mark.parametrize(
+    ("names", "permits", "script", "is_locked"),
+    [
+        (["a"], 1, [(None, [], 1)], True),  # a multilock waits for it
+        (["a"], 2, [(True,), (True, [])], True),
+        (["a", "b"], 1, [(False,)], False),
+        (["a", "b"], 1, [(True,), LEAVING, (False, []), (False,)], False),
+    ],
+)
+def test_locked_tells_whether_an_acquisition_would_wait(
+    names: list[str], permits: int, script: list[Any], is_locked: bool
+) -> None:
+    node = Node(*script)
+    lock = Lock._of_all(cast(Any, node), names, {})._permitting(permits)
+    assert (lock.locked(), node.script) == (is_locked, [])
+
+
+def test_a_forced_break_waits_for_nobody() -> None:
+    node = Node((True, 7))
+    assert node.lock.break_(force=True)
+    assert node.asked[0].body == Locks.seize.encode(b"a")
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "error"), [("", LockLost), ("cancel", asyncio.CancelledError), ("release", None)]
+)
+def test_cancel_task_spares_a_task_that_has_released_and_keeps_another_cancellation(
+    meanwhile: str, error: Any
+) -> None:
+    async def hold() -> None:
+        lock, task = AsyncLock(cast(Any, Node(GRANTED)), "a"), asyncio.current_task()
+        async with lock as grant:
+            grant._demanded(Demand.BREAK)
+            cancel_task(grant)
+            if meanwhile == "cancel" and task:
+                task.cancel()
+            if meanwhile == "release":
+                grant._give_back()
+            await asyncio.sleep(0)
+
+    with pytest.raises(error) if error else nullcontext():
+        asyncio.run(hold())
+
+
+def test_a_lost_lock_does_not_hide_the_error_of_its_block() -> None:
+    with pytest.raises(KeyError), Node(GRANTED, ("none",)).lock:
+        raise KeyError
+
+
+def test_a_block_keeps_its_grant_while_its_handle_gets_others() -> None:
+    """As a semaphore's does. A stranger cannot end one of several blocks."""
+    lock = Node(*[GRANTED] * 3, *[("held",)] * 3).lock
+    with lock as first:
+        second, third = lock.acquire(), lock.acquire()
+        assert second is not None and third is not None
+        lock._entered(threading.Thread(), second)
+        with pytest.raises(NotHolder):
+            lock._left(threading.Thread())
+        lock.release()
+        assert (first.state, lock.grant) == ("released", third)
