@@ -18,7 +18,12 @@ from coordlib.api.core.base import Node
 from coordlib.api.core.routing import shard_for
 from coordlib.config import Tuning
 from coordlib.errors import StartError
+from coordlib.machine.commands import decode_reply
+from coordlib.machine.transactions import Transactions
+from coordlib.node.common.driver import monotonic_ms
+from coordlib.ops.request import OpGen, Request
 from coordlib.wire.keys import generate_secret
+from coordlib.wire.messages import RequestKind
 
 SECRET = generate_secret(bytes)
 OTHER_SECRET = generate_secret(lambda size: b"x" * size)
@@ -45,6 +50,16 @@ def members_on(ports: list[int]) -> dict[str, str]:
 def node_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> Node:
     """The node that has the locks and maps, also if there are shards."""
     return shard_for(cluster._node, "any")
+
+
+def entries(cluster: coordlib.Cluster, node: Node | None = None) -> int:
+    """The number of entries in the log: of the shard that has the locks and maps, or of the given one."""
+
+    def ask_gen() -> OpGen[int]:
+        reply = yield Request(RequestKind.QUERY, Transactions.read.encode(), monotonic_ms() + 10_000)
+        return int(decode_reply(reply)[1])
+
+    return (node or node_of(cluster)).run(ask_gen())
 
 
 def member_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> Any:

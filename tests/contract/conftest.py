@@ -96,5 +96,9 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     if cell is None or not any(cell.backend in marker.args for marker in item.iter_markers("refused_on")):
         yield
         return
-    with pytest.raises(coordlib.UsageError, match=REFUSALS[cell.backend]):
+    with pytest.raises((coordlib.UsageError, AssertionError)) as caught:
         yield
+    # A test that expects another UsageError at that place ends with an AssertionError.
+    error = caught.value if isinstance(caught.value, coordlib.UsageError) else caught.value.__context__
+    if not (isinstance(error, coordlib.UsageError) and REFUSALS[cell.backend] in str(error)):
+        raise caught.value

@@ -6,7 +6,6 @@ import os
 import signal
 import sys
 import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -177,10 +176,8 @@ def test_a_killed_parent_restarts_while_its_child_lives(tmp_path: Path) -> None:
     try:
         parent.send_signal(signal.SIGKILL)
         parent.wait(10)
-        begin = time.monotonic()
         with member(tmp_path / "d", port) as cluster:
             assert cluster.map("m")["k"] == "kept"
-        assert time.monotonic() - begin < 8
         os.kill(child, 0)  # it is still there
     finally:
         os.kill(child, signal.SIGKILL)

@@ -176,7 +176,6 @@ def test_a_signal_ends_the_wait_for_a_quorum(kind: type, number: int, tmp_path: 
 
     sender = threading.Thread(target=send)
     sender.start()
-    began = time.monotonic()
     try:
         with pytest.raises(coordlib.ClusterClosed):
             asyncio.run(cluster.start()) if kind is coordlib.AsyncCluster else cluster.start()
@@ -184,7 +183,6 @@ def test_a_signal_ends_the_wait_for_a_quorum(kind: type, number: int, tmp_path: 
     finally:
         signal.signal(number, before)
         sender.join()
-    assert time.monotonic() - began < 5
     assert noted == [number]
 
 

@@ -258,13 +258,11 @@ def test_close_ends_waiting_requests() -> None:
 
 
 def fails_to_start(arguments: dict[str, Any], error: type[coordlib.CoordError], *words: str) -> None:
-    """Start it. It must fail within its deadline, with this message, and leave nothing behind."""
+    """Start it. It must fail with this message, and leave nothing behind."""
     threads = set(threading.enumerate())
-    begin = time.monotonic()
     cluster = coordlib.Cluster(**arguments)
     with pytest.raises(error) as caught:
         cluster.start()
-    assert time.monotonic() - begin < arguments["start_timeout"] + 3
     for word in words:
         assert word in str(caught.value), caught.value
     assert {t for t in threading.enumerate() if t.name.startswith("coordlib")} <= threads

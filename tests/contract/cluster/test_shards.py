@@ -1,4 +1,4 @@
-"""Clusters with shards. `make test SHARDS=4` runs the other tests of the API on them, too."""
+"""Clusters with shards. The other tests of the contract suite run on shards, too."""
 
 from __future__ import annotations
 

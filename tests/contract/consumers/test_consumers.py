@@ -188,7 +188,6 @@ async def test_an_async_function_may_close_its_worker(cluster: coordlib.AsyncClu
 @pytest.mark.refused_on("etcd")
 async def test_a_function_that_awaits_something_cancelled_has_failed(cluster: coordlib.AsyncCluster) -> None:
     """Nobody has cancelled the worker, so it goes on."""
-
     cancelled = asyncio.Future[None]()
     cancelled.cancel()
     await cluster.stream("order-1").append(("Paid", {}))

@@ -76,7 +76,6 @@ def test_ids_rise_strictly(cluster: coordlib.Cluster) -> None:
 
 async def test_a_task_with_a_window_is_not_suspended(cluster: coordlib.AsyncCluster) -> None:
     """No other task runs while it mints."""
-
     ids = cluster.ids()
     minted = [await ids.mint()]
     turns: list[int] = []
@@ -170,7 +169,6 @@ def test_threads_share_one_request_for_a_window(cluster: coordlib.Cluster) -> No
 
 async def test_tasks_share_one_request_for_a_window(cluster: coordlib.AsyncCluster) -> None:
     """The others get it even if the first task is cancelled."""
-
     ids = cluster.ids()
     tasks = [asyncio.create_task(ids.mint()) for _ in range(20)]
     await asyncio.sleep(0)

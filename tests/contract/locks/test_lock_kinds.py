@@ -16,7 +16,7 @@ import coordlib
 from coordlib.api.locks import cache as kept_locks
 from coordlib.node.member.requests import RequestService
 from coordlib.testing import Simulation
-from tests.clusters import LOCAL_OWNER, node_of
+from tests.clusters import LOCAL_OWNER, entries, node_of
 from tests.contract.locks.test_locks import Background, lose_session, run_simulated, wait_for_waiters
 
 Make = Callable[..., Any]
@@ -82,10 +82,10 @@ def test_a_multilock_takes_all_or_none_with_one_command(cluster: coordlib.Cluste
     with cluster.lock("b", keep=False):
         assert cluster.multilock(["a", "b"]).acquire(timeout=0.01) is None
         assert not cluster.lock("a").locked()
-    before = served(cluster, "commands")
+    before = entries(cluster)
     with cluster.multilock(["b", "a", "b"]) as grant:
         assert cluster.lock("a").info().token == cluster.lock("b").info().token == grant.token
-    assert served(cluster, "commands") == before + 2
+    assert entries(cluster) == before + 2
 
 
 def test_a_task_owns_a_reentrant_lock_through_any_handle() -> None:
@@ -275,7 +275,6 @@ def test_another_thread_cancels_a_wait(cluster: coordlib.Cluster, make: Make) ->
 @every_kind
 async def test_a_task_is_cancelled_when_its_lock_is_lost(cluster: coordlib.AsyncCluster, make: Make) -> None:
     """Its block raises LockLost, and the task can go on."""
-
     with pytest.raises(coordlib.LockLost):
         async with make(cluster, on_lost=coordlib.cancel_task):
             await cluster.lock("a").break_(force=True)

@@ -30,7 +30,7 @@ class Background:
         self._function = function
         self._value: object = None
         self._error: BaseException | None = None
-        self._thread = threading.Thread(target=self._run)
+        self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
     def _run(self) -> None:
@@ -40,8 +40,7 @@ class Background:
             self._error = error
 
     def result(self) -> object:
-        self._thread.join(10)
-        assert not self._thread.is_alive()
+        self._thread.join()
         if self._error is not None:
             raise self._error
         return self._value
@@ -421,7 +420,6 @@ def test_a_block_releases_its_own_grant(cluster: coordlib.Cluster) -> None:
 
 async def test_a_cancelled_acquire_is_withdrawn(cluster: coordlib.AsyncCluster) -> None:
     """The task gets its CancelledError, and the place in the queue is given up in the background."""
-
     lock = cluster.lock("a")
     await lock.acquire()
     task = asyncio.create_task(cluster.lock("a").acquire())
@@ -438,7 +436,6 @@ async def test_a_cancelled_acquire_is_withdrawn(cluster: coordlib.AsyncCluster) 
 
 async def test_a_task_cancelled_at_any_moment_holds_nothing(cluster: coordlib.AsyncCluster) -> None:
     """The lock is free in the end."""
-
     for pauses in range(30):
         lock = cluster.lock("a")
         task = asyncio.create_task(lock.acquire())

@@ -10,24 +10,8 @@ import coordlib
 from coordlib import ABSENT, BatchResult, Delete, Equals, Put, Revision, Unchanged
 from coordlib.cbor import encode
 from coordlib.errors import LockLost, QuotaExceeded, UsageError
-from coordlib.machine import commands
-from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.node.common.driver import monotonic_ms
-from coordlib.ops.request import OpGen, Request
-from coordlib.wire.messages import RequestKind
-from tests.clusters import node_of
-
-
-def entries(cluster: coordlib.Cluster) -> int:
-    """The number of entries in the log."""
-    _, last = commands.decode_reply(node_of(cluster).run(_ask()))
-    assert isinstance(last, int)
-    return last
-
-
-def _ask() -> OpGen[bytes]:
-    reply: bytes = yield Request(RequestKind.QUERY, Transactions.read.encode(), monotonic_ms() + 10_000)
-    return reply
+from coordlib.machine.transactions import TxStatus
+from tests.clusters import entries
 
 
 def test_all_writes_of_a_batch_are_one_entry(cluster: coordlib.Cluster) -> None:

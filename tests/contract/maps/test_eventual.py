@@ -13,6 +13,7 @@ import pytest
 import coordlib
 from coordlib import ABSENT
 from coordlib.errors import CommitTimeout, ForkedError, KeyMissing, UsageError
+from tests.contract.locks.test_locks import run_simulated
 from tests.forking import in_child
 
 
@@ -138,12 +139,23 @@ def test_values_may_have_a_type(cluster: coordlib.Cluster) -> None:
 
 def test_a_value_disappears_when_its_time_is_over(cluster: coordlib.Cluster) -> None:
     online = cluster.map("online", consistency="eventual")
-    with online.watch() as changes:
-        online.put("ada", 1, ttl=0.2)
-        assert "ada" in online
-        assert next(changes)[2:] == ("ada", 1, ABSENT)
-        assert next(changes)[2:] == ("ada", ABSENT, 1)
-    assert not online
+    online.put("ada", 1, ttl=0.05)
+    online.put("bob", 2, ttl=600)
+    soon(lambda: list(online) == ["bob"])
+
+
+def test_a_watch_tells_of_a_value_that_disappears() -> None:
+    """In simulated time, where the value cannot be gone before the watch has seen it."""
+
+    def main(cluster: coordlib.Cluster) -> None:
+        online = cluster.map("online", consistency="eventual")
+        with online.watch() as changes:
+            online.put("ada", 1, ttl=5)
+            assert next(changes)[2:] == ("ada", 1, ABSENT)
+            assert next(changes)[2:] == ("ada", ABSENT, 1)
+        assert not online
+
+    run_simulated(main)
 
 
 def test_a_watch_tells_of_changes(cluster: coordlib.Cluster) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -74,21 +75,14 @@ def test_close_ends_a_watch_that_waits_in_another_thread(cluster: coordlib.Clust
     assert (seen, list(watch)) == ([], [])
 
 
-def test_closing_the_cluster_ends_a_watch_with_an_error() -> None:
-    errors: list[BaseException] = []
-
-    def follow(watch: coordlib.Watch[Any, Any]) -> None:
-        try:
-            next(watch)
-        except coordlib.CoordError as error:
-            errors.append(error)
-
-    with coordlib.local() as cluster:
-        thread = threading.Thread(target=follow, args=(cluster.map("m").watch(),))
-        thread.start()
-        time.sleep(0.05)
-    thread.join(5)
-    assert [type(error) for error in errors] == [coordlib.ClusterClosed]
+def test_closing_the_cluster_ends_a_watch_with_an_error(cluster: coordlib.Cluster) -> None:
+    watch = cluster.map("m").watch()
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(next, watch)
+        while watch._feed.request is None:
+            time.sleep(0.001)
+        cluster.close()
+        assert isinstance(waiting.exception(), coordlib.ClusterClosed)
 
 
 def test_callbacks_come_one_after_the_other_and_may_fail(
@@ -212,18 +206,14 @@ def test_a_signal_handler_that_raises_loses_no_change(cluster: coordlib.Cluster,
     assert line > 20
 
 
-def test_tasks_that_share_a_watch_get_each_change_once() -> None:
-    async def scenario() -> list[Any]:
-        async with coordlib.AsyncCluster.local() as cluster:
-            m = cluster.map("jobs")
-            watch = m.watch(since=0)
-            tasks = [asyncio.ensure_future(anext(watch)) for _ in range(3)]
-            for job in range(3):
-                await asyncio.sleep(0.05)
-                await m.put("next", job)
-            return [change.value for change in await asyncio.gather(*tasks)]
-
-    assert sorted(asyncio.run(scenario())) == [0, 1, 2]
+async def test_tasks_that_share_a_watch_get_each_change_once(cluster: coordlib.AsyncCluster) -> None:
+    m = cluster.map("jobs")
+    watch = m.watch(since=0)
+    tasks = [asyncio.ensure_future(anext(watch)) for _ in range(3)]
+    for job in range(3):
+        await asyncio.sleep(0.05)
+        await m.put("next", job)
+    assert sorted(change.value for change in await asyncio.gather(*tasks)) == [0, 1, 2]
 
 
 def test_a_watch_goes_on_at_another_member_and_after_a_change_of_leader() -> None:

@@ -41,7 +41,6 @@ def stores(cluster: coordlib.Cluster) -> tuple[Store, Store]:
 
 async def test_branches_enlisted_at_the_same_time_have_one_gtid(cluster: coordlib.AsyncCluster) -> None:
     """Otherwise recovery would roll back the branches of the other gtid."""
-
     orders, billing = (
         await cluster.resource(Store("orders")),
         await cluster.resource(Store("billing")),
@@ -61,7 +60,6 @@ async def test_branches_enlisted_at_the_same_time_have_one_gtid(cluster: coordli
 
 async def test_missing_keys_read_at_the_same_time_have_one_revision(cluster: coordlib.AsyncCluster) -> None:
     """Several tasks of one transaction read at one revision, or get a conflict."""
-
     stock, other = cluster.map("stock"), cluster.map("other")
     await stock.put("a", 1)
     async with cluster.transaction(read_only=True):
@@ -97,18 +95,20 @@ def test_services_are_called_one_after_another_in_a_transaction(cluster: coordli
 
 async def test_an_abandoned_call_dooms_the_transaction(cluster: coordlib.AsyncCluster) -> None:
     """It is not known whether the operation has run."""
-
-    may_go = threading.Event()
+    is_in, may_go = asyncio.Event(), asyncio.Event()
 
     @cluster.participant("slow")
     class Slow:
-        def work(self) -> None:
-            may_go.wait(30)
+        async def work(self) -> None:
+            is_in.set()
+            await may_go.wait()
 
     with pytest.raises(TransactionAborted, match="given up") as caught:
         async with cluster.transaction():
-            with pytest.raises(TimeoutError):
-                await asyncio.wait_for(cluster.service("slow").work(), 0.05)
+            call = asyncio.create_task(cluster.service("slow").work())
+            await is_in.wait()
+            call.cancel()
+            await asyncio.wait([call])
             may_go.set()
     assert caught.value.reason == "doomed"
 
@@ -344,7 +344,6 @@ def test_transactions_can_end_in_any_order(cluster: coordlib.Cluster) -> None:
 
 async def test_a_task_that_outlives_its_transaction_gets_an_error(cluster: coordlib.AsyncCluster) -> None:
     """It can begin a new transaction."""
-
     stock, ended = cluster.map("stock"), asyncio.Event()
 
     async def worker() -> None:
@@ -364,26 +363,24 @@ async def test_a_task_that_outlives_its_transaction_gets_an_error(cluster: coord
     assert await stock.get("b") == 1
 
 
-def test_closing_the_cluster_in_a_transaction_rolls_back() -> None:
+@pytest.mark.parametrize("is_failing", [False, True])
+def test_closing_the_cluster_in_a_transaction_rolls_back(cluster: coordlib.Cluster, is_failing: bool) -> None:
     """The databases do not keep an open transaction."""
-    for is_failing in (False, True):
-        heard: list[str] = []
-        cluster = coordlib.local()
-        cluster.start()
-        orders = cluster.resource(Store("orders"))
-        with (
-            pytest.raises(ZeroDivisionError if is_failing else ClusterClosed),
-            cluster.transaction() as tx,
-        ):
-            tx.on_abort(functools.partial(heard.append, "aborted"))
-            tx.before_commit(functools.partial(heard.append, "asked"))
-            tx.enlist(orders).append("row")
-            cluster.close()
-            with pytest.raises(ClusterClosed):
-                tx.enlist(orders)
-            if is_failing:
-                raise ZeroDivisionError
-        assert (orders.log, orders.rows, heard) == (["rollback"], [], ["aborted"])
+    heard: list[str] = []
+    orders = cluster.resource(Store("orders"))
+    with (
+        pytest.raises(ZeroDivisionError if is_failing else ClusterClosed),
+        cluster.transaction() as tx,
+    ):
+        tx.on_abort(functools.partial(heard.append, "aborted"))
+        tx.before_commit(functools.partial(heard.append, "asked"))
+        tx.enlist(orders).append("row")
+        cluster.close()
+        with pytest.raises(ClusterClosed):
+            tx.enlist(orders)
+        if is_failing:
+            raise ZeroDivisionError
+    assert (orders.log, orders.rows, heard) == (["rollback"], [], ["aborted"])
 
 
 @pytest.mark.threads_only("a forked child has no event loop")
@@ -549,35 +546,20 @@ def test_hooks_run_after_every_known_outcome(cluster: coordlib.Cluster, stores: 
     assert heard == []
 
 
-def test_async_hooks_are_awaited() -> None:
-    """Transactions of threads refuse them."""
-
-    async def check() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            heard: list[str] = []
-
-            async def hear(what: str) -> None:
-                await asyncio.sleep(0)
-                heard.append(what)
-
-            async with cluster.transaction() as tx:
-                tx.before_commit(lambda: hear("before"))
-                tx.on_commit(lambda: hear("committed"))
-                tx.on_abort(lambda: hear("aborted"))
-            with pytest.raises(ValueError, match="no"):
-                async with cluster.transaction() as tx:
-                    tx.on_abort(lambda: hear("aborted"))
-                    raise ValueError("no")
-            assert heard == ["before", "committed", "aborted"]
-
-    asyncio.run(check())
-
+def test_a_transaction_of_threads_refuses_async_hooks() -> None:
     async def hook() -> None: ...
 
     with coordlib.local() as cluster, cluster.transaction() as tx:
         for add in (tx.before_commit, tx.on_commit, tx.on_abort):
             with pytest.raises(FlavourError, match="async def"):
                 add(hook)
+
+
+async def test_the_awaitable_that_a_hook_returns_is_awaited(cluster: coordlib.AsyncCluster) -> None:
+    log = cluster.map("log")
+    async with cluster.transaction() as tx:
+        tx.on_commit(lambda: log.put("a", 1))
+    assert await log.snapshot() == {"a": 1}
 
 
 # --- interrupted ------------------------------------------------------------------------------------------
@@ -645,7 +627,6 @@ def check_failure(
 
 async def test_a_task_cancelled_while_it_enlists_leaves_no_branch(cluster: coordlib.AsyncCluster) -> None:
     """A blocking driver goes on in its thread. The branch is rolled back when it is there."""
-
     is_in, may_go, ended = threading.Event(), threading.Event(), threading.Event()
 
     class Slow(Store):

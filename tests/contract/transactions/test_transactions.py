@@ -30,15 +30,8 @@ from coordlib.txn.branches import BranchFailed, BranchHeuristic, Finish, Prepare
 from coordlib.txn.gtid import BranchName, cluster_tag, join_gtid, resource_tag
 from coordlib.txn.outcomes import ALL_OUTCOMES
 from coordlib.wire.messages import RequestKind
-from tests.clusters import node_of
+from tests.clusters import entries
 from tests.forking import in_child
-
-
-def entries(cluster: coordlib.Cluster) -> int:
-    """The number of entries in the log."""
-    _, last = commands.decode_reply(node_of(cluster).run(_ask(Transactions.read.encode())))
-    assert isinstance(last, int)
-    return last
 
 
 def _ask(query: bytes) -> OpGen[bytes]:
@@ -747,7 +740,7 @@ def test_a_last_resource_decides_for_the_others(
 
 
 def all_entries(cluster: coordlib.Cluster) -> int:
-    return sum(shard.driver.stats()["applied_index"] for shard in cluster._node.shards)
+    return sum(entries(cluster, shard) for shard in cluster._node.shards)
 
 
 def test_stats_count_the_outcomes_of_transactions(
@@ -866,7 +859,6 @@ async def test_each_task_has_its_own_transaction(cluster: coordlib.AsyncCluster)
 
 async def test_a_cancelled_task_rolls_back(cluster: coordlib.AsyncCluster) -> None:
     """Before the CancelledError leaves the block."""
-
     stock, orders = cluster.map("stock"), await cluster.resource(Store("orders"))
     is_in = asyncio.Event()
 
