@@ -745,7 +745,7 @@ class SegmentStorage:
 
 def directory_error(directory: str, exc: OSError) -> StartError | StorageFailed:
     """Why a member's directory cannot be made or locked."""
-    if exc.errno in (*_FULL_ERRNOS, errno.EIO):
+    if exc.errno in _FULL_ERRNOS or exc.errno == errno.EIO:
         return _translate(directory, exc)
     return StartError(
         f"{directory} cannot be used ({exc.strerror or exc}): data_dir must be a directory that this user can write to",
