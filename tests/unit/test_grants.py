@@ -288,6 +288,23 @@ def test_cancel_task_spares_a_task_that_has_released_and_keeps_another_cancellat
         asyncio.run(hold())
 
 
+@pytest.mark.parametrize(("step", "is_block"), [("_acquired", False), ("_release", False), ("_left", True)])
+def test_an_interrupt_between_two_steps_leaves_no_lock_behind(step: str, is_block: bool) -> None:
+    node = Node(GRANTED)
+    real = getattr(node.lock, step)
+
+    def interrupt(*arguments: Any) -> None:
+        setattr(node.lock, step, real)
+        raise KeyboardInterrupt
+
+    setattr(node.lock, step, interrupt)
+    with pytest.raises(KeyboardInterrupt), node.lock if is_block else nullcontext(node.grant()):
+        if not is_block:
+            node.lock.release()
+    assert (node.view.grants, node.lock._blocks) == ({}, {})
+    assert node.background[0].body == Locks.release.encode(b"a", 1)
+
+
 def test_a_lost_lock_does_not_hide_the_error_of_its_block() -> None:
     with pytest.raises(KeyError), Node(GRANTED, ("none",)).lock:
         raise KeyError

@@ -163,6 +163,7 @@ def test_a_piece_of_a_backlog_is_not_safe(monkeypatch: pytest.MonkeyPatch) -> No
     """A key that was overwritten has moved to its end. A lone member that saves in etcd waits, too."""
     monkeypatch.setattr("coordlib.node.common.gossip.REPLY_SIZE_BYTES", 1)
     node = Node(quorum=1)
+    assert node.gossip.is_safe, "nothing could outlive a lone member without a disk"
     node.gossip.saved_elsewhere(0)
     for has, safe in ((0, 0), (1, 0), (2, 2)):
         node.hear_query("a", has)
@@ -218,12 +219,22 @@ def test_a_client_follows_the_clock_of_its_member_and_forgets_its_checkpoints(
     assert bool(node.gossip.checkpoints) == (not shift_ms)
 
 
+def test_a_client_keeps_its_member_and_what_is_safe_when_another_member_restarts() -> None:
+    node = Node(is_member=False)
+    node.hear_reply("b", safe=Place(1, 2))
+    node.members.reverse()
+    node.gossip.source_gone("a", node.now)
+    node.hear_reply("b")
+    assert (node.gossip._member, node.gossip.is_safe) == ("b", True)
+
+
 def test_each_flush_has_its_own_deadline() -> None:
     node = Node(is_member=False)
     first, second = (Request(RequestKind.FLUSH, b"", ms, sequence=2) for ms in (100, 200))
     node.gossip.flush(first, 0)
     node.gossip.flush(second, 0)
     node.run(100)
+    node.gossip.flush(Request(RequestKind.FLUSH, b"", 300), node.now)  # a first read still waits for a member
     node.members.clear()
     node.gossip.flush(third := Request(RequestKind.FLUSH, b"", 300, sequence=2), node.now)
     assert node.out.completed == [first]
@@ -251,6 +262,7 @@ def test_a_save_that_fails_is_repeated_with_its_forgotten_deletions() -> None:
 def test_a_restart_goes_on_only_from_places_whose_changes_are_all_saved() -> None:
     node = Node(saved=SavedMaps((), b""))
     node.hear_reply("a", "vw")
+    node.gossip._known = b""  # as if no save had been complete yet
     for size_bytes_max, since in ((1, NOTHING), (1000, THEIRS)):
         batch = node.gossip.unsaved(size_bytes_max)
         assert Node("", saved=SavedMaps(batch.states, batch.notes)).queries["a"].since == since
