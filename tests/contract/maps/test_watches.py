@@ -213,7 +213,7 @@ async def test_tasks_that_share_a_watch_get_each_change_once(cluster: coordlib.A
     for job in range(3):
         await asyncio.sleep(0.05)
         await m.put("next", job)
-    assert sorted(change.value for change in await asyncio.gather(*tasks)) == [0, 1, 2]
+    assert {change.value for change in await asyncio.gather(*tasks)} == {0, 1, 2}
 
 
 def test_a_watch_goes_on_at_another_member_and_after_a_change_of_leader() -> None:
