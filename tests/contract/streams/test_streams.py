@@ -271,6 +271,7 @@ def test_old_events_are_dropped(cluster: coordlib.Cluster) -> None:
     cluster.keep_events(count=3)
     order.append(Paid(10))
     assert versions(order) == [9, 10, 11]
+    next(cluster.subscribe(after=10))  # a follower serves subscriptions, and may be behind until now
     assert [event.position for event in islice(cluster.subscribe(after=0), 3)] == [9, 10, 11]
     with pytest.raises(RevisionCompacted) as caught:
         next(cluster.subscribe(after=5))
