@@ -20,7 +20,7 @@ from tests.mutants.worker import Finding
 ROOT = Path(__file__).resolve().parents[2]
 
 SEEDS_MAX = 100
-"""One seed in ten finds the rarest of these bugs. So many seeds then miss it less than once in 10,000 runs."""
+"""If one seed in ten finds a bug, so many miss it less than once in 10,000 runs."""
 
 
 def _run(name: str, *checks: str) -> Finding:

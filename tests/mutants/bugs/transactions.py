@@ -37,7 +37,7 @@ MUTANTS = (
     Mutant(
         "resolve-overwrites-a-decision",
         "ScalarDB #2135: two recoverers decide differently, because the second ignores the first decision",
-        Seeds(4),
+        unit_test("machine/test_transactions.py", "test_the_first_decision_is_the_last_whoever_asks_again"),
         [
             Edit(
                 "coordlib.machine.transactions:Transactions.resolve",
