@@ -147,7 +147,9 @@ class _Site:
             status = {}
         shards = status.get("shards", [status])
         if not all("node" in shard for shard in shards):
-            return _text(503, "the node does not answer")
+            return _text(
+                503, "the member does not answer" if "client" in status else "the node does not answer"
+            )
         if not all(shard.get("leader") for shard in shards) or not self._node.is_ready():
             return _text(503, "no contact to a leader")
         is_current = all(shard.get("is_current", True) for shard in shards)

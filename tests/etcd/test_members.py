@@ -39,11 +39,11 @@ print([os.wait()[1] for _ in range(3)], visits.add(1), cluster.stats()["term"])
 
 OUTLIVES_MAIN = """
 import sys, threading, coordlib
-cluster = coordlib.Cluster("shop", log=sys.argv[1], secret=sys.argv[2])
+cluster = coordlib.Cluster("shop", log=sys.argv[1], secret=sys.argv[2], isolation="thread")
 cluster.start()
 def work():
     threading.main_thread().join()
-    client = cluster._node.driver._client
+    client = cluster._node.driver.supervisor._server.driver._client
     for server in client._servers:
         client._loop.call_soon_threadsafe(server.disconnect)
     print(cluster.counter("visits").add(1))
@@ -60,7 +60,7 @@ def python(*arguments: str) -> str:
     return ended.stdout
 
 
-def test_forked_workers_are_further_members(etcd_url: str) -> None:
+def test_forked_workers_share_one_member(etcd_url: str) -> None:
     assert python("-c", FORKS, etcd_url, SECRET, f"tcp://127.0.0.1:{free_ports(1)[0]}") == "[0, 0, 0] 5 1\n"
 
 
@@ -108,7 +108,7 @@ def test_a_start_without_etcd_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_gevent_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "gevent.monkey", SimpleNamespace(is_module_patched=lambda name: True))
     with pytest.raises(ConfigError, match="gevent"):
-        Cluster("shop", log="etcd://127.0.0.1:1", secret=SECRET).start()
+        Cluster("shop", log="etcd://127.0.0.1:1", secret=SECRET, isolation="thread").start()
 
 
 def test_a_full_etcd_is_named_and_the_advice_helps() -> None:

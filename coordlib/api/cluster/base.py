@@ -25,7 +25,7 @@ from coordlib.errors import (
     ConfigError,
     UsageError,
 )
-from coordlib.node.client.driver import ClientDriver
+from coordlib.node.client.driver import ClientDriver, Learnt
 from coordlib.settings import load_client, load_member, make_client_settings, timing_of
 from coordlib.sharding import check_count
 from coordlib.transport.registry import find_transport
@@ -197,12 +197,12 @@ class ClusterBase:
 
     @classmethod
     def _client(cls, settings: ClientSettings) -> Self:
-        members: dict[str, str] = {}
+        learnt = Learnt({})
 
-        def make_driver(is_new_start: bool) -> NodeDriver:
+        def make_driver(is_inherited: bool) -> NodeDriver:
             # Handles rely on the number of shards that an earlier driver has learnt.
             count = node.shard_count if settings.group is None else 0
-            return ClientDriver(settings.for_shard(0, count) if count else settings, members=members)
+            return ClientDriver(settings.for_shard(0, count) if count else settings, learnt=learnt)
 
         node: ClusterNode = ClusterNode(
             make_driver,
@@ -366,16 +366,16 @@ def _member_node(
     make_supervisor = _supervisor_maker(
         settings, in_thread=isolation == "thread" or not settings.local_socket
     )
-    members = dict(settings.members)
-    supervisors: list[Supervisor] = []  # of this start, also in the parents of this process
+    learnt = Learnt(dict(settings.members))
+    last: list[Supervisor] = []  # that of the last driver, which may be the parent's
 
-    def make_driver(is_new_start: bool) -> NodeDriver:
-        if is_new_start:
-            supervisors.clear()
-        supervisor = make_supervisor(has_run=any(earlier.has_run for earlier in supervisors))
-        supervisors.append(supervisor)
+    def make_driver(is_inherited: bool) -> NodeDriver:
+        supervisor = make_supervisor(
+            has_run=any(earlier.has_run for earlier in last), is_inherited=is_inherited
+        )
+        last[:] = [supervisor]
         client = settings.for_client(f"{settings.node or 'client'}.{os.getpid()}")
-        return ClientDriver(client, supervisor=supervisor, members=members)
+        return ClientDriver(client, supervisor=supervisor, learnt=learnt)
 
     node = ClusterNode(
         make_driver,
@@ -409,7 +409,6 @@ def _supervisor_maker(settings: MemberSettings, *, in_thread: bool) -> Callable[
         HostSupervisor,
         settings,
         made_ms=system.monotonic_ms(),
-        made_in=fork.process(),
         make_server=make_server if in_thread else None,
     )
 

@@ -115,7 +115,7 @@ class ClusterNode:
     ) -> None:
         """
         Args:
-            make_driver: Its argument is False if the driver goes on where an earlier one was, as in a forked child.
+            make_driver: Its argument says whether this process has inherited the handle, and has not closed it since.
             name: For people: the cluster, and what this node is in it.
             journal_directory: For the journal of hosted services. None: in memory. "": there is no directory.
             is_local: The cluster exists only in this process: after the start, a forked child cannot use it.
@@ -434,7 +434,7 @@ class ClusterNode:
             if driver is None or driver.start_error:
                 if driver is not None:
                     driver.stop(0)  # its member may still be stopping
-                driver = self._make_driver(not runtime.is_forked)
+                driver = self._make_driver(runtime.is_forked)
                 driver.add_listener(runtime.callbacks.session_changed)
                 if runtime.driver is not before:  # a signal handler has used the handle meanwhile
                     driver.stop(0)
@@ -487,9 +487,9 @@ class ClusterNode:
 
     def is_alive(self) -> bool:
         """False if only a restart of the process brings the node back. Does not start it."""
-        drivers = [shard._driver for shard in self.shards]
+        drivers = [driver for shard in self.shards if isinstance(driver := shard._driver, ClientDriver)]
         return not self._runtime.is_closed and not any(
-            isinstance(driver, ClientDriver) and driver.fatal for driver in drivers
+            driver.fatal or (driver.supervisor and driver.supervisor.final_problem) for driver in drivers
         )
 
     def is_ready(self) -> bool:

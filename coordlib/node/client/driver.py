@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections import deque
+from dataclasses import dataclass
 from typing import Any, Final
 
 from coordlib import cbor, system
@@ -21,11 +22,19 @@ from coordlib.node.common.links import Links
 from coordlib.ops.request import Request, SessionListener, SessionState, SessionView, wake_all
 from coordlib.wire.messages import CallStatus
 
-__all__ = ["ClientDriver"]
+__all__ = ["ClientDriver", "Learnt"]
 
 NO_SESSION: Final = SessionView(0)  # of a client that is still opening its sockets
 START_GRACE_SECONDS: Final = 2.0  # beyond the start timeout, for a node thread that does not answer
 MEMBER_STATUS_SECONDS: Final = 1.0  # `stats` waits so long for the member of this host
+
+
+@dataclass
+class Learnt:
+    """What a handle knows of its cluster, beyond a fork or a `close()`."""
+
+    members: dict[str, str]  # name -> endpoint
+    cluster_uuid: bytes = b""  # of the cluster in which it has had a session
 
 
 class ClientDriver(Driver[ClientKernel]):
@@ -34,7 +43,7 @@ class ClientDriver(Driver[ClientKernel]):
 
     Args:
         supervisor: Keeps the member of this host running, from the start of this client until its end.
-        members: Name -> endpoint, as earlier clients of the same handle have learnt them. This one keeps it current.
+        learnt: By earlier clients of the same handle. This one keeps it current.
         wants_session: Without a session it only observes. Then it has started as soon as one member answers, even without a
             leader.
     """
@@ -48,13 +57,13 @@ class ClientDriver(Driver[ClientKernel]):
         settings: ClientSettings,
         *,
         supervisor: Supervisor | None = None,
-        members: dict[str, str] | None = None,
+        learnt: Learnt | None = None,
         wants_session: bool = True,
     ) -> None:
         super().__init__(settings.name or f"client-{os.getpid()}-{os.urandom(3).hex()}", settings)
         self.supervisor = supervisor
         self._settings = settings
-        self._members = {} if members is None else members
+        self._learnt = learnt or Learnt({})
         self._wants_session = wants_session
         self._process = system.identify_process(os.getpid())
         self._submitted: deque[Request] = deque()
@@ -77,19 +86,23 @@ class ClientDriver(Driver[ClientKernel]):
             self.begin()
         timeout_ms = self._settings.timing.start_timeout_ms
         deadline_ms = monotonic_ms() + timeout_ms
-        for flag in (self._started, *([self.supervisor.settled] if self.supervisor else [])):
+        for flag in (*([self.supervisor.settled] if self.supervisor else []), self._started):
             while self.start_error is None and (left_ms := deadline_ms - monotonic_ms()) > 0:
-                if flag.wait(min(left_ms / 1000, SIGNAL_LATENCY_SECONDS)):
+                is_set = flag.wait(min(left_ms / 1000, SIGNAL_LATENCY_SECONDS))
+                if errors := [error for driver in (self, *others) if (error := driver._error_of_start)]:
+                    self.start_error = errors[0]
+                if is_set:
                     break
-                self.start_error = next((other.start_error for other in others if other.start_error), None)
-        if self.start_error is None and self.supervisor is not None:
-            self.start_error = self.supervisor.start_error
         if self.start_error is None and not self._started.is_set():
             error = StartError(f"the node did not start within {timeout_ms / 1000:g} s: {self._explain()}")
             self.start_error = self.start_error if self._started.is_set() else error
         if self.start_error is not None:
             self.stop(0)
             raise self.start_error
+
+    @property
+    def _error_of_start(self) -> CoordError | None:
+        return self.start_error or (self.supervisor.start_error if self.supervisor else None)
 
     def _explain(self) -> str:
         """Why there is no session. The member of this host knows that best."""
@@ -124,15 +137,6 @@ class ClientDriver(Driver[ClientKernel]):
         assert self._links is not None and self.supervisor is not None
         with contextlib.suppress(ConfigError):  # its directory is gone again
             self._links.connect_now(self.supervisor.endpoint)
-
-    def member_failed(self, error: CoordError) -> None:
-        """The member of this host could not start. Unless other members answer already, this client fails, too."""
-
-        def fail(kernel: ClientKernel, now: int) -> None:
-            if not self._started.is_set():
-                raise error
-
-        self._ask_later(fail)
 
     @property
     def leader_of_member(self) -> str | None:
@@ -280,7 +284,7 @@ class ClientDriver(Driver[ClientKernel]):
                 f"connected to {', '.join(kernel.connected)}, but they have no leader: see `coordlib status`"
             )
         if not links.problems and not kernel.mismatches:
-            names = {endpoint: name for name, endpoint in self._members.items()}
+            names = {endpoint: name for name, endpoint in self._learnt.members.items()}
             for endpoint in dict.fromkeys((*self._settings.endpoints, *names)):
                 name = links.names.get(endpoint) or names.get(endpoint)
                 if name not in kernel.connected:
@@ -303,6 +307,7 @@ class ClientDriver(Driver[ClientKernel]):
             group=settings.group,
             wants_session=self._wants_session,
             process=self._process,
+            used_cluster=self._learnt.cluster_uuid,
         )
         self._open_transport()
         self._links = links = self._make_links(kernel, settings.cluster)
@@ -312,7 +317,9 @@ class ClientDriver(Driver[ClientKernel]):
         if supervisor is not None:
             kernel.set_nearest(supervisor.name, now)
             supervisor.begin(self)
-        kernel.wanted_endpoints = {name: at for name, at in self._members.items() if name != kernel.nearest}
+        kernel.wanted_endpoints = {
+            name: at for name, at in self._learnt.members.items() if name != kernel.nearest
+        }
         kernel.session.why_no_quorum = self._why_no_quorum
         kernel.open_session(now)
         self._kernel = kernel
@@ -342,12 +349,12 @@ class ClientDriver(Driver[ClientKernel]):
 
     def _follow_members(self, kernel: ClientKernel, links: Links) -> None:
         endpoints, kernel.wanted_endpoints = kernel.wanted_endpoints, {}
-        self._members.update(endpoints)
+        self._learnt.members.update(endpoints)
         if kernel.are_endpoints_current:
             kernel.are_endpoints_current = False
             links.disconnect_former(endpoints)
-            for name in self._members.keys() - endpoints.keys():
-                del self._members[name]
+            for name in self._learnt.members.keys() - endpoints.keys():
+                del self._learnt.members[name]
         try:
             links.connect_missing(endpoints)
         except ConfigError as error:
@@ -357,6 +364,8 @@ class ClientDriver(Driver[ClientKernel]):
     def _deliver(self, out: Effects) -> None:
         """Tell the application what has happened."""
         for view, state in out.changes:
+            if state is SessionState.CONNECTED:
+                self._learnt.cluster_uuid = self.cluster_uuid
             for listener in self._listeners:
                 listener(view, state)
         if out.completed:
@@ -380,7 +389,7 @@ class ClientDriver(Driver[ClientKernel]):
         if self.fatal is not None:
             extra = {"event": "node.fatal", "code": error.code}
             log.critical("the node%s has stopped: %s", self._shard_text, error, extra=extra)
-        elif self.supervisor is None or error is not self.supervisor.start_error:  # it has logged that
+        else:
             log.error(
                 "%s: the node could not start: %s", self.label, error, extra={"event": "node.not-started"}
             )

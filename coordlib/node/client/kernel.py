@@ -63,6 +63,7 @@ class ClientKernel:
 
     Args:
         process: Identifies the process for the members of its host: see `SessionOwners`. "": it cannot be identified.
+        used_cluster: The cluster whose data the application may remember from an earlier client.
 
     Attributes:
         nearest: The member of this host; "": there is none.
@@ -87,6 +88,7 @@ class ClientKernel:
         group: int | None = 0,
         wants_session: bool = True,
         process: str = "",
+        used_cluster: bytes = b"",
     ) -> None:
         self.node_id = name
         self.out = Effects(group or 0)
@@ -119,7 +121,7 @@ class ClientKernel:
         self._close_deadline = _NEVER
         self._now = now
         self.counters: dict[str, int] = {"leader_changes": 0}
-        self.cluster_uuid = b""
+        self.cluster_uuid = self._used_cluster = used_cluster
         self._cluster_of: dict[str, bytes] = {}  # by member
 
     @property
@@ -268,7 +270,8 @@ class ClientKernel:
         Raises:
             FatalError: This client has used the cluster before the restore.
         """
-        if self._term and self._wants_session and replaces(cluster_uuid, self.cluster_uuid):
+        has_used = (self._term and self._wants_session) or self._used_cluster
+        if has_used and replaces(cluster_uuid, self.cluster_uuid):
             raise FatalError(
                 "the cluster was restored or repaired. This process may remember data that is lost, so its node stops. "
                 "Restart the process"

@@ -49,8 +49,6 @@ class Client(Protocol):
 
     def connect_to_member(self) -> None: ...
 
-    def member_failed(self, error: CoordError) -> None: ...
-
 
 class Supervisor:
     """
@@ -58,6 +56,7 @@ class Supervisor:
 
     Args:
         has_run: An earlier supervisor of this handle, or of its parent process, has seen the member in a cluster.
+        is_inherited: It goes on for a parent process, and the application has not started it anew.
 
     Attributes:
         name, endpoint: Of the member, for the client. With the log in etcd the name may be another one.
@@ -67,11 +66,11 @@ class Supervisor:
         final_problem: Why it is not started again; "": it is.
     """
 
-    def __init__(self, settings: MemberSettings, *, has_run: bool) -> None:
+    def __init__(self, settings: MemberSettings, *, has_run: bool, is_inherited: bool) -> None:
         self.name, self.endpoint = settings.node, settings.local_endpoint
         self.has_run = has_run
         self.settled = Flag()
-        if has_run:
+        if has_run and is_inherited:
             self.settled.set()
         self.start_error: CoordError | None = None
         self.problem = "it is starting: do its disk and the name server answer?"
@@ -89,6 +88,7 @@ class Supervisor:
         self._thread = thread
 
     def begin_stop(self) -> None:
+        self.settled.set()
         self._stopping.set()
 
     def wait_for_end(self) -> None:
@@ -134,21 +134,19 @@ class Supervisor:
         self.has_run |= bool(self._client.cluster_uuid)
         self.problem, self.final_problem = "does its disk answer?", ""
         if self._client.leader_of_member:
+            self.start_error = None
             self.settled.set()
 
     def _fail_start(self, error: CoordError) -> None:
         if not self.settled.is_set():
             self.start_error = error
-            self._client.member_failed(error)
             self.settled.set()
 
     def _report(self, problem: str, *, is_final: bool) -> None:
         """Log why the member has ended."""
         outlook = "It is not started again" if is_final else "It is started again"
         if self.settled.is_set():
-            text = (
-                f"has stopped: {problem.rstrip('.')}. {outlook}. Applications go on through the other members"
-            )
+            text = f"has stopped: {problem.rstrip('.')}. {outlook}. Applications use the other members, if there are any"
         else:
             text = f"could not start: {problem}"
         event = "member.final" if is_final else "member.failed"

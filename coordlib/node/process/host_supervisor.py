@@ -22,7 +22,7 @@ import re
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Final
 
@@ -57,7 +57,7 @@ _EMPTIED: Final = (
 class HostSupervisor(Supervisor):
     """
     Args:
-        made_ms, made_in: When and where the handle was made. The member follows the newest handles.
+        made_ms: When the handle was made. The member follows the newest handles.
         make_server: Run the member on a thread, with this class. None: in a process of its own.
     """
 
@@ -67,15 +67,14 @@ class HostSupervisor(Supervisor):
         *,
         has_run: bool,
         made_ms: int,
-        made_in: fork.Process,
+        is_inherited: bool,
         make_server: Callable[[MemberSettings, Version, PosixLock], Server] | None,
     ) -> None:
-        super().__init__(settings, has_run=has_run)
+        super().__init__(settings, has_run=has_run, is_inherited=is_inherited)
         self._directory = MemberDirectory(settings)
         self._made_ms = made_ms
-        self._is_inherited = made_in is not fork.process()
+        self._is_inherited = is_inherited
         self._make_server = make_server
-        self._python = "" if make_server else _interpreter()
         self._version: Version
         self._attachment: PosixLock | None = None
         self._is_first = False  # of its version, and it has neither started nor found a member yet
@@ -132,10 +131,11 @@ class HostSupervisor(Supervisor):
             os.makedirs(self._directory.path, 0o700, exist_ok=True)  # so new workers learn that it is emptied
         else:
             self._directory.make()
-        if self._attachment is None:
+        is_new = self._attachment is None
+        if is_new:
             self._version = Version.of(self._settings, self._made_ms)
         self._attachment, is_first = self._directory.attach(self._version)
-        self._is_first = is_first and not self.has_run
+        self._is_first = is_first and not (self.has_run and (self._is_inherited or not is_new))
         if not self._is_first:
             self._has_compared = self.has_run
             self.settled.set()  # the member is only the nearest route: this handle can do without it
@@ -176,7 +176,11 @@ class HostSupervisor(Supervisor):
             if run.problem and not self._is_first:
                 self.problem = run.problem
                 self.final_problem = run.problem if run.is_final else ""
-            if error is not None:
+            if run.is_final and not (self._is_first or self.has_run):
+                self._report_here(run.problem, is_final=True)  # those that were told may be gone
+            if self._is_emptied():
+                self._fail_start(StartError(_EMPTIED.format(self._directory.path)))
+            elif error is not None:
                 self._fail_start(error)
             elif lock is not None and self._is_due(run, now):
                 self._start(lock, run, now)
@@ -195,6 +199,7 @@ class HostSupervisor(Supervisor):
             run.reported = run.problem
             if run.problem != self._reported:
                 self._report(run.problem, is_final=run.is_final)
+                self._reported = run.problem if run.is_final else ""
         if run != last and not self._directory.write_run(run):
             self._reported = run.problem
         return run
@@ -223,7 +228,7 @@ class HostSupervisor(Supervisor):
         self._is_first = False
         settings = replace(self._settings, is_restart=self.has_run)
         if self._make_server is None:
-            self._process = _Process(self._python, settings, self._version, lock)
+            self._process = _Process(settings, self._version, lock)
         else:
             self._server = self._make_server(settings, self._version, lock)
             self._server.driver.begin()
@@ -261,6 +266,8 @@ class HostSupervisor(Supervisor):
             self.settled.set()
         elif not running.is_running or running.version != self._version:
             return False
+        elif self._settings.data_dir is not None and not self._directory.has_identity():
+            return False  # a member that answers now has the same port, but another directory
         self._has_compared = True
         return True
 
@@ -316,7 +323,7 @@ class _Process:
         is_recorded: Whether the directory tells of that.
     """
 
-    def __init__(self, python: str, settings: MemberSettings, version: Version, lock: PosixLock) -> None:
+    def __init__(self, settings: MemberSettings, version: Version, lock: PosixLock) -> None:
         """Start it. It inherits the lock, which this process then no longer has."""
         self.error: CoordError | None = None
         self.is_recorded = True
@@ -326,11 +333,12 @@ class _Process:
         title = (
             f"member {settings.node or '(log in etcd)'} of cluster {settings.cluster} in {settings.directory}"
         )
+        paths = [_FIRST_PATHS.get(path, resolved) for path, resolved in _resolved_paths().items()]
         with fork.starting:
             # -P and PYTHONPATH: it finds the modules that the application finds, and no others.
             process = subprocess.Popen(
-                [python, "-P", "-m", "coordlib.node", title],
-                env={**os.environ, "PYTHONPATH": os.pathsep.join(_module_paths())},
+                [_interpreter(), "-P", "-m", "coordlib.node", title],
+                env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.PIPE,
@@ -373,10 +381,16 @@ class _Process:
         self._pipe.close()
 
 
-def _module_paths() -> Iterator[str]:
+def _resolved_paths() -> dict[str, str]:
+    resolved = {}
     for path in sys.path:
         with contextlib.suppress(OSError):  # it is relative, and the working directory was removed
-            yield os.path.abspath(path)
+            resolved[path] = os.path.realpath(path)
+    return resolved
+
+
+_FIRST_PATHS: Final = _resolved_paths()
+"""A symbolic link in `sys.path` may point to another release by the time that a member is started."""
 
 
 def _interpreter() -> str:

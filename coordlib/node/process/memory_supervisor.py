@@ -26,8 +26,10 @@ class MemoryDisk:
 class MemorySupervisor(Supervisor):
     """It starts the member once: without a disk, only a bug can end it."""
 
-    def __init__(self, settings: MemberSettings, disk: MemoryDisk, *, has_run: bool) -> None:
-        super().__init__(settings, has_run=has_run)
+    def __init__(
+        self, settings: MemberSettings, disk: MemoryDisk, *, has_run: bool, is_inherited: bool
+    ) -> None:
+        super().__init__(settings, has_run=has_run, is_inherited=is_inherited)
         self.member = MemberDriver(settings, disk.storage, disk.maps)
         self._has_begun = self._is_announced = False
 

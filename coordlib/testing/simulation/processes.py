@@ -24,7 +24,7 @@ from coordlib.errors import CoordError, NoQuorum
 from coordlib.eventual.clock import HybridClock
 from coordlib.eventual.replica import Replica
 from coordlib.machine.effects import Applied
-from coordlib.node.client.driver import ClientDriver
+from coordlib.node.client.driver import ClientDriver, Learnt
 from coordlib.node.client.kernel import ClientKernel
 from coordlib.node.common.driver import Driver
 from coordlib.node.common.effects import Effects, LogEvent, SaveStates
@@ -758,7 +758,7 @@ class ClientProcess(SimulatedProcess, ClientDriver, _OperationsOnly):
         super()._begin(world, name)
         self.identity = f"{name} {self.start_number}"  # as `system.identify_process`
         self.supervisor = None  # the world starts the members
-        self._members = {}
+        self._learnt = Learnt({})
         self._submitted = deque()
         self.kept_locks: OrderedDict[Any, Any] = OrderedDict()
         self.is_worker = False

@@ -40,7 +40,11 @@ def environment(tmp_path: Path) -> Iterator[dict[str, str]]:
         "COORDLIB_DATA_DIR": str(directory),
         "COORDLIB_START_TIMEOUT": "10",
     }
-    if (directory / "lock").exists() and (pid := host_of(directory)) != os.getpid():
+    if (
+        (directory / "lock").exists()
+        and (directory / "lock").read_text()
+        and (pid := host_of(directory)) != os.getpid()
+    ):
         if not has_ended(pid):
             os.kill(pid, signal.SIGTERM)  # do not wait for other applications
         until(lambda: has_ended(pid))
@@ -235,7 +239,7 @@ def test_a_removed_lock_does_no_harm_to_the_log_of_a_running_member(
 def test_an_automatic_restart_forms_no_cluster(
     environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture, is_left_empty: bool
 ) -> None:
-    """The new cluster would give the same fencing tokens again. An explicit start may form one."""
+    """The new cluster would give the same fencing tokens again. Only a new handle may form one."""
     environment["COORDLIB_REQUEST_TIMEOUT"] = "0.5"
     with coordlib.Cluster.from_env(environment) as cluster:
         pid = host_of(tmp_path / "d")
@@ -249,9 +253,14 @@ def test_an_automatic_restart_forms_no_cluster(
         with pytest.raises(coordlib.StartError, match="has lost its data"):  # a new worker
             coordlib.Cluster.from_env({**environment, "COORDLIB_START_TIMEOUT": "1"}).start()
         assert not (tmp_path / "d" / "identity").exists()
-        assert len(logged(caplog, "member.final")) == 1
+        assert len(logged(caplog, "member.final")) == 2  # one for each
+        assert not cluster._node.is_alive()
         cluster.close(timeout=0)
-    with cluster:
+    with pytest.raises(
+        coordlib.StartError, match="has lost its data"
+    ):  # its watches and ids are the old cluster's
+        cluster.start()
+    with coordlib.Cluster.from_env(environment) as cluster:
         cluster.map("m")["k"] = 1
 
 
@@ -444,6 +453,18 @@ def test_a_forked_child_takes_over_a_service_with_a_journal(environment: dict[st
     with Program(f"parent = os.getpid(){JOURNAL}", environment) as program:
         assert program.line() == "the child serves"
         assert program.line() == ""
+
+
+def test_a_start_in_the_background_is_tried_again(
+    environment: dict[str, str], caplog: pytest.LogCaptureFixture
+) -> None:
+    """Also while the application makes no call."""
+    with closing(coordlib.Cluster.from_env(environment)) as cluster:
+        with socket.create_server(("127.0.0.1", int(environment["COORDLIB_MEMBERS"].rpartition(":")[2]))):
+            cluster.start(wait=False)
+            driver = cluster._node.driver
+            until(lambda: logged(caplog, "member.failed"))
+        until(lambda: driver.view.session_id)
 
 
 def test_an_older_handle_reports_that_it_differs(
