@@ -151,7 +151,7 @@ async def _kill_member(nemesis: Nemesis) -> Effect:
     fleet.expect_end(member)
     await member.kill()
     began = monotonic()
-    is_reported = await _stops(fleet, name, "its process was killed", member)
+    is_reported = await _stops(fleet, name, "process was killed", member)
     await fleet.await_member(name)
     return Effect(is_reported, {"members killed": 1}, f"{name} back in {monotonic() - began:.1f} s")
 

@@ -29,7 +29,7 @@ from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.processes import WALL_MS, MemberProcess
 from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World
-from coordlib.wire.messages import Announce, Form, Refusal, StatusReply
+from coordlib.wire.messages import Announce, Form, Profile, Refusal
 from tests.replicas import new_replica
 
 PATIENCE_MS = 15_000
@@ -458,4 +458,4 @@ def test_nobody_is_invited_before_the_cluster_is_on_the_disk() -> None:
     kernel.identity_stored(identity, 2000)
     effects = kernel.collect(2000)
     assert effects is not None
-    assert [type(message) for _, message in effects.sends["n2"]][:3] == [Form, StatusReply, Announce]
+    assert [type(message) for _, message in effects.sends["n2"]][:3] == [Form, Profile, Announce]
