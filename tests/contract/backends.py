@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import shutil
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
@@ -28,17 +29,15 @@ def local(kind: Kind, request: pytest.FixtureRequest) -> Iterator[Any]:
 def members(kind: Kind, request: pytest.FixtureRequest) -> Iterator[Any]:
     """Three members on real sockets and files. The handle is that of a follower."""
     # A long election timeout keeps the leader on a busy machine. The first election does not wait for it.
-    trio = Trio(
-        request.getfixturevalue("tmp_path_factory").mktemp("members"),
-        election_timeout=(3.0, 4.5),
-        session_ttl=10.0,
-    )
+    directory = request.getfixturevalue("tmp_path_factory").mktemp("members")
+    trio = Trio(directory, election_timeout=(3.0, 4.5), session_ttl=10.0)
     try:
         trio.start_at_once(["local", "n2", "n3"], leader="n2", kinds={"local": kind})
         yield trio.nodes.pop("local")
     finally:
         with patch("coordlib.node.process.server.STOP_SECONDS", 0):  # the leader has nobody to hand over to
             trio.close(timeout=0)
+        shutil.rmtree(directory, ignore_errors=True)  # each member has reserved space for its log
 
 
 @contextmanager
