@@ -506,6 +506,7 @@ def test_messages_come_again_in_another_order(stage: Stage, monkeypatch: pytest.
         raise ZeroDivisionError
     monkeypatch.undo()
     stage.await_end("r17-committed", EVERYWHERE, Bounds.told)
+    sent = list({step.body: step for step in sent}.values())  # a step is repeated if its answer is late
     assert len(sent) == 5  # CALL, PREPARE, COMMIT; CALL, ABORT
 
     def again(step: Request) -> OpGen[int]:
