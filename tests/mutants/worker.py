@@ -54,7 +54,7 @@ def _test(test: str) -> Finding:
     import pytest
 
     with contextlib.redirect_stdout(sys.stderr):
-        code = pytest.main(["-x", "-q", "-p", "no:cacheprovider", "--tb=line", test])
+        code = pytest.main(["-x", "-q", "-p", "no:cacheprovider", "--tb=line", "--assert=plain", test])
     if code not in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED):
         raise SystemExit(f"pytest ended with {code!r}")
     return Finding(test, test.rpartition("::")[2]) if code else Finding()

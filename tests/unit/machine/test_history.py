@@ -349,6 +349,7 @@ def test_a_map_that_was_deleted_can_be_read_as_it_was() -> None:
         driver.ask(Maps.past_size.encode(M, 5))
 
 
+@pytest.mark.patches_core
 def test_reading_an_old_revision_fails_if_its_history_is_dropped_between_two_steps(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
