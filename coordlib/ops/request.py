@@ -149,6 +149,7 @@ class Request:
         "is_queued",
         "kind",
         "loop",
+        "refusals",
         "reply",
         "request_id",
         "resend_ms",
@@ -189,6 +190,7 @@ class Request:
         self.attempts = 0
         self.is_queued = False
         self.sent_ms = 0  # first
+        self.refusals = 0  # attempts that were answered with `Overloaded`
         self.resend_ms = 0
 
     def give_up(self) -> CoordError:

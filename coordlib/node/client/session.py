@@ -284,7 +284,7 @@ class SessionClient:
             else:
                 self.counters["resent"] += 1
             request.attempts += 1
-            request.resend_ms = now + min(RESEND_MS * request.attempts, RESEND_MS_MAX)
+            request.resend_ms = now + min(RESEND_MS * (request.attempts - request.refusals), RESEND_MS_MAX)
             size += len(request.body)
             out.append(
                 WireRequest(request.request_id, request.kind, session, sequence, self._lowest, request.body)
@@ -338,7 +338,7 @@ class SessionClient:
                 if isinstance(error, Overloaded) and request.is_detached:
                     # No caller can try again. This sequence stays refused: use a new one.
                     self._forget(request)
-                    request.sequence = request.attempts = 0
+                    request.sequence = request.attempts = request.refusals = 0
                     self._hold_until = now + BACK_OFF_MS
                     self.submit(request, now)
                 else:
@@ -376,6 +376,8 @@ class SessionClient:
         if request is not self._opening:
             if isinstance(error, Overloaded) and (request.is_detached or request.attempts > 1):
                 # No caller can try again, or the error would not be definite: try again here.
+                # Only silence makes the wait for an answer longer: later requests may depend on this one.
+                request.refusals = min(request.refusals + 1, request.attempts)
                 self._hold_until = now + BACK_OFF_MS
                 self._queue_again(request)
                 return

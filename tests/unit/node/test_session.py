@@ -486,6 +486,16 @@ def test_a_retry_is_repeated_after_an_overload(client: Client, kind: int) -> Non
     assert third == again
 
 
+def test_refusals_do_not_delay_the_repetition_of_a_lost_request(client: Client) -> None:
+    """No later reply can be acknowledged before this one, so the whole session would stay overloaded."""
+    client.session.submit(Request(RequestKind.COMMAND, body(), is_detached=True), client.now)
+    (sent,) = client.flush()
+    for _ in range(4):
+        client.refuse(sent, Overloaded("later"))
+        (sent,) = client.tick(module.BACK_OFF_MS)
+    assert sent in client.tick(module.RESEND_MS)
+
+
 def test_a_detached_request_is_never_refused() -> None:
     """A detached withdrawal is accepted above `requests_pending_max`, because it makes room."""
     client = ready_client(Tuning(requests_pending_max=1))
