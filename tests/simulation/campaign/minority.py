@@ -32,6 +32,8 @@ ELECTION_GRACE_MS: Final = 500
 WRITE_EVERY_MS: Final = 1000
 LEADER_SHARE: Final = 0.6
 LOOK_MS: Final = 50
+PIECE_MS_MAX: Final = 5
+"""Some plans take snapshots all the time. If their pieces took no time, that would look like a busy loop."""
 
 
 class _Application:
@@ -58,7 +60,8 @@ class FaultyMinority:
         leader = world.leader
         assert leader is not None
         term, end_ms = leader.kernel.log.term, world.now + PHASE_MS
-        world.set_surroundings(NetworkProfile(slow_chance=0), DiskProfile(slow_chance=0))
+        disk = DiskProfile(slow_chance=0, piece_ms=min(world.disk.piece_ms, PIECE_MS_MAX))
+        world.set_surroundings(NetworkProfile(slow_chance=0), disk)
         self._apply_faults(leader.name)
         cut_off = {name for name, kind in self._faulty.items() if kind in ("crash", "isolate_member")}
         applications = [_Application(client) for client in world.up_clients if client.host not in cut_off]
