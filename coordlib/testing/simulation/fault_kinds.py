@@ -90,7 +90,9 @@ FAULT_KINDS: Final[dict[str, _Kind]] = {
     "crash_at_start": _Kind("a member's machine loses power again during recovery", 50, 2000),
     "crash_all": _Kind("all machines lose power", 50, 4000),
     "kill_all": _Kind("all members are killed", 50, 4000),
-    "leave": _Kind("a member is closed cleanly; a leader hands over first", 50, 4000),
+    "leave": _Kind(
+        "a member is closed cleanly, mostly with its application; a leader hands over first", 50, 4000
+    ),
     "hand_over_leader": _Kind("the leader transfers the leadership to another member", 0, 0, 2),
     "return_leader": _Kind(
         "another member leads for a while, then the first one again, which gets late replies of its first term",

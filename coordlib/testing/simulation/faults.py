@@ -581,8 +581,12 @@ class FaultInjector:
         member = self._some_member(chance)
         if member is None:
             return False
-        self._back_ms[member.name] = fault.duration_ms
-        member.leave()
+        # Alone, a member leaves when newer code replaces it.
+        leaving = [member] if chance.random() < 0.25 else self.world.on_host(member.name)
+        for process in leaving:
+            if process.is_up:
+                self._back_ms[process.name] = fault.duration_ms
+                process.leave()
         return True
 
     def _hand_over(self, fault: Fault, chance: Stream, target: MemberProcess) -> bool:
