@@ -723,6 +723,8 @@ class Gossip:
         replica, needed = self.replica, self._quorum() - 1
         now_ms = replica.clock.now_ms()
         self._must_save = True
+        if now_ms <= replica.horizon_ms:
+            return  # the clocks were set back. Such a note would count as old at once
         self._checkpoints.append((now_ms, _reached(self._has.values(), needed, replica.log.last)))
         if self._is_member:
             old = [time for time, _ in self._checkpoints if time <= now_ms - self._memory_ms]

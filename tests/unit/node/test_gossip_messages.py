@@ -280,6 +280,17 @@ def test_a_horizon_rises_only_in_sync_with_a_majority_and_after_etcd_has_it() ->
     assert node.gossip.wanted_horizon_ms > WALL_MS and node.replica.horizon_ms == 0
 
 
+def test_a_new_deletion_is_remembered_while_the_clock_is_behind_the_horizon() -> None:
+    """A member that has missed the deletion has the same horizon, so its key would be taken again."""
+    node = Node("")
+    node.hear_reply("a", "v", horizon_ms=HORIZON_MS)
+    node.replica.write(node.map, b"v", lambda state, _: LWW.drop(state))
+    node.hear_query("a", has=2)
+    node.run(MEMORY_MS // 2)
+    node.hear_reply("b", "v", horizon_ms=HORIZON_MS)
+    assert node.keys() == ""
+
+
 def test_a_client_never_raises_the_horizon() -> None:
     node = Node(is_member=False)
     for _ in range(16):
