@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 from collections.abc import Callable, Iterator
@@ -14,6 +15,12 @@ from coordlib.compiled import is_compiled
 from coordlib.testing.etcd import EtcdCluster
 from tests.clusters import Trio
 from tests.etcd.servers import servers
+
+
+def pytest_collection_finish() -> None:
+    """Spare the garbage collector the modules and tests. A pass over them pauses all nodes of this process."""
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
