@@ -20,6 +20,7 @@ from coordlib.errors import (
     FatalError,
     InvariantViolation,
     Overloaded,
+    QuotaExceeded,
     RemoteProtocolError,
     UsageError,
     invariant,
@@ -198,6 +199,14 @@ class Machine:
             context = self._context
             context.session, context.pending_bytes = session, pending_bytes
             declared.check(context.kinds[declared.kind], *args)
+
+    def is_out_of_range(self, command: bytes) -> bool:
+        """Whether its arguments alone make every member refuse this command, in whatever state."""
+        try:
+            decode_command(command, self.limits)
+        except CoordError as error:
+            return isinstance(error, (QuotaExceeded, UsageError))
+        return False
 
     # --- applying -----------------------------------------------------------------------------------------
 

@@ -384,8 +384,7 @@ class SessionClient:
             is_retry = request.kind == RequestKind.COMMAND and request.attempts > 1
             if is_retry and not isinstance(error, SessionExpired):
                 error = LeadershipLost(
-                    f"the request was sent again after a change of leader and refused then ({error}): its first "
-                    "attempt may have taken effect",
+                    f"the request was sent again and refused then ({error}): an earlier attempt may have taken effect",
                     request_id=request.request_id,
                 )
         self._refused(request, error, now)

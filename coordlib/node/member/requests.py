@@ -243,6 +243,9 @@ class RequestService:
                 self._confirm(source, request)
             except CoordError:
                 self._reply(source, request.request_id, ReplyStatus.NOT_LEADER, b"")
+        elif request.kind == RequestKind.COMMAND and self._machine.is_out_of_range(request.body):
+            # The outcome of every attempt, not only of this one: the caller gets a definite error.
+            self._reply(source, request.request_id, ReplyStatus.OK, commands.encode_error(error))
         else:
             self._refuse(source, request, error)
 

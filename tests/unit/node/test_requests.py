@@ -10,7 +10,7 @@ import pytest
 from coordlib.api.locks.lock import _LockBase
 from coordlib.cbor import encode
 from coordlib.config import Timing, Tuning
-from coordlib.errors import CoordError, LockTimeout, Overloaded, SessionExpired, UsageError
+from coordlib.errors import CoordError, LockTimeout, Overloaded, QuotaExceeded, SessionExpired, UsageError
 from coordlib.machine import Machine, commands
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
@@ -398,6 +398,16 @@ def test_a_source_that_is_gone_gets_no_answer() -> None:
     replies = leader.replies()
     assert there in replies
     assert gone not in replies
+
+
+def test_a_command_that_is_too_large_for_every_member_is_answered_with_its_outcome() -> None:
+    """After a refusal, a client that has sent it twice could not tell what became of the first attempt."""
+    leader = Leader(limits=Limits(value_size_bytes_max=4))
+    leader.apply()
+    asked = leader.ask(RequestKind.COMMAND, put(b"large"), session=leader.open(), sequence=1)
+    reply = leader.replies()[asked]
+    assert reply.status == ReplyStatus.OK
+    assert isinstance(commands.error_reply(reply.body), QuotaExceeded)
 
 
 def test_garbage_is_an_answer_and_not_an_exception() -> None:
