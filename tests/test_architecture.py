@@ -6,6 +6,7 @@ import ast
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Set
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -132,6 +133,18 @@ IMPURE_MODULES = {
 }
 
 
+@cache
+def nodes(path: Path) -> list[ast.AST]:
+    return list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def forget_nodes() -> Iterator[None]:
+    """They would slow down the garbage collector for all later tests."""
+    yield
+    nodes.cache_clear()
+
+
 def _layer(module: str) -> str:
     parts = module.split(".")
     return parts[1] if len(parts) > 1 else "<top>"
@@ -143,7 +156,7 @@ def _sources(folder: Path) -> list[Path]:
 
 
 def _imports(path: Path) -> Iterator[str]:
-    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+    for node in nodes(path):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -208,7 +221,7 @@ def _module_name(path: Path) -> str:
 def _imported_modules(path: Path, modules: Set[str]) -> set[str]:
     """The modules of ours that a file imports; for `from package import module`, the module."""
     found = set()
-    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+    for node in nodes(path):
         if isinstance(node, ast.ImportFrom) and node.module is not None:
             for name in node.names:
                 submodule = f"{node.module}.{name.name}"
@@ -226,7 +239,7 @@ def test_the_pure_parts_touch_no_clock_randomness_io_or_threads(folder: Path) ->
         wrong += [
             f"{path.relative_to(ROOT)}: {m}" for m in _imports(path) if m.split(".")[0] in IMPURE_MODULES
         ]
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        for node in nodes(path):
             if (
                 isinstance(node, ast.Call)
                 and isinstance(node.func, ast.Name)
@@ -256,7 +269,7 @@ def _find(is_found: Callable[[ast.AST], object], *exempt: str) -> list[str]:
         f"{path.relative_to(ROOT)}:{getattr(node, 'lineno', 0)}"
         for path in [*_sources(PACKAGE), *_sources(ROOT / "transports")]
         if not any(path.is_relative_to(PACKAGE / part) for part in exempt)
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+        for node in nodes(path)
         if is_found(node)
     ]
 
