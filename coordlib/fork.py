@@ -16,6 +16,7 @@ import logging  # noqa: F401
 import os
 import sys
 import threading
+import traceback
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -28,6 +29,7 @@ __all__ = [
     "Process",
     "importing",
     "importing_extra",
+    "is_importing",
     "is_worker",
     "keep",
     "process",
@@ -161,6 +163,20 @@ def is_worker() -> bool:
     """
     modules = filter(None, map(sys.modules.get, ("multiprocessing.process", "billiard.process")))
     return process() is not _first or any(module.current_process()._parent_pid for module in modules)
+
+
+def is_importing() -> bool:
+    """
+    Whether an import runs the calling code. Then the code cannot know what this process is for.
+
+    Not so if a worker of gunicorn or uvicorn imports its application: that process is there to serve.
+    """
+    frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
+    if any(
+        frame.f_globals.get("__name__") in ("gunicorn.workers.base", "uvicorn.server") for frame in frames
+    ):
+        return False
+    return any(frame.f_code.co_filename.startswith("<frozen importlib") for frame in frames)
 
 
 def _enter_child(*, starts_program: bool = False) -> None:

@@ -21,7 +21,7 @@ import os
 import sqlite3
 import threading
 from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from typing import Final, NamedTuple, Protocol
 
 from coordlib import fork, system
@@ -340,6 +340,13 @@ class JournalResource:
             else:
                 self.handler.abort(record.redo)
             self.journal.remove(*key)
+        except Exception:
+            log.exception(
+                "service %r could not finish a decided transaction; commit() or abort() is called again later",
+                self.service,
+                extra={"event": "service.finish-failed"},
+            )
+            raise
         finally:
             with self._lock:
                 self._delivering.discard(key)
@@ -398,6 +405,9 @@ class JournalBranch:
         try:
             redo = self.resource.handler.prepare(self._work)
         except Exception as error:
+            log.warning(
+                "%s.prepare raised", self.resource.service, exc_info=True, extra={"event": "service.raised"}
+            )
             raise BranchFailed(f"service {self.resource.service!r} refused: {error}") from error
         if redo is None:
             return Vote.READ_ONLY
@@ -422,15 +432,8 @@ class JournalBranch:
         if self.prepare() is Vote.READ_ONLY:
             return
         self._journal.decide(self._gtid, self.bqual, JournalState.COMMITTED)
-        try:
+        with suppress(Exception):  # the branch is committed for good; the handler is called again later
             self.commit()
-        except Exception:
-            # The branch is committed for good. The handler is called again later.
-            log.exception(
-                "service %r failed in commit(); the transaction is committed, so commit() is called again later",
-                self.resource.service,
-                extra={"event": "transaction.commit-handler-failed"},
-            )
 
     def commit(self) -> None:
         self._end(True)

@@ -1,7 +1,7 @@
 """Calls to services that take part in a transaction: the messages, and the initiator's side.
 
 Wire: the body of a call is the CBOR array ``[1, verb, service, gtid, branch_number, seq, deadline_ms, decider_tag,
-operation, payload]``. The reply is ``[1, status, payload]``. The first number is the format; another format is refused.
+operation, payload, may_wait]``. The reply is ``[1, status, payload]``. The first number is the format, which must match.
 
 =========  ==============================================================  =======================================
 verb       request                                                         replies
@@ -17,6 +17,7 @@ OUTCOME    last resource only: has it committed `gtid`?                    ENDED
 
 (gtid, branch_number) names a service's part in a transaction. The number tells two services of one process apart.
 A repeated message has the same `seq`: it is not run again, and gets the same reply.
+In a transaction, CONFLICT replaces RAISED and NO if the transaction may succeed when it runs again.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
 from coordlib.cbor import CBORError, decode, encode
-from coordlib.errors import CoordError, DefiniteError, RemoteProtocolError
+from coordlib.errors import CoordError, DefiniteError, RemoteProtocolError, TransactionConflict
 from coordlib.ops.request import Failure, Outcome, Request
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.gtid import GTID_SIZE, TAG_SIZE
@@ -71,7 +72,7 @@ class Verb(IntEnum):
 
 class Status(IntEnum):
     RETURNED = 1  # payload: the handler's result
-    RAISED = 2  # payload: [type name, message]; the service will vote NO
+    RAISED = 2  # payload: see `service_errors`; the service will vote NO
     REFUSED = 3  # payload: the reason, as text; nothing was done
     BUSY = 4  # another call of this branch is running: repeat the call
     VOTED = 5  # payload: [[resource, node, bqual], ...]
@@ -80,6 +81,7 @@ class Status(IntEnum):
     ENDED = 8  # payload: [[bqual, ...], [[bqual, finish], ...]]: ended as decided, and ended by hand
     PENDING = 9  # payload as for ENDED; the other branches are finished later
     READ = 10  # as RETURNED, and the branch has probably written nothing so far
+    CONFLICT = 11  # payload: the reason, as text
 
 
 class ServiceCall(NamedTuple):
@@ -94,6 +96,9 @@ class ServiceCall(NamedTuple):
     decider_tag: bytes = b""  # the last resource, if that decides
     operation: str = ""
     payload: bytes = b""
+    may_wait: bool = (
+        False  # for a thread: the caller's transaction holds nothing that other calls could wait for
+    )
 
     def encode(self) -> bytes:
         return encode((FORMAT, *self))
@@ -124,9 +129,9 @@ def decode_service_call(body: bytes) -> ServiceCall:
     Raises:
         RemoteProtocolError: The body is malformed, or of another format.
     """
-    call = ServiceCall(*_decode(body, 10, "call to a service"))
+    call = ServiceCall(*_decode(body, 11, "call to a service"))
     if (
-        [type(item) for item in call] != [int, str, bytes, int, int, int, bytes, str, bytes]
+        [type(item) for item in call] != [int, str, bytes, int, int, int, bytes, str, bytes, bool]
         or call.verb not in tuple(Verb)
         or len(call.gtid) not in (0, GTID_SIZE)
         or (not call.gtid and call.verb != Verb.CALL)
@@ -171,7 +176,13 @@ class RemoteParticipant:
         branch_number: int,
         deadline_ms: int,
         decider_tag: bytes = b"",
+        *,
+        is_first: bool = False,
     ) -> None:
+        """
+        Args:
+            is_first: The transaction has no other participant yet.
+        """
         self.service = service
         self.target = target  # session of the replica
         self.prepared: tuple[BranchKey, ...] = ()
@@ -179,6 +190,7 @@ class RemoteParticipant:
         self._call = ServiceCall(
             Verb.CALL, service, gtid, branch_number, deadline_ms=deadline_ms, decider_tag=decider_tag
         )
+        self._is_first = is_first
         self._seq = 0
         self._was_asked_to_prepare = False
         self._is_uncertain = False  # a reply was lost, or did not say whether the branch has ended
@@ -187,7 +199,10 @@ class RemoteParticipant:
         return f"<service {self.service!r} at session {self.target}>"
 
     def _step(self, verb: Verb, deadline_ms: int, operation: str = "", payload: bytes = b"") -> Request:
-        call = self._call._replace(verb=verb, seq=self._seq, operation=operation, payload=payload)
+        may_wait = self._is_first and verb is Verb.CALL and self._seq == 1
+        call = self._call._replace(
+            verb=verb, seq=self._seq, operation=operation, payload=payload, may_wait=may_wait
+        )
         return Request(RequestKind.CALL, call.encode(), deadline_ms, target=self.target)
 
     def call(self, operation: str, payload: bytes, deadline_ms: int) -> Request:
@@ -198,6 +213,11 @@ class RemoteParticipant:
     def call_again(self, operation: str, payload: bytes, deadline_ms: int) -> Request:
         """Repeat the last call after its reply was lost. The service does not run it twice."""
         return self._step(Verb.CALL, deadline_ms, operation, payload)
+
+    def conflict(self, reply: ServiceReply) -> TransactionConflict:
+        """Return the error that a CONFLICT reply stands for."""
+        message = f"a conflict in service {self.service!r}: {reply.payload}. Run the transaction again"
+        return TransactionConflict(message, reason="conflict", gtid=self._call.gtid)
 
     # -- phases, see `Participant`
 
@@ -233,6 +253,8 @@ class RemoteParticipant:
             return PrepareResult(error=error, is_uncertain=True)
         if reply.status == Status.READ_ONLY or (reply.status == Status.ENDED and verb is Verb.COMMIT_1P):
             return PrepareResult()
+        if reply.status == Status.CONFLICT:
+            return PrepareResult(error=self.conflict(reply))
         has_rolled_back = reply.status == Status.NO
         # Any other reply leaves open whether it has committed, and no later failure to deliver settles that.
         self._is_uncertain = self._is_uncertain or not has_rolled_back

@@ -29,9 +29,10 @@ from coordlib.errors import CoordError, UsageError, invariant
 from coordlib.ops.request import Do, OpGen, Outcome, Together
 from coordlib.txn.branches import Branch, Finish
 from coordlib.txn.gtid import BranchName
-from coordlib.txn.participants import LocalParticipant, PrepareResult, finish_all_gen
+from coordlib.txn.participants import LocalParticipant, finish_all_gen
 from coordlib.txn.recovery import Recovery, heuristic_gen, outcome_gen
 from coordlib.txn.service import ServiceCall, ServiceReply, Status, Verb, text_of_error
+from coordlib.txn.service_errors import describe_error
 from coordlib.txn.transaction import BRANCHES_MAX
 
 __all__ = ["ENDED_MAX", "LIVE_MAX", "BranchState", "ServiceBranch", "ServiceBranches"]
@@ -60,6 +61,7 @@ class ServiceBranch:
     Attributes:
         is_busy: A call of this branch is running.
         doomed: Why the branch will vote NO, or "".
+        has_conflict: It is doomed by a conflict with another transaction.
         expires_ms: By this process's clock. An ACTIVE branch rolls back then.
         notes: Data that handlers keep for the transaction.
         decision: Whether to commit, once that is known.
@@ -73,6 +75,7 @@ class ServiceBranch:
         "doomed",
         "expires_ms",
         "gtid",
+        "has_conflict",
         "is_abort_requested",
         "is_busy",
         "key",
@@ -104,6 +107,7 @@ class ServiceBranch:
         self.is_busy = False
         self.is_abort_requested = False
         self.doomed = ""
+        self.has_conflict = False
         self.decision: bool | None = None
         self.next_question_ms = 0
         self.questions = 0
@@ -150,6 +154,7 @@ class ServiceBranches:
         node: This process's name in the decision's list of branches.
         recovery: This process, as recovery sees it.
         lock: Protects the tables. Never held during I/O.
+        is_conflict: Whether a transaction that failed with this error may succeed when it runs again.
     """
 
     def __init__(
@@ -159,12 +164,14 @@ class ServiceBranches:
         recovery: Recovery,
         lock: AbstractContextManager[Any],
         *,
+        is_conflict: Callable[[BaseException], bool] = lambda error: False,
         ended_max: int = ENDED_MAX,
     ) -> None:
         self._node = node
         self._node_tag = node_tag
         self._recovery = recovery
         self._lock = lock
+        self._is_conflict = is_conflict
         self._ended_max = ended_max
         self.live: dict[Key, ServiceBranch] = {}
         self._ended: OrderedDict[Key, _Ended] = OrderedDict()
@@ -172,13 +179,17 @@ class ServiceBranches:
 
     def is_live(self, gtid: bytes) -> bool:
         """Whether the transaction has a live branch here. If so, recovery leaves its database branches alone."""
-        with self._lock:
-            return any(key[0] == gtid for key in self.live)
+        return any(key[0] == gtid for key in self.live.copy())  # without the lock: the node thread asks, too
 
     def prepared(self) -> set[bytes]:
         """Gtids of the branches that wait for an outcome."""
         with self._lock:
             return {branch.gtid for branch in self.live.values() if branch.state is BranchState.PREPARED}
+
+    def expires_ms(self) -> int:
+        """When the last of the live branches times out, or 0."""
+        with self._lock:
+            return max((branch.expires_ms for branch in self.live.values()), default=0)
 
     # -- calls
 
@@ -286,27 +297,30 @@ class ServiceBranches:
             result: bytes = yield execute(branch, call.operation, call.payload)
         except Exception as error:
             # The operation may be half done. The transaction must abort even if the caller ignores this error.
-            text = text_of_error(error)
-            branch.doomed = f"{call.operation} raised {type(error).__name__}: {text}"
-            return ServiceReply(Status.RAISED, [type(error).__name__, text])
+            branch.doomed = f"{call.operation} raised {type(error).__name__}: {text_of_error(error)}"
+            if self._is_conflict(error):
+                branch.has_conflict = True
+                return ServiceReply(Status.CONFLICT, branch.doomed)
+            return ServiceReply(Status.RAISED, describe_error(error))
         is_reader = all(participant.expects_read_only for participant in branch.participants)
         return ServiceReply(Status.READ if is_reader else Status.RETURNED, result)
 
     def _prepare_gen(self, branch: ServiceBranch) -> OpGen[ServiceReply]:
         if branch.doomed or branch.is_abort_requested:
             yield from self._tell_gen(branch, False)
-            return self._end(branch, False, ServiceReply(Status.NO, branch.doomed or "it was told to abort"))
+            status = Status.CONFLICT if branch.has_conflict else Status.NO
+            return self._end(branch, False, ServiceReply(status, branch.doomed or "it was told to abort"))
         request = Together([participant.prepare(branch.expires_ms) for participant in branch.participants])
         outcomes: list[Outcome] = yield request
         votes = [
             participant.read_vote(outcome)
             for participant, outcome in zip(branch.participants, outcomes, strict=True)
         ]
-        failed = next((vote for vote in votes if vote.error is not None), None)
+        failed = next((vote.error for vote in votes if vote.error is not None), None)
         if failed is not None:
             # If a branch stays prepared because its rollback fails, recovery finds it in its resource.
             yield from self._tell_gen(branch, False)
-            return self._end(branch, False, ServiceReply(Status.NO, _why(failed)))
+            return self._end(branch, False, self._vote_no(failed))
         branch.participants = [participant for participant in branch.participants if participant.prepared]
         if not branch.participants:
             return self._end(branch, True, ServiceReply(Status.READ_ONLY))
@@ -324,8 +338,12 @@ class ServiceBranches:
         vote = participant.read_one_phase(outcome)
         if vote.error is None:
             return self._end(branch, True, _ENDED)
-        status = Status.REFUSED if vote.is_uncertain else Status.NO
-        return self._end(branch, False, ServiceReply(status, _why(vote)))
+        if vote.is_uncertain:
+            return self._end(branch, False, ServiceReply(Status.REFUSED, text_of_error(vote.error)))
+        return self._end(branch, False, self._vote_no(vote.error))
+
+    def _vote_no(self, error: Exception) -> ServiceReply:
+        return ServiceReply(Status.CONFLICT if self._is_conflict(error) else Status.NO, text_of_error(error))
 
     def _finish_gen(self, branch: ServiceBranch, commit: bool) -> OpGen[ServiceReply]:
         """Commit or roll back, as decided."""
@@ -397,7 +415,3 @@ class ServiceBranches:
     def _forget_finished(self, branch: ServiceBranch, is_committed: bool, bquals: Sequence[bytes]) -> None:
         if is_committed and not branch.decider_tag:
             self._recovery.forget([(branch.gtid, bqual) for bqual in bquals])
-
-
-def _why(vote: PrepareResult) -> str:
-    return "" if vote.error is None else text_of_error(vote.error)

@@ -78,6 +78,12 @@ def cluster(cell: Cell, request: pytest.FixtureRequest) -> Iterator[Any]:
             face.run_task(handle.close())
 
 
+@pytest.fixture
+def no_wait_for_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A call of a service that nobody hosts fails at once."""
+    monkeypatch.setattr("coordlib.api.transactions.services.HOST_WAIT_SHARE", 0)
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     """Run an `async def` in the event loop of its cluster."""

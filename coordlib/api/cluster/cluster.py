@@ -74,8 +74,8 @@ class Cluster(ClusterBase):
         Start the handle, and return when it has a session. If it runs already, do nothing.
 
         The first use of a handle starts it, too. But a member should run even while its application is idle: the others
-        may need it for a quorum. Only `start()` starts a handle again after `close()`, and lets a forked child host the
-        services of its parent.
+        may need it for a quorum. Only `start()` starts a handle again after `close()`, and lets a process host the services
+        that it has imported or inherited: see `participant`.
 
         The first handle of a host also waits for the member, and raises if that cannot start. Later ones need only some member.
 
@@ -101,12 +101,15 @@ class Cluster(ClusterBase):
         """
         Release all locks, and stop the handle. Idempotent. If it is interrupted, call it again.
 
+        First, hosted services finish the calls and transactions that they have begun. New ones go to other processes.
+
         The last handle of a host also waits until the member has handed over its leadership and has stopped.
 
         A signal handler may call it at every moment, also while the cluster starts.
 
         Args:
-            timeout: Seconds for closing the session, by default 5. Then the handle stops in any case.
+            timeout: Seconds for all of it. Then the handle stops in any case. By default 25 for the services, and 5 for
+                the session.
 
         Raises:
             ConfigError: The timeout is no number of seconds. Nothing was closed.
@@ -580,7 +583,8 @@ class Cluster(ClusterBase):
         `cluster.transaction()` joins it, and can enlist databases. A service without a database has the methods of
         `coordlib.txn.journal.Handler`, and coordlib keeps its promises in a journal.
 
-        A forked child hosts the services of its parent only after it has called `start()`.
+        A process hosts a service that it has imported, or inherited by a fork, only once it calls `start()`. A `start()`
+        that runs during an import does not count. So a shell, or the master of `gunicorn --preload`, serves no calls.
 
         Args:
             directory: For the journal: on a local disk, for this process only. By default the member's `data_dir`.

@@ -51,6 +51,12 @@ L = TypeVar("L", bound=LastingPart)
 log = logging.getLogger("coordlib")
 _CLOSED: Final = "this handle was closed, or this process is ending; call start() if it goes on"
 CLOSE_TIMEOUT_SECONDS: Final = 5.0
+DRAIN_SECONDS: Final = 25.0
+"""How long `close` waits for the work of services. With the time above, it fits the 30 s of gunicorn and Kubernetes."""
+
+DRAIN_SHARE: Final = 0.8
+"""The same, as a share of a timeout that the application gives."""
+
 REGISTER_SECONDS: Final = 0.1
 """So often a thread looks whether there is a session for the registrations that wait for one."""
 
@@ -77,7 +83,8 @@ class _Runtime:
 
     Attributes:
         due: Registrations that have not succeeded here yet.
-        held_back: Services of the parent process. They become due at `start()`.
+        held_back: Services of an import, or of an earlier runtime. They become due with `is_serving`.
+        is_serving: The application has called `start()`, and not merely imported a module that calls it.
         paused: Background work that has yet to go on with the present driver.
     """
 
@@ -91,7 +98,8 @@ class _Runtime:
         self.callbacks = GrantCallbacks()
         self.loop: AbstractEventLoop | None = None
         self.forget_exit: Callable[[], object] | None = None
-        self.held_back = [one for one in registrations if is_forked and one.is_service]
+        self.held_back = [one for one in registrations if one.is_service]
+        self.is_serving = False
         self.due = [one for one in registrations if one not in self.held_back]
         self.registering = threading.RLock()
         self.paused: dict[Background, None] = {}
@@ -324,11 +332,16 @@ class ClusterNode:
 
         With a session, this happens now, and raises as `register` does. Otherwise it happens as soon as there is one; and if
         another process has the journal of the service, as soon as that one has ended. It does not start the node.
+        A service that an import registers waits for `start()`, too.
         """
         runtime = self._current()
         if runtime.is_closed:
             raise ClusterClosed(_CLOSED)
         registration = _Registration(what, register, is_service)
+        if is_service and not runtime.is_serving and self._is_imported():
+            runtime.held_back.append(registration)
+            self._registrations.append(registration)
+            return
         is_due = runtime.driver is None or not runtime.driver.view.session_id
         if not is_due:
             try:
@@ -338,6 +351,10 @@ class ClusterNode:
         if is_due:
             self._add_due(runtime, [registration])
         self._registrations.append(registration)
+
+    def _is_imported(self) -> bool:
+        """Whether the caller may run in a process that must not serve: a shell, or the master of `gunicorn --preload`."""
+        return not self._is_local and fork.is_importing()
 
     def _add_due(self, runtime: _Runtime, registrations: list[_Registration]) -> None:
         runtime.due += registrations
@@ -403,7 +420,7 @@ class ClusterNode:
     # -- life
 
     def begin_start(self) -> NodeDriver:
-        """`launch`, because the application has asked for it: also after `close`, and with the services of the parent."""
+        """`launch`, because the application has asked for it: also after `close`, and with the services that were held back."""
         runtime = self._current()
         if runtime.is_closed:
             self.close(None)  # the first one may have been interrupted
@@ -414,9 +431,11 @@ class ClusterNode:
                     for part in list(self._lasting_parts.values()):
                         part.restart()
             runtime = self._runtime
-        services, runtime.held_back = runtime.held_back, []
-        if services:
-            self._add_due(runtime, services)
+        if not self._is_imported():
+            runtime.is_serving = True
+            services, runtime.held_back = runtime.held_back, []
+            if services:
+                self._add_due(runtime, services)
         return self.launch()
 
     def launch(self) -> NodeDriver:
@@ -500,13 +519,13 @@ class ClusterNode:
             return False
 
     def close(self, timeout: float | None) -> None:
-        """Close all parts, within the timeout, and then stop the node. After an interrupt, another call does the rest."""
+        """Drain and close all parts, within the timeout, and stop the node. After an interrupt, another call does the rest."""
         timeout_ms = milliseconds(CLOSE_TIMEOUT_SECONDS if timeout is None else timeout, "timeout", low=0)
         runtime = self._current(may_raise=False)  # the parent closes its own
-        runtime.is_closed = True
+        drained_ms = self._drain(runtime, DRAIN_SECONDS if timeout is None else DRAIN_SHARE * timeout)
         driver = runtime.driver
         if driver is not None and not runtime.has_stopped:
-            deadline_ms = self.clock() + timeout_ms
+            deadline_ms = self.clock() + timeout_ms - (0 if timeout is None else drained_ms)
 
             router = Router(self, lambda: self)
 
@@ -524,6 +543,17 @@ class ClusterNode:
         runtime.callbacks.close()
         if runtime.forget_exit is not None:
             runtime.forget_exit()
+
+    def _drain(self, runtime: _Runtime, timeout_seconds: float) -> int:
+        """Let hosted services finish their work, for which they need the handle. Then close it. Returns the ms it took."""
+        began_ms = self.clock()
+        try:
+            for part in list(runtime.parts.values()):
+                if hasattr(part, "drain") and not runtime.is_closed:
+                    part.drain(timeout_seconds)
+        finally:
+            runtime.is_closed = True
+        return self.clock() - began_ms
 
 
 def _at_exit(close: Callable[[None], None]) -> Callable[[], object]:

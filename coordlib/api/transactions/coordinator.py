@@ -12,6 +12,7 @@ import asyncio
 import logging
 import queue
 import threading
+import zlib
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -23,8 +24,11 @@ from coordlib.errors import (
     CoordError,
     FatalError,
     ForkedError,
+    IndeterminateError,
     NoQuorum,
+    ServiceError,
     StorageFailed,
+    TransactionConflict,
     UsageError,
 )
 from coordlib.machine import commands
@@ -97,6 +101,7 @@ class Coordinator:
         self._live: dict[bytes, int] = {}  # gtid -> references: the code that began it, the agent
         self.resources: dict[str, Resource] = {}
         self.service_branches: ServiceBranches | None = None  # of the services that this handle hosts
+        self._turns: dict[str, int] = {}  # by service: how often a replica was chosen
         # Three pools: a dead participant must not delay the delivery of other decisions.
         self._notifiers = WorkerPool("coordlib-transactions-tell", NOTIFIERS, on_error=_log_failure)
         self._helpers = WorkerPool("coordlib-transactions-help", HELPERS, on_error=_log_failure)
@@ -171,6 +176,28 @@ class Coordinator:
             left = self._live.pop(gtid, 0) - 1
             if left > 0:
                 self._live[gtid] = left
+
+    def is_conflict(self, error: BaseException) -> bool:
+        """Whether another transaction had changed or locked the same data. Then a second run may succeed."""
+        if isinstance(error, IndeterminateError):
+            return False  # it may have committed: a second run could do it twice
+        resources = list(self.resources.values())
+        cause: BaseException | None = error
+        for _ in range(8):
+            if cause is None or isinstance(cause, ServiceError):  # its host has judged it
+                return False
+            if isinstance(cause, TransactionConflict):
+                return True
+            if any(getattr(resource, "is_conflict", lambda error: False)(cause) for resource in resources):
+                return True
+            cause = cause.__cause__
+        return False
+
+    def next_turn(self, service: str) -> int:
+        """A counter for round robin over the replicas of a service. Each process begins at another number."""
+        with self._lock:
+            turn = self._turns[service] = self._turns.get(service, 0) + 1
+        return turn + zlib.crc32(self.process_name.encode())
 
     # -- for recovery, see `coordlib.txn.recovery.Recovery`
 

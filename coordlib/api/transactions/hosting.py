@@ -10,6 +10,8 @@ A service with databases uses `cluster.transaction()` in its methods: that joins
 other state has the four methods of `coordlib.txn.journal.Handler`.
 
 Each call has a thread of coordlib until it is answered. If the method is an `async def`, the thread waits for the event loop.
+Each service has `THREADS` of them for new work, and further calls wait. But the messages of a transaction that has begun
+work anywhere never wait: it may hold a row for which all those threads are waiting.
 
 Elsewhere: the protocol (`coordlib.txn.service`, `service_branches`), and the transport of calls (`node.common.calls`).
 """
@@ -19,7 +21,9 @@ from __future__ import annotations
 import inspect
 import logging
 import os
+import sys
 import threading
+import time
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final, cast
@@ -47,6 +51,7 @@ from coordlib.ops.pool import WorkerPool
 from coordlib.ops.request import Do, OpGen, Pause, SessionState, SessionView
 from coordlib.ops.tasks import wait_in_loop
 from coordlib.txn.branches import DecidingResource
+from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.gtid import node_tag
 from coordlib.txn.journal import (
     Handler,
@@ -65,6 +70,7 @@ from coordlib.txn.service import (
     text_of_error,
 )
 from coordlib.txn.service_branches import ServiceBranch, ServiceBranches
+from coordlib.txn.service_errors import describe_error
 from coordlib.txn.transaction import Transaction as Record
 from coordlib.wire.messages import CallStatus, RequestKind
 
@@ -73,9 +79,10 @@ __all__ = ["Host", "operations_of"]
 log = logging.getLogger("coordlib")
 
 THREADS: Final = 16
-WAITING_MAX: Final = 1024
-"""Calls that may wait for a thread. More are refused with Overloaded."""
+CALLS_MAX: Final = 1024
+"""Calls that may run or wait. More are refused with Overloaded, but never the end of a transaction."""
 
+DRAIN_POLL_SECONDS: Final = 0.01
 REGISTER_AGAIN_SECONDS: Final = 0.5
 _NO_CHANGES: Final = (
     "a service cannot change maps in its caller's transaction: let the caller do it, or keep the state in a database or "
@@ -159,6 +166,7 @@ class _Hosted:
         self.handler = handler
         self.operations = operations
         self.resource = resource
+        self.pool = WorkerPool("coordlib-services", THREADS)
         self.is_registered = False
 
 
@@ -211,15 +219,21 @@ class Host:
         coordinator = self._coordinator = node.part(Coordinator)
         self._name = coordinator.process_name
         self.service_branches = ServiceBranches(
-            self._name, node_tag(self._name), coordinator, threading.RLock()
+            self._name,
+            node_tag(self._name),
+            coordinator,
+            threading.RLock(),
+            is_conflict=coordinator.is_conflict,
         )
         self._hosted: dict[str, _Hosted] = {}
         self._deciders: dict[str, None] = {}
-        self._pool = WorkerPool("coordlib-services", THREADS)
+        self._pool = WorkerPool("coordlib-services", sys.maxsize)  # for the messages that never wait
+        self._pool.submit(lambda: None)  # for `drain`: Python 3.12 starts no thread while the process exits
+        self._unanswered: dict[int, int] = {}  # number of a message -> its deadline
         self._journal: Journal | None = None
         self._lock = threading.RLock()
         self._session = 0
-        self._is_closed = False
+        self._is_draining = self._is_closed = False
         coordinator.service_branches = self.service_branches
         self._driver.add_listener(self._session_changed)
         self._driver.set_call_handler(self._take)
@@ -284,21 +298,34 @@ class Host:
 
     def _take(self, inbound: InboundCall) -> None:
         """In the node thread: must not block."""
-        if self._pool.backlog >= THREADS + WAITING_MAX:
-            self._refuse(inbound, f"{WAITING_MAX} calls wait for the services of this process")
+        try:
+            call = decode_service_call(inbound.body)
+        except RemoteProtocolError as error:
+            self._driver.answer(inbound, CallStatus.ERROR, commands.encode_error(error))
+            return
+        hosted = self._hosted.get(call.service)
+        pool = hosted.pool if hosted is not None and call.may_wait else self._pool
+        if call.verb == Verb.CALL and len(self._unanswered) >= CALLS_MAX:
+            self._refuse(inbound, f"the services of this process have {CALLS_MAX} calls")
+            return
+        self._unanswered[inbound.number] = inbound.deadline_ms  # first: `drain` sees it, or this sees `drain`
+        if self._is_draining and call.verb == Verb.CALL and not self.service_branches.is_live(call.gtid):
+            del self._unanswered[inbound.number]
+            self._driver.answer(inbound, CallStatus.UNREACHABLE, b"")  # the caller tries another replica
             return
         try:
-            self._pool.submit(partial(self._serve, inbound))
+            pool.submit(partial(self._serve, inbound, call))
         except RuntimeError:
+            del self._unanswered[inbound.number]
             self._refuse(inbound, "this process cannot start a thread for its services")
 
     def _refuse(self, inbound: InboundCall, why: str) -> None:
         error = Overloaded(f"{why}; back off and retry")
         self._driver.answer(inbound, CallStatus.ERROR, commands.encode_error(error))
 
-    def _serve(self, inbound: InboundCall) -> None:
+    def _serve(self, inbound: InboundCall, call: ServiceCall) -> None:
         try:
-            body = self._answer(inbound)
+            body = self._answer(inbound, call)
         except CoordError as error:
             self._reply(inbound, CallStatus.ERROR, commands.encode_error(error))
         except BaseException:
@@ -307,6 +334,8 @@ class Host:
             self._reply(inbound, CallStatus.UNKNOWN, b"")
         else:
             self._reply(inbound, CallStatus.OK, body)
+        finally:
+            del self._unanswered[inbound.number]
 
     def _reply(self, inbound: InboundCall, status: int, body: bytes) -> None:
         try:
@@ -315,11 +344,10 @@ class Host:
             log.warning("an answer could not be sent: %s", error, extra={"event": "service.answer"})
             self._driver.answer(inbound, CallStatus.UNKNOWN, b"")
 
-    def _answer(self, inbound: InboundCall) -> bytes:
+    def _answer(self, inbound: InboundCall, call: ServiceCall) -> bytes:
         left_ms = inbound.deadline_ms - self._node.clock()
         if left_ms <= 0:
             return ServiceReply(Status.REFUSED, "too late").encode()
-        call = decode_service_call(inbound.body)
         if call.verb == Verb.OUTCOME:
             return self._answer_as_decider(call).encode()
         hosted = self._hosted.get(call.service)
@@ -332,7 +360,7 @@ class Host:
         try:
             result = self._run(hosted, call.operation, call.payload)
         except Exception as error:
-            return ServiceReply(Status.RAISED, [type(error).__name__, text_of_error(error)]).encode()
+            return ServiceReply(Status.RAISED, describe_error(error)).encode()
         return ServiceReply(Status.RETURNED, result).encode()
 
     def _answer_as_decider(self, call: ServiceCall) -> ServiceReply:
@@ -371,6 +399,22 @@ class Host:
             current_transaction.reset(token)
 
     def _run(self, hosted: _Hosted, operation: str, payload: bytes) -> bytes:
+        """Run an operation. Log the traceback of its exception: the caller does not get it."""
+        try:
+            return self._call(hosted, operation, payload)
+        except Exception as error:
+            level = logging.INFO if self._coordinator.is_conflict(error) else logging.WARNING
+            log.log(
+                level,
+                "%s.%s raised",
+                hosted.name,
+                operation,
+                exc_info=True,
+                extra={"event": "service.raised"},
+            )
+            raise
+
+    def _call(self, hosted: _Hosted, operation: str, payload: bytes) -> bytes:
         function = hosted.operations.get(operation)
         if function is None:
             known = ", ".join(map(repr, sorted(hosted.operations))) or "none"
@@ -391,12 +435,29 @@ class Host:
             raise _exit_of(error) from error  # sys.exit() must not end this thread: other calls need it
         return encode_value(result, "result")
 
+    def drain(self, timeout_seconds: float) -> None:
+        """Send new callers to other replicas. Wait until each call and transaction here has ended, or has timed out."""
+        self._is_draining = True
+        deadline = time.monotonic() + timeout_seconds
+        while self._is_busy() and time.monotonic() < deadline:
+            time.sleep(DRAIN_POLL_SECONDS)
+
+    def _is_busy(self) -> bool:
+        # In this order: a call makes its branch before it is answered.
+        calls_ms = max(self._unanswered.copy().values(), default=0)
+        branches_ms = self.service_branches.expires_ms()
+        now = self._node.clock()
+        return now < calls_ms or (branches_ms > 0 and now < branches_ms + GRACE_MS)
+
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
-        """Take no more calls. Never raises."""
+        """Take no more messages. Never raises."""
         with self._lock:
             self._is_closed = True
-        # An operation that hangs is left behind: its thread ends with the process.
-        self._pool.close(timeout_seconds, drain=True)
+        self._driver.set_call_handler(None)
+        deadline = time.monotonic() + timeout_seconds
+        for pool in (self._pool, *(hosted.pool for hosted in list(self._hosted.values()))):
+            # An operation that hangs is left behind: its thread ends with the process.
+            pool.close(max(0.0, deadline - time.monotonic()), drain=True)
         if self._journal is not None:
             self._journal.close()
 

@@ -11,17 +11,20 @@ Elsewhere: the protocol (`coordlib.txn.service`), and the transport of calls (`n
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import decode_value, encode_value
 from coordlib.api.core.write_buffer import Enclosing, enclosing
+from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.backoff import backoff
 from coordlib.errors import (
     CallLost,
     CallTimeout,
     Overloaded,
-    ServiceError,
     ServiceUnreachable,
     UsageError,
 )
@@ -35,6 +38,7 @@ from coordlib.txn.service import (
     Verb,
     decode_service_reply,
 )
+from coordlib.txn.service_errors import service_error
 from coordlib.txn.transaction import BRANCHES_MAX
 from coordlib.txn.transaction import Transaction as Record
 from coordlib.wire.messages import RequestKind
@@ -42,6 +46,9 @@ from coordlib.wire.messages import RequestKind
 __all__ = ["AsyncService", "Service", "check_service_name"]
 
 RETRY_SECONDS: Final = 0.02
+RETRY_SECONDS_MAX: Final = 0.2
+HOST_WAIT_SHARE: Final = 0.5
+"""The share of its time that a call waits for a host. At a reload, the old workers stop before the new ones have started."""
 
 
 def check_service_name(name: str) -> None:
@@ -58,7 +65,6 @@ class _ServiceBase:
         check_service_name(name)
         self._node = node
         self._name = name
-        self._calls = 0  # outside of transactions; each call prefers the next replica
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self._name!r}>"
@@ -68,10 +74,10 @@ class _ServiceBase:
         found = self._within or enclosing(self._node)
         if found is None:
             by = self._node.clock() + self._node.request_timeout_ms
-            self._calls += 1
-            targets = yield from self._targets_gen(self._calls)
-            body = ServiceCall(Verb.CALL, self._name, operation=operation, payload=payload).encode()
-            answer = decode_service_reply((yield from self._first_gen(targets, body, by)))
+            body = ServiceCall(
+                Verb.CALL, self._name, operation=operation, payload=payload, may_wait=True
+            ).encode()
+            answer = yield from self._on_some_replica_gen(partial(_call_alone_gen, body, by), by)
         else:
             answer = yield from self._call_in_transaction_gen(
                 found.transaction._outermost, operation, payload
@@ -79,30 +85,35 @@ class _ServiceBase:
         if answer.status in (Status.RETURNED, Status.READ) and type(answer.payload) is bytes:
             return decode_value(answer.payload)
         if answer.status == Status.RAISED:
-            kind, message = answer.payload
-            raise ServiceError(f"{self._name}.{operation} raised {kind}: {message}", type_name=str(kind))
+            kind, message, class_names = answer.payload
+            raise service_error(f"{self._name}.{operation} raised {kind}: {message}", kind, class_names)
         raise ServiceUnreachable(f"service {self._name!r} refused the call: {answer.payload}")
 
-    def _targets_gen(self, choice: int) -> OpGen[list[int]]:
-        """The sessions of all replicas, in the order in which to try them."""
-        rows, _ = yield from ask_gen(self._node, RequestKind.QUERY, Services.listing.encode(self._name))
-        if not rows:
-            raise ServiceUnreachable(
-                f"no application hosts service {self._name!r} now; nothing was done. Start one, or try again"
-            )
-        first = choice % len(rows)
-        return [row[1] for row in (*rows[first:], *rows[:first])]
+    def _on_some_replica_gen(
+        self, call_gen: Callable[[int], OpGen[ServiceReply]], by: int
+    ) -> OpGen[ServiceReply]:
+        """
+        Call the replicas by their sessions, one after the other, until the call is delivered to one.
 
-    def _first_gen(self, targets: list[int], body: bytes, by: int) -> OpGen[bytes]:
-        """Call the first replica that can be reached. A replica that died is registered until its session ends."""
-        for target in targets[:-1]:
-            try:
-                reply: bytes = yield Request(RequestKind.CALL, body, by, target=target)
-                return reply
-            except ServiceUnreachable:
-                pass  # certainly not delivered
-        last_reply: bytes = yield Request(RequestKind.CALL, body, by, target=targets[-1])
-        return last_reply
+        A replica that has died or stops is registered until its session ends.
+        """
+        now = self._node.clock()
+        give_up_ms = now + HOST_WAIT_SHARE * (by - now)
+        for attempt in itertools.count():
+            rows, _ = yield from ask_gen(self._node, RequestKind.QUERY, Services.listing.encode(self._name))
+            first = self._node.part(Coordinator).next_turn(self._name) % len(rows) if rows else 0
+            for _, session, *_ in (*rows[first:], *rows[:first]):
+                try:
+                    return (yield from call_gen(session))
+                except ServiceUnreachable:
+                    pass  # certainly not delivered
+            if self._node.clock() >= give_up_ms:
+                break
+            yield Pause(backoff(attempt, RETRY_SECONDS, RETRY_SECONDS_MAX))
+        raise ServiceUnreachable(
+            f"no application hosts service {self._name!r} now, or none can be reached; nothing was done. Start one, or try "
+            "again. A process that has imported the service, or was forked, hosts it only after it calls cluster.start()"
+        )
 
     def _call_in_transaction_gen(self, outer: Any, operation: str, payload: bytes) -> OpGen[ServiceReply]:
         if outer.is_remote:
@@ -125,26 +136,36 @@ class _ServiceBase:
         participant = outer._services.get(self._name)
         if participant is not None:
             return (yield from self._ask_gen(record, participant, operation, payload))
-        number = len(outer._services)
-        if number >= BRANCHES_MAX // 4:
+        if len(outer._services) >= BRANCHES_MAX // 4:
             raise UsageError("a transaction calls 16 services at most")
-        choice = int.from_bytes(record.gtid[-2:], "big")
-        targets = yield from self._targets_gen(choice)
-        while True:
-            target = targets.pop(0)
-            participant = RemoteParticipant(
-                self._name, target, record.gtid, number, record.deadline_ms, record.decider_tag
-            )
-            outer._services[self._name] = participant
-            record.participants.append(participant)
-            try:
-                return (yield from self._ask_gen(record, participant, operation, payload))
-            except ServiceUnreachable:
-                if not targets or record.doomed:
-                    raise
-                # The call was certainly not delivered: try another replica.
-                record.participants.remove(participant)
-                del outer._services[self._name]
+        first_call_gen = partial(self._first_call_gen, outer._services, record, operation, payload)
+        return (yield from self._on_some_replica_gen(first_call_gen, record.expires_ms))
+
+    def _first_call_gen(
+        self,
+        services: dict[str, RemoteParticipant],
+        record: Record,
+        operation: str,
+        payload: bytes,
+        target: int,
+    ) -> OpGen[ServiceReply]:
+        """Let this replica take part in the transaction, unless the call is certainly not delivered."""
+        participant = services[self._name] = RemoteParticipant(
+            self._name,
+            target,
+            record.gtid,
+            len(services),
+            record.deadline_ms,
+            record.decider_tag,
+            is_first=not record.participants,
+        )
+        record.participants.append(participant)
+        try:
+            return (yield from self._ask_gen(record, participant, operation, payload))
+        except ServiceUnreachable:
+            record.participants.remove(participant)
+            del services[self._name]
+            raise
 
     def _ask_gen(
         self, record: Record, participant: RemoteParticipant, operation: str, payload: bytes
@@ -155,16 +176,18 @@ class _ServiceBase:
             try:
                 answer = decode_service_reply((yield step))
                 if answer.status != Status.BUSY:
-                    participant.expects_read_only = answer.status == Status.READ
-                    return answer
+                    break
                 is_lost = True  # it still runs there
-            except ServiceUnreachable:
-                if is_lost:
-                    record.doomed = f"the answer to {self._name}.{operation} was lost"
-                raise
-            except (CallLost, CallTimeout, Overloaded):
+            except ServiceUnreachable as error:
+                if not is_lost:
+                    raise
+                record.doomed = f"the answer to {self._name}.{operation} was lost"
+                raise CallLost(
+                    f"{record.doomed}, and its host is gone: {error}", target=participant.target
+                ) from error
+            except (CallLost, CallTimeout, Overloaded) as error:
                 # Ask again. The service does not run it twice: the sequence number is the same.
-                is_lost = True
+                is_lost = is_lost or not isinstance(error, Overloaded)
                 if self._node.clock() + RETRY_SECONDS * 1000 >= record.expires_ms:
                     record.doomed = f"the answer to {self._name}.{operation} was lost"
                     raise
@@ -178,15 +201,29 @@ class _ServiceBase:
                 record.doomed = record.doomed or f"the call of {self._name}.{operation} was given up"
                 raise
             step = participant.call_again(operation, payload, record.expires_ms)
+        participant.expects_read_only = answer.status == Status.READ
+        if answer.status == Status.CONFLICT:
+            raise participant.conflict(answer)
+        return answer
+
+
+def _call_alone_gen(body: bytes, by: int, target: int) -> OpGen[ServiceReply]:
+    """Call a replica outside of a transaction."""
+    return decode_service_reply((yield Request(RequestKind.CALL, body, by, target=target)))
 
 
 class Service(_ServiceBase):
     """
     A service of the cluster: its operations are this object's methods. Arguments and results are canonical values.
 
-    Within a transaction of the same handle, it takes part. A call raises ServiceError if the operation itself raised,
-    ServiceUnreachable if no application hosts it (nothing happened), and CallTimeout or CallLost if no answer came.
-    Outside of a transaction it may have happened then.
+    Within a transaction of the same handle, it takes part. The processes that host it are called in turn.
+
+    A call raises:
+        ServiceError: The operation raised. The error is also an instance of that exception's class and bases, as far as
+            this process has imported them. It has the message, but not the attributes. The traceback is in the host's log.
+        TransactionConflict: The operation met a conflict in this transaction. `transactional` runs it again.
+        ServiceUnreachable: No application hosts it, and none began to within half of the call's time. Nothing happened.
+        CallTimeout, CallLost: No answer came. Outside of a transaction it may have happened.
 
     .. versionadded:: 0.1
     """

@@ -46,9 +46,7 @@ from coordlib.errors import (
     CoordError,
     FlavourError,
     ForkedError,
-    IndeterminateError,
     TransactionAborted,
-    TransactionConflict,
     TransactionOutcomeUnknown,
     UsageError,
 )
@@ -895,26 +893,10 @@ class Retries(NamedTuple):
         """
         # An inner function is part of the outer transaction, which must run again as a whole.
         is_inner = transaction._joined is not None
-        if is_inner or attempt == self.limit or not self._is_conflict(error):
+        if is_inner or attempt == self.limit or not self.node.part(Coordinator).is_conflict(error):
             raise error
         # Random, so that two conflicting transactions do not conflict again.
         return random.uniform(0.5, 1.0) * backoff(attempt, BACK_OFF_SECONDS, BACK_OFF_SECONDS_MAX)
-
-    def _is_conflict(self, error: BaseException) -> bool:
-        """Whether another transaction had changed or locked the same data."""
-        if isinstance(error, IndeterminateError):
-            return False  # it may have committed: a second run could do it twice
-        resources = self.node.part(Coordinator).resources.values()
-        cause: BaseException | None = error
-        for _ in range(8):
-            if cause is None:
-                return False
-            if isinstance(cause, TransactionConflict):
-                return True
-            if any(getattr(resource, "is_conflict", lambda error: False)(cause) for resource in resources):
-                return True
-            cause = cause.__cause__
-        return False
 
 
 def transactional(function: Callable[P, T], retries: Retries, options: Options) -> Callable[P, T]:

@@ -597,6 +597,8 @@ def test_no_thread_of_coordlib_imports_a_module(environment: dict[str, str], iso
 FORKED = """
 import queue
 from types import SimpleNamespace
+from coordlib.api.transactions import services
+services.HOST_WAIT_SHARE = 0
 changes = queue.SimpleQueue()
 cluster.participant("who")(SimpleNamespace(pid=os.getpid))
 cluster.start()

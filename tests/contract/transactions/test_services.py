@@ -85,6 +85,7 @@ def shelf(cluster: coordlib.Cluster) -> Shelf:
     return shelf
 
 
+@pytest.mark.usefixtures("no_wait_for_hosts")
 def test_a_service_is_called_without_a_transaction(cluster: coordlib.Cluster, shelf: Shelf) -> None:
     """Arguments and results are values. An error of the operation is raised as ServiceError."""
     service = cluster.service("shelf")
@@ -329,7 +330,7 @@ def test_every_exception_and_result_is_answered(cluster: coordlib.Cluster) -> No
         odd.again()  # a service that calls itself
     assert runs == [operation for operation in expected for _ in range(2)] + ["again"]
     host = cluster._node.part(Host)
-    assert all(thread.is_alive() for thread in host._pool._threads)
+    assert all(thread.is_alive() for thread in host._hosted["odd"].pool._threads)
     assert odd.answer() == 42
 
 
@@ -447,6 +448,7 @@ def test_a_cluster_named_local_has_a_journal_on_disk() -> None:
         client.participant("till")(Shelf(client))
 
 
+@pytest.mark.usefixtures("no_wait_for_hosts")
 def test_services_of_other_processes_take_part(make_trio: Callable[..., Trio], tmp_path: Path) -> None:
     """Hosted by a member and by a client, called by another member. The client keeps its promise over a restart."""
     trio = make_trio()
@@ -470,6 +472,7 @@ def test_services_of_other_processes_take_part(make_trio: Callable[..., Trio], t
         caller.service("till").add(1, b=1)
 
 
+@pytest.mark.usefixtures("no_wait_for_hosts")
 def test_a_dead_replica_is_skipped(make_trio: Callable[..., Trio]) -> None:
     """It stays registered until its session ends. The call was certainly not delivered, so another replica gets it."""
     trio = make_trio()

@@ -133,6 +133,7 @@ def test_a_promise_of_the_wrong_type_is_a_vote_of_no(cluster: coordlib.Cluster) 
     assert "o-1" not in cluster.map("orders")
 
 
+@pytest.mark.usefixtures("no_wait_for_hosts")
 def test_a_call_to_a_service_without_a_host_has_no_effect(cluster: coordlib.Cluster) -> None:
     """The error says so. A transaction around it can go on."""
     with pytest.raises(

@@ -327,7 +327,7 @@ def test_a_handler_that_raised_votes_no(world: Services) -> None:
     """The caller ignores the error, but cannot commit half of an operation."""
     ask(world, call(Verb.CALL, 1))
     answer = ask(world, call(Verb.CALL, 2, operation="fail"))
-    assert answer == ServiceReply(Status.RAISED, ["ValueError", "no such piece"])
+    assert (answer.status, answer.payload[:2]) == (Status.RAISED, ["ValueError", "no such piece"])
     assert ask(world, call(Verb.PREPARE, 3)).status == Status.NO
     assert world.sites["shelf"].shelf.reserved == set()
 

@@ -1,0 +1,281 @@
+"""Hosts of services behave like web workers: errors, conflicts, shared load, start and stop."""
+
+from __future__ import annotations
+
+import pickle
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
+from typing import Any
+
+import pytest
+
+import coordlib
+from coordlib.api.transactions import hosting, services
+from coordlib.api.transactions.hosting import Host
+from coordlib.errors import (
+    NoQuorum,
+    ServiceError,
+    ServiceUnreachable,
+    TransactionAborted,
+    TransactionConflict,
+)
+from coordlib.txn.branches import BranchFailed
+from coordlib.txn.service_errors import service_error
+from tests.clusters import SECRET
+from tests.contract.transactions.test_transactions import Store
+from tests.programs import until
+
+Connect = Callable[[], coordlib.Cluster]
+
+
+@pytest.fixture
+def connect(request: pytest.FixtureRequest) -> Iterator[Connect]:
+    """Makes clients of one cluster, which are not started. They stand for processes."""
+    endpoint = f"memory://{request.node.originalname}"
+    clients: list[coordlib.Cluster] = []
+
+    def make() -> coordlib.Cluster:
+        clients.append(coordlib.connect(endpoint, cluster="shop", secret=SECRET, transport="memory"))
+        return clients[-1]
+
+    with coordlib.Cluster("shop", node="n1", members={"n1": endpoint}, secret=SECRET, transport="memory"):
+        yield make
+        for client in clients:
+            client.close(timeout=1)
+
+
+def hosting_who(cluster: coordlib.Cluster, name: str) -> coordlib.Cluster:
+    cluster.participant("who")(SimpleNamespace(name=lambda: name))
+    cluster.start()
+    return cluster
+
+
+# -- errors
+
+
+class OutOfStock(LookupError):
+    def __init__(self, item: str, missing: int) -> None:
+        self.item, self.missing = item, missing
+
+    def __str__(self) -> str:
+        return f"{self.missing} {self.item} are missing"
+
+
+def raising(error: Exception) -> SimpleNamespace:
+    def look_up_item() -> None:
+        raise error
+
+    return SimpleNamespace(reserve=look_up_item)
+
+
+def test_an_exception_is_caught_by_its_class_and_logged_by_its_host(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    """With and without a transaction, which it aborts."""
+    cluster.participant("stock")(raising(OutOfStock("pears", 2)))
+    stock, orders = cluster.service("stock"), cluster.map("orders")
+    with pytest.raises(OutOfStock, match="2 pears are missing"):
+        stock.reserve()
+    with pytest.raises(OutOfStock) as caught, cluster.transaction():
+        orders["o-1"] = "pears"
+        stock.reserve()
+    with pytest.raises(TransactionAborted), cluster.transaction(), suppress(OutOfStock):
+        orders["o-2"] = "pears"
+        stock.reserve()
+    assert len(orders) == 0
+    assert caplog.messages.count("stock.reserve raised") == 3
+    assert "in look_up_item" in caplog.text
+    twin = pickle.loads(pickle.dumps(caught.value))
+    assert isinstance(twin, ServiceError) and isinstance(twin, OutOfStock)
+    assert (str(twin), twin.type_name) == (str(caught.value), "OutOfStock")
+
+
+@pytest.mark.parametrize(
+    "error", [NoQuorum("there", term=1), StopIteration(), ExceptionGroup("all", [KeyError()])], ids=repr
+)
+def test_some_classes_do_not_reach_the_caller(error: Exception) -> None:
+    """They would mislead it, or cannot be made without arguments."""
+    with coordlib.local() as cluster:
+        cluster.participant("stock")(raising(error))
+        with pytest.raises(ServiceError) as caught:
+            cluster.service("stock").reserve()
+    assert (type(caught.value), caught.value.type_name) == (ServiceError, type(error).__name__)
+
+
+def test_a_class_that_the_caller_has_not_imported_is_caught_by_its_base() -> None:
+    error = service_error("no", "Rare", ["builtins.Exception", "builtins.OSError", "warehouse.Rare"])
+    assert isinstance(error, OSError)
+    assert (str(error), repr(error)) == ("no", "ServiceError('no')")
+
+
+# -- conflicts
+
+
+class Deadlock(BranchFailed):
+    """Only the host knows that this is a conflict."""
+
+
+class ContendedStore(Store):
+    def is_conflict(self, error: BaseException) -> bool:
+        return isinstance(error, Deadlock)
+
+
+@pytest.mark.parametrize("moment", ["call", "ignored", "prepare", "one-phase"])
+def test_a_conflict_in_a_service_runs_the_transaction_again(connect: Connect, moment: str) -> None:
+    host, caller = connect(), connect()
+    rows = host.resource(ContendedStore("rows"))
+    runs: list[None] = []
+
+    @host.participant("stock")
+    class Stock:
+        def take(self) -> None:
+            rows.at, rows.problem = moment if len(runs) == 1 else "", Deadlock()
+            with host.transaction() as tx:
+                tx.enlist(rows).append(f"run {len(runs)}")
+            if rows.at in ("call", "ignored"):
+                raise Deadlock
+
+    @caller.transactional(timeout=30)
+    def buy() -> None:
+        runs.append(None)
+        if moment != "one-phase":
+            caller.map("orders")[len(runs)] = "placed"
+        with suppress(TransactionConflict if moment == "ignored" else KeyError):
+            caller.service("stock").take()
+
+    host.start()
+    buy()
+    assert rows.rows == ["run 2"]
+    assert 1 not in caller.map("orders")
+
+
+# -- load
+
+
+def test_hosts_are_called_in_turn(connect: Connect) -> None:
+    """With and without a transaction, also if the caller makes a new handle for each call."""
+    for name in "ab":
+        hosting_who(connect(), name)
+    caller = connect()
+
+    def ask() -> Any:
+        return caller.service("who").name()
+
+    for call in (ask, caller.transactional(ask)):
+        assert Counter(call() for _ in range(6)) == {"a": 3, "b": 3}
+
+
+@pytest.mark.parametrize("begins_with", ["the service", "a database"])
+def test_a_transaction_at_work_does_not_wait_behind_new_calls(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch, begins_with: str
+) -> None:
+    """They may all be waiting for a row that it holds. Another service does not wait for them either."""
+    monkeypatch.setattr(hosting, "THREADS", 1)
+    is_waiting, row_is_free = threading.Event(), threading.Event()
+    rows = cluster.resource(Store("rows"))
+
+    @cluster.participant("stock")
+    class Stock:
+        def wait_for_row(self) -> bool:
+            is_waiting.set()
+            return row_is_free.wait(60)
+
+        def take(self) -> None: ...
+
+    cluster.participant("who")(SimpleNamespace(name=lambda: "a"))
+    stock = cluster.service("stock")
+    with ThreadPoolExecutor(1) as pool:
+        with cluster.transaction(timeout=30) as tx:
+            stock.take() if begins_with == "the service" else tx.enlist(rows)
+            waiter = pool.submit(stock.wait_for_row)
+            assert is_waiting.wait(30)
+            stock.take()
+        assert cluster.service("who").name() == "a"
+        row_is_free.set()
+        assert waiter.result()
+
+
+# -- stop and start
+
+
+def test_a_host_that_closes_finishes_its_work_and_takes_no_more(connect: Connect) -> None:
+    """Its methods can still use the handle. Other transactions go to another replica."""
+    old, caller = connect(), connect()
+    rows = old.resource(Store("rows"))
+
+    @old.participant("who")
+    class Who:
+        def name(self) -> str:
+            with old.transaction() as tx:
+                tx.enlist(rows).append(old.map("prices").get("pears", "free"))
+            return "old"
+
+    old.start()
+    host, who = old._node.part(Host), caller.service("who")
+    with ThreadPoolExecutor(2) as pool:
+        with caller.transaction(timeout=20):
+            assert who.name() == "old"
+            closed = pool.submit(old.close)
+            until(lambda: host._is_draining)
+            hosting_who(connect(), "new")
+            assert [pool.submit(who.name).result() for _ in range(2)] == ["new", "new"]
+            assert who.name() == "old"
+            caller.map("orders")["o-1"] = "placed"
+        closed.result()
+    assert rows.rows == ["free", "free"]
+
+
+def test_a_host_that_closes_answers_a_running_call(connect: Connect) -> None:
+    old, is_running = connect(), threading.Event()
+
+    @old.participant("prices")
+    class Prices:
+        def look_up(self) -> Any:
+            is_running.set()
+            until(lambda: old._node.part(Host)._is_draining)
+            return old.map("prices").get("pears", "free")
+
+    old.start()
+    with ThreadPoolExecutor(1) as pool:
+        price = pool.submit(connect().service("prices").look_up)
+        assert is_running.wait(30)
+        old.close()
+        assert price.result() == "free"
+
+
+def test_a_call_waits_for_the_next_host(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+    """gunicorn stops its old workers before the new ones have started."""
+    caller, is_waiting = connect(), threading.Event()
+    monkeypatch.setattr(services, "backoff", lambda *_: is_waiting.set() or 0.01)  # type: ignore[func-returns-value]
+    with ThreadPoolExecutor(1) as pool:
+        name = pool.submit(caller.transactional(timeout=30)(caller.service("who").name))
+        assert is_waiting.wait(30)
+        hosting_who(connect(), "new")
+        assert name.result() == "new"
+
+
+MODULE = """
+import types
+cluster.start()
+cluster.participant("who")(types.SimpleNamespace(name=lambda: "imported"))
+cluster.start()
+"""
+
+
+@pytest.mark.usefixtures("no_wait_for_hosts")
+def test_an_import_does_not_make_a_process_serve(connect: Connect, tmp_path: Path) -> None:
+    """Not even if it starts the handle. The process may be a shell, or the master of `gunicorn --preload`."""
+    path, shell, module = tmp_path / "shop.py", connect(), ModuleType("shop")
+    path.write_text(MODULE)
+    vars(module)["cluster"] = shell
+    SourceFileLoader("shop", str(path)).exec_module(module)
+    with pytest.raises(ServiceUnreachable, match=r"only after it calls cluster\.start"):
+        shell.service("who").name()
+    shell.start()
+    assert shell.service("who").name() == "imported"
