@@ -51,14 +51,14 @@ def describe_error(error: Exception) -> list[Any]:
 
 def service_error(message: str, type_name: str, class_names: list[str]) -> ServiceError:
     """Return a ServiceError that is also an instance of each of these classes that this process has."""
-    bases: list[type] = [Exception]
+    bases: list[Any] = [Exception]
     for name in class_names:
         found = [kind for base in bases for kind in base.__subclasses__() if _name_of(kind) == name]
         bases[:0] = [kind for kind in dict.fromkeys(found) if not issubclass(kind, _NOT_INHERITED)]
     for first in range(len(bases) - 1):
         with suppress(Exception):  # it allows no subclass, or no instance without arguments: try its bases
-            kind: type[ServiceError] = _subclass_of(*bases[first:])
-            error = kind.__new__(kind)
+            subclass = _subclass_of(*bases[first:])
+            error = subclass.__new__(subclass)
             BaseException.__init__(error, message)
             vars(error).update(message=message, details={"type_name": type_name})
             return error
