@@ -58,13 +58,17 @@ class Context(Space):
         is_alive: Whether a session is alive. Set by the sessions, as are the next two.
         owner_of: The name that a session gave itself, empty if it has ended.
         withdraw: Makes sure that an earlier request of the present session is refused if it still arrives.
-        check_guard: Raises `LockLost` unless the lock's holder has this token. Set by the locks.
+        check_guard: Raises `LockLost` unless the lock's holder has this token. Set by the locks, as are the next two.
+        pin: Takes guards that hold, a gtid and its prepared branches. The locks do not pass on before `unpin` of each branch.
+        unpin: Takes the gtid and the name of a branch that has finished.
     """
 
     is_alive: Callable[[int], bool]
     owner_of: Callable[[int], str]
     withdraw: Callable[[int], None]
-    check_guard: Callable[[bytes, int], None]
+    check_guard: Callable[[bytes, int], object]
+    pin: Callable[[Sequence[tuple[bytes, int]], bytes, Sequence[tuple[str, str, bytes]]], None]
+    unpin: Callable[[bytes, bytes], None]
     events: EventSource
     contacts: Contacts
 

@@ -12,22 +12,36 @@ its locks or none. Tokens rise strictly over all grants of all locks, also when 
 snapshots, because one replicated counter gives them all. Only a session that is alive is granted a lock (etcd #11456).
 A release names its acquisition, so that a late one never frees another (etcd #22082).
 
+A prepared branch of a transaction *pins* the acquisitions that guard it. A pinned acquisition that ends, by a release or
+with its session, goes on blocking others until the branch has finished. Otherwise the next holder would read old rows.
+
 The time limits of acquisitions are not replicated: the caller withdraws an acquisition that takes too long.
 """
 
 from bisect import bisect_left, insort
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
 from coordlib.cbor import decode, encode
 from coordlib.errors import LockLost, UpgradeConflict, UsageError, invariant
-from coordlib.machine.commands import Name, Reply, Uint, check_uint, command, malformed, query, write
+from coordlib.machine.commands import (
+    UINT_MAX,
+    Name,
+    Reply,
+    Text,
+    Uint,
+    check_uint,
+    command,
+    malformed,
+    query,
+    write,
+)
 from coordlib.machine.effects import LockDemanded, LockGranted, LockWithdrawn
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import Limits, exceeded
-from coordlib.machine.table import Table
+from coordlib.machine.table import BytesTable, Table
 
 __all__ = [
     "DELAY_MS_MAX",
@@ -49,6 +63,7 @@ NAMES_MAX: Final = 256
 DELAY_MS_MAX: Final = 3_600_000
 TOKENS_MAX: Final = 65_536
 _DELAYS_ENDED_MAX: Final = 256  # by one command
+_UNTIL_UNPINNED: Final = UINT_MAX
 
 _YOUNG_MS = (
     100  # only so long after its grant may a holder's release be on its way: see `api.locks.cache.BRIEF_MS`
@@ -100,6 +115,7 @@ class Acquisition:
     __slots__ = (
         "demand",
         "names",
+        "pins",
         "sequence",
         "session",
         "since_ms",
@@ -116,13 +132,14 @@ class Acquisition:
         self.token = 0  # the first one; 0: it waits
         self.since_ms = 0
         self.demand = Demand.NONE
-        self.until_ms = 0  # the end of its delay; 0: its session is alive
+        self.until_ms = 0  # it has ended, and blocks others until then: see `state`. 0: it has not ended
+        self.pins = 0  # derived: the number of branches that pin it
 
     @property
     def state(self) -> str:
         """Of a holder, for people. Only its process knows whether a lock that it keeps is in use."""
         if self.until_ms:
-            return "delayed"
+            return "finishing" if self.until_ms == _UNTIL_UNPINNED else "delayed"
         return "broken" if self.demand == Demand.BREAK else "keeping" if self.terms.tokens > 1 else "holding"
 
 
@@ -215,11 +232,12 @@ class Locks(Kind):
     """All locks that are held or waited for."""
 
     FIELDS = ("epoch", "grants", "seized")
-    TABLES = ("table",)
+    TABLES = ("table", "pins")
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.table = _LockTable(context, _freeze)
+        self.pins = BytesTable(context)  # gtid and branch -> gtid, resource, node, branch, acquisitions
         # Derived from the table: session -> sequence -> acquisition. Sorted before a command iterates it.
         self._by_session: dict[int, dict[int, Acquisition]] = {}
         self._delayed: list[tuple[int, int, int]] = []  # derived, and sorted: until ms, session, sequence
@@ -227,7 +245,7 @@ class Locks(Kind):
         self.acquisitions = 0  # each counts once for each of its locks
         self.grants = 0  # tokens so far
         self.epoch = 0  # number of the last restore from a backup
-        context.check_guard = self.check_guard
+        context.check_guard, context.pin, context.unpin = self.check_guard, self.pin, self.unpin
 
     # --- commands -----------------------------------------------------------------------------------------
 
@@ -259,7 +277,7 @@ class Locks(Kind):
         _check_terms(locks, terms)
         if beside:
             base = self._find(locks[0], self.context.session, beside)
-            if base is None or not base.token or base.demand == Demand.BREAK:
+            if base is None or not base.token or base.until_ms or base.demand == Demand.BREAK:
                 raise LockLost("the grant to upgrade or downgrade has ended", lock=locks[0])
             if {permits, base.terms.permits} != {1, SHARED}:
                 raise UsageError("only a reader can be upgraded, and only the writer can be downgraded")
@@ -339,12 +357,12 @@ class Locks(Kind):
     def _release(self, lock: bytes, acquisition: int) -> str:
         state = AcquisitionState.NONE
         found = self._find(lock, self.context.session, acquisition)
-        if found is not None:
+        if found is not None and not found.until_ms:
             state = AcquisitionState.HELD if found.token else AcquisitionState.QUEUED
             if not found.token:  # its caller may be waiting for it
                 self.context.effects.append(LockWithdrawn(found.session, found.sequence))
-            self._remove(found)
-            self._pass_on(found.names)
+            if self._end(found):
+                self._pass_on(found.names)
         elif self.seized:
             self.seized = [each for each in self.seized if each[:2] != [self.context.session, acquisition]]
         if acquisition < self.context.sequence:
@@ -356,12 +374,13 @@ class Locks(Kind):
         """
         Take a lock from its holders at once, although they may still rely on it. Reply: was it held, oldest token.
 
-        The holders are remembered until they confirm, so that every later leader can tell them.
+        The holders are remembered until they confirm, so that every later leader can tell them. Pins are ignored.
         """
         holders = self._holders(lock)
         self.seized += [[each.session, each.sequence, each.token] for each in holders if not each.until_ms]
         for holder in holders:
             self._demand(holder, Demand.BREAK)
+            holder.pins = 0
         self._evict(holders)
         return (True, holders[0].token) if holders else (False, 0)
 
@@ -402,7 +421,7 @@ class Locks(Kind):
         for session in sessions:
             has_expired = session != self.context.session  # otherwise its own command ends it
             for sequence, each in sorted(self._by_session.get(session, {}).items()):
-                if has_expired and each.token and each.terms.delay_ms:
+                if has_expired and each.token and each.terms.delay_ms and not each.until_ms:
                     self._touch(each)
                     each.until_ms = self.context.now_ms + each.terms.delay_ms
                     insort(self._delayed, (each.until_ms, session, sequence))
@@ -412,9 +431,9 @@ class Locks(Kind):
 
     # --- for commands of other kinds ----------------------------------------------------------------------
 
-    def check_guard(self, lock: bytes, token: int) -> None:
+    def check_guard(self, lock: bytes, token: int) -> Acquisition:
         """
-        Refuse a command whose guard does not hold.
+        Refuse a command whose guard does not hold. Returns the holder.
 
         Raises:
             LockLost: The lock has another holder, or none.
@@ -429,6 +448,33 @@ class Locks(Kind):
                 token=token,
                 holder_token=present,
             )
+        return holder
+
+    def pin(
+        self, guards: Sequence[tuple[bytes, int]], gtid: bytes, branches: Sequence[tuple[str, str, bytes]]
+    ) -> None:
+        """Let these branches pin the holders of guards that were checked."""
+        holders = [self.check_guard(lock, token) for lock, token in guards]
+        pinned = [[each.session, each.sequence] for each in holders]
+        for resource, node, branch in branches:
+            before = self.pins.get(gtid + branch)
+            rows = pinned if before is None else decode(before)[-1] + pinned
+            self.pins.put(gtid + branch, encode((gtid, resource, node, branch, rows)))
+        for holder in holders:
+            holder.pins += len(branches)
+
+    def unpin(self, gtid: bytes, branch: bytes) -> None:
+        """A branch has finished. Pass on the locks that waited only for it."""
+        record = self.pins.delete(gtid + branch)
+        for each in [] if record is None else self._pinned_by(record):
+            each.pins -= 1
+            if each.until_ms == _UNTIL_UNPINNED and self._end(each):
+                self._pass_on(each.names)
+
+    def _pinned_by(self, record: bytes) -> list[Acquisition]:
+        """The acquisitions in a record of `pins`, without those that were seized."""
+        found = [self._by_session.get(session, {}).get(sequence) for session, sequence in decode(record)[-1]]
+        return [each for each in found if each is not None]
 
     @write(2)
     def give_back(self, changes: dict[tuple[bytes, int], None], lock: Name, acquisition: Uint) -> None:
@@ -525,6 +571,12 @@ class Locks(Kind):
             rows.append((name, holder.token, is_kept and not holder.demand))
         return False, rows
 
+    @query(22)
+    def pinning(self, resources: Sequence[Text]) -> Reply:
+        """Reply: [[gtid, resource, node, branch], ...] of the oldest branches in these resources that pin a lock."""
+        rows = (decode(record)[:-1] for _, record in self.pins.items())
+        return (list(islice((row for row in rows if row[1] in resources), _LOCKS_SHOWN)),)
+
     def _read_clock(self) -> int:
         context = self.context
         return context.now_ms if context.leader_clock is None else context.leader_clock()
@@ -545,6 +597,11 @@ class Locks(Kind):
     # --- state --------------------------------------------------------------------------------------------
 
     def load(self, table: str, key: bytes, record: bytes) -> None:
+        if table == "pins":
+            super().load(table, key, record)
+            for pinned in self._pinned_by(record):
+                pinned.pins += 1
+            return
         lock = Lock()
         for session, sequence, token, since_ms, demand, until_ms, *terms in decode(record):
             mine = self._by_session.setdefault(session, {})
@@ -552,7 +609,7 @@ class Locks(Kind):
             if each is None:
                 each = mine[sequence] = Acquisition(session, sequence, [], Terms(*terms))
                 each.token, each.since_ms, each.demand, each.until_ms = token, since_ms, demand, until_ms
-                if until_ms:
+                if 0 < until_ms < _UNTIL_UNPINNED:
                     insort(self._delayed, (until_ms, session, sequence))
             each.names += (key,)  # records come in the order of their keys
             lock.add(each)
@@ -570,10 +627,15 @@ class Locks(Kind):
             invariant(lock.waiter is None or not self._is_due(lock.waiter), "lock %r was not passed on", name)
             for each in (*lock.holders.values(), *lock.waiters):
                 seen.setdefault(each, []).append(name)
+        pins = Counter([each for _, record in self.pins.items() for each in self._pinned_by(record)])
         for each in seen:
+            invariant(each.pins == pins[each], "count of pins is wrong")
             invariant(
                 each.token & ((1 << GRANTS_BITS) - 1) <= self.grants, "token %d was never given", each.token
             )
+            if each.until_ms == _UNTIL_UNPINNED:
+                invariant(each.pins, "an acquisition of session %d waits for no branch", each.session)
+                continue
             is_alive = self.context.is_alive(each.session)
             invariant(
                 is_alive != bool(each.until_ms), "session %d has ended, its acquisition has not", each.session
@@ -581,7 +643,9 @@ class Locks(Kind):
         indexed = {each: list(each.names) for mine in self._by_session.values() for each in mine.values()}
         invariant(seen == indexed, "index by session differs from the table")
         invariant(self.acquisitions == sum(map(len, seen.values())), "count of acquisitions is wrong")
-        delayed = sorted([(each.until_ms, each.session, each.sequence) for each in seen if each.until_ms])
+        delayed = sorted(
+            [(each.until_ms, each.session, each.sequence) for each in seen if each.state == "delayed"]
+        )
         invariant(delayed == self._delayed, "index of delays differs from the table")
 
     def _lock(self, name: bytes) -> Lock:
@@ -633,10 +697,15 @@ class Locks(Kind):
         self._demand(holder, Demand.RECALL)
         return True
 
-    def _remove(self, acquisition: Acquisition) -> None:
-        """End an acquisition. `_pass_on` of its locks must follow."""
+    def _end(self, acquisition: Acquisition) -> bool:
+        """End an acquisition. Returns whether it is gone, as it is unless it is pinned. Then `_pass_on` must follow."""
         session, sequence = acquisition.session, acquisition.sequence
         self._touch(acquisition)
+        if 0 < acquisition.until_ms < _UNTIL_UNPINNED:
+            del self._delayed[bisect_left(self._delayed, (acquisition.until_ms, session, sequence))]
+        if acquisition.pins:
+            acquisition.until_ms, acquisition.demand = _UNTIL_UNPINNED, Demand.NONE
+            return False
         for name in acquisition.names:
             self._lock(name).remove(acquisition)
         mine = self._by_session[session]
@@ -644,13 +713,12 @@ class Locks(Kind):
         if not mine:
             del self._by_session[session]
         self.acquisitions -= len(acquisition.names)
-        if acquisition.until_ms:
-            del self._delayed[bisect_left(self._delayed, (acquisition.until_ms, session, sequence))]
+        return True
 
     def _evict(self, acquisitions: list[Acquisition]) -> None:
         """End acquisitions that were not released. All of them leave before a lock is granted."""
         for each in acquisitions:
-            self._remove(each)
+            self._end(each)
             self.context.effects.append(LockWithdrawn(each.session, each.sequence))
         self._pass_on(sorted({name for each in acquisitions for name in each.names}))
 

@@ -155,7 +155,7 @@ class Transactions(Kind):
         Args:
             deadline_ms: In log_time. A transaction has at most `tx_lifetime_ms` since it was minted, whatever it says.
             participants: (resource, node, branch) of those that have prepared.
-            guards: (lock, token): the lock's holder must have this token.
+            guards: (lock, token): the lock's holder must have this token. A commit pins these locks, as `pin` does.
 
         Raises:
             ConditionFailed: The gtid was minted too far ahead of log_time. Nothing was decided.
@@ -183,6 +183,8 @@ class Transactions(Kind):
         except QuotaExceeded:
             return self._abort(gtid, "quota", failed).reply()
         # Nothing has been changed above this line, and nothing below it can be refused.
+        if guards and participants:
+            self.context.pin(guards, gtid, participants)
         for kind, changes_of_kind in changes.items():
             kind.change(changes_of_kind)
         outcome = _Outcome(TxStatus.COMMITTED.value, "", self.context.index, branch, failed, participants)
@@ -223,6 +225,22 @@ class Transactions(Kind):
         if outcome is None:
             outcome = self._abort(gtid, "resolved")
         return outcome[:3]
+
+    @command(69)
+    def pin(self, gtid: Identity, participants: Participants, guards: Guards) -> Reply:
+        """
+        Let these locks not pass on until these prepared branches are forgotten, whatever the outcome is.
+
+        It is for locks that `decide` cannot have as guards: another shard or a database decides, or a service holds them.
+
+        Raises:
+            LockLost: A guard does not hold. Nothing was changed.
+        """
+        _check_participants(gtid, participants)
+        for lock, token in guards:
+            self.context.check_guard(lock, token)
+        self.context.pin(guards, gtid, participants)
+        return ()
 
     @command(66)
     def forget(self, branches: Annotated[Sequence[tuple[Identity, Branch]], "tx_writes_max"]) -> Reply:
@@ -481,6 +499,7 @@ class Transactions(Kind):
 
     def _clear(self, gtid: bytes, branch: bytes) -> bool:
         """Note that a branch has carried out the decision. Returns whether it was pending."""
+        self.context.unpin(gtid, branch)
         if gtid not in self._pending:
             return False
         outcome = _Outcome(*decode(self.outcomes.get(gtid) or b""))

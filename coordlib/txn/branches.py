@@ -142,6 +142,9 @@ class Branch(Protocol):
 
     A branch may also have `seems_read_only: bool`, read before the vote, if it can guess this for free. If all branches
     but one seem read-only, they vote first, and the last one may commit in one phase. A wrong guess costs one more round.
+
+    If its database can read from a snapshot, it must have `has_snapshot() -> bool`: whether later reads may miss what others
+    have committed by now. A lock that is taken then is a conflict. After True the branch need not be able to commit.
     """
 
     @property

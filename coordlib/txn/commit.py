@@ -11,6 +11,8 @@
 
 Presumed abort: the log has no entry for the beginning of a transaction, and none for an abort while its initiator lives.
 
+`locks` says how each of these ways checks the locks of a transaction.
+
 What must not live here: how a participant does each step (`participants`), and work that remains when a participant
 cannot be reached (`recovery`).
 
@@ -28,6 +30,7 @@ from coordlib.errors import (
     CoordError,
     DefiniteError,
     HeuristicOutcome,
+    LockLost,
     ResourceNotTwoPhase,
     TooManyLastResources,
     TransactionAborted,
@@ -41,8 +44,9 @@ from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
 from coordlib.ops.request import Do, Failure, OpGen, Outcome, Pause, Request, Success, Together
 from coordlib.txn.branches import BranchFailed, DecidingResource, Finish
 from coordlib.txn.gtid import text_of
+from coordlib.txn.locks import loss_of, pin_gen, unpin_gen
 from coordlib.txn.outcomes import ALL_HIGHEST, ALL_OUTCOMES
-from coordlib.txn.participants import LocalParticipant, Participant, PrepareResult, finish_all_gen
+from coordlib.txn.participants import BranchKey, LocalParticipant, Participant, PrepareResult, finish_all_gen
 from coordlib.txn.transaction import CommitResult, State, Transaction
 from coordlib.wire.messages import RequestKind
 
@@ -242,7 +246,31 @@ def _refusal(tx: Transaction, context: CommitContext) -> CoordError | None:
     return None
 
 
+def _check_locks_gen(tx: Transaction, context: CommitContext) -> OpGen[None]:
+    """
+    The last step before a commit or a decision: check the locks, and pin those that the decision will not pin.
+
+    Raises:
+        TransactionAborted: A lock is lost, or could not be pinned. All branches were rolled back.
+    """
+    error, branches = None, _prepared(tx)
+    apart = [lock for lock in tx.locks if tx.decider_tag or lock.shard is not None]
+    if branches and apart:
+        tx.has_pins = True
+        error = yield from pin_gen(tx.gtid, branches, apart, _reply_deadline_ms(tx, context))
+    error = error or loss_of(tx.locks)
+    if error is not None:
+        yield from abort_gen(tx, context)
+        reason = "lock-lost" if isinstance(error, LockLost) else "no-quorum"
+        raise _aborted(tx, reason, f"it cannot be sure to hold its locks: {error}", error)
+
+
+def _prepared(tx: Transaction) -> list[BranchKey]:
+    return [key for participant in tx.participants for key in participant.prepared]
+
+
 def _commit_state_gen(tx: Transaction, context: CommitContext) -> OpGen[CommitResult]:
+    yield from _check_locks_gen(tx, context)
     if not (tx.change.has_effect if tx.participants else tx.change.is_needed):
         context.count("read_only")
         tx.become(State.COMMITTED)
@@ -275,6 +303,7 @@ def _commit_state_gen(tx: Transaction, context: CommitContext) -> OpGen[CommitRe
 def _one_phase_gen(
     tx: Transaction, participant: Participant, context: CommitContext, until_applied: bool
 ) -> OpGen[CommitResult]:
+    yield from _check_locks_gen(tx, context)
     tx.become(State.ONE_PHASE)
     deadline_ms = tx.expires_ms + GRACE_MS
     (outcome,) = yield Together([participant.commit_one_phase(deadline_ms)])
@@ -336,6 +365,7 @@ def _commit_prepared_gen(tx: Transaction, context: CommitContext, until_applied:
     """Decide in the log. All participants have prepared, or read only."""
     if not any(participant.prepared for participant in tx.participants):
         return (yield from _commit_state_gen(tx, context))
+    yield from _check_locks_gen(tx, context)
     context.count("two_phase")
     context.count("log_entries")
     tx.become(State.DECIDING)
@@ -390,6 +420,7 @@ def _commit_by_last_resource_gen(
         return (yield from _one_phase_gen(tx, last, context, until_applied))
     assert isinstance(last, LocalParticipant)
     decider = cast(DecidingResource, last.branch.resource)
+    yield from _check_locks_gen(tx, context)
     context.count("last_resource")
     tx.become(State.DECIDING)
     with context.timed("decide"):
@@ -427,14 +458,18 @@ def _reply_deadline_ms(tx: Transaction, context: CommitContext) -> int:
     return max(tx.expires_ms, context.clock()) + GRACE_MS
 
 
+def _guards(tx: Transaction) -> list[tuple[bytes, int]]:
+    held = [lock.guard for lock in tx.locks if lock.guard is not None and lock.shard is None]
+    return list(dict.fromkeys([*tx.change.guards, *held]))
+
+
 def _decide_body(tx: Transaction, gtid: bytes) -> bytes:
     change = tx.change
-    branches = [key for participant in tx.participants for key in participant.prepared]
     return Transactions.decide.encode(
         gtid,
         tx.deadline_ms if gtid else NO_DEADLINE,
-        participants=branches,
-        guards=change.guards,
+        participants=_prepared(tx),
+        guards=_guards(tx),
         conditions=change.conditions,
         writes=change.writes,
         otherwise=change.otherwise,
@@ -517,7 +552,7 @@ def abort_gen(tx: Transaction, context: CommitContext, ended: Iterable[Participa
         ended: Participants that have ended already.
     """
     invariant(
-        tx.state in (State.ACTIVE, State.PREPARING, State.DECIDING),
+        tx.state in (State.ACTIVE, State.PREPARING, State.ONE_PHASE, State.DECIDING),
         "cannot abort: transaction is %s",
         tx.state,
     )
@@ -559,8 +594,11 @@ def _tell_gen(
     with context.timed("apply" if commit else "rollback"):
         waiting, finished, ended_by_hand = yield from finish_all_gen(participants, commit, deadline_ms)
     heuristics += ended_by_hand
-    if commit and finished and not tx.decider_tag:
-        context.forget([(tx.gtid, bqual) for bqual in finished])
+    branches = [(tx.gtid, bqual) for bqual in finished]
+    if branches and (tx.has_pins or (commit and _guards(tx))):
+        yield from unpin_gen(branches, deadline_ms, context.forget)
+    elif branches and commit and not tx.decider_tag:
+        context.forget(branches)
     return waiting
 
 

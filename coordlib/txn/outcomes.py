@@ -16,7 +16,7 @@ from typing import Any, Final
 from coordlib.machine.transactions import TxStatus
 from coordlib.ops.request import AllShards
 
-__all__ = ["ALL_HIGHEST", "ALL_LISTED", "ALL_OUTCOMES"]
+__all__ = ["ALL_HIGHEST", "ALL_JOINED", "ALL_LISTED", "ALL_OUTCOMES"]
 
 Replies = list[list[Any]]
 
@@ -51,6 +51,9 @@ ALL_OUTCOMES: Final = AllShards(_outcome, is_final=lambda reply: reply[0] == TxS
 
 ALL_HIGHEST: Final = AllShards(_highest)
 """For `Transactions.clock`, `forget` and `heuristic`."""
+
+ALL_JOINED: Final = AllShards(lambda replies: [[row for (rows,) in replies for row in rows]])
+"""For `Locks.pinning`."""
 
 ALL_LISTED: Final = AllShards(_listing)
 """For `Transactions.listing`."""

@@ -186,6 +186,10 @@ class LocalParticipant:
     def finish(self, commit: bool, deadline_ms: int) -> Do:
         return self._do("commit" if commit else "rollback")
 
+    def has_snapshot_gen(self) -> OpGen[bool]:
+        """See `Branch`."""
+        return hasattr(self.branch, "has_snapshot") and bool((yield self._do("has_snapshot")))
+
     def _do(self, method: str) -> Do:
         # `isinstance` with AsyncBranch is as slow as some databases.
         branch = self.branch

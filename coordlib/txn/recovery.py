@@ -15,13 +15,14 @@ from typing import Any, Final, NamedTuple, Protocol
 from coordlib.backoff import backoff
 from coordlib.errors import FatalError, UsageError, invariant
 from coordlib.machine import commands
+from coordlib.machine.locks import Locks
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.ops.request import AllShards, Do, OpGen, Pause, Request
 from coordlib.txn.branches import DecidingResource, Finish, PreparedBranch, Resource
 from coordlib.txn.commit import Unfinished
 from coordlib.txn.gtid import BranchName, mint_ms_of
 from coordlib.txn.journal import JournalResource
-from coordlib.txn.outcomes import ALL_HIGHEST, ALL_LISTED, ALL_OUTCOMES
+from coordlib.txn.outcomes import ALL_HIGHEST, ALL_JOINED, ALL_LISTED, ALL_OUTCOMES
 from coordlib.txn.participants import Participant, finish_all_gen
 from coordlib.wire.messages import RequestKind
 
@@ -186,7 +187,7 @@ def recover_gen(resource: Resource, recovery: Recovery) -> OpGen[Recovered]:
         if finish in (Finish.DONE, Finish.ALREADY):
             done[is_committed] += 1
             recovery.count("recovered")
-            _forget_finished(branch.gtid, branch.bqual, is_committed, recovery)
+            recovery.forget([(branch.gtid, branch.bqual)])  # whatever the outcome: it may pin a lock
         else:
             heuristics += 1
             yield from heuristic_gen(branch.gtid, branch.bqual, finish, recovery)
@@ -220,11 +221,8 @@ def sweep_gen(
             after = gtid
             for name, where, bqual in branches:
                 resource = resources.get(name)
-                if resource is None:
-                    continue
-                if isinstance(resource, JournalResource) and where != node and not resource.holds(bqual):
-                    continue  # another replica's journal: this one cannot tell whether the branch has finished
-                pending.append((gtid, bqual, resource))
+                if resource is not None and _can_tell(resource, bqual, where == node):
+                    pending.append((gtid, bqual, resource))
     for gtid, bqual, resource in pending:
         if (gtid, bqual) not in seen or recovery.is_live(gtid):
             continue
@@ -240,7 +238,37 @@ def sweep_gen(
             recovery.forget([(gtid, bqual)])
         else:
             yield from heuristic_gen(gtid, bqual, finish, recovery)
-    return frozenset((gtid, bqual) for gtid, bqual, _ in pending)
+    found = frozenset((gtid, bqual) for gtid, bqual, _ in pending)
+    yield from _sweep_pins_gen(resources, node, found, recovery)
+    return found
+
+
+def _can_tell(resource: Resource, bqual: bytes, was_prepared_here: bool) -> bool:
+    """Whether this process can tell that a branch has finished. It cannot look into another replica's journal."""
+    return not isinstance(resource, JournalResource) or was_prepared_here or resource.holds(bqual)
+
+
+def _sweep_pins_gen(
+    resources: Mapping[str, Resource], node: str, pending: Collection[tuple[bytes, bytes]], recovery: Recovery
+) -> OpGen[None]:
+    """Forget branches that pin a lock and are no longer prepared, unless they are `pending` in a decision of the log."""
+    body = Locks.pinning.encode(list(resources))
+    (rows,) = yield from _request_gen(RequestKind.QUERY, body, recovery, to=ALL_JOINED)
+    for gtid, name, where, bqual in rows:
+        resource = resources[name]
+        if (
+            (gtid, bqual) in pending
+            or recovery.is_live(gtid)
+            or not _can_tell(resource, bqual, where == node)
+        ):
+            continue
+        try:
+            prepared: list[PreparedBranch] = yield Do(resource.prepared)
+        except Exception:
+            recovery.count("retries")
+            continue
+        if not any((branch.gtid, branch.bqual) == (gtid, bqual) for branch in prepared):
+            recovery.forget([(gtid, bqual)])
 
 
 def _deadline_in(resource: JournalResource, branch: PreparedBranch) -> Callable[[], int | None]:
@@ -249,12 +277,6 @@ def _deadline_in(resource: JournalResource, branch: PreparedBranch) -> Callable[
 
 def _finishing(resource: Resource, branch: PreparedBranch, commit: bool) -> Callable[[], Finish]:
     return lambda: resource.finish(branch, commit)
-
-
-def _forget_finished(gtid: bytes, bqual: bytes, commit: bool, recovery: Recovery) -> None:
-    name = BranchName.unpack(bqual)
-    if commit and name is not None and not name.decider_tag:
-        recovery.forget([(gtid, bqual)])
 
 
 def heuristic_gen(gtid: bytes, bqual: bytes, finish: Finish, recovery: Recovery) -> OpGen[None]:
@@ -291,7 +313,7 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
                     # A participant that has not prepared was read-only, and has ended.
                     participants = [participant for participant in participants if participant.prepared]
             if participants:
-                participants = yield from _tell_gen(gtid, participants, bool(is_committed), decider, recovery)
+                participants = yield from _tell_gen(gtid, participants, bool(is_committed), recovery)
             if not participants:
                 if decider is not None and is_committed:
                     yield Do(lambda: decider.forget(gtid))
@@ -314,16 +336,12 @@ def _resolve_gen(gtid: bytes, decider: DecidingResource | None, recovery: Recove
 
 
 def _tell_gen(
-    gtid: bytes,
-    participants: Sequence[Participant],
-    commit: bool,
-    decider: DecidingResource | None,
-    recovery: Recovery,
+    gtid: bytes, participants: Sequence[Participant], commit: bool, recovery: Recovery
 ) -> OpGen[list[Participant]]:
     """Tell participants the outcome. Return those that have not finished."""
     deadline_ms = recovery.clock() + TELL_MS
     waiting, finished, heuristics = yield from finish_all_gen(participants, commit, deadline_ms)
-    if commit and decider is None:
+    if finished:
         recovery.forget([(gtid, bqual) for bqual in finished])
     for bqual, finish in heuristics:
         yield from heuristic_gen(gtid, bqual, finish, recovery)

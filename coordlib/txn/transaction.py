@@ -25,6 +25,7 @@ from typing import Any, Final, NamedTuple
 from coordlib.errors import TooManyLastResources, UsageError, invariant
 from coordlib.txn.branches import Branch
 from coordlib.txn.gtid import BranchName, text_of
+from coordlib.txn.locks import HeldLock
 from coordlib.txn.participants import LocalParticipant, Participant
 
 __all__ = ["BRANCHES_MAX", "CommitResult", "State", "StateChange", "Transaction"]
@@ -96,6 +97,8 @@ class Transaction:
         deadline_ms: Last moment to commit, in log time as estimated at the beginning.
         expires_ms: The same moment by this process's monotonic clock. No vote is waited for longer.
         change: Replicated changes and checks, set before commit.
+        locks: The locks in and around it, set before commit.
+        has_pins: Whether locks may wait for its branches.
         outcome: COMMITTED or ABORTED once that is certain, else None.
         doomed: Why the transaction must abort, or "".
         decider_tag: Tag of the last resource if there is one, else empty.
@@ -109,6 +112,8 @@ class Transaction:
         "doomed",
         "expires_ms",
         "gtid",
+        "has_pins",
+        "locks",
         "node",
         "node_tag",
         "outcome",
@@ -124,6 +129,8 @@ class Transaction:
         self.expires_ms = expires_ms
         self.participants: list[Participant] = []
         self.change = StateChange()
+        self.locks: list[HeldLock] = []
+        self.has_pins = False
         self.state = State.ACTIVE
         self.outcome: State | None = None
         self.doomed = ""

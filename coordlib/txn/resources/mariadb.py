@@ -103,7 +103,7 @@ _WRITES: Final = (
     "WHERE variable_name IN ('HANDLER_WRITE', 'HANDLER_UPDATE', 'HANDLER_DELETE')"
 )
 _SESSION: Final = (
-    "SELECT GET_LOCK(%s, 0), @@in_transaction, "
+    "SELECT GET_LOCK(%s, 0), @@in_transaction, @@tx_isolation, "
     "@@innodb_lock_wait_timeout, @@lock_wait_timeout, @@max_statement_time, @@wait_timeout"
 )
 
@@ -406,7 +406,7 @@ class MariaDBBranch(BranchBase[MariaDB, _Connection]):
 
     def _begin(self) -> None:
         resource, connection, remaining_s = self.resource, self.connection, self._remaining_s
-        is_locked, is_in_transaction, *timeouts = _row(connection, _SESSION, (self._lock,))
+        is_locked, is_in_transaction, self._isolation, *timeouts = _row(connection, _SESSION, (self._lock,))
         if not is_locked:
             raise ResourceBusy(f"another connection to {resource.name!r} has a branch with this name")
         if is_in_transaction:
@@ -431,6 +431,10 @@ class MariaDBBranch(BranchBase[MariaDB, _Connection]):
     @property
     def seems_read_only(self) -> bool:
         return self._watch.seems_read_only
+
+    def has_snapshot(self) -> bool:
+        # The server does not tell it. Even an INSERT takes the snapshot, if a trigger reads.
+        return self._isolation == "REPEATABLE-READ" and self._watch.has_used_tables
 
     def prepare(self) -> Vote:
         if not self._end_statements():
@@ -606,6 +610,8 @@ _READS: Final = re.compile(
     r"\s*(?:SELECT|SHOW|SET|EXPLAIN|DESC|DESCRIBE|VALUES|SAVEPOINT|RELEASE)\b", re.IGNORECASE
 )
 
+_WITHOUT_TABLES: Final = re.compile(r"\s*(?:SAVEPOINT|SET)\b[^(;]*$", re.IGNORECASE)
+
 
 def _refuse(sql: str | bytes, unbuffered: bool = False) -> NoReturn:
     raise pymysql.ProgrammingError(HAS_ENDED)
@@ -617,10 +623,12 @@ class _StatementWatch:
 
     Attributes:
         seems_read_only: Whether all statements so far looked read-only. A SELECT may still call a function that writes.
+        has_used_tables: Whether a statement may have read or written a table.
     """
 
     def __init__(self, connection: _Connection) -> None:
         self.seems_read_only = True
+        self.has_used_tables = False
         self._connection = connection
         self._query = connection.query
         self._next_result = connection.next_result
@@ -641,6 +649,8 @@ class _StatementWatch:
         return self._failures.problem() if self._connection.open else "its connection is lost"
 
     def _watched_query(self, sql: str | bytes, unbuffered: bool = False) -> int:
+        text = sql.decode("latin-1") if isinstance(sql, bytes | bytearray) else sql
+        self.has_used_tables = self.has_used_tables or not _WITHOUT_TABLES.match(text)
         try:
             result = self._query(sql, unbuffered)
         except pymysql.MySQLError as exc:
@@ -648,7 +658,6 @@ class _StatementWatch:
                 exc.args = (_RMFAIL, f"{_text(exc)}: {_RMFAIL_ADVICE}")
             self._failures.note(exc)
             raise
-        text = sql.decode("latin-1") if isinstance(sql, bytes | bytearray) else sql
         self._failures.statement(text)
         if self.seems_read_only and not _READS.match(text):
             self.seems_read_only = False

@@ -69,6 +69,7 @@ _LOOP_S: Final = 10.0
 """Time for the event loop of an asynchronous branch to end it, after the transaction's timeout."""
 
 _TRANSACTION_TIMEOUT_VERSION: Final = 170000
+_SNAPSHOT_LEVELS: Final = (psycopg.IsolationLevel.REPEATABLE_READ, psycopg.IsolationLevel.SERIALIZABLE)
 _BRANCH_SETTING: Final = "coordlib.branch"
 _EVIDENCE: Final = struct.Struct(">QII")  # transaction number, system, timeline
 
@@ -517,6 +518,21 @@ class _Branch(BranchBase[PostgreSQL, Any]):
         yield from self._rollback_unprepared_gen()
         raise BranchFailed(f"the branch in {name!r} was rolled back: {problem}")
 
+    def _has_snapshot_gen(self) -> Flow[bool]:
+        connection = self.connection
+        if connection.pgconn.transaction_status != TransactionStatus.INTRANS:
+            return connection.isolation_level in _SNAPSHOT_LEVELS  # the server cannot be asked now
+        answer = yield from statements.execute_gen(connection, "SHOW transaction_isolation")
+        if answer.row[0] not in ("repeatable read", "serializable"):
+            return False
+        # No query tells it, because a query takes the snapshot. This changes nothing, and is refused after the first query.
+        mode = "DEFERRABLE" if connection.deferrable else "NOT DEFERRABLE"
+        try:
+            yield from statements.execute_gen(connection, f"SET TRANSACTION {mode}")
+        except pg.ActiveSqlTransaction:
+            return True
+        return False
+
     def _prepare_gen(self) -> Flow[Vote]:
         connection = self.connection
         evidence = yield from self._check_gen()
@@ -673,6 +689,9 @@ class PostgreSQLBranch(_Branch):
 
     connection: psycopg.Connection[Any]
 
+    def has_snapshot(self) -> bool:
+        return run(self._has_snapshot_gen())
+
     def prepare(self) -> Vote:
         return run(self._prepare_gen())
 
@@ -708,6 +727,9 @@ class AsyncPostgreSQLBranch(_Branch):
         super().__init__(*arguments, **options)
         self._loop = asyncio.get_running_loop()
 
+    def has_snapshot(self) -> bool:
+        return self._wait(self.ahas_snapshot)
+
     def prepare(self) -> Vote:
         return self._wait(self.aprepare)
 
@@ -719,6 +741,9 @@ class AsyncPostgreSQLBranch(_Branch):
 
     def rollback(self) -> None:
         self._wait(self.arollback)
+
+    async def ahas_snapshot(self) -> bool:
+        return await arun(self._has_snapshot_gen())
 
     async def aprepare(self) -> Vote:
         return await arun(self._prepare_gen())

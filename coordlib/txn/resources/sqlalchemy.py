@@ -11,6 +11,7 @@ The application must not commit such a session itself: the commit is refused, an
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, Final
@@ -30,6 +31,8 @@ from sqlalchemy.engine import Connection, Engine, TwoPhaseTransaction
 from sqlalchemy.orm import Session
 
 __all__ = ["SQLAlchemy", "SQLAlchemyBranch"]
+
+log = logging.getLogger("coordlib")
 
 _DRIVERS: Final = {"postgresql": ("psycopg",), "mysql": ("pymysql",), "mariadb": ("pymysql",)}
 
@@ -162,6 +165,7 @@ class SQLAlchemyBranch:
             None  # called when SQLAlchemy prepares; None: it must not prepare
         )
         self._voted: Vote | None = None
+        self._has_asked_to_vote = False
         self._has_ended = False  # SQLAlchemy knows that the transaction has ended
         self.session: Session | None = None
         self._begin(target)
@@ -230,6 +234,9 @@ class SQLAlchemyBranch:
         has_changes = session is not None and bool(session.new or session.dirty or session.deleted)
         return not has_changes and bool(self._branch.seems_read_only)
 
+    def has_snapshot(self) -> bool:
+        return bool(self._branch.has_snapshot())
+
     def prepare(self) -> Vote:
         vote = self._prepare_with(self._branch.prepare)
         if vote is Vote.READ_ONLY:
@@ -265,12 +272,11 @@ class SQLAlchemyBranch:
         except BranchFailed:
             self._end_in_sqlalchemy(commit=False)
             raise
-        except sa_errors.SQLAlchemyError as exc:
-            self._abort()
-            raise BranchFailed(f"the branch in {name!r} was rolled back: {exc}") from exc
-        except BaseException:
-            if self._branch._state == "active":
-                self._abort()  # an error of a listener or the application; nothing was prepared
+        except BaseException as exc:
+            if self._branch._state == "active" or not self._has_asked_to_vote:
+                self._abort()  # an error of the flush or of a listener; nothing was prepared
+                if isinstance(exc, Exception):
+                    raise BranchFailed(f"the branch in {name!r} was rolled back: {exc}") from exc
             raise
         finally:
             self._vote = None
@@ -293,14 +299,19 @@ class SQLAlchemyBranch:
         self._has_ended = True
         if self.session is not None:
             event.remove(self.session, "after_begin", self._refuse_another)
+        is_failed = False
         try:
             if commit:
                 self._target.commit()
             else:
                 self._target.rollback()
+        except Exception:
+            # It changes nothing about the outcome, so the caller must not get it.
+            is_failed = True
+            log.exception("a listener of SQLAlchemy failed", extra={"event": "transaction.hook-failed"})
         finally:
-            if self._owns_session and self.session is not None:
-                self.session.close()
+            if self._owns_session or is_failed:
+                self._target.close()
 
     # -- called by SQLAlchemy
 
@@ -310,6 +321,7 @@ class SQLAlchemyBranch:
         if self._vote is None:
             raise self._committed_by_application()
         if self._voted is None:
+            self._has_asked_to_vote = True
             self._voted = self._vote()
 
     def handle_commit(self) -> None:

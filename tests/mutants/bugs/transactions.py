@@ -120,9 +120,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.txn.commit:_decide_body",
-                "    branches = [key for participant in tx.participants for key in participant.prepared]\n",
-                "    branches = [key for participant in tx.participants[:1] for key in participant.prepared]\n"
-                "    _mutant_hit()\n",
+                "participants=_prepared(tx),",
+                "participants=_mutant_hit() and tx.participants[0].prepared,",
             )
         ],
     ),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from coordlib.machine.locks import Terms
 
@@ -20,6 +20,8 @@ class Claim:
     terms: Terms
     token: int = 0  # 0: it waits
     until_ms: int = 0  # the end of its delay, after its session has expired
+    pins: set[tuple[bytes, bytes]] = field(default_factory=set)  # gtid and name of unfinished branches
+    has_ended: bool = False  # only its pins keep it
 
 
 class LockModel:
@@ -52,7 +54,19 @@ class LockModel:
         return found
 
     def remove(self, claims: Collection[Claim]) -> None:
-        self.claims = [each for each in self.claims if each not in claims]
+        for each in claims:
+            each.has_ended, each.until_ms = True, 0
+        self.claims = [each for each in self.claims if each.pins or not each.has_ended]
+
+    def pin(self, name: bytes, token: int, branches: Collection[tuple[bytes, bytes]]) -> None:
+        for each in self.holders(name):
+            if each.token <= token < each.token + each.terms.tokens:
+                each.pins.update(branches)
+
+    def unpin(self, branches: Collection[tuple[bytes, bytes]]) -> None:
+        for each in self.claims:
+            each.pins.difference_update(branches)
+        self.remove([])
 
     def release(self, name: bytes, session: int, sequence: int) -> None:
         claim = self.find(session, sequence)
@@ -62,6 +76,7 @@ class LockModel:
     def end_sessions(self, sessions: Collection[int], expired_ms: int | None) -> None:
         """`expired_ms` is None if they were closed."""
         for each in self.claims:
-            if each.session in sessions and each.token and each.terms.delay_ms and expired_ms is not None:
+            is_held = each.token and not each.has_ended
+            if each.session in sessions and is_held and each.terms.delay_ms and expired_ms is not None:
                 each.until_ms = expired_ms + each.terms.delay_ms
         self.remove([each for each in self.claims if each.session in sessions and not each.until_ms])

@@ -95,7 +95,7 @@ class LogModel:
     @property
     def holders(self) -> dict[bytes, tuple[int, int, int]]:
         """lock -> session, sequence and token of a holder."""
-        held = [each for each in self.locks.claims if each.token]
+        held = [each for each in self.locks.claims if each.token and not each.has_ended]
         return {name: (each.session, each.sequence, each.token) for each in held for name in each.names}
 
     def apply(self, entry: Entry, applied: Applied) -> set[int]:
@@ -134,6 +134,8 @@ class LogModel:
             elif opcode == Locks.release.number:
                 self.locks.release(args[1], session, args[2])
             elif opcode == Locks.seize.number:
+                for each in self.locks.holders(args[1]):
+                    each.pins.clear()
                 self.locks.remove(self.locks.holders(args[1]))
             elif opcode == Locks.revoke.number:
                 self.locks.remove([each for each in self.locks.holders(args[1]) if each.until_ms])
@@ -147,8 +149,13 @@ class LogModel:
                 self.services.pop((args[1], session), None)
                 self.has_services_changed = True
             elif opcode == Transactions.decide.number:
-                releases = [write[1:] for write in args[6] if write[0] == Locks.give_back.number]
-                self._decide(entry.index, session, releases, commands.decode_reply(applied.reply))
+                self._decide(entry.index, session, args, commands.decode_reply(applied.reply))
+            elif opcode == Transactions.pin.number:
+                self._pin(*args[1:])
+            elif opcode == Transactions.forget.number:
+                self.locks.unpin([(gtid, branch) for gtid, branch in args[1]])
+            elif opcode == Transactions.heuristic.number and args[3]:
+                self.locks.unpin([(args[1], args[2])])
         ended = {effect.session for effect in applied.effects if isinstance(effect, SessionEnded)}
         for lost in ended:
             self._ended.add(lost)
@@ -205,12 +212,19 @@ class LogModel:
         claim.token = token
         self._token = token + claim.terms.tokens - 1
 
-    def _decide(self, index: int, session: int, releases: list[list[Any]], results: list[Any]) -> None:
+    def _decide(self, index: int, session: int, args: list[Any], results: list[Any]) -> None:
+        _, gtid, _, participants, guards, _, writes, _ = args
+        releases = [write[1:] for write in writes if write[0] == Locks.give_back.number]
         self.released_locks = tuple(lock for lock, _ in releases)
         status, _, revision, _, _ = results
         if status == TxStatus.COMMITTED and revision == index:  # otherwise an earlier entry decided it
+            self._pin(gtid, participants, guards)
             for lock, sequence in releases:
                 self.locks.release(lock, session, sequence)
+
+    def _pin(self, gtid: bytes, participants: list[Any], guards: list[Any]) -> None:
+        for lock, token in guards:
+            self.locks.pin(lock, token, [(gtid, branch) for _, _, branch in participants])
 
     def check_services(self, machine: Machine) -> None:
         """Check that a member lists the hosts of all services, and no others, right after the last command."""
@@ -224,8 +238,8 @@ class LogModel:
         """Check the locks of the last decision on a member that has just applied it."""
         for lock in self.released_locks:
             found = commands.decode_reply(machine.query(Locks.info.encode(lock)))[0]
-            held = self.holders.get(lock)
-            if (None if found is None else found[2]) != (None if held is None else held[2]):
+            held = next(iter(self.locks.holders(lock)), None)
+            if (None if found is None else found[2]) != (None if held is None else held.token):
                 raise Violation(
                     "one holder", f"after a decision {lock!r} is held by {found}, expected {held}"
                 )

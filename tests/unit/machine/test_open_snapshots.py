@@ -137,6 +137,7 @@ SITUATIONS: dict[str, Situation] = {
         Transactions.decide.encode(
             s.gtid(9),
             participants=[X],
+            guards=[(b"door", 1)],
             writes=[
                 Maps.delete_key.part(b"single", b"k"),
                 Maps.put_key.part(b"many", b"k", b"v"),
@@ -144,6 +145,7 @@ SITUATIONS: dict[str, Situation] = {
             ],
         ),
     ),
+    "a branch pins a lock": lambda s: (s.holder, Transactions.pin.encode(s.gtid(9), [X], [(b"door", 1)])),
     "a commit makes the log forget the oldest": lambda s: (s.quiet, Transactions.decide.encode(s.gtid(9))),
     "an abort makes the log forget the oldest": lambda s: (s.quiet, Transactions.resolve.encode(s.gtid(9))),
     "one of two participants has obeyed": lambda s: (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -186,6 +187,66 @@ def test_locks_are_released_by_the_decision_itself() -> None:
         session, Transactions.decide.encode(minted(), writes=[Locks.give_back.part(b"theirs", 2)])
     )
     assert again.effects == ()
+
+
+BRANCHES = [("orders", "n1", b"one"), ("bills", "n1", b"two")]
+ENDS: dict[str, Callable[[Driver, int], object]] = {
+    "release": lambda driver, session: driver.run(session, Locks.release.encode(b"lock", 1)),
+    "expiry": lambda driver, session: driver.run(0, Sessions.expire.encode([session])),
+    "close": lambda driver, session: driver.run(session, Sessions.close.encode()),
+}
+
+
+def pinned(*, is_by_decision: bool = True, delay_ms: int = 0) -> tuple[Driver, int, int]:
+    """Return a driver, the holder of a lock that `BRANCHES` pin, and a waiter."""
+    driver, session = ready()
+    waiter = driver.open("waiter")
+    _, token, _ = driver.run(session, Locks.claim.encode([b"lock"], delay_ms=delay_ms))
+    driver.run(waiter, Locks.acquire.encode(b"lock"))
+    command = Transactions.decide if is_by_decision else Transactions.pin
+    driver.run(session, command.encode(minted(), participants=BRANCHES, guards=[(b"lock", token)]))
+    return driver, session, waiter
+
+
+def states(driver: Driver) -> list[str]:
+    driver.machine.check_invariants()
+    return [state for _, state, _, _ in driver.ask(Locks.contenders.encode(b"lock"))[0]]
+
+
+@pytest.mark.parametrize("end", ENDS)
+@pytest.mark.parametrize("is_by_decision", [True, False])
+def test_a_lock_passes_on_when_the_last_branch_has_finished(end: str, is_by_decision: bool) -> None:
+    """However its holder has left, and also over a snapshot. Until then its token guards nothing."""
+    driver, session, waiter = pinned(is_by_decision=is_by_decision)
+    ENDS[end](driver, session)
+    driver.machine = restore(snapshot(driver.machine))
+    assert decide(driver, waiter, b"", guards=[(b"lock", 1)])[1] == "lock-lost"
+    driver.run(waiter, Transactions.forget.encode([(minted(), b"one")]))
+    assert states(driver) == ["finishing", "waiting"]
+    assert driver.ask(Locks.pinning.encode(["orders", "bills"])) == [[[minted(), "bills", "n1", b"two"]]]
+    driver.run(waiter, Transactions.heuristic.encode(minted(), b"two", "heuristic-rollback", "somebody"))
+    assert states(driver) == ["holding"]
+
+
+def test_finished_branches_end_neither_a_lock_nor_its_delay() -> None:
+    driver, session, waiter = pinned(delay_ms=1000)
+    driver.run(waiter, Transactions.forget.encode([(minted(), b"one")]))
+    assert states(driver) == ["holding", "waiting"]
+    ENDS["expiry"](driver, session)
+    assert states(driver) == ["delayed", "waiting"]
+    driver.now_ms += 1000
+    driver.run(0, Locks.tidy.encode())
+    assert states(driver) == ["finishing", "waiting"]
+
+
+def test_only_force_takes_a_pinned_lock_away() -> None:
+    driver, session, waiter = pinned()
+    ENDS["expiry"](driver, session)
+    driver.run(waiter, Locks.revoke.encode(b"lock"))
+    assert states(driver) == ["finishing", "waiting"]
+    driver.run(waiter, Locks.seize.encode(b"lock"))
+    driver.run(waiter, Transactions.forget.encode([(minted(), b"one"), (minted(), b"two")]))
+    assert states(driver) == ["holding"]
 
 
 def test_an_aborted_transaction_releases_nothing() -> None:

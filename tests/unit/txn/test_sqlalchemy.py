@@ -226,20 +226,35 @@ def test_an_ignored_error_is_a_no_unless_a_savepoint_clears_it(
     assert _rows(engine) == ["a"]
 
 
-def test_a_listeners_error_rolls_back(orders: SQLAlchemy, engine: Engine, names: Names) -> None:
-    """The error is raised to the application."""
+def _refuse(_: Session) -> None:
+    raise RuntimeError("not today")
 
-    def refuse(_: Session) -> None:
-        raise RuntimeError("not today")
 
+@pytest.mark.parametrize("step", ["prepare", "commit_one_phase"])
+def test_a_listeners_error_rolls_back(orders: SQLAlchemy, engine: Engine, names: Names, step: str) -> None:
+    """That is certain, so it is a vote of NO."""
     with Session(engine, twophase=True) as session:
-        event.listen(session, "before_commit", refuse)
+        event.listen(session, "before_commit", _refuse)
         branch = _enlisted(orders, session, names)
         session.add(Order(name="a"))
-        with pytest.raises(RuntimeError, match="not today"):
-            branch.prepare()
+        with pytest.raises(BranchFailed, match="not today"):
+            getattr(branch, step)()
         branch.rollback()
     assert _rows(engine) == []
+
+
+@pytest.mark.parametrize("steps", [["prepare", "commit"], ["commit_one_phase"]])
+def test_a_listeners_error_after_the_commit_is_only_logged(
+    orders: SQLAlchemy, engine: Engine, names: Names, steps: list[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    with Session(engine, twophase=True) as session:
+        event.listen(session, "after_commit", _refuse)
+        branch = _enlisted(orders, session, names)
+        session.add(Order(name="a"))
+        for step in steps:
+            getattr(branch, step)()
+        assert session.scalars(select(Order.name)).all() == ["a"]
+    assert "not today" in caplog.text
 
 
 def test_another_process_finishes_the_branch_of_a_dead_one(

@@ -1,0 +1,86 @@
+"""
+The locks of a transaction, as its commit sees them.
+
+A transaction commits only while it holds its locks, and they pass on only when all its branches have finished.
+
+==========================================  ==================================  =================================
+who decides                                 the lock is checked                 it is pinned
+==========================================  ==================================  =================================
+the lock's shard                            by the decision, as a guard         by the decision
+something else, and branches have prepared  by `pin_gen`, and then by the clock  by `pin_gen`
+something else, and nothing has prepared    by the holder's clock               never: no branch is left to wait for
+==========================================  ==================================  =================================
+
+`machine.locks` explains pins. What must not live here: which locks a transaction has (`api.locks.transactions`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from coordlib.errors import CoordError
+from coordlib.machine.transactions import Transactions
+from coordlib.ops.request import Failure, OpGen, Outcome, Request, Together
+from coordlib.txn.outcomes import ALL_HIGHEST
+from coordlib.txn.participants import BranchKey
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["HeldLock", "loss_of", "pin_gen", "unpin_gen"]
+
+
+class HeldLock(NamedTuple):
+    """
+    A lock that a transaction relies on.
+
+    Attributes:
+        ensure_held: Raises `LockLost` unless the lock is held, by the holder's own clock.
+        guard: Its name and token. None: it is a lock of another cluster.
+        shard: The index of its shard. None: the one that has the transaction's maps.
+    """
+
+    ensure_held: Callable[[], None]
+    guard: tuple[bytes, int] | None
+    shard: int | None
+
+
+def loss_of(locks: Sequence[HeldLock]) -> CoordError | None:
+    """Why one of these locks may no longer be held. None if all are."""
+    try:
+        for lock in locks:
+            lock.ensure_held()
+    except CoordError as error:
+        return error
+    return None
+
+
+def pin_gen(
+    gtid: bytes, branches: Sequence[BranchKey], locks: Sequence[HeldLock], deadline_ms: int
+) -> OpGen[CoordError | None]:
+    """Let prepared branches pin these locks. Returns the error if that has failed, or may have."""
+    by_shard: dict[int | None, list[tuple[bytes, int]]] = {}
+    for lock in locks:
+        if lock.guard is not None:
+            by_shard.setdefault(lock.shard, []).append(lock.guard)
+    requests = [
+        Request(RequestKind.COMMAND, Transactions.pin.encode(gtid, branches, guards), deadline_ms, to=shard)
+        for shard, guards in by_shard.items()
+    ]
+    outcomes: list[Outcome] = (yield Together(requests)) if requests else []
+    return next((outcome.error for outcome in outcomes if isinstance(outcome, Failure)), None)
+
+
+def unpin_gen(
+    branches: Sequence[tuple[bytes, bytes]],
+    deadline_ms: int,
+    forget_later: Callable[[Sequence[tuple[bytes, bytes]]], None],
+) -> OpGen[None]:
+    """Tell the log now that branches (gtid, bqual) have finished, because locks wait for them. If that fails, later."""
+    request = Request(RequestKind.COMMAND, Transactions.forget.encode(branches), deadline_ms, to=ALL_HIGHEST)
+    is_told = False
+    try:
+        (outcome,) = yield Together([request])
+        is_told = not isinstance(outcome, Failure)
+    finally:
+        if not is_told:
+            forget_later(branches)
