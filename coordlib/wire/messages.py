@@ -314,8 +314,8 @@ class GossipReply(NamedTuple):
     since: Place
     is_complete: bool  # there are no more changes
     changes: tuple[Change, ...]
-    is_flushing: bool  # of a client: it waits until its changes are safe
-    safe: Place  # to a client: up to which its changes outlive the sender
+    is_flushing: bool  # to a member: a flush waits until the sender's changes are safe
+    safe: Place  # of a member: up to which the receiver's changes are on a disk
 
 
 NodeMessage: TypeAlias = (

@@ -365,7 +365,7 @@ class EventualMap(_EventualMapBase[K, V]):
     equal. If two write the same key at the same time, `resolve=` says what happens: see docs/eventual.md. With "keep-all"
     and "set" a value is a list, with "counter" an integer.
 
-    A write is safe when two members have it, or the disk of one (or etcd, if the log is there). That takes a moment, and
+    A write is safe when it is on the disk of a member (or in etcd, if the log is there). That takes a moment, and
     `flush` waits for it. `close()` waits until one member has it, for at most a second if it cannot reach a member.
 
     The first use of a map gets the present contents from a member. A process that can reach none waits for one
@@ -376,7 +376,7 @@ class EventualMap(_EventualMapBase[K, V]):
 
     def flush(self, *, timeout: float | None = None) -> None:
         """
-        Wait until everything that this process has written to eventual maps is safe.
+        Wait until everything that this cluster handle has written to eventual maps is on a member's disk, or in etcd.
 
         Args:
             timeout: Seconds, by default the request timeout.
@@ -410,7 +410,7 @@ class AsyncEventualMap(_EventualMapBase[K, V]):
     """
 
     async def flush(self, *, timeout: float | None = None) -> None:
-        """Wait until everything that this process has written to eventual maps is safe. See `EventualMap.flush`."""
+        """Wait until the writes to eventual maps are on a disk. See `EventualMap.flush`."""
         await self._node.arun(self._flush_gen(timeout))
 
     def watch(

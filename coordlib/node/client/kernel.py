@@ -359,7 +359,7 @@ class ClientKernel:
         is_leaderless = (
             self._is_leaderless or not self._up
         ) and now >= self._closing_since + LEADERLESS_CLOSE_MS
-        if (is_answered and self.gossip.is_safe) or is_leaderless or now >= self._close_deadline:
+        if (is_answered and self.gossip.is_delivered) or is_leaderless or now >= self._close_deadline:
             self.session.closed()
             return True
         return False

@@ -10,8 +10,9 @@ messages are asked for again, and a newcomer begins at 0. A client gets its firs
           ◀─── GossipReply(since 8, key) ──
           ──── GossipQuery(since 8) ────▶              this also says that the asker has 8
 
-**Flushes.** A change is *safe* when it is on a member's disk, in etcd, or in two members. While a flush waits, the replies of a
-client say so. Its member then saves and passes on without delay, and says in a reply which changes of the client are safe.
+**Flushes.** A change is *safe* when it is on a member's disk, or in etcd. While a flush waits, the replies of a client say so,
+and then those of its member to the other members. Each of them saves without delay, and says in a reply which changes of the
+sender are safe. So the fastest disk ends the flush.
 A backlog in several pieces counts only with its last piece: a key that is overwritten moves to its end.
 
 **Silent members.** A member follows each reply with a query. If none comes, the client chooses another member, which reads all
@@ -114,7 +115,8 @@ class _Peer:
         "safe",
         "serial",
         "since",
-        "told",
+        "told_awaited",
+        "told_safe",
     )
 
     def __init__(self, since: Place, serial: int) -> None:
@@ -132,8 +134,9 @@ class _Peer:
         self.run = 0
         self.serial = serial  # of its timer
         self.active_ms = 0  # when it was last heard, answered or chosen
-        self.safe = _NOTHING  # of a client: up to which its changes are safe
-        self.told = 0  # the number that the last reply has reported as safe, or has asked to make safe
+        self.safe = _NOTHING  # up to which its changes are safe
+        self.told_safe = _NOTHING  # in the last reply
+        self.told_awaited = 0  # the number that the last complete reply has asked it to make safe
 
 
 class _NewStart(NamedTuple):
@@ -186,9 +189,10 @@ class Gossip:
         self._avoided: dict[str, int] = {}  # silent members, in the order of their failures: until when
         self._from_clients = 0  # number of the latest change that came from a client
         self._flushes: list[tuple[int, Request]] = []  # (number that must be safe, request)
-        # By client: (number here that must be safe, place up to which the client's changes are safe then).
-        self._client_flushes: dict[Source, list[tuple[int, Place]]] = {}
-        self._awaited = 0  # the highest number that a flush has waited for
+        # By peer: (number here that must be safe, place up to which the peer's changes are safe then).
+        self._peer_flushes: dict[Source, list[tuple[int, Place]]] = {}
+        self._awaited = 0  # the highest number that a flush of this client, or of a client of this member, has waited for
+        self._safe_at_peer = 0  # the highest number that a member has reported as safe
         self._was_alone = False  # a flush has waited in vain
         self._is_sealed = False
         # By member:
@@ -206,7 +210,7 @@ class Gossip:
         self._is_saved_elsewhere = False
         self.wanted_horizon_ms = 0  # then it is saved there, before the replica gets it
         self._past: list[Place] = []  # the ends of earlier runs, as far as they were saved
-        self._saved = 0  # number of the last change that is on the disk; of a client: that is safe
+        self._saved = 0  # number of the last change that is on the disk
         self._saved_cut = 0  # the end of the last batch that did not have everything
         self._known = b""  # what was known of the others when everything was saved
         self._is_saving = False
@@ -238,7 +242,7 @@ class Gossip:
         """The process at the other end has ended, or a client has lost its connection to a member."""
         self.link_down(source)
         self._peers.pop(source, None)
-        self._client_flushes.pop(source, None)
+        self._peer_flushes.pop(source, None)
         if source == self._member:
             self._member = ""
         if isinstance(source, str):
@@ -336,7 +340,6 @@ class Gossip:
         peer.has_read_all |= peer.has > 0 and not peer.is_reading
         if isinstance(source, str):
             self._has[source] = peer.has
-            self._end_flushes()
         if not peer.asked:
             self._ask(source, now)
         if peer.is_reading or now >= self._quiet_until:
@@ -415,16 +418,17 @@ class Gossip:
         self.counters["changes_malformed"] += len(reply.changes) - taken
         self._must_save |= reply.since != peer.since  # a restart need not ask for these again
         peer.since = reply.since
+        if reply.is_flushing and reply.is_complete:
+            # Keep the oldest, so that it ends although more follow, and the newest, which covers the rest.
+            self._peer_flushes.setdefault(source, [])[1:] = [(replica.log.last, reply.since)]
+            if not isinstance(source, str):
+                self._awaited = replica.log.last
+            self._end_flushes()
         if not isinstance(source, str):
             self._from_clients = replica.log.last
-            if reply.is_flushing and reply.is_complete:
-                self._awaited = replica.log.last
-                # Keep the oldest, so that it ends although more follow, and the newest, which covers the rest.
-                self._client_flushes.setdefault(source, [])[1:] = [(self._awaited, reply.since)]
-                self._end_flushes()
             return
-        if (safe := replica.number_of(reply.safe)) > self._saved:
-            self._saved = safe
+        if (safe := replica.number_of(reply.safe)) > self._safe_at_peer:
+            self._safe_at_peer = safe
             self._end_flushes()
         if reply.is_complete:
             if self._is_member:
@@ -459,14 +463,12 @@ class Gossip:
         query = peer.query
         if query is None or not self._is_used(source) or (self._new_start is not None and not is_over):
             return
-        is_flushing = not self._is_member and self._awaited > self._saved
-        told = self._awaited if is_flushing else peer.safe.number
-        is_over |= told > peer.told
+        is_flushing = isinstance(source, str) and self._awaited > self._safe
+        is_over |= (is_flushing and self._awaited > peer.told_awaited) or peer.safe != peer.told_safe
         coming: dict[int, int] = {}
         if self._is_member and isinstance(source, str):
             # Its next query says what it has.
             is_over |= self._is_sealed and not self.is_kept_by(source)
-            is_over |= bool(self._client_flushes) and self._has.get(source, 0) < self._awaited
             # The peer gets the changes of other members from there. Its query does not say so of those that came here later.
             if replica.log.last > peer.latest and self._from_clients <= peer.has and not is_over:
                 return
@@ -478,7 +480,9 @@ class Gossip:
         if not changes.rows and changes.is_complete and not is_over and not is_first:
             peer.has = changes.up_to  # it has these, or does not want them
             return
-        peer.query, peer.active_ms, peer.told = None, now, told
+        peer.query, peer.active_ms, peer.told_safe = None, now, peer.safe
+        if changes.is_complete:
+            peer.told_awaited = self._awaited
         peer.is_reading = not changes.is_complete
         peer.cut = changes.up_to if peer.is_reading else peer.cut
         self._quiet_until = now + BATCH_MS
@@ -513,16 +517,14 @@ class Gossip:
 
     @property
     def _safe(self) -> int:
-        """The number up to which all changes outlive this process."""
-        if self._quorum() == 1 and not self._has_disk and not self._is_saved_elsewhere:
-            return self.replica.log.last  # nothing of this process survives it
-        others = [has for name, has in self._has.items() if has > self._peers[name].cut]
-        return max([self._saved if self._saved > self._saved_cut else 0, *others])
+        """The number up to which all changes are on a disk."""
+        return max(self._saved if self._saved > self._saved_cut else 0, self._safe_at_peer)
 
     @property
-    def is_safe(self) -> bool:
-        """Whether one member has everything that this client has written."""
-        return self.replica.written <= self._safe
+    def is_delivered(self) -> bool:
+        """Whether one member has everything that this client has written, if only in its memory."""
+        others = [has for name, has in self._has.items() if has > self._peers[name].cut]
+        return self.replica.written <= max([self._safe, *others])
 
     def seal(self) -> None:
         """This member has no disk, and closes. It takes no more changes, and passes on the others without delay."""
@@ -536,13 +538,13 @@ class Gossip:
         return self.replica.log.last <= max(self._saved, self._has.get(name, 0))
 
     def _end_flushes(self) -> None:
-        safe = self._safe if self._is_member else self._saved
-        for source, flushes in list(self._client_flushes.items()):
+        safe = self._safe
+        for source, flushes in list(self._peer_flushes.items()):
             while flushes and flushes[0][0] <= safe:
                 _, self._peers[source].safe = flushes.pop(0)
                 self._due[source] = None
             if not flushes:
-                del self._client_flushes[source]
+                del self._peer_flushes[source]
         waiting, self._flushes = self._flushes, []
         has_read = len(self._read) == len(self.replica.maps)
         for number, request in waiting:
@@ -650,8 +652,8 @@ class Gossip:
                 continue
             self._was_alone = True
             request.error = CommitTimeout(
-                "the latest writes of eventual maps are neither on a disk nor in two members yet. They stay here, and are sent "
-                "as soon as a member can be reached"
+                "the latest writes of eventual maps are not on a disk yet. They stay here, and are saved as soon as a member "
+                "can be reached whose disk or etcd works. Look at `coordlib status`"
             )
             self._out.completed.append(request)
 
@@ -663,7 +665,7 @@ class Gossip:
         is_behind = self.replica.log.last > self._saved or self._gone or self._must_save
         if not self._has_disk or self._is_saving or not is_behind:
             return _NEVER
-        return self._next_attempt if self._client_flushes else self._next_save
+        return self._next_attempt if self._peer_flushes else self._next_save
 
     def unsaved(self, size_bytes_max: int = 1 << 62) -> SaveStates:
         """What is not on the disk yet, or the first part of it."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
@@ -139,7 +140,10 @@ class EtcdKernel(MemberKernel):
 
     def has_left(self, now: int) -> bool:
         """Invariant: a member leaves its eventual maps to etcd or to the leader. Another follower may be closing, too."""
-        if now >= self._close_deadline:
-            return True
         self._are_maps_kept |= self._is_closing and self.gossip.is_kept_by(self.log.leader)
+        if now >= self._close_deadline:
+            if not self._are_maps_kept:
+                text = "this member stops before etcd has its latest changes of eventual maps: unflushed writes may be lost"
+                self.out.say(logging.ERROR, "eventual.not-saved", text)
+            return True
         return self._are_maps_kept and super().has_left(now) and self.log.leave()

@@ -249,7 +249,7 @@ def test_members_and_clients_see_each_other_without_a_quorum(trio: Any, client: 
     soon(lambda: maps[0].get("client") == "alone")
     maps[0].flush(timeout=5)
     trio.nodes.pop("n1").close(timeout=0)
-    with pytest.raises(CommitTimeout, match="neither on a disk nor in two members"):
+    with pytest.raises(CommitTimeout, match="not on a disk yet"):
         maps[3]["client"] = "more alone"
         maps[3].flush(timeout=0.2)
     again = trio.nodes["n1"] = trio.make("n1")

@@ -13,7 +13,7 @@ from coordlib.api.core.base import ask_gen
 from coordlib.api.locks.lock import _LockBase
 from coordlib.api.maps.map import _MapBase
 from coordlib.config import Tuning
-from coordlib.errors import StorageCorrupt, UpgradeNeeded, UsageError
+from coordlib.errors import CommitTimeout, StorageCorrupt, UpgradeNeeded, UsageError
 from coordlib.machine.locks import Locks
 from coordlib.machine.members import Members
 from coordlib.machine.streams import Streams
@@ -132,11 +132,12 @@ def test_members_that_close_leave_their_data_and_nothing_else(fleet: Fleet) -> N
 
 
 @pytest.mark.parametrize("is_client", [False, True])
-def test_the_last_member_saves_the_flushed_writes_of_others(fleet: Fleet, is_client: bool) -> None:
+def test_the_last_member_saves_the_writes_of_others(fleet: Fleet, is_client: bool) -> None:
     leader, follower = fleet.launch(), fleet.launch()
     writer = fleet.start_client("c1", ["memory://n2"]) if is_client else leader.application
-    for value in range(3):  # the leader saves the first one at once
-        flush(fleet, writer, ann=value)
+    flush(fleet, writer, ann=1)  # the leader saves the next one only after a pause
+    eventual(writer)["ann"] = 2
+    fleet.until(lambda: eventual(follower).get("ann") == 2)
     leader.crash()
     writer.crash()
     follower.leave(5000)
@@ -144,13 +145,25 @@ def test_the_last_member_saves_the_flushed_writes_of_others(fleet: Fleet, is_cli
     assert eventual(fleet.launch())["ann"] == 2
 
 
-def test_a_client_of_a_lone_member_flushes_to_etcd(fleet: Fleet) -> None:
-    member, client = fleet.launch(), fleet.start_client("c1")
-    for value in range(3):  # the member saves the first one at once
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_flush_ends_when_etcd_has_the_writes(fleet: Fleet, count: int) -> None:
+    """The last member is the leader, or a follower."""
+    members = [fleet.launch() for _ in range(count)]
+    client = members[-1].application
+    for value in range(3):  # the leader saves the first one at once
         flush(fleet, client, ann=value)
-    client.crash()
-    member.crash()
+    for process in (client, *members):
+        process.crash()
     assert eventual(fleet.launch())["ann"] == 2
+
+
+@pytest.mark.parametrize("fault", ["down_until_ms", "full_until_ms"])
+def test_a_flush_raises_while_etcd_takes_nothing(fleet: Fleet, fault: str) -> None:
+    client = [fleet.launch(), fleet.launch()][0].application
+    setattr(fleet.etcd, fault, fleet.now + client.request_timeout_ms + 1000)
+    with pytest.raises(CommitTimeout, match="not on a disk yet"):
+        flush(fleet, client, ann=1)
+    flush(fleet, client)
 
 
 def test_there_may_be_more_members_than_raft_allows(fleet: Fleet) -> None:

@@ -284,13 +284,13 @@ def test_the_memory_of_one_member_is_enough_for_a_close_but_not_for_a_flush(worl
     put(client, "a")
     safe = flush(client, 5000)
     world.run(1000)
-    assert "a" in seen(world.member("n2")) and client.kernel.gossip.is_safe
+    assert "a" in seen(world.member("n2")) and client.kernel.gossip.is_delivered
     assert safe.reply is None
     world.run(3000)
     assert safe.reply == b""
 
 
-def test_a_second_member_ends_a_flush_while_the_disk_is_slow(world: World) -> None:
+def test_the_disk_of_another_member_ends_a_flush_while_the_nearest_one_is_slow(world: World) -> None:
     """Also if the member has nothing to pass on any more, and its last change came from another member."""
     client = client_of(world, "n2")
     world.member("n2").write_slow_ms = 1500
@@ -301,6 +301,18 @@ def test_a_second_member_ends_a_flush_while_the_disk_is_slow(world: World) -> No
     safe = flush(client, 5000)
     world.run(SOON_MS)
     assert safe.reply == b""
+
+
+def test_a_flush_waits_for_a_disk_although_all_members_have_the_write(world: World) -> None:
+    client = client_of(world, "n2")
+    for member in world.up_members:
+        member.write_slow_ms = 800
+    put(client, "a")
+    safe = flush(client, 5000)
+    assert world.run(5000, lambda: safe.reply == b"")
+    for process in (client, *world.up_members):
+        process.crash()
+    assert any("a" in seen(world.start_member(name)) for name in world.members)
 
 
 def test_a_lone_member_saves_at_once_for_a_flush() -> None:

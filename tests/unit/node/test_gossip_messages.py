@@ -161,15 +161,13 @@ def test_a_peer_that_restarts_leaves_no_work_behind() -> None:
     assert [source for _, _, source in node.gossip._timers] == ["a"]
 
 
-def test_a_piece_of_a_backlog_is_not_safe(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A key that was overwritten has moved to its end. A lone member that saves in etcd waits, too."""
+def test_a_piece_of_a_backlog_is_not_delivered(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A key that was overwritten has moved to its end."""
     monkeypatch.setattr("coordlib.node.common.gossip.REPLY_SIZE_BYTES", 1)
-    node = Node(quorum=1)
-    assert node.gossip.is_safe, "nothing could outlive a lone member without a disk"
-    node.gossip.saved_elsewhere(0)
-    for has, safe in ((0, 0), (1, 0), (2, 2)):
-        node.hear_query("a", has)
-        assert node.gossip._safe == safe
+    node = Node(is_member=False)
+    for has in range(3):
+        node.hear_query("b", has)
+        assert node.gossip.is_delivered == (has == 2)
 
 
 def test_a_closing_member_without_a_disk_takes_no_changes_and_asks_again_who_has_its_own() -> None:
@@ -193,12 +191,10 @@ def test_a_newcomer_that_has_not_asked_yet_has_all_only_of_an_empty_replica(keys
 def test_a_client_takes_turns_among_silent_members_and_counts_on_no_former_one() -> None:
     node = Node(is_member=False)
     node.hear_query("b", has=2)
-    node.put("z")
-    node.run(BATCH_MS)
-    assert node.gossip.is_safe is False and node.gossip._safe == 2
-    node.run(SILENT_MS)
+    assert node.gossip.is_delivered
+    node.run(ROUND_MS + SILENT_MS)
     node.hear_reply("b", "w")
-    assert (node.gossip._member, node.gossip._safe, node.keys()) == ("a", 0, "xyz")
+    assert (node.gossip._member, node.gossip.is_delivered, node.keys()) == ("a", False, "xy")
     node.run(SILENT_MS)
     assert node.gossip._member == "b"
     node.members.remove("a")
@@ -227,7 +223,7 @@ def test_a_client_keeps_its_member_and_what_is_safe_when_another_member_restarts
     node.members.reverse()
     node.gossip.source_gone("a", node.now)
     node.hear_reply("b")
-    assert (node.gossip._member, node.gossip.is_safe) == ("b", True)
+    assert (node.gossip._member, node.gossip.is_delivered) == ("b", True)
 
 
 def test_each_flush_has_its_own_deadline() -> None:
