@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import httpx
 import pytest
 
-from coordlib import Cluster, ConfigError, CoordError, StartError
+from coordlib import Cluster, ConfigError, CoordError, Overloaded, StartError
 from coordlib.cli import main
 from coordlib.cli.http import serving
 from coordlib.testing.etcd import EtcdCluster, free_ports
@@ -123,6 +123,9 @@ def test_a_full_etcd_is_named_and_the_advice_helps() -> None:
                 etcdctl(etcd, "put filler", "x" * 400_000)
         with pytest.raises(CoordError):
             stock["pears"] = 1
+        with pytest.raises(Overloaded, match="etcd is full"):
+            stock["plums"] = 1
+        assert stock["apples"] == 1
         assert "etcd is full" in str(cluster.stats()["problems"])
         until(lambda: "etcd is full" in str(cluster.stats()["etcd"]))
         revision = json.loads(etcdctl(etcd, "del filler -w json"))["header"]["revision"]

@@ -143,7 +143,7 @@ class SimulatedEtcd:
                 "request limit", f"a request has {size_bytes} bytes and {len(txn.operations)} operations"
             )
         if puts and self._world.now < self.full_until_ms:
-            return Failed("etcd is full")
+            return Failed("etcd is full", is_full=True)
         if any(self.values.get(key, b"") != value for key, value in txn.conditions):
             return TxnReply(self.revision, False, ())
         if any(put.lease and put.lease not in self._leases for put in puts):

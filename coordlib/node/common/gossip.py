@@ -191,7 +191,9 @@ class Gossip:
         self._flushes: list[tuple[int, Request]] = []  # (number that must be safe, request)
         # By peer: (number here that must be safe, place up to which the peer's changes are safe then).
         self._peer_flushes: dict[Source, list[tuple[int, Place]]] = {}
-        self._awaited = 0  # the highest number that a flush of this client, or of a client of this member, has waited for
+        self._awaited = (
+            0  # the highest number that a flush of this client, or of a client of this member, has waited for
+        )
         self._safe_at_peer = 0  # the highest number that a member has reported as safe
         self._was_alone = False  # a flush has waited in vain
         self._is_sealed = False

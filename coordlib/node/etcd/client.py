@@ -280,7 +280,7 @@ class _Server:
                 if part in text:
                     return Failed(advice.format(prefix=self._address.prefix.decode()), is_final=True)
             if "database space exceeded" in text:
-                return Failed(_NO_SPACE)
+                return Failed(_NO_SPACE, is_full=True)
             if error.status is Status.NOT_FOUND:  # a lease has ended
                 return Failed(text)
         elif isinstance(error, _WrongSetting):

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from coordlib.backoff import backoff
+from coordlib.node.etcd.keyring import DamagedValue
 from coordlib.node.etcd.layout import EtcdGen
 from coordlib.node.etcd.requests import EtcdReply, EtcdRequest, Failed
 
@@ -18,10 +19,11 @@ RETRY_MS_MAX: Final = 320
 
 class Job:
     """
-    An operation that is begun whenever it is due. After a failed request it pauses, and begins anew.
+    An operation that is begun whenever it is due. After a failed request or a damaged value it pauses, and begins anew.
 
     Args:
         send: Sends a request, and returns its number.
+        on_damage: Called with the error of a damaged value. It may raise it.
         due_ms: When to begin; `NEVER`: there is nothing to do.
         is_long: Do not begin anew, but send the failed request again.
 
@@ -33,6 +35,7 @@ class Job:
     def __init__(
         self,
         send: Callable[[EtcdRequest], int],
+        on_damage: Callable[[DamagedValue], None],
         due_ms: Callable[[], int],
         begin: Callable[[], EtcdGen[None]],
         *,
@@ -41,6 +44,7 @@ class Job:
         self.number = 0
         self.problem = ""
         self._send = send
+        self._on_damage = on_damage
         self._due_ms = due_ms
         self._begin = begin
         self._is_long = is_long
@@ -52,9 +56,9 @@ class Job:
         """When to call `run`."""
         return NEVER if self.number else max(self._paused_until_ms, 0 if self._running else self._due_ms())
 
-    def run(self) -> None:
+    def run(self, now: int) -> None:
         if self._running is None:
-            self._step(self._begin(), None)
+            self._step(self._begin(), None, now)
         else:
             self.number = self._send(self._running[1])
 
@@ -64,11 +68,14 @@ class Job:
         if isinstance(reply, Failed):
             if not self._is_long:
                 self.cancel()
-            self.problem = reply.reason
-            self._paused_until_ms = now + backoff(self._failures, RETRY_MS_MIN, RETRY_MS_MAX)
-            self._failures += 1
+            self._pause(reply.reason, now)
         else:
-            self._step(self._running[0], reply)
+            self._step(self._running[0], reply, now)
+
+    def _pause(self, problem: str, now: int) -> None:
+        self.problem = problem
+        self._paused_until_ms = now + backoff(self._failures, RETRY_MS_MIN, RETRY_MS_MAX)
+        self._failures += 1
 
     def cancel(self) -> None:
         """End the operation. Its last request may still be carried out."""
@@ -76,11 +83,14 @@ class Job:
             self._running[0].close()
         self._running, self.number, self.problem = None, 0, ""
 
-    def _step(self, operation: EtcdGen[None], reply: EtcdReply | None) -> None:
+    def _step(self, operation: EtcdGen[None], reply: EtcdReply | None, now: int) -> None:
         self._running = None
         try:
             request = operation.send(reply)
         except StopIteration:
             self.problem, self._failures = "", 0
+        except DamagedValue as error:
+            self._on_damage(error)
+            self._pause(error.message, now)
         else:
             self._running, self.number = (operation, request), self._send(request)

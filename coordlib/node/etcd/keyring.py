@@ -20,15 +20,19 @@ from coordlib.errors import StartError, StorageCorrupt
 from coordlib.wire.cose import MACKey
 from coordlib.wire.keys import ClusterKeys, hkdf
 
-__all__ = ["Keyring", "damaged"]
+__all__ = ["DamagedValue", "Keyring", "damaged"]
 
 FORMAT_VERSION: Final = 1
 _SALT_SIZE: Final = 16
 _NONCE: Final = bytes(12)  # each value has a key of its own
 
 
-def damaged(key: bytes) -> StorageCorrupt:
-    return StorageCorrupt(
+class DamagedValue(StorageCorrupt):
+    """Another program has changed a key. A member that runs already waits until the value is back."""
+
+
+def damaged(key: bytes) -> DamagedValue:
+    return DamagedValue(
         f"the key {key.decode(errors='replace')!r} of this cluster in etcd is missing, or no member has written its value. "
         "Let no other program write under the cluster's prefix. Put the value back, or restore a backup"
     )
@@ -59,11 +63,13 @@ class Keyring:
 
         Raises:
             StartError: This member has no secret for it, or is too old.
-            StorageCorrupt: It is damaged.
+            DamagedValue: It is damaged.
         """
         if value == self.value:
             return
-        if value[0] != FORMAT_VERSION:
+        if value[:1] != bytes([FORMAT_VERSION]):
+            if self.value:
+                raise damaged(b"cluster")
             raise StartError(
                 "the data under this prefix in etcd is of a newer version of coordlib, or of another program. Upgrade this "
                 "member, or use another prefix"
@@ -111,12 +117,20 @@ class Keyring:
     def open(self, key: bytes, value: bytes) -> bytes:
         """
         Raises:
-            StorageCorrupt: No member has made this value for this key.
+            DamagedValue: No member has made this value for this key.
         """
         try:
             return _open(self._data_keys[int.from_bytes(value[:2]) - 1], key, value[2:])
         except (InvalidTag, IndexError):
             raise damaged(key) from None
+
+    def is_authentic(self, key: bytes, value: bytes) -> bool:
+        """Whether a member has made this value for this key."""
+        try:
+            self.open(key, value)
+        except DamagedValue:
+            return False
+        return True
 
     def _seal(self, secret: bytes, place: bytes, data: bytes) -> bytes:
         salt = self.random_bytes(_SALT_SIZE)

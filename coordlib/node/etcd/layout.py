@@ -13,20 +13,22 @@ tail                   the `Position` after the last record
 votes/<id>/<name>      only for `move`: where the log on the disk of a former member ends
 =====================  =========================================================================================
 
+Other keys are ignored.
+
 Disk: see docs/formats-disk.md. Members read and watch ranges of keys, so the order of the names matters.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from coordlib import cbor
 from coordlib.node.etcd.keyring import Keyring, damaged
 from coordlib.node.etcd.requests import Delete, Equals, EtcdRequest, Get, Put, Txn
 
-__all__ = ["Archive", "EtcdGen", "Leader", "Member", "Position", "cut", "record_key"]
+__all__ = ["Archive", "EtcdGen", "Leader", "Member", "Position", "cut", "members_in", "record_key"]
 
 T = TypeVar("T")
 EtcdGen: TypeAlias = Generator[EtcdRequest, Any, T]
@@ -42,6 +44,9 @@ STATE: Final = b"state"
 TAIL: Final = b"tail"
 VOTES: Final = b"votes/"
 
+HEAD: Final = (Get(CLOSED), Get(CLUSTER), Get(LEADER), Get(MEMBERS, b"members0"))
+"""Reads whether there is a cluster, and who runs it. "0" is the character after "/"."""
+
 PIECE_SIZE_BYTES: Final = 256 * 1024
 """A request has one piece at most. By default, etcd refuses requests above 1.5 MiB."""
 
@@ -55,6 +60,15 @@ class Member(NamedTuple):
     endpoint: str
     lease: int
     secret_ids: Sequence[bytes]
+
+
+def members_in(found: Mapping[bytes, bytes], keyring: Keyring) -> dict[str, Member]:
+    """The members among these keys, by name. Keys that no member has written are left out."""
+    return {
+        key.removeprefix(MEMBERS).decode(): Member(*cbor.decode(keyring.open(key, value))[:4])
+        for key, value in found.items()
+        if key.startswith(MEMBERS) and keyring.is_authentic(key, value)
+    }
 
 
 class Leader(NamedTuple):

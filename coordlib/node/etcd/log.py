@@ -12,12 +12,17 @@ fork, and a request that arrives late or twice changes nothing.
 Invariant: `leader` gets a new term only together with the first record of that term. So a leader has read all earlier entries.
 
 Invariant: a leader writes, and confirms reads, only if `leader` still has its value. No safety rests on clocks or leases.
+
+While etcd is full, a leader refuses new entries, and goes on confirming reads. So sessions stay alive.
 """
 
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NoReturn
 
 from coordlib import cbor
@@ -28,10 +33,11 @@ from coordlib.node.common.effects import Effects
 from coordlib.node.common.gossip import SAVE_MS, Gossip
 from coordlib.node.etcd.eventual import StoredMaps
 from coordlib.node.etcd.jobs import NEVER, Job
-from coordlib.node.etcd.keyring import Keyring, damaged
+from coordlib.node.etcd.keyring import DamagedValue, Keyring, damaged
 from coordlib.node.etcd.layout import (
     CLOSED,
     CLUSTER,
+    HEAD,
     LEADER,
     MEMBERS,
     PIECE_SIZE_BYTES,
@@ -86,6 +92,9 @@ SNAPSHOT_RATIO_MAX: Final = 4
 """Snapshots write at most so many times as much as the log. etcd keeps each one until its next compaction."""
 
 WARN_EVERY_MS: Final = 60_000
+
+_EMPTY: Final = b"(empty)"
+"""Stands for an empty value, which only another program writes. Here, b"" means that there is no such key."""
 
 
 class EtcdLog:
@@ -146,7 +155,8 @@ class EtcdLog:
         # Leading.
         self._guard = Equals(LEADER, b"")
         self._backlog = Backlog(0, self._piece_size_bytes)
-        self._reads: list[tuple[object, int]] = []
+        self._refusal = ""  # why etcd has no room for the batch in flight
+        self._reads: list[object] = []
         self._snapshot: tuple[list[Any], SnapshotSource] | None = None  # notes for the label, and the state
         self._successor = ""
         self._reached_ms = now  # when this member last followed, or reached half of the members
@@ -155,14 +165,15 @@ class EtcdLog:
 
         self._requests: list[tuple[int, EtcdRequest]] = []
         self._replies: list[tuple[int, EtcdReply]] = []
-        self._log_job = Job(self._send, self._log_due_ms, self._log_gen)
-        self._lease_job = Job(self._send, self._lease_due_ms, self._lease_gen)
+        job = partial(Job, self._send, self._note_damage)
+        self._log_job = job(self._log_due_ms, self._log_gen)
+        self._lease_job = job(self._lease_due_ms, self._lease_gen)
         self._leader_jobs = (
-            Job(self._send, lambda: 0 if self._reads else NEVER, self._confirm_gen),
-            Job(self._send, lambda: 0 if self._snapshot else NEVER, self._save_gen, is_long=True),
-            Job(self._send, self._maps_due_ms, self._save_maps_gen, is_long=True),
+            job(lambda: 0 if self._reads else NEVER, self._confirm_gen),
+            job(lambda: 0 if self._snapshot else NEVER, self._save_gen, is_long=True),
+            job(self._maps_due_ms, self._save_maps_gen, is_long=True),
         )
-        loading = Job(self._send, lambda: 0 if self._must_load else NEVER, self._load_gen, is_long=True)
+        loading = job(lambda: 0 if self._must_load else NEVER, self._load_gen, is_long=True)
         self._jobs = (self._log_job, self._lease_job, loading, *self._leader_jobs)
 
     # -- for the group -------------------------------------------------------------------------------------
@@ -184,14 +195,15 @@ class EtcdLog:
         self._check_leader()
         if self.is_handing_over:
             raise Overloaded("the leadership is being handed over; retry")
+        if self._refusal:
+            raise Overloaded(f"nothing was written: {self._refusal}")
         if self._backlog.size_bytes >= self._settings.tuning.uncommitted_size_bytes_max:
             raise Overloaded("too many writes wait for etcd; back off and retry")
         return Entry(self.term, self._backlog.add(data), EntryKind.COMMAND, data)
 
     def confirm_read(self, read: object, *, by_quorum: bool = False) -> None:
         self._check_leader()
-        # A follower may have read the last batch from etcd, before this leader hears that it is there.
-        self._reads.append((read, self._backlog.sent_index))
+        self._reads.append(read)
 
     def _check_leader(self) -> None:
         if not self.is_leader:
@@ -286,7 +298,7 @@ class EtcdLog:
             self._become_follower()
         for job in self._jobs:
             if now >= job.deadline:
-                job.run()
+                job.run(now)
         return False
 
     def _take_reply(self, number: int, reply: EtcdReply) -> None:
@@ -294,11 +306,12 @@ class EtcdLog:
             self.counters["etcd_failures"] += 1
             if reply.is_final and not self._has_joined:
                 raise StartError(reply.reason)
-            if self._now >= self._warning_ms and number != self._watch[0]:
-                self._warning_ms = self._now + WARN_EVERY_MS
-                self._out.say(logging.WARNING, "etcd.failed", f"a request is tried again: {reply.reason}")
+            if number != self._watch[0]:
+                self._warn(reply.reason)
             if number == self._log_job.number:
                 self._look_ms, self._records_read_max = 0, RECORDS_READ_MIN
+                if reply.is_full and self._backlog:
+                    self._refusal = reply.reason
         if number != self._watch[0]:
             for job in self._jobs:
                 if job.number == number:
@@ -312,6 +325,16 @@ class EtcdLog:
             self._watched += [item for item in reply.items if item.value or item.key < RECORDS]
         else:
             self._look_ms = 0
+
+    def _note_damage(self, error: DamagedValue) -> None:
+        if not self._has_joined:
+            raise error
+        self._warn(error.message)
+
+    def _warn(self, reason: str) -> None:
+        if self._now >= self._warning_ms:
+            self._warning_ms = self._now + WARN_EVERY_MS
+            self._out.say(logging.WARNING, "etcd.failed", f"a request is tried again: {reason}")
 
     # -- the log: one request at a time --------------------------------------------------------------------
 
@@ -344,8 +367,10 @@ class EtcdLog:
         for key, value in items:
             if RECORDS < key < self._records.next_key:
                 continue
-            if not self._look_ms or key != self._records.next_key or not self._take_record(value):
-                self._look_ms = 0
+            with suppress(DamagedValue):
+                if self._look_ms and key == self._records.next_key and self._take_record(value):
+                    continue
+            self._look_ms = 0
 
     def _keep_watching(self, *, is_renewed: bool) -> None:
         has_records = self.wants_commits and not self.is_leader
@@ -359,6 +384,7 @@ class EtcdLog:
         self._unsaved_bytes += len(value)
         if self.is_leader and self._records.term == self.term:
             self._backlog.written()
+            self._refusal = ""
         elif self.is_leader:
             self._become_follower()
         return True
@@ -368,14 +394,15 @@ class EtcdLog:
         self._look_ms = NEVER  # until the reply, unless there is a reason to look again
         versions = (self._state.version, self._maps.archive.version)
         next_records = Get(record_key(first), record_key(first + self._records_read_max))
-        reply = yield Txn((), (Get(CLOSED, RECORDS), next_records, Get(REPLICA), Get(STATE), Get(TAIL)))
+        reply = yield Txn((), (*HEAD, next_records, Get(REPLICA), Get(STATE), Get(TAIL)))
         self._looked_ms, self._revision = self._now, reply.revision
         self._records_read_max = min(2 * self._records_read_max, RECORDS_READ_MAX)
-        found: dict[bytes, bytes] = dict(reply.items)
+        found = {key: value or _EMPTY for key, value in reply.items}
         is_busy = records.next_key in found and not self._watch[1]
         self._look_ms = min(self._look_ms, self._now + (BUSY_LOOK_MS if is_busy else LOOK_MS))
         if not (yield from self._check_cluster_gen(found)):
             return
+        yield from self._clear_gen(found)
         is_current = yield from self._read_gen(found, versions)
         self._peers.take(found)
         value = found.get(LEADER, b"")
@@ -402,7 +429,7 @@ class EtcdLog:
         if CLOSED in found:
             raise StartError(f"this cluster in etcd is closed: {found[CLOSED].decode(errors='replace')}")
         if CLUSTER not in found:
-            if known or found:
+            if known or found.keys() & {TAIL, STATE, REPLICA, record_key(1)}:
                 yield from self._close_gen("its keys were deleted", b"")
             if self._settings.is_restart:
                 raise StorageCorrupt(
@@ -421,6 +448,15 @@ class EtcdLog:
                 "join that one"
             )
         return True
+
+    def _clear_gen(self, found: dict[bytes, bytes]) -> EtcdGen[None]:
+        """Delete what another program has put at a key that this member needs. It is as if a lease had ended."""
+        for key in (LEADER, MEMBERS + self.node_id.encode()):
+            if key in found and not self._keyring.is_authentic(key, found[key]):
+                value = found.pop(key)
+                text = f"the key {key.decode()!r} in etcd has a value that no member has written, so it is deleted"
+                self._out.say(logging.WARNING, "etcd.stray-key", text)
+                yield Txn(() if value == _EMPTY else (Equals(key, value),), (Delete(key),))
 
     def _close_gen(self, cause: str, cluster: bytes) -> EtcdGen[NoReturn]:
         """etcd has lost data. Leave a note there: members that start later could not notice it."""
@@ -447,7 +483,10 @@ class EtcdLog:
         )
         if records.index or STATE not in found:  # otherwise the snapshot comes first
             while is_same_history and records.next_key in found:
-                is_same_history = self._take_record(found[records.next_key])
+                key = records.next_key
+                if records.position == tail and not self._keyring.is_authentic(key, found[key]):
+                    break  # it is no part of the log, and the next record replaces it
+                is_same_history = self._take_record(found[key])
         if not is_same_history or (tail.number <= records.position.number and tail != records.position):
             yield from self._close_gen("an older backup of etcd was restored", found[CLUSTER])
         is_behind = self._saved_index > records.index
@@ -514,8 +553,8 @@ class EtcdLog:
                 job.cancel()
             if self._snapshot is not None:
                 self._snapshot[1].close()
-            self.failed += [read for read, _ in self._reads]
-            self._reads, self._snapshot, self._successor = [], None, ""
+            self.failed += self._reads
+            self._reads, self._snapshot, self._successor, self._refusal = [], None, "", ""
             self._backlog = Backlog(0, self._piece_size_bytes)
             self.is_leader = False
         if leader != self.leader or term > self.term:
@@ -539,7 +578,10 @@ class EtcdLog:
         # With an operation: etcd answers a transaction without any from its local state.
         reply = yield Txn((self._guard,), (Get(TAIL),))
         if reply.is_done:
-            self.confirmed += self._reads[:count]
+            # If etcd has the batch in flight, a follower may have read it before this leader hears that it is there.
+            is_in_etcd = reply.items != (Item(TAIL, self._records.position.encode()),)
+            index = self._backlog.sent_index if is_in_etcd else self._records.index
+            self.confirmed += [(read, index) for read in self._reads[:count]]
             del self._reads[:count]
             self.has_news = True
         else:
@@ -594,7 +636,10 @@ class EtcdLog:
     def _drop_gen(self, end: int) -> EtcdGen[None]:
         """Delete the records before this number."""
         reply = yield Txn((), (Get(RECORDS, record_key(end), limit=1),))
-        first = int(reply.items[0].key[len(RECORDS) :], 16) if reply.items else end
+        if not reply.items:
+            return
+        digits = re.fullmatch(rb"[0-9a-f]{16}", reply.items[0].key.removeprefix(RECORDS))
+        first = int(digits[0], 16) if digits else end - 1  # another program has written that key
         for number in reversed(range(end, first, -RECORDS_DROPPED_MAX)):
             yield Txn((self._guard,), (Delete(RECORDS, record_key(number)),))
 
@@ -620,7 +665,7 @@ class EtcdLog:
     # -- for people ----------------------------------------------------------------------------------------
 
     def problems(self) -> list[str]:
-        problems = list(dict.fromkeys(job.problem for job in self._jobs if job.problem))
+        problems = list(filter(None, dict.fromkeys([self._refusal, *(job.problem for job in self._jobs)])))
         if (namesake := self._peers.namesake) is not None:
             problems.append(
                 f"the member at {namesake.endpoint} has the name {self.node_id!r}, so this one waits. If that one has "

@@ -7,14 +7,14 @@ announcement, which shows that both know each other. The id of a run takes the p
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from coordlib import cbor
 from coordlib.machine.members import MemberRecord
 from coordlib.node.common.effects import Effects
 from coordlib.node.etcd.keyring import Keyring
-from coordlib.node.etcd.layout import MEMBERS, Member
+from coordlib.node.etcd.layout import MEMBERS, Member, members_in
 from coordlib.node.log.peers import Peers
 from coordlib.wire.messages import Announce
 
@@ -49,10 +49,12 @@ class EtcdPeers:
         if values == self._values:
             return
         self._values = values
-        self.members = {
-            key[len(MEMBERS) :].decode(): Member(*cbor.decode(self._keyring.open(key, value))[:4])
-            for key, value in values.items()
-        }
+        self.members = members_in(values, self._keyring)
+        if strays := values.keys() - {MEMBERS + name.encode() for name in self.members}:
+            text = (
+                f"the key {min(strays)!r:.100} of this cluster in etcd is ignored: no member has written it"
+            )
+            self._out.say(logging.WARNING, "etcd.stray-key", text)
         records = {
             name: MemberRecord(name, member.endpoint, member.run_id, since=int.from_bytes(member.run_id[:7]))
             for name, member in self.members.items()

@@ -122,6 +122,7 @@ class Failed(NamedTuple):
 
     reason: str  # for people: what happened, and what to do
     is_final: bool = False  # only other settings can help, so a member that is starting gives up
+    is_full: bool = False  # etcd has reached its quota
 
 
 EtcdRequest: TypeAlias = Txn | GrantLease | RenewLease | RevokeLease | Watch

@@ -503,9 +503,8 @@ class RequestService:
                 else:
                     next_look = checkpoint_at
             self.next_expiry = min(self.next_expiry, next_look)
-        if quiet:
+        if quiet and self.propose_internal(Sessions.checkpoint.encode(quiet), now) is not None:
             self._checkpointed.update(session for session, _ in quiet)
-            self.propose_internal(Sessions.checkpoint.encode(quiet), now)
         if not due:
             return
         batch = due[: self._tuning.expire_batch_max]

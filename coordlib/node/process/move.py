@@ -32,8 +32,8 @@ from coordlib.node.etcd.keyring import Keyring, damaged
 from coordlib.node.etcd.layout import (
     CLOSED,
     CLUSTER,
+    HEAD,
     LEADER,
-    MEMBERS,
     PIECE_SIZE_BYTES,
     RECORDS,
     REPLICA,
@@ -41,8 +41,8 @@ from coordlib.node.etcd.layout import (
     TAIL,
     VOTES,
     Archive,
-    Member,
     Position,
+    members_in,
     record_key,
 )
 from coordlib.node.etcd.records import Records
@@ -95,13 +95,12 @@ class StoredCluster:
 
     def endpoints(self) -> list[str]:
         """Of the members that run."""
-        found = self._read(Get(CLOSED, RECORDS))
+        found = self._read(*HEAD)
         if CLOSED in found:
             raise self._closed(found[CLOSED])
         if CLUSTER in found:
             self._keyring.read(found[CLUSTER])
-        members = (self._keyring.open(key, value) for key, value in found.items() if key.startswith(MEMBERS))
-        return [Member(*cbor.decode(member)[:4]).endpoint for member in members]
+        return [member.endpoint for member in members_in(found, self._keyring).values()]
 
     # -- to etcd -------------------------------------------------------------------------------------------
 
@@ -190,7 +189,7 @@ class StoredCluster:
 
     def move_out(self, directory: str, node: str, now_ms: int, not_before_ms: int = 0) -> Machine:
         """Close the cluster in etcd, and fill the empty directory of the first member of a new one. Returns its state."""
-        found = self._read(Get(CLOSED, RECORDS), Get(REPLICA), Get(STATE), Get(TAIL))
+        found = self._read(*HEAD, Get(REPLICA), Get(STATE), Get(TAIL))
         target = os.fsencode(f"{directory} of member {node}")
         note = b"a move to %s has begun. If it was interrupted, run `coordlib move` there again" % target
         closed = found.get(CLOSED, b"")
@@ -200,7 +199,8 @@ class StoredCluster:
             raise UsageError(
                 f"etcd has no cluster under {self.address.prefix.decode()}: check the address and the cluster's name"
             )
-        if running := [key.removeprefix(MEMBERS).decode() for key in found if key.startswith(MEMBERS)]:
+        self._keyring.read(found[CLUSTER])
+        if running := members_in(found, self._keyring):
             raise UsageError(
                 f"the cluster is running. Nothing was changed. Stop {', '.join(running)}, and wait a few seconds"
             )
@@ -210,7 +210,6 @@ class StoredCluster:
                 f"{directory} is not empty. Nothing was changed. If its member starts, an earlier move is complete. "
                 "Otherwise move the directory aside"
             )
-        self._keyring.read(found[CLUSTER])
         machine = self._load(found)
         blocks: list[bytes] = []
         self._read_archive(REPLICA, found, blocks.append)

@@ -127,7 +127,7 @@ MUTANTS = (
         Seeds(17, step=20),
         [
             Edit(
-                "coordlib.node.etcd.log:EtcdLog.confirm_read",
+                "coordlib.node.etcd.log:EtcdLog._confirm_gen",
                 "self._backlog.sent_index",
                 "_mutant_hit(self._records.index)",
             )

@@ -13,13 +13,13 @@ from coordlib.api.core.base import ask_gen
 from coordlib.api.locks.lock import _LockBase
 from coordlib.api.maps.map import _MapBase
 from coordlib.config import Tuning
-from coordlib.errors import CommitTimeout, StorageCorrupt, UpgradeNeeded, UsageError
+from coordlib.errors import CommitTimeout, Overloaded, StorageCorrupt, UpgradeNeeded, UsageError
 from coordlib.machine.locks import Locks
 from coordlib.machine.members import Members
 from coordlib.machine.streams import Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.node.etcd.keyring import Keyring
-from coordlib.node.etcd.layout import CLOSED, CLUSTER, LEADER, RECORDS, TAIL, record_key
+from coordlib.node.etcd.layout import CLOSED, CLUSTER, LEADER, RECORDS, TAIL, Position, record_key
 from coordlib.node.etcd.records import Backlog, Records
 from coordlib.node.etcd.requests import Delete, Put, Txn
 from coordlib.testing.disk import SimulatedFileSystem
@@ -378,6 +378,66 @@ def test_no_member_starts_on_damaged_data(fleet: Fleet, key: bytes, damage: str)
         values[key] = value[:-1] + bytes([value[-1] ^ 1]) if damage == "changed" else values[record_key(1)]
     fleet.restore(values)
     assert "etcd" in str(fleet.launch().fatal)
+
+
+@pytest.mark.parametrize("value", [b"", b"hello"])
+@pytest.mark.parametrize(
+    "key", [b"hello", LEADER, b"members/\xff", b"members/n1", b"members/n3", b"records/!", b"state/!", None]
+)
+def test_a_stray_key_stops_nothing(fleet: Fleet, key: bytes | None, value: bytes) -> None:
+    """It comes before the cluster forms, and again while it runs. None is the key of the next record."""
+
+    def write_stray() -> None:
+        number = Position.decode(fleet.etcd.values.get(TAIL, Position().encode())).number
+        fleet.etcd.carry_out(Txn((), (Put(key or record_key(number + 1), value),)))
+
+    fleet.tuning = Tuning(snapshot_entries=5)
+    if key is not None:
+        write_stray()
+    members = [fleet.launch(), fleet.launch()]
+    write_stray()
+    fleet.run(1000)
+    members.append(fleet.launch())
+    for number in range(15):
+        fleet.put(members[1].application, number)
+    assert [fleet.get(member) for member in members] == [14, 14, 14]
+    assert fleet.up_members == members
+
+
+@pytest.mark.parametrize("value", [b"", b"hello"])
+@pytest.mark.parametrize("key", [CLUSTER, TAIL, b"replica", b"state"])
+def test_running_members_name_a_damaged_value_and_go_on_when_it_is_back(
+    fleet: Fleet, key: bytes, value: bytes
+) -> None:
+    leader, follower = fleet.launch(), fleet.launch()
+    fleet.put(leader, 1)
+    before = fleet.etcd.values.get(key)
+    fleet.etcd.carry_out(Txn((), (Put(key, value),)))
+    fleet.run(4000)
+    assert f"the key {key.decode()!r}" in follower.kernel.log.problems()[0]
+    assert fleet.get(follower) == 1
+    fleet.etcd.carry_out(Txn((), (Delete(key) if before is None else Put(key, before),)))
+    fleet.close(leader)
+    fleet.put(follower, 2)
+
+
+def test_a_full_etcd_costs_writes_but_neither_reads_nor_locks(fleet: Fleet) -> None:
+    """The write that meets the quota may still happen. Later ones are refused."""
+    fleet.launch()
+    client = fleet.launch().application
+    grant = fleet.do(client, _LockBase(client, "lock")._acquire_gen(5))
+    fleet.put(client, 1)
+    fleet.etcd.full_until_ms = fleet.now + 60_000
+    with pytest.raises(CommitTimeout):
+        fleet.put(client, 2)
+    with pytest.raises(Overloaded, match="nothing was written: etcd is full"):
+        fleet.put(client, 3)
+    fleet.run(2 * client.timing.session_ttl_ms)
+    assert (fleet.get(client), grant.lost) == (1, False)
+    fleet.etcd.heal()
+    fleet.run(1000)
+    assert fleet.get(client) == 2
+    fleet.put(client, 4)
 
 
 @pytest.mark.parametrize("is_wiped", [True, False])
