@@ -376,10 +376,11 @@ class HeuristicOutcome(IndeterminateError):
 
 class ValueUnreadable(CoordError):
     """
-    A stored value does not fit the `value_type` of its map.
+    A stored value does not fit the `value_type` or the codec of its map.
 
     `map` and `key` tell which one, and `value` is what was stored, without the type. Reads have changed nothing. `pop()`,
-    `popitem()` and `setdefault()` have done their work, and only their result could not be made.
+    `popitem()` and `setdefault()` have done their work, and only their result could not be made. A write raises it if it would
+    erase fields that only another version of the class knows: then nothing was written.
     """
 
     code = "value-unreadable"

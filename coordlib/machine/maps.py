@@ -467,6 +467,19 @@ class Maps(Kind):
         record = self._record(name, key)
         return (None if record is None else record[_PREFIX:],)
 
+    @query(12)
+    def get_many(self, name: Name, keys: Annotated[Sequence[Key], "update_pairs_max"]) -> Reply:
+        """Reply: [value or None, ...], of as many of the first keys as fit into a page."""
+        values: list[bytes | None] = []
+        size = 0
+        for key in keys:
+            record = self._record(name, key)
+            size += len(record or b"")
+            if size > PAGE_BYTES_MAX and values:
+                break
+            values.append(None if record is None else record[_PREFIX:])
+        return (values,)
+
     @query(2)
     def get_versioned(self, name: Name, key: Key) -> Reply:
         """Reply: value or None, create revision, mod revision, version, revision of the map."""

@@ -83,11 +83,12 @@ def test_the_bytes_of_a_value_are_the_same_in_every_version(value: Any, encoded:
     assert encoded == encode_value(value).hex()
 
 
-def test_a_time_zone_comes_back_as_its_offset() -> None:
-    """The instant and the local time are the same."""
-    summer = datetime(2026, 7, 1, 12, tzinfo=ZoneInfo("Europe/Berlin"))
-    restored = decode_value(encode_value(summer))
-    assert (restored, restored.hour, restored.utcoffset()) == (summer, 12, timedelta(hours=2))
+@pytest.mark.parametrize("fold", [0, 1])
+def test_a_time_keeps_its_zone(fold: int) -> None:
+    """This hour occurs twice. Such a time equals none in another zone, not even the same instant."""
+    autumn = datetime(2026, 10, 25, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=fold)
+    restored = decode_value(encode_value(autumn))
+    assert (restored, restored.utcoffset()) == (autumn, timedelta(hours=2 - fold))
 
 
 class Point(NamedTuple):

@@ -9,8 +9,8 @@ A value comes back as it was put. It has one of these types, and not a subclass 
 * datetime, date, Decimal (finite), UUID.
 
 Two values have the same bytes if they are equal and Python writes them alike. So these differ: 1, 1.0 and True; [1] and (1,);
-Decimal("1.0") and Decimal("1.00"); 12:00 UTC and 14:00+02:00. An aware datetime keeps its offset from UTC, but not the name
-of its time zone.
+Decimal("1.0") and Decimal("1.00"); 12:00 UTC and 14:00+02:00. An aware datetime keeps its `ZoneInfo`. Of any other time zone it
+keeps the offset from UTC.
 
 Everything else is refused before it is sent. For other types, give the map a `Codec`.
 
@@ -177,11 +177,20 @@ def _tag(value: Any) -> cbor2.CBORTag:
     from datetime import date, datetime
     from decimal import Decimal
     from uuid import UUID
+    from zoneinfo import ZoneInfo
 
     kind = type(value)
     if kind is datetime:
         if value.utcoffset() is None:
             return cbor2.CBORTag(OBJECT_TAG, ["python/datetime", value.isoformat()])
+        if type(value.tzinfo) is ZoneInfo and value.tzinfo.key:
+            return cbor2.CBORTag(
+                OBJECT_TAG, ["python/datetime", value.isoformat(), value.tzinfo.key, value.fold]
+            )
+        if datetime.fromisoformat(value.isoformat()) != value:  # PEP 495
+            raise Unfit(
+                "the clocks of its time zone change then, so it equals no time with an offset; use ZoneInfo or UTC"
+            )
         return cbor2.CBORTag(0, value.isoformat())
     if kind is date:
         return cbor2.CBORTag(1004, value.isoformat())
@@ -204,10 +213,19 @@ def _restore(content: Any, _: bool) -> Any:
     if name == "python/tuple":
         return tuple(arguments)
     if name == "python/datetime":
-        from datetime import datetime
-
-        return datetime.fromisoformat(*arguments)
+        return _restore_datetime(*arguments)
     raise ValueError(f"unknown type {name!r}")
+
+
+def _restore_datetime(text: str, zone: str | None = None, fold: int = 0) -> Any:
+    from datetime import datetime
+    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+    value = datetime.fromisoformat(text)
+    try:
+        return value if zone is None else value.replace(tzinfo=ZoneInfo(zone), fold=fold)
+    except ZoneInfoNotFoundError:  # on this host: the offset still gives the instant
+        return value
 
 
 # cbor2 itself decodes date/time strings, big integers (in Decimals), Decimals, UUIDs and dates.

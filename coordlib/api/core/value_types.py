@@ -1,12 +1,13 @@
 """
 Values of a declared type: `cluster.map("orders", value_type=Order)`.
 
-The type is one that `codec` stores, a dataclass, a pydantic model, a msgspec struct, an Enum, or a list, tuple, set, dict or
-union of such types. An object is stored as the dict of its fields. Therefore:
+The type is one that `codec` stores, a dataclass, a named tuple, a TypedDict, a pydantic model, a msgspec struct, an Enum, or a
+list, tuple, set, dict or union of such types. An object is stored as the dict of its fields. Therefore:
 
-* A field that an old value does not have gets its default. A field that the class does not have is ignored.
-* Equal objects have the same bytes, so `compare_and_set` finds them.
+* A field that an old value does not have gets its default. For fields that the class does not have, see `versions`.
 * Without a `value_type` the values of the same map are dicts.
+
+Invariant: a value comes back equal. Each one is read back before it is stored, and refused if it differs.
 
 pydantic and msgspec convert and check their own objects. This module does not import them: an application with such a class
 has imported its library.
@@ -15,43 +16,114 @@ has imported its library.
 from __future__ import annotations
 
 import sys
+from collections import abc
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import fields
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
 from functools import cache, partial
 from types import NoneType, UnionType
-from typing import Any, Final, Literal, NewType, Union, get_args, get_origin, get_type_hints
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    Literal,
+    NewType,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+    is_typeddict,
+)
 from uuid import UUID
 
 from coordlib.api.core.codec import Codec, Unfit, decode_value, encode_value
 from coordlib.errors import UsageError
 
-__all__ = ["codec_for"]
+__all__ = ["TypedCodec", "codec_for"]
 
 _NOT_JSON: Final = (bytes, datetime, date, Decimal, UUID)
-_PLAIN: Final = (NoneType, bool, int, float, str, *_NOT_JSON)
-_CONTAINERS: Final = (dict, list, tuple, set, frozenset)
+_PLAIN: Final[dict[type, Callable[[Any], Any]]] = {
+    NoneType: lambda _: None,
+    bool: bool,
+    int: int.__int__,
+    float: float.__float__,
+    str: str.__str__,
+    bytes: bytes.__bytes__,
+    datetime: lambda value: datetime.combine(value.date(), value.timetz()),
+    date: lambda value: date(value.year, value.month, value.day),
+    Decimal: Decimal,
+    UUID: lambda value: UUID(int=value.int),
+}
+"""The types that `codec` stores, and how an object of a subclass becomes one of the type itself."""
+
+_DICTS: Final = (dict, abc.Mapping, abc.MutableMapping)
+_SETS: Final[dict[type, Any]] = {set: set, frozenset: frozenset, abc.Set: frozenset, abc.MutableSet: set}
+_SEQUENCES: Final = (list, tuple, abc.Sequence, abc.MutableSequence)
+_BUILT_IN: Final = frozenset([*_PLAIN, *_DICTS, *_SETS, *_SEQUENCES, Any, Union, UnionType])
 
 
-def codec_for(value_type: Any) -> Codec:
+class TypedCodec(Codec):
+    """
+    The codec of a `value_type`.
+
+    Attributes:
+        has_classes: Whether values may hold objects of the application's classes, of which other versions may exist.
+    """
+
+    has_classes: bool
+
+
+def codec_for(value_type: Any) -> TypedCodec:
     """
     The codec for values of a type.
 
-    `encode` raises UsageError if a value has another type, or if there is no way to store the type. `decode` raises Unfit if
-    the data does not fit the type.
+    `encode` raises UsageError if a value has another type or would not come back equal, or if there is no way to store the
+    type. `decode` raises Unfit if the data does not fit the type.
     """
+
+    def decode(data: bytes) -> Any:
+        return _convert(value_type, decode_value(data), is_stored=True)
 
     def encode(value: Any) -> bytes:
         try:
-            return encode_value(_convert(value_type, value, is_stored=False))
+            data = encode_value(_convert(value_type, value, is_stored=False))
+            _check_equal(value, decode(data))
         except Unfit as unfit:
             raise unfit.refusal() from None
         except RecursionError:
             raise UsageError("the value is nested too deeply, or contains itself. Nothing was sent") from None
+        return data
 
-    return Codec(encode, lambda data: _convert(value_type, decode_value(data), is_stored=True))
+    codec = TypedCodec(encode, decode)
+    codec.has_classes = _has_classes(value_type)
+    return codec
+
+
+def _resolve(kind: Any) -> Any:
+    """The type that a name or an annotated type stands for."""
+    if isinstance(kind, NewType):
+        return _resolve(kind.__supertype__)
+    if type(kind).__name__ == "TypeAliasType":  # the `type` statement of Python 3.12
+        return _resolve(kind.__value__)
+    if get_origin(kind) in (Annotated, Final):
+        return _resolve(get_args(kind)[0])
+    if kind is object or kind is Final or isinstance(kind, TypeVar):
+        return Any
+    return NoneType if kind is None else kind
+
+
+def _has_classes(kind: Any) -> bool:
+    try:
+        kind = _resolve(kind)
+        origin = get_origin(kind) or kind
+        is_class = isinstance(origin, type) and origin not in _BUILT_IN
+        return is_class or any(map(_has_classes, get_args(kind)))
+    except RecursionError:  # an alias that contains itself
+        return True
 
 
 def _convert(kind: Any, value: Any, *, is_stored: bool) -> Any:
@@ -62,44 +134,81 @@ def _convert(kind: Any, value: Any, *, is_stored: bool) -> Any:
         Unfit: It does not have this type.
         UsageError: There is no way to store this type.
     """
+    if kind is type(value) and kind in _PLAIN:
+        return value
+    kind = _resolve(kind)
+    origin, arguments = get_origin(kind) or kind, get_args(kind)
     if kind is Any:
         return value
-    if kind is float and type(value) is int:  # as type checkers have it
-        return float(value)
-    if kind in _PLAIN:
-        return _expect(kind, value)
-    if isinstance(kind, type) and kind not in _CONTAINERS:
-        return _restore(kind, value) if is_stored else _take_apart(kind, _expect(kind, value))
-    if isinstance(kind, NewType):
-        return _convert(kind.__supertype__, value, is_stored=is_stored)
-    container, arguments = get_origin(kind) or kind, get_args(kind)
-    if container in (Union, UnionType):
+    if origin in (Union, UnionType):
         return _convert_union(kind, value, is_stored)
-    if container is Literal:
-        if value not in arguments:
-            raise Unfit(f"it must be one of {arguments}, and is {value!r:.50}")
-        return value
-    if container is dict:
-        of = (*arguments, Any, Any)[1]
-        return _convert_parts(_expect(dict, value).items(), lambda _: of, "[{!r:.50}]", is_stored)
-    if container in (list, tuple, set, frozenset):
-        is_set = container not in (list, tuple)
-        _expect(list if is_set and is_stored else container, value)
-        if container is tuple and arguments and arguments[-1] is not ...:
-            if len(value) != len(arguments):
-                raise Unfit(f"it must have {len(arguments)} items, and has {len(value)}")
-        else:
-            arguments = (*arguments, Any)[:1] * len(value)
-        items = _convert_parts(enumerate(value), arguments.__getitem__, "[{}]", is_stored).values()
-        return sorted(items, key=encode_value) if is_set and not is_stored else container(items)
-    raise _unknown(kind)
+    if origin is Literal:
+        return _convert_literal(arguments, value, is_stored)
+    if not isinstance(origin, type):
+        raise _unknown(kind)
+    if origin in _PLAIN:
+        return _convert_plain(origin, value)
+    if origin in _DICTS:
+        return _convert_dict(arguments, _expect(abc.Mapping, value), is_stored)
+    if origin in _SETS or origin in _SEQUENCES:
+        return _convert_items(origin, arguments, value, is_stored)
+    return _restore(origin, arguments, value) if is_stored else _take_apart(origin, arguments, value)
 
 
 def _expect(kind: type, value: Any) -> Any:
-    # A subclass is refused, too: it would not come back as one.
-    if type(value) is not kind:
-        raise Unfit(f"it must be {kind.__name__}, and is {type(value).__name__}")
+    # A datetime is a date for type checkers, but it equals none.
+    if not isinstance(value, kind) or (kind is date and isinstance(value, datetime)):
+        name = "dict" if kind is abc.Mapping else kind.__name__
+        raise Unfit(f"it must be {name}, and is {type(value).__name__}")
     return value
+
+
+def _convert_plain(kind: type, value: Any) -> Any:
+    if kind is float and isinstance(value, int):  # as type checkers have it
+        return float(value) if abs(value) <= 1 << 53 else int(value)  # a float would round a larger one
+    return _PLAIN[kind](_expect(kind, value))
+
+
+def _convert_literal(options: tuple[Any, ...], value: Any, is_stored: bool) -> Any:
+    for option in options:
+        stored = option.value if isinstance(option, Enum) else option
+        if value == (stored if is_stored else option):
+            return option if is_stored else stored
+    raise Unfit(f"it must be one of {options}, and is {value!r:.50}")
+
+
+def _convert_dict(arguments: tuple[Any, ...], value: Any, is_stored: bool) -> dict[Any, Any]:
+    """An int as a key is stored as its digits, as in JSON."""
+    key_kind, kind = (*arguments, Any, Any)[:2]
+
+    def convert_key(key: Any) -> Any:
+        try:
+            key = _convert(key_kind, key, is_stored=is_stored)
+        except Unfit as unfit:
+            if not (is_stored and key.removeprefix("-").isdecimal()):
+                raise Unfit(f"its key {key!r:.50} has a wrong type: {unfit.why}") from None
+            return _convert(key_kind, int(key), is_stored=True)
+        return str(key) if type(key) is int and not is_stored else key
+
+    parts = _convert_parts(value.items(), lambda _: kind, "[{!r:.50}]", is_stored)
+    return {convert_key(key): part for key, part in parts.items()}
+
+
+def _convert_items(origin: type, arguments: tuple[Any, ...], value: Any, is_stored: bool) -> Any:
+    """A set is stored as a sorted list."""
+    is_set = origin in _SETS
+    _expect(list if is_set and is_stored else origin, value)
+    if origin is tuple and arguments and arguments[-1] is not ...:
+        if len(value) != len(arguments):
+            raise Unfit(f"it must have {len(arguments)} items, and has {len(value)}")
+    else:
+        arguments = (*arguments, Any)[:1] * len(value)
+    items = _convert_parts(enumerate(value), arguments.__getitem__, "[{}]", is_stored).values()
+    if is_set:
+        return _call(partial(_SETS[origin], items), "set") if is_stored else sorted(items, key=encode_value)
+    if isinstance(value, str | bytes):  # these are sequences, too
+        return value
+    return tuple(items) if isinstance(value, tuple) else list(items)
 
 
 def _convert_parts(
@@ -117,89 +226,148 @@ def _convert_parts(
 
 
 def _convert_union(union: Any, value: Any, is_stored: bool) -> Any:
-    """Convert by the first of its types that fits."""
+    """Convert by the type that fits best: the value's own, or else the class that has the most similar fields."""
+
+    def distance(kind: Any) -> tuple[bool, int]:
+        names = _field_names(get_origin(kind) or kind) if type(value) is dict else None
+        return kind is not type(value), 0 if names is None else len(value.keys() ^ names)
+
     refusals = []
-    for kind in sorted(get_args(union), key=lambda kind: kind is not type(value)):
+    for kind in sorted(map(_resolve, get_args(union)), key=distance):
         try:
-            converted = _convert(kind, value, is_stored=is_stored)
+            return _convert(kind, value, is_stored=is_stored)
         except Unfit as unfit:
             refusals.append(unfit)
-            continue
-        if not is_stored and type(_convert(union, converted, is_stored=True)) is not type(value):
-            raise Unfit(f"it would come back as another type of {union}: they have the same fields")
-        return converted
     refusal = max(refusals, key=lambda unfit: len(unfit.path))
     raise refusal if refusal.path else Unfit(f"it must be {union}, and is {type(value).__name__}")
+
+
+def _check_equal(value: Any, back: Any) -> None:
+    """
+    Compare objects field by field: their own `==` may compare identities, or leave fields out.
+
+    Raises:
+        Unfit: They differ.
+    """
+    parts: Iterable[tuple[str, Any, Any]] = ()
+    names = None if isinstance(value, tuple) else _field_names(type(value))
+    if names is not None:
+        if type(back) is not type(value):
+            raise Unfit(f"it would come back as another type, {type(back).__name__}")
+        names = [*names, "__pydantic_private__", "__pydantic_extra__"]
+        parts = [(f".{name}", getattr(value, name, None), getattr(back, name, None)) for name in names]
+    elif isinstance(value, abc.Mapping) and isinstance(back, dict) and value.keys() == back.keys():
+        parts = [(f"[{key!r:.50}]", value[key], back[key]) for key in value]
+    elif isinstance(value, list | tuple) and isinstance(value, type(back)) and len(value) == len(back):
+        parts = [(f"[{place}]", item, back[place]) for place, item in enumerate(value)]
+    elif not _call(lambda: bool(value == back), "value"):
+        raise Unfit(f"it would come back changed, as {back!r:.50}")
+    for place, part, other in parts:
+        try:
+            if part is not other:
+                _check_equal(part, other)
+        except Unfit as unfit:
+            unfit.path.append(place)
+            raise
 
 
 # --- classes ----------------------------------------------------------------------------------------------
 
 
-def _take_apart(kind: Any, value: Any) -> Any:
+def _take_apart(kind: Any, arguments: tuple[Any, ...], value: Any) -> Any:
     """Convert an object to what is stored."""
-    if issubclass(kind, Enum):
+    if is_typeddict(kind):
+        kinds = _fields(kind, arguments)
+        parts = _expect(dict, value).items()
+        return _convert_parts(parts, lambda name: kinds.get(name, Any), "[{!r:.50}]", is_stored=False)
+    if type(value) is not kind:  # an object of a subclass would not come back as one
+        raise Unfit(f"it must be {kind.__name__}, and is {type(value).__name__}")
+    if isinstance(value, Enum):
         return value.value
-    if hasattr(kind, "__dataclass_fields__"):
-        kinds = _fields(kind)
-        parts = [(name, getattr(value, name)) for name in kinds]
-        return _convert_parts(parts, kinds.__getitem__, ".{}", is_stored=False)
     if hasattr(kind, "model_dump"):
-        try:
-            parts = _model_parts(value)
-            stored = _plain(parts)
-        except ValueError as error:
-            raise Unfit(f"it is not a valid {kind.__name__}: {error}") from None
-        if _model_parts(_restore(kind, stored)) != parts:
-            raise Unfit("it would come back changed")  # as a SecretStr, which becomes asterisks
-        return stored
+        dump = partial(value.model_dump, by_alias=False, round_trip=True, warnings="error")
+        return _call(lambda: _plain(dump()), kind.__name__)
     if hasattr(kind, "__struct_fields__"):
         # A struct does not check its fields when it is made.
-        return _struct_parts(_restore(kind, _struct_parts(value)))
-    raise _unknown(kind)
+        return _struct_parts(_restore(kind, arguments, _struct_parts(value)))
+    kinds = _fields(kind, arguments)
+    parts = _call(lambda: [(name, getattr(value, name)) for name in kinds], kind.__name__)
+    return _convert_parts(parts, kinds.__getitem__, ".{}", is_stored=False)
 
 
-def _restore(kind: Any, stored: Any) -> Any:
+def _restore(kind: Any, arguments: tuple[Any, ...], stored: Any) -> Any:
     """Make an object from what was stored."""
     if issubclass(kind, Enum):
         make = partial(kind, stored)
-    elif hasattr(kind, "__dataclass_fields__"):
-        kinds = _fields(kind)
-        parts = [(name, part) for name, part in _expect(dict, stored).items() if name in kinds]
-        make = partial(kind, **_convert_parts(parts, kinds.__getitem__, ".{}", is_stored=True))
     elif hasattr(kind, "model_validate"):
         make = partial(kind.model_validate, stored, strict=False, by_alias=False, by_name=True)
     elif hasattr(kind, "__struct_fields__"):
-        make = partial(sys.modules["msgspec"].convert, stored, kind, builtin_types=_NOT_JSON, str_keys=True)
+        whole = kind[arguments] if arguments else kind
+        make = partial(sys.modules["msgspec"].convert, stored, whole, builtin_types=_NOT_JSON, str_keys=True)
     else:
+        kinds = _fields(kind, arguments)
+        known = [(name, part) for name, part in _expect(dict, stored).items() if name in kinds]
+        make = partial(_construct, kind, _convert_parts(known, kinds.__getitem__, ".{}", is_stored=True))
+    return _call(make, kind.__name__)
+
+
+def _construct(kind: Any, parts: dict[str, Any]) -> Any:
+    """Fields that the constructor does not take are set afterwards, also in a frozen object."""
+    if missing := sorted(getattr(kind, "__required_keys__", set()) - parts.keys()):
+        raise ValueError(f"it lacks {missing[0]!r}")
+    declared = getattr(kind, "__dataclass_fields__", {})
+    later = {name: parts.pop(name) for name, field in declared.items() if not field.init and name in parts}
+    made = kind(**parts)
+    for name, part in later.items():
+        object.__setattr__(made, name, part)
+    return made
+
+
+def _find_field_names(kind: Any) -> Iterable[str] | None:
+    """None: it is no class with fields."""
+    if hasattr(kind, "__dataclass_fields__"):
+        return [field.name for field in fields(kind)]
+    if is_typeddict(kind):
+        return list(kind.__annotations__)
+    for attribute in ("__pydantic_fields__", "__struct_fields__", "_fields"):
+        if hasattr(kind, attribute):
+            return list(getattr(kind, attribute))
+    return None
+
+
+_field_names: Callable[[Any], Iterable[str] | None] = cache(_find_field_names)
+
+
+def _find_fields(kind: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
+    """The fields of a class, with their types. The arguments of a generic class replace its type variables."""
+    names = _field_names(kind)
+    if names is None:
         raise _unknown(kind)
-    try:
-        return make()
-    except Exception as error:  # classes check their fields as they like
-        raise Unfit(f"it is not a valid {kind.__name__}: {_reason(error)}") from None
-
-
-@cache
-def _fields(kind: Any) -> dict[str, Any]:
-    """The fields of a dataclass that its constructor takes, with their types."""
     try:
         hints = get_type_hints(kind)
     except NameError as error:
         raise UsageError(
             f"{error}, which {kind.__name__} needs. Define both in a module, not in a function"
         ) from None
-    return {field.name: hints[field.name] for field in fields(kind) if field.init}
+    except (TypeError, AttributeError, SyntaxError) as error:
+        raise UsageError(f"an annotation of {kind.__name__} is not a type: {error}") from None
+    given = dict(zip(getattr(kind, "__parameters__", ()), arguments, strict=False))
+
+    def substitute(hint: Any) -> Any:
+        if isinstance(hint, TypeVar):
+            return given.get(hint, Any)
+        variables = getattr(hint, "__parameters__", ()) if get_origin(hint) else ()
+        return hint[tuple(map(substitute, variables))] if variables else hint
+
+    return {name: substitute(hints.get(name, Any)) for name in names}
+
+
+_fields: Callable[[Any, tuple[Any, ...]], dict[str, Any]] = cache(_find_fields)
 
 
 def _struct_parts(struct: Any) -> Any:
-    to_builtins = sys.modules["msgspec"].to_builtins
-    try:
-        return to_builtins(struct, builtin_types=_NOT_JSON, str_keys=True, order="deterministic")
-    except TypeError as error:
-        raise Unfit(f"it has a set whose elements have no order, or an unknown type ({error})") from None
-
-
-def _model_parts(model: Any) -> Any:
-    return model.model_dump(by_alias=False, round_trip=True, warnings="error")
+    to_builtins = partial(sys.modules["msgspec"].to_builtins, builtin_types=_NOT_JSON, str_keys=True)
+    return _call(partial(to_builtins, struct, order="deterministic"), type(struct).__name__)
 
 
 def _plain(value: Any) -> Any:
@@ -213,12 +381,16 @@ def _plain(value: Any) -> Any:
     return value if type(value) in _PLAIN else sys.modules["pydantic_core"].to_jsonable_python(value)
 
 
-def _reason(error: Exception) -> str:
-    """The first error that pydantic found, or the whole text of any other."""
-    if not hasattr(error, "errors"):
-        return str(error)
-    first = error.errors()[0]
-    return f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
+def _call(function: Callable[[], Any], what: str) -> Any:
+    """Run code of the application's classes, which check their fields as they like."""
+    try:
+        return function()
+    except Exception as error:
+        reason = str(error)
+        with suppress(AttributeError, LookupError, TypeError):  # only the first error that pydantic found
+            first = error.errors()[0]  # type: ignore[attr-defined]
+            reason = f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
+        raise Unfit(f"it is not a valid {what}: {reason}") from None
 
 
 def _unknown(kind: Any) -> UsageError:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Generic, cast
 
+from coordlib.api.core import versions
 from coordlib.api.core.codec import CANONICAL, Codec, Unfit
-from coordlib.api.core.value_types import codec_for
-from coordlib.errors import KeyMissing, UsageError, ValueUnreadable
+from coordlib.api.core.value_types import TypedCodec, codec_for
+from coordlib.cbor import CBORError
+from coordlib.errors import CoordError, KeyMissing, UsageError, ValueUnreadable
 
 __all__ = ["NOT_GIVEN", "HasValues"]
 
@@ -46,9 +48,22 @@ class HasValues(Generic[K, V]):
             codec = codec_for(value_type)
         self.name = name
         self._codec = codec or CANONICAL
+        self._is_typed = isinstance(codec, TypedCodec)
+        self._has_classes = isinstance(codec, TypedCodec) and codec.has_classes
+        self._is_own_codec = self._is_typed or codec in (
+            None,
+            CANONICAL,
+        )  # so other errors are not about the value
 
     def _encode(self, value: V) -> bytes:
-        data = self._codec.encode(value)
+        try:
+            data = self._codec.encode(value)
+        except Exception as error:
+            if isinstance(error, CoordError) or self._is_own_codec:
+                raise
+            raise UsageError(
+                f"the map's codec cannot encode the value: {error!r}. Nothing was sent"
+            ) from error
         if type(data) is not bytes:
             raise UsageError(f"the map's codec must encode to bytes, not {type(data).__name__}")
         return data
@@ -57,14 +72,52 @@ class HasValues(Generic[K, V]):
         try:
             value: V = self._codec.decode(data)
         except Unfit as unfit:
+            raise self._unfit(key, data, unfit, "Give new fields a default") from None
+        except Exception as error:
+            if self._is_own_codec and not isinstance(error, CBORError):
+                raise
             raise ValueUnreadable(
-                f"key {key!r} of map {self.name!r}: {unfit.place()} does not fit the map's value_type: {unfit.why}. Give new "
-                "fields a default; change old values by a map without a value_type",
+                f"key {key!r} of map {self.name!r} cannot be decoded: {error!r}. Use the same codec everywhere",
                 map=self.name,
                 key=key,
-                value=CANONICAL.decode(data),
-            ) from None
+                value=data,
+            ) from error
         return value
+
+    def _merge(self, key: K, stored: bytes | None, data: bytes) -> bytes:
+        """
+        Add the fields that only the stored value has to a new value. Another version of the class has written them.
+
+        Raises:
+            ValueUnreadable: They cannot be kept.
+        """
+        if stored is None or not self._has_classes:
+            return data
+        try:
+            return versions.merge(self._codec, stored, data)
+        except Unfit as unfit:
+            raise self._unfit(key, stored, unfit) from None
+
+    def _is_equal(self, stored: bytes | None, expected: bytes | None) -> bool:
+        """Whether a stored value is the expected one, also if another version of the class has written it."""
+        if stored is None or expected is None or not self._is_typed:
+            return stored == expected
+        return versions.is_equal(self._codec, stored, expected)
+
+    def _unfit(
+        self,
+        key: K,
+        data: bytes,
+        unfit: Unfit,
+        advice: str = "Nothing was written. Use the version that wrote it",
+    ) -> ValueUnreadable:
+        return ValueUnreadable(
+            f"key {key!r} of map {self.name!r}: {unfit.place()} does not fit the map's value_type: {unfit.why}. {advice}, "
+            "or change the value by a map without a value_type",
+            map=self.name,
+            key=key,
+            value=CANONICAL.decode(data),
+        )
 
     def _missing(self, key: K) -> KeyMissing:
         return KeyMissing(f"key {key!r} is not in map {self.name!r}", key=key)

@@ -6,8 +6,8 @@ Both have the methods of `MapBackend`. `map` has the handles.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple, Protocol
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple, Protocol
 
 from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import EVERYTHING, Span, decode_key, decode_value, encode_value
@@ -31,6 +31,8 @@ __all__ = [
     "reach_gen",
     "reach_writes_gen",
 ]
+
+_KEYS_IN_QUERY_MAX: Final = 256  # 1 MiB of the longest keys
 
 
 class KeyExpiry(NamedTuple):
@@ -60,6 +62,9 @@ class MapReads(Protocol):
 
 class MapBackend(MapReads, Protocol):
     """A map of encoded keys and values. Changes return the revision, or 0 if there is none yet."""
+
+    def stored_gen(self, keys: Sequence[bytes]) -> OpGen[list[bytes | None]]:
+        """The values that writes of these keys would replace. They never come from a local copy."""
 
     def put_gen(self, key: bytes, value: bytes, guard: EncodedGuard) -> OpGen[int]: ...
 
@@ -109,6 +114,13 @@ class ReplicatedMap:
     def get_gen(self, key: bytes) -> OpGen[bytes | None]:
         (value,) = yield from self._query(Maps.get.encode(self.name, key))
         return value  # type: ignore[no-any-return]  # as the machine replies
+
+    def stored_gen(self, keys: Sequence[bytes]) -> OpGen[list[bytes | None]]:
+        values: list[bytes | None] = []
+        while len(values) < len(keys):
+            body = Maps.get_many.encode(self.name, keys[len(values) : len(values) + _KEYS_IN_QUERY_MAX])
+            values += (yield from ask_gen(self._node, RequestKind.QUERY, body))[0]
+        return values
 
     def get_versioned_gen(self, key: bytes) -> OpGen[list[Any]]:
         """Value, create revision, mod revision, version, revision of the map."""
@@ -307,6 +319,12 @@ class TransactionMap:
 
     def get_gen(self, key: bytes) -> OpGen[bytes | None]:
         return self._buffer.get_gen(self._name, key)
+
+    def stored_gen(self, keys: Sequence[bytes]) -> OpGen[list[bytes | None]]:
+        values = []
+        for key in keys:
+            values.append((yield from self.get_gen(key)))
+        return values
 
     def contains_gen(self, key: bytes) -> OpGen[bool]:
         return (yield from self.get_gen(key)) is not None

@@ -16,14 +16,14 @@ entry.
 from __future__ import annotations
 
 from functools import reduce
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self, TypeAlias
 
 from coordlib.api.core.base import Node, Revision, ask_gen
-from coordlib.api.core.codec import encode_key
+from coordlib.api.core.codec import decode_key, encode_key
 from coordlib.api.core.guards import Guard, guard_of
 from coordlib.api.core.routing import root_of, together
 from coordlib.api.core.write_buffer import enclosing
-from coordlib.api.maps.backends import reach_writes_gen
+from coordlib.api.maps.backends import ReplicatedMap, reach_writes_gen
 from coordlib.api.maps.map import ABSENT, AsyncMap, Map
 from coordlib.errors import LockLost, QuotaExceeded, UsageError, invariant
 from coordlib.machine import commands
@@ -37,9 +37,11 @@ __all__ = ["AsyncBatch", "Batch", "BatchResult", "Delete", "Equals", "Put", "Unc
 
 _IN_TRANSACTION: Final = "in a transaction, use the maps themselves: the commit is one log entry, too"
 
+_Stored: TypeAlias = dict[bytes, dict[bytes, bytes | None]]  # values by map and key
+
 
 class Equals(NamedTuple):
-    """A condition: the key has this value, compared as encoded. `coordlib.ABSENT`: it is not there."""
+    """A condition: the key has this value, compared as by `Map.compare_and_set`. `coordlib.ABSENT`: it is not there."""
 
     map: Map | AsyncMap
     key: Any
@@ -87,6 +89,13 @@ class BatchResult(NamedTuple):
         return self.succeeded
 
 
+class _Step(NamedTuple):
+    """A condition or a write, encoded. If it has a value of a map with a `value_type`, then `typed` is this map."""
+
+    part: commands.Part
+    typed: Map | AsyncMap | None = None
+
+
 class _BatchBase:
     """What `Batch` and `AsyncBatch` share. Immutable: each method returns a new batch."""
 
@@ -94,8 +103,8 @@ class _BatchBase:
         self._node = node
         self._conditions = tuple([self._condition(condition) for condition in conditions])
         self._node = self._shard_with(conditions)
-        self._then: tuple[commands.Part, ...] = ()
-        self._otherwise: tuple[commands.Part, ...] = ()
+        self._then: tuple[_Step, ...] = ()
+        self._otherwise: tuple[_Step, ...] = ()
         self._guards: tuple[tuple[bytes, int], ...] = ()
 
     def __repr__(self) -> str:
@@ -139,47 +148,78 @@ class _BatchBase:
             raise UsageError(_IN_TRANSACTION)
         return item.map._replicated.name, encode_key(item.key)
 
-    def _condition(self, item: Any) -> commands.Part:
+    def _condition(self, item: Any) -> _Step:
         if isinstance(item, Equals):
             place = self._place(item)
-            return Maps.key_equals.part(
-                *place, None if item.value is ABSENT else item.map._encode(item.value)
-            )
+            if item.value is ABSENT:
+                return _Step(Maps.key_equals.part(*place, None))
+            part = Maps.key_equals.part(*place, item.map._encode(item.value))
+            return _Step(part, item.map if item.map._is_typed else None)
         if isinstance(item, Unchanged):
             if type(item.revision) is not int or item.revision < 0:
                 raise UsageError(f"a revision is a number from 0; got {item.revision!r}")
-            return Maps.key_is_at.part(*self._place(item), item.revision)
+            return _Step(Maps.key_is_at.part(*self._place(item), item.revision))
         raise UsageError(f"a condition is an Equals or an Unchanged; got {item!r}")
 
-    def _write(self, item: Any) -> commands.Part:
+    def _write(self, item: Any) -> _Step:
         if isinstance(item, Delete) or (isinstance(item, Put) and item.value is ABSENT):
-            return Maps.delete_key.part(*self._place(item))
+            return _Step(Maps.delete_key.part(*self._place(item)))
         if isinstance(item, Put):
-            return Maps.put_key.part(*self._place(item), item.map._encode(item.value))
+            part = Maps.put_key.part(*self._place(item), item.map._encode(item.value))
+            return _Step(part, item.map if item.map._has_classes else None)
         raise UsageError(f"a write is a Put or a Delete; got {item!r}")
+
+    def _stored_gen(self) -> OpGen[_Stored]:
+        """Read the typed values once, so that a condition and a write of one key see the same one."""
+        wanted: dict[bytes, dict[bytes, None]] = {}
+        for (_, name, key, *_), typed in (*self._conditions, *self._then, *self._otherwise):
+            if typed is not None:
+                wanted.setdefault(name, {})[key] = None
+        stored: _Stored = {}
+        for name, keys in wanted.items():
+            values = yield from ReplicatedMap(self._node, name).stored_gen(list(keys))
+            stored[name] = dict(zip(keys, values, strict=True))
+        return stored
 
     def _commit_gen(self) -> OpGen[BatchResult]:
         if enclosing(root_of(self._node)) is not None:
             raise UsageError(_IN_TRANSACTION)
+        stored = yield from self._stored_gen()
+        conditions = [_as_stored(step, stored) for step in self._conditions]
+        then, otherwise = (
+            [_merged(step, stored) for step in steps] for steps in (self._then, self._otherwise)
+        )
         if not (self._then or self._otherwise or self._guards):
-            query = Transactions.read.encode(self._conditions)
+            query = Transactions.read.encode(conditions)
             failed, revision = yield from ask_gen(self._node, RequestKind.QUERY, query)
             return _result(failed, revision)
         body = Transactions.decide.encode(
-            b"",
-            guards=self._guards,
-            conditions=self._conditions,
-            writes=self._then,
-            otherwise=self._otherwise,
+            b"", guards=self._guards, conditions=conditions, writes=then, otherwise=otherwise
         )
         status, reason, revision, _, failed = yield from ask_gen(self._node, RequestKind.COMMAND, body)
         if status == TxStatus.COMMITTED:
-            yield from reach_writes_gen(self._node, self._then + self._otherwise, revision)
+            yield from reach_writes_gen(self._node, then + otherwise, revision)
             return _result(failed, revision)
         if reason == "lock-lost":
             raise LockLost("a lock that guards the batch is no longer held; nothing was written")
         invariant(reason == "quota", "a batch was refused for %r", reason)
         raise QuotaExceeded("it would exceed a replicated limit; nothing was written")
+
+
+def _as_stored(condition: _Step, stored: _Stored) -> commands.Part:
+    """Expect the stored bytes, if another version of the class has written the expected value."""
+    if condition.typed is None:
+        return condition.part
+    number, name, key, value = condition.part
+    found = stored[name][key]
+    return number, name, key, found if condition.typed._is_equal(found, value) else value
+
+
+def _merged(write: _Step, stored: _Stored) -> commands.Part:
+    if write.typed is None:
+        return write.part
+    number, name, key, value, *rest = write.part
+    return number, name, key, write.typed._merge(decode_key(key), stored[name][key], value), *rest
 
 
 def _result(failed: int, revision: int) -> BatchResult:

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, ItemsView, Iterator, KeysView, MutableMapping, ValuesView
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import reduce
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -17,12 +18,14 @@ from coordlib.api.core.base import ABSENT, Node, Revision
 from coordlib.api.core.codec import (
     EVERYTHING,
     Codec,
+    Unfit,
     decode_key,
     encode_key,
     encode_name,
     key_range,
 )
 from coordlib.api.core.values import NOT_GIVEN, HasValues, K, V
+from coordlib.api.core.versions import merge_all
 from coordlib.api.core.write_buffer import enclosing
 from coordlib.api.maps.map import KeyRange, encode_range
 from coordlib.api.maps.watches import AsyncWatch, Change, Watch, _WatchBase, only
@@ -173,6 +176,8 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         ttl_ms = 0 if ttl is None else milliseconds(ttl, "ttl")
         if isinstance(strategy, LastWriterWins):
             data = self._encode(value)
+            if self._has_classes and (state := self._open()[1].live(encode_key(key))):
+                data = self._merge(key, strategy.value(state), data)
             self._write(key, lambda _, stamp: strategy.put(data, stamp, ttl_ms))
             return
         if ttl is not None:
@@ -189,6 +194,11 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
                     f"a value of map {self.name!r} is a list, because it keeps several; got {value!r:.50}"
                 )
             values = [self._encode(each) for each in value]
+            if self._has_classes and (stored := self._stored(key, strategy)):
+                try:
+                    values = merge_all(self._codec, stored, values)
+                except Unfit as unfit:
+                    raise self._unfit(key, stored[0], unfit) from None
         elif type(value) in (int, float, str):
             values = [self._encode(value)]
         else:
@@ -203,13 +213,25 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
                 raise UsageError(f"a counter counts integers; got {value!r:.50}")
             self._write(key, lambda state, stamp: strategy.add(state, value, stamp))
         else:
-            data, elements = self._encode(value), self._set("add")
+            elements = self._set("add")
+            data = self._forms(key, value, elements)[0]
             self._write(key, lambda state, stamp: elements.add(state, data, stamp))
 
     def discard(self, key: K, value: Any) -> None:
         """Remove an element from a set, if it is there."""
-        data, elements = self._encode(value), self._set("discard")
-        self._write(key, lambda state, _: elements.discard(state, data))
+        elements = self._set("discard")
+        forms = self._forms(key, value, elements)
+        self._write(key, lambda state, _: reduce(elements.discard, forms, state))
+
+    def _stored(self, key: K, strategy: Causal) -> list[bytes]:
+        state = self._open()[1].live(encode_key(key))
+        return [] if state is None else strategy.values(state)
+
+    def _forms(self, key: K, element: Any, strategy: Causal) -> list[bytes]:
+        """An element as the set has it: each version of its class encodes it differently. A new one has one form."""
+        data = self._encode(element)
+        stored = self._stored(key, strategy) if self._has_classes else []
+        return [each for each in stored if self._is_equal(each, data)] or [data]
 
     def _set(self, method: str) -> Causal:
         strategy = self._strategy

@@ -268,10 +268,20 @@ class _MapBase(HasValues[K, V]):
         found = yield from self._reads.items_gen(*encode_range(**wanted))
         return list(starmap(self._decode_item, found))
 
+    def _merge_gen(self, items: dict[bytes, bytes]) -> OpGen[None]:
+        """Add the fields that only the stored values have to new values: see `HasValues._merge`."""
+        if self._has_classes:
+            stored = yield from self._backend.stored_gen(list(items))
+            for (key, data), old in zip(items.items(), stored, strict=True):
+                items[key] = self._merge(decode_key(key), old, data)
+
     def _put_gen(
         self, key: K, value: V, guard: Guard | None, expiry: KeyExpiry = _LASTS, *, is_new: bool = False
     ) -> OpGen[Revision]:
-        item = encode_key(key), self._encode(value)
+        items = {encode_key(key): self._encode(value)}
+        if not is_new:
+            yield from self._merge_gen(items)
+        item = items.popitem()
         encoded_guard = guard_of(guard, self._node)
         if expiry != _LASTS:
             self._check_outside("put() with ttl= or ephemeral=")
@@ -328,6 +338,7 @@ class _MapBase(HasValues[K, V]):
             except UsageError as error:
                 raise UsageError(f"key {key!r:.50}: {error}") from None
         if items:
+            yield from self._merge_gen(items)
             yield from self._backend.update_gen(
                 items, None if guard is NOT_GIVEN else guard_of(guard, self._node)
             )
@@ -339,7 +350,14 @@ class _MapBase(HasValues[K, V]):
         self, key: K, expected: V | Absent, new: V | Absent, guard: Guard | None
     ) -> OpGen[bool]:
         old, data = (None if isinstance(value, Absent) else self._encode(value) for value in (expected, new))
-        return self._backend.compare_and_set_gen(encode_key(key), old, data, guard_of(guard, self._node))
+        key_data = encode_key(key)
+        if self._is_typed and old is not None:
+            (stored,) = yield from self._backend.stored_gen([key_data])
+            if self._is_equal(stored, old):
+                old, data = stored, data and self._merge(key, stored, data)
+        return (
+            yield from self._backend.compare_and_set_gen(key_data, old, data, guard_of(guard, self._node))
+        )
 
 
 class _PastBase(_MapBase[K, V]):
@@ -400,6 +418,9 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
 
     Keys are str, bytes or int. Values are None, bool, int, float, str, bytes, list, tuple, dict, datetime, date, Decimal and
     UUID, or what the map's `value_type` or codec says. A value that you get is a copy: change it, then put it again.
+
+    If the `value_type` has classes, a write reads the stored value first. It keeps the fields that only another version of
+    the class knows, or raises ValueUnreadable: see docs/maps.md.
 
     `m["hits"] += 1` is a read and a write. If two processes do it at the same time, one of them is lost. Count with
     `m.add("hits")`. For other changes that depend on the old value, use `compare_and_set` or a transaction.
@@ -650,8 +671,9 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         """
         Set `key` to `new` if its value is `expected`. Returns whether it was.
 
-        Values are compared as encoded. `coordlib.ABSENT` stands for no value, on either side. A key with `ttl` or `ephemeral`
-        then lasts: see `put`.
+        Values are compared as encoded; with a `value_type`, as this process reads them. It also returns False if another
+        write changes the value during the call. `coordlib.ABSENT` stands for no value, on either side. A key with
+        `ttl` or `ephemeral` then lasts: see `put`.
         """
         return self._node.run(self._compare_and_set_gen(key, expected, new, guard))
 

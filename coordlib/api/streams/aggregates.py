@@ -17,9 +17,9 @@ from functools import cache
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar, dataclass_transform
 
 from coordlib.api.core.base import Node
-from coordlib.api.core.codec import decode_value
 from coordlib.api.core.routing import stream_shard
 from coordlib.api.core.value_types import codec_for
+from coordlib.api.core.versions import known_part
 from coordlib.api.streams.backends import streams_of
 from coordlib.api.streams.events import EventMethod, NewEvent, RecordedEvent
 from coordlib.errors import (
@@ -185,7 +185,6 @@ class _AggregatesBase(Generic[A]):
         self._codec = codec_for(kind)
         self._snapshot_every = snapshot_every
         self._cache_size = cache_size
-        self._fields = {field.name for field in fields(kind)}  # type: ignore[arg-type]  # it is a dataclass
         self._cache: dict[str, _State] = {}  # the last used one is last
         self._lock = threading.Lock()
         methods_of(kind)  # raises if two events have the same type
@@ -235,7 +234,7 @@ class _AggregatesBase(Generic[A]):
             return known
         if event.type != SNAPSHOT or event.schema != self._kind._schema:
             return None
-        if decode_value(event.data).keys() != self._fields:
+        if known_part(self._codec, event.data) != event.data:
             return None  # of another version of the class: a new field would have its default, not what events say
         return _State(event.version, event.position, event.version, event.data)
 

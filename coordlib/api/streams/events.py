@@ -119,9 +119,12 @@ class EventType:
             )
         if stored.schema < self.schema:
             fields = decode_value(data)
-            for upcast in self._upcasters[stored.schema - 1 :]:
-                fields = dict(upcast(fields))
-            data = encode_value(fields)
+            try:
+                for upcast in self._upcasters[stored.schema - 1 :]:
+                    fields = dict(upcast(fields))
+                data = encode_value(fields)
+            except Exception as error:
+                raise _unreadable(stored, f"an upcaster has failed with {error!r}") from error
         try:
             return self._codec.decode(data)
         except Unfit as unfit:

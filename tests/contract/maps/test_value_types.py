@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import enum
+import json
 import pickle
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta, timezone
+from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
-from typing import Any, Literal, NewType, assert_type
+from http import HTTPStatus
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypedDict, TypeVar, assert_type
 
 import pytest
 
@@ -49,6 +53,36 @@ class Order:
 class Refund:
     customer: str
     lines: list[Line]
+
+
+@dataclass
+class Gift(Refund):
+    pass
+
+
+@dataclass(eq=False)
+class Doubled:
+    count: int
+
+    def __post_init__(self) -> None:
+        self.count *= 2
+
+
+T = TypeVar("T")
+
+
+@dataclass
+class Box(Generic[T]):
+    items: list[T]
+
+
+class Point(NamedTuple):
+    x: float
+    y: float = 0
+
+
+class Options(TypedDict):
+    status: Status
 
 
 ORDER = Order(
@@ -169,9 +203,12 @@ AnyLine: Any = Line
         (Order, AnyOrder("ann", [], extra=object()), r"value\['extra'\] cannot .* its type is object"),
         (Line, AnyLine(Sku("a"), 1, 1.5), r"value\.price cannot .* must be .*Decimal.*, and is float"),
         (int, "1", "must be int, and is str"),
-        (int, True, "must be int, and is bool"),
+        (date, ORDER.due, "must be date, and is datetime"),
+        (float, 1 << 2000, "does not fit into 64 bits"),
+        (set[int] | list[int], [1], "would come back changed"),
+        (Doubled, Doubled(1), r"value\.count cannot .* would come back changed, as 4"),
         (list[str], ["a", 1], r"value\[1\] cannot .* must be str, and is int"),
-        (Order | Refund, Refund("ann", []), "another type"),
+        (Refund | Gift, Gift("ann", []), "another type"),
         (timedelta, timedelta(1), "no way to store values of type .*timedelta"),
         ([int], [1], "no way to store values of type"),
     ],
@@ -183,6 +220,38 @@ def test_a_value_of_another_type_is_refused(
     with pytest.raises(coordlib.UsageError, match=why):
         cluster.map("m", value_type=value_type)["a"] = value
     assert len(cluster.map("m")) == 0
+
+
+@pytest.mark.parametrize(
+    ("value_type", "value"),
+    [
+        (float | None, 1),
+        (float, (1 << 60) + 1),
+        (int, True),
+        (int | None, HTTPStatus.OK),
+        (dict[str, int], Counter("aab")),
+        (Mapping[int, Sequence[Status]], {-1: (Status.OPEN,), 2: [Status.PAID]}),
+        (Annotated[Literal[Status.PAID], "paid"], Status.PAID),
+        (Order | Refund, Refund("ann", [])),
+        (Box[Line], Box([Line(Sku("a"))])),
+        (tuple[float, float], Point(1)),
+        (Point, Point(1)),
+        (Options, {"status": Status.PAID}),
+    ],
+)
+def test_what_a_type_checker_accepts_comes_back_equal(value_type: Any, value: Any) -> None:
+    codec = codec_for(value_type)
+    assert value == codec.decode(codec.encode(value))
+
+
+def test_errors_of_a_codec_are_errors_of_coordlib(cluster: coordlib.Cluster) -> None:
+    texts = cluster.map("m", codec=coordlib.Codec(lambda value: json.dumps(value).encode(), json.loads))
+    with pytest.raises(coordlib.UsageError, match="not JSON serializable"):
+        texts["a"] = {1}
+    texts["a"], cluster.map("m")["b"] = [1], [1]
+    for ours, key in ((texts, "b"), (cluster.map("m"), "a"), (cluster.map("m", value_type=Line), "a")):
+        with pytest.raises(coordlib.ValueUnreadable, match="Use the same codec"):
+            ours[key]
 
 
 def test_a_value_that_contains_itself_is_refused(cluster: coordlib.Cluster) -> None:
@@ -249,6 +318,7 @@ def test_pydantic_models(cluster: coordlib.Cluster) -> None:
         line=(Line | None, None),
         counts=(dict[int, int], {}),
         token=(pydantic.SecretStr | None, None),
+        draft=(str, pydantic.Field("", exclude=True)),
     )
     carts, plain = cluster.map("carts", value_type=model), cluster.map("carts")
     cart = model(
@@ -268,6 +338,7 @@ def test_pydantic_models(cluster: coordlib.Cluster) -> None:
 
     for refused in (
         {"id": 1},
+        cart.model_copy(update={"draft": "not dumped"}),
         cart.model_copy(update={"id": "x"}),
         cart.model_copy(update={"token": pydantic.SecretStr("s")}),
     ):

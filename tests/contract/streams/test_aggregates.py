@@ -306,6 +306,30 @@ def test_a_stream_that_began_again_is_not_mixed_with_the_old_one(
 
 
 @pytest.mark.refused_on("etcd")
+def test_a_snapshot_is_ignored_if_the_type_of_a_field_has_changed(cluster: coordlib.Cluster) -> None:
+    """A field that the constructor does not take is in snapshots, too."""
+
+    class Before(coordlib.Aggregate, category="tally"):
+        marks: int = field(default=0, init=False)
+
+        @coordlib.event
+        def marked(self) -> None:
+            self.marks += 1
+
+    class After(coordlib.Aggregate, category="tally"):
+        marks: str = ""
+
+        @coordlib.event
+        def marked(self) -> None:
+            self.marks += "|"
+
+    for _ in range(3):
+        cluster.aggregates(Before, snapshot_every=2).update("a", lambda tally: tally.marked())
+    assert cluster.aggregates(Before).get("a").marks == 3
+    assert cluster.aggregates(After).get("a").marks == "|||"
+
+
+@pytest.mark.refused_on("etcd")
 def test_snapshots_of_another_class_are_ignored(cluster: coordlib.Cluster) -> None:
     """A new field has what the events say, and a new `schema` applies them again."""
     cluster.aggregates(Account, snapshot_every=10).update(

@@ -98,6 +98,7 @@ COMMANDS: dict[commands.Command[...], bytes] = {
 }
 QUERIES: dict[commands.Query[...], bytes] = {
     Maps.get: Maps.get.encode(b"m", b"k"),
+    Maps.get_many: Maps.get_many.encode(b"m", [b"k", b"l"]),
     Maps.get_versioned: Maps.get_versioned.encode(b"m", b"k"),
     Maps.contains: Maps.contains.encode(b"m", b"k"),
     Maps.size: Maps.size.encode(b"m"),

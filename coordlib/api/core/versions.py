@@ -1,0 +1,153 @@
+"""
+Values that another version of their class has written, as in every rolling deploy.
+
+Nothing here looks at declarations. A stored value is decoded and encoded again: the result is what this version *knows* of it.
+Whatever the stored value has beyond that is *unknown*. So one rule serves dataclasses, pydantic and msgspec, at any depth.
+
+A write is a three-way merge of the stored value, its known part and the new value. An unknown field stays with its object.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from coordlib.api.core.codec import Codec, Unfit, decode_value, encode_value
+from coordlib.cbor import CBORError
+from coordlib.errors import UsageError
+
+__all__ = ["is_equal", "known_part", "merge", "merge_all"]
+
+
+def is_equal(codec: Codec, stored: bytes, expected: bytes) -> bool:
+    """Whether this version reads the stored value as the expected one."""
+    if stored == expected:
+        return True
+    known = known_part(codec, stored)
+    if known is None or known == expected:
+        return known is not None
+    again = known_part(codec, stored) or known
+    return again != known and _agrees(*map(decode_value, (expected, known, again)))
+
+
+def _agrees(expected: Any, first: Any, second: Any) -> bool:
+    """Leave out what differs between two readings: a missing field whose default is a new id, or the time."""
+    if _is_same(first, second):
+        return _is_same(expected, first)
+    if type(expected) is type(first) is type(second) is dict:
+        keys = first.keys()
+        return expected.keys() == keys and all(_agrees(expected[k], first[k], second.get(k)) for k in keys)
+    if type(first) in (list, tuple) and type(expected) is type(first) is type(second):
+        return len(expected) == len(first) and all(map(_agrees, expected, first, second))
+    return True
+
+
+def merge(codec: Codec, stored: bytes, new: bytes) -> bytes:
+    """
+    The new value, with the unknown fields of the stored one.
+
+    Raises:
+        Unfit: They cannot be kept.
+    """
+    known = known_part(codec, stored)
+    if known == stored:
+        return new
+    if known is None:
+        if lost := _names(_plain(stored)) - _names(decode_value(new)):
+            raise Unfit(f"it cannot be read, and the write would erase {min(lost)!r}")
+        return new
+    objects = codec.decode(stored), codec.decode(new)
+    merged = encode_value(_merge(decode_value(stored), decode_value(known), decode_value(new), *objects))
+    if not is_equal(codec, merged, new):
+        raise Unfit("it has fields that this version does not know, and they would change the new value")
+    return merged
+
+
+def merge_all(codec: Codec, stored: Sequence[bytes], new: Sequence[bytes]) -> list[bytes]:
+    """`merge` for the values of a key that has several."""
+    readable = {each: known for each in stored if (known := known_part(codec, each)) is not None}
+    items = [list(map(decode_value, values)) for values in (readable, readable.values(), new)]
+    return list(map(encode_value, _merge_items(*items)))
+
+
+def _merge(stored: Any, known: Any, new: Any, old_object: Any, new_object: Any) -> Any:
+    if type(stored) is type(known) is type(new) is dict:
+        if type(old_object) is not type(new_object):
+            return new  # another class of a union: the fields were those of the old one
+        merged = {name: part for name, part in stored.items() if name not in known} | new
+        for name in new:
+            if name in stored and name in known:
+                objects = _part(old_object, name), _part(new_object, name)
+                try:
+                    merged[name] = _merge(stored[name], known[name], new[name], *objects)
+                except Unfit as unfit:
+                    unfit.path.append(f"[{name!r:.50}]")
+                    raise
+        return merged
+    if all(type(each) in (list, tuple) for each in (stored, known, new)):
+        return type(new)(_merge_items(stored, known, new))
+    return stored if _is_same(known, new) else new  # an Enum may read a new member as a default
+
+
+def _merge_items(stored: Sequence[Any], known: Sequence[Any], new: Sequence[Any]) -> Sequence[Any]:
+    """Items have no names, so only an unchanged one can be found again."""
+    if not _has_unknown(stored, known):
+        return new
+    if len(stored) != len(known):
+        raise Unfit("it has items that this version does not know, and the write would erase them")
+    left: dict[bytes, deque[tuple[Any, Any]]] = {}
+    for pair in zip(stored, known, strict=True):
+        left.setdefault(encode_value(pair[1]), deque()).append(pair)
+    merged, has_others = [], False
+    for item in new:
+        pairs = left.get(encode_value(item))
+        has_others |= not pairs
+        merged.append(pairs.popleft()[0] if pairs else item)
+    if has_others and any(_has_unknown(*pair) for pairs in left.values() for pair in pairs):
+        raise Unfit("the write changes an item that has fields which this version does not know")
+    return merged
+
+
+def _has_unknown(stored: Any, known: Any) -> bool:
+    if type(stored) is type(known) is dict:
+        return any(name not in known or _has_unknown(part, known[name]) for name, part in stored.items())
+    if type(stored) in (list, tuple) and type(known) in (list, tuple):
+        return len(stored) > len(known) or any(map(_has_unknown, stored, known))
+    return False
+
+
+def known_part(codec: Codec, stored: bytes) -> bytes | None:
+    """A stored value as this version would write it. None: it cannot read it."""
+    try:
+        return codec.encode(codec.decode(stored))
+    except (Unfit, CBORError, UsageError):
+        return None
+
+
+def _plain(stored: bytes) -> Any:
+    try:
+        return decode_value(stored)
+    except CBORError:  # of another codec
+        return None
+
+
+def _names(value: Any) -> set[str]:
+    """The names of all fields, at any depth."""
+    if type(value) is dict:
+        return set(value) | _names(list(value.values()))
+    return set().union(*map(_names, value)) if type(value) in (list, tuple) else set()
+
+
+def _part(whole: Any, name: str) -> Any:
+    """What an object or a dict stores under a name."""
+    if isinstance(whole, Mapping):
+        return whole.get(int(name) if name not in whole and name.isdecimal() else name)
+    if name in getattr(whole, "__struct_encode_fields__", ()):  # msgspec can rename fields
+        name = whole.__struct_fields__[whole.__struct_encode_fields__.index(name)]
+    return getattr(whole, name, None)
+
+
+def _is_same(a: Any, b: Any) -> bool:
+    """Unlike `==`, it tells 1 from 1.0 and from True."""
+    return encode_value(a) == encode_value(b)
