@@ -1,4 +1,4 @@
-"""The pages name only files and targets of make that exist."""
+"""The pages name only files, tests and targets of make that exist. Each promise names a test."""
 
 from __future__ import annotations
 
@@ -29,3 +29,18 @@ def test_every_file_that_a_page_names_exists() -> None:
         for path in re.findall(r"(?<![\w/.])(?:tests|docs|coordlib|benchmarks|examples)/[\w./-]*\w", text):
             found = ROOT / path
             assert found.exists() or found.with_suffix(".py").exists(), f"{name} names {path}"
+
+
+def test_every_promise_names_tests_that_exist() -> None:
+    """Each item of the guarantees names a function, as in tests/test_x.py::test_y, or the script of a scenario."""
+    in_readme = PAGES["README.md"].partition("\n## Guarantees\n")[2]
+    for text in (PAGES["docs/guarantees.md"], in_readme):
+        promises = re.findall(r"^(?:\*|\d+\.) .*(?:\n +.*)*", text, re.MULTILINE)
+        assert promises
+        for promise in promises:
+            functions = re.findall(r"(tests/[\w/]+\.py)(?:::|#)(\w+)", promise)
+            scripts = re.findall(r"tests/simulation/scenarios/scripts/[\w-]+\.txt", promise)
+            assert functions or scripts, f"no test attacks this: {promise}"
+            for path, function in functions:
+                source = (ROOT / path).read_text(encoding="utf-8")
+                assert f"def {function}(" in source, f"{path} has no {function}: {promise}"

@@ -412,7 +412,7 @@ class Stream(_StreamBase):
         """
         Forget the stream, and return the version that it had. Its next event has version 1 again.
 
-        Its events remain in the history of all streams: subscriptions still get them.
+        This erases nothing. Its events remain on the disks, and subscriptions, new projections and backups still get them.
 
         Raises:
             VersionConflict: The stream has another version. Nothing was changed.

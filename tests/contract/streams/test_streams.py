@@ -82,6 +82,15 @@ def test_an_expected_version_must_be_the_present_one(cluster: coordlib.Cluster) 
 
 
 @pytest.mark.refused_on("etcd")
+def test_deleting_a_stream_erases_no_event(cluster: coordlib.Cluster) -> None:
+    """The history of all streams still has them."""
+    user = cluster.stream("user-ada")
+    user.append(("Registered", {"mail": "ada@example.org"}))
+    user.delete()
+    assert [event.data for event in cluster.events()] == [{"mail": "ada@example.org"}]
+
+
+@pytest.mark.refused_on("etcd")
 @pytest.mark.parametrize("expected", [ANY, 1])
 def test_an_append_with_an_id_is_made_once(cluster: coordlib.Cluster, expected: int) -> None:
     """With an expected version, even if others have appended since."""

@@ -191,3 +191,12 @@ def test_states_merge_in_any_order_and_any_number_of_times(strategy: Strategy, s
 def test_a_malformed_state_is_refused(strategy: Strategy, bad: bytes) -> None:
     with pytest.raises(RemoteProtocolError):
         strategy.merge(b"", bad)
+
+
+def test_a_counter_grows_with_each_process_that_has_added() -> None:
+    """By 31 bytes, as docs/eventual.md says. A deletion does not take them back."""
+    counter, state = Counter(), b""
+    for process in range(20):
+        state = counter.add(state, 1, Stamp(2**56 + process, 2**62 + process))
+    assert len(state) // 20 == 31
+    assert len(counter.drop(state)) >= len(state)
