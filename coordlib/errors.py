@@ -14,7 +14,8 @@
     │  └─ ServiceUnreachable · TransactionAborted > TransactionConflict
     ├─ IndeterminateError         may have happened, or may still happen
     │  ├─ CommitTimeout · LeadershipLost · CallTimeout · CallLost
-    │  └─ TransactionOutcomeUnknown · HeuristicOutcome · ServiceError
+    │  └─ TransactionOutcomeUnknown · HeuristicOutcome
+    ├─ ServiceError               a service raised: also a TransactionAborted in a transaction, else an IndeterminateError
     ├─ ValueUnreadable            a stored value does not fit the map's value_type
     ├─ ProtocolError              LocalProtocolError · RemoteProtocolError · AuthenticationError
     └─ FatalError                 the node has stopped: StorageCorrupt · StorageFailed · InvariantViolation · MemberRemoved
@@ -356,12 +357,6 @@ class CallLost(IndeterminateError):
     code = "call-lost"
 
 
-class ServiceError(IndeterminateError):
-    """The called operation raised an exception. It may have had effects before. In a transaction it votes no."""
-
-    code = "service-error"
-
-
 class TransactionOutcomeUnknown(IndeterminateError):
     """The outcome of the transaction could not be determined in time. It has one; ask again by `gtid`."""
 
@@ -372,6 +367,17 @@ class HeuristicOutcome(IndeterminateError):
     """A person ended a prepared branch against the decision. People must repair `branches` of `gtid`."""
 
     code = "heuristic"
+
+
+class ServiceError(CoordError):
+    """
+    The called operation raised an exception.
+
+    In a transaction, the error is also a `TransactionAborted`. Outside of one it is also an `IndeterminateError`: the
+    operation may have had effects before.
+    """
+
+    code = "service-error"
 
 
 class ValueUnreadable(CoordError):

@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final
 
-from coordlib.errors import CoordError, ServiceError
+from coordlib.errors import CoordError, IndeterminateError, ServiceError, TransactionAborted
 from coordlib.txn.service import text_of_error
 
 __all__ = ["describe_error", "service_error"]
@@ -33,7 +33,12 @@ class _Raised(ServiceError):
     __hash__ = BaseException.__hash__
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return service_error, (self.message, self.type_name, _class_names(self))
+        return service_error, (
+            self.message,
+            self.type_name,
+            _class_names(self),
+            self.details.get("gtid", b""),
+        )
 
 
 def _name_of(kind: type) -> str:
@@ -49,20 +54,29 @@ def describe_error(error: Exception) -> list[Any]:
     return [type(error).__name__, text_of_error(error), _class_names(error)]
 
 
-def service_error(message: str, type_name: str, class_names: list[str]) -> ServiceError:
-    """Return a ServiceError that is also an instance of each of these classes that this process has."""
+def service_error(message: str, type_name: str, class_names: list[str], gtid: bytes) -> ServiceError:
+    """
+    Return a ServiceError that is also an instance of each of these classes that this process has.
+
+    Args:
+        gtid: Of the transaction that the exception aborts. Empty: the call was in none.
+    """
+    outcome = TransactionAborted if gtid else IndeterminateError
+    details = (
+        {"type_name": type_name, "reason": "vote-no", "gtid": gtid} if gtid else {"type_name": type_name}
+    )
     bases: list[Any] = [Exception]
     for name in class_names:
         found = [kind for base in bases for kind in base.__subclasses__() if _name_of(kind) == name]
         bases[:0] = [kind for kind in dict.fromkeys(found) if not issubclass(kind, _NOT_INHERITED)]
     for first in range(len(bases) - 1):
         with suppress(Exception):  # it allows no subclass, or no instance without arguments: try its bases
-            subclass = _subclass_of(*bases[first:])
+            subclass = _subclass_of(outcome, *bases[first:])
             error = subclass.__new__(subclass)
             BaseException.__init__(error, message)
-            vars(error).update(message=message, details={"type_name": type_name})
+            vars(error).update(message=message, details=details)
             return error
-    return ServiceError(message, type_name=type_name)
+    return _subclass_of(outcome)(message, **details)
 
 
 @lru_cache(maxsize=256)

@@ -327,7 +327,9 @@ class Host:
         try:
             body = self._answer(inbound, call)
         except CoordError as error:
-            self._reply(inbound, CallStatus.ERROR, commands.encode_error(error))
+            # An error of this handle, such as ClusterClosed. The caller would take it for one of its own.
+            log.warning("a call could not be answered: %s", error, extra={"event": "service.answer"})
+            self._reply(inbound, CallStatus.UNKNOWN, b"")
         except BaseException:
             # Also sys.exit() in prepare() of a handler: the caller needs an answer.
             log.exception("a call could not be answered", extra={"event": "service.bug"})

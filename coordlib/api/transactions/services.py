@@ -26,6 +26,7 @@ from coordlib.errors import (
     CallTimeout,
     Overloaded,
     ServiceUnreachable,
+    TransactionAborted,
     UsageError,
 )
 from coordlib.machine.services import Services
@@ -86,7 +87,8 @@ class _ServiceBase:
             return decode_value(answer.payload)
         if answer.status == Status.RAISED:
             kind, message, class_names = answer.payload
-            raise service_error(f"{self._name}.{operation} raised {kind}: {message}", kind, class_names)
+            gtid = b"" if found is None else found.transaction.gtid
+            raise service_error(f"{self._name}.{operation} raised {kind}: {message}", kind, class_names, gtid)
         raise ServiceUnreachable(f"service {self._name!r} refused the call: {answer.payload}")
 
     def _on_some_replica_gen(
@@ -181,16 +183,12 @@ class _ServiceBase:
             except ServiceUnreachable as error:
                 if not is_lost:
                     raise
-                record.doomed = f"the answer to {self._name}.{operation} was lost"
-                raise CallLost(
-                    f"{record.doomed}, and its host is gone: {error}", target=participant.target
-                ) from error
+                raise _doom(record, f"the answer to {self._name}.{operation} was lost") from error
             except (CallLost, CallTimeout, Overloaded) as error:
                 # Ask again. The service does not run it twice: the sequence number is the same.
                 is_lost = is_lost or not isinstance(error, Overloaded)
                 if self._node.clock() + RETRY_SECONDS * 1000 >= record.expires_ms:
-                    record.doomed = f"the answer to {self._name}.{operation} was lost"
-                    raise
+                    raise _doom(record, f"{self._name}.{operation} did not answer in time") from error
             except BaseException:
                 # The caller gives up (a cancelled task), and may go on. Whether the operation ran is not known.
                 record.doomed = record.doomed or f"the call of {self._name}.{operation} was given up"
@@ -205,6 +203,14 @@ class _ServiceBase:
         if answer.status == Status.CONFLICT:
             raise participant.conflict(answer)
         return answer
+
+
+def _doom(record: Record, why: str) -> TransactionAborted:
+    """The operation may have run or not. Either way the transaction does not commit, so the error is definite."""
+    record.doomed = why
+    return TransactionAborted(
+        f"the transaction was aborted (doomed): {why}", reason="doomed", gtid=record.gtid
+    )
 
 
 def _call_alone_gen(body: bytes, by: int, target: int) -> OpGen[ServiceReply]:
@@ -223,7 +229,7 @@ class Service(_ServiceBase):
             this process has imported them. It has the message, but not the attributes. The traceback is in the host's log.
         TransactionConflict: The operation met a conflict in this transaction. `transactional` runs it again.
         ServiceUnreachable: No application hosts it, and none began to within half of the call's time. Nothing happened.
-        CallTimeout, CallLost: No answer came. Outside of a transaction it may have happened.
+        CallTimeout, CallLost: No answer came, so it may have happened. In a transaction this is a TransactionAborted.
 
     .. versionadded:: 0.1
     """

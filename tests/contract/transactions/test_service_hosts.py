@@ -19,6 +19,7 @@ import coordlib
 from coordlib.api.transactions import hosting, services
 from coordlib.api.transactions.hosting import Host
 from coordlib.errors import (
+    IndeterminateError,
     NoQuorum,
     ServiceError,
     ServiceUnreachable,
@@ -77,11 +78,12 @@ def raising(error: Exception) -> SimpleNamespace:
 def test_an_exception_is_caught_by_its_class_and_logged_by_its_host(
     cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """With and without a transaction, which it aborts."""
+    """With and without a transaction, which it aborts for certain."""
     cluster.participant("stock")(raising(OutOfStock("pears", 2)))
     stock, orders = cluster.service("stock"), cluster.map("orders")
-    with pytest.raises(OutOfStock, match="2 pears are missing"):
+    with pytest.raises(OutOfStock, match="2 pears are missing") as alone:
         stock.reserve()
+    assert isinstance(alone.value, IndeterminateError)
     with pytest.raises(OutOfStock) as caught, cluster.transaction():
         orders["o-1"] = "pears"
         stock.reserve()
@@ -93,6 +95,7 @@ def test_an_exception_is_caught_by_its_class_and_logged_by_its_host(
     assert "in look_up_item" in caplog.text
     twin = pickle.loads(pickle.dumps(caught.value))
     assert isinstance(twin, ServiceError) and isinstance(twin, OutOfStock)
+    assert isinstance(twin, TransactionAborted) and not isinstance(twin, IndeterminateError)
     assert (str(twin), twin.type_name) == (str(caught.value), "OutOfStock")
 
 
@@ -105,11 +108,29 @@ def test_some_classes_do_not_reach_the_caller(error: Exception) -> None:
         cluster.participant("stock")(raising(error))
         with pytest.raises(ServiceError) as caught:
             cluster.service("stock").reserve()
-    assert (type(caught.value), caught.value.type_name) == (ServiceError, type(error).__name__)
+    assert not isinstance(caught.value, type(error))
+    assert caught.value.type_name == type(error).__name__
+
+
+def test_an_error_of_the_hosts_handle_is_not_the_callers(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The caller only learns that the answer is missing. In a transaction that is a certain abort."""
+
+    def answer(*_: object) -> bytes:
+        raise coordlib.ClusterClosed("the handle was closed")
+
+    hosting_who(connect(), "a")
+    monkeypatch.setattr(Host, "_answer", answer)
+    caller = connect()
+    with pytest.raises(coordlib.CallLost):
+        caller.service("who").name()
+    with pytest.raises(TransactionAborted), caller.transaction(timeout=0.2):
+        caller.service("who").name()
 
 
 def test_a_class_that_the_caller_has_not_imported_is_caught_by_its_base() -> None:
-    error = service_error("no", "Rare", ["builtins.Exception", "builtins.OSError", "warehouse.Rare"])
+    error = service_error("no", "Rare", ["builtins.Exception", "builtins.OSError", "warehouse.Rare"], b"")
     assert isinstance(error, OSError)
     assert (str(error), repr(error)) == ("no", "ServiceError('no')")
 

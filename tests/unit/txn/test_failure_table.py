@@ -181,7 +181,7 @@ def test_service_dies_before_its_vote(stage: Stage) -> None:
     host = stage.host("host-called")
     initiator = stage.transfer("r6", timeout=3.0)
     host.died()
-    assert initiator.said().split()[0] in ("ServiceUnreachable", "CallLost", "CallTimeout", "aborted")
+    assert initiator.said().split()[0] in ("ServiceUnreachable", "aborted")
     stage.await_end("r6", NOWHERE, Bounds.told)
     stage.rest(initiator)
 
