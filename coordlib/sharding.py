@@ -95,4 +95,8 @@ def directory_of(data_dir: str, index: int, count: int) -> str:
 
 def counts_in(names: Iterable[str]) -> set[int]:
     """The numbers of shards that these names in a member's directory show."""
-    return {int(match[1]) for name in names if (match := re.fullmatch(r"shard-\d+-of-(\d+)", name))}
+    return {
+        int(match[1])
+        for name in names
+        if (match := re.fullmatch(r"shard-\d+-of-(\d+)(\.[0-9a-f]{32})?", name))
+    }

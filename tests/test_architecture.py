@@ -37,7 +37,7 @@ ARROWS: dict[str, set[str]] = {
     "transport": {"errors"},
     "ops": BASE | {"wire"},
     "node": BASE | {"ops", "config", "raft", "machine", "eventual", "wire", "storage", "transport"},
-    "txn": BASE | {"config", "machine", "wire", "ops", "node"},
+    "txn": BASE | {"config", "machine", "wire", "storage", "ops", "node"},
     "monitoring": BASE | {"config", "machine", "wire", "ops", "node", "txn"},
     "api": BASE
     | {"monitoring", "settings", "ops"}

@@ -30,11 +30,11 @@ from coordlib.monitoring.health import (
 )
 from coordlib.monitoring.observer import Observer
 from coordlib.node.etcd.requests import Equals, Put, Txn
-from coordlib.node.process.directory import check_shards
 from coordlib.sharding import directory_of, endpoint_of
 from coordlib.storage.base import check_identity
 from coordlib.storage.files import PosixFileSystem, check_mode
 from coordlib.storage.identity import IDENTITY_NAME, read_identity
+from coordlib.storage.shards import check_shards
 
 __all__ = ["run"]
 

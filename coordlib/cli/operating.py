@@ -20,7 +20,6 @@ from coordlib.machine.locks import Locks
 from coordlib.monitoring.health import by_shard
 from coordlib.node.client.driver import ClientDriver
 from coordlib.node.common.driver import wall_ms
-from coordlib.node.process.directory import check_shards
 from coordlib.node.process.restore import (
     known_endpoints,
     load_directory,
@@ -34,6 +33,7 @@ from coordlib.storage.backups import read_backup
 from coordlib.storage.base import LogStorage
 from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.identity import IDENTITY_NAME, read_identity
+from coordlib.storage.shards import check_shards
 
 __all__ = ["run"]
 

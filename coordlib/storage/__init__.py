@@ -8,5 +8,7 @@ tests/unit/storage/suite.py tests both:
   access goes through `files.FileSystem`, which the simulator replaces.
 * `memory.MemoryStorage` keeps everything in memory, for `coordlib.local()` and for tests.
 
+`database.py` keeps what is not in the log: eventual maps (`eventual.py`) and the journal of services.
+
 This package imports nothing by itself, so that a cluster in memory does not load the code for files.
 """

@@ -9,23 +9,22 @@ the vote until the service has finished. It is a resource like a database, so re
 The outcome is durable before the handler gets it, and the record is removed after the handler has returned. A crash in
 between runs the handler again, so `commit` and `abort` of a handler must be idempotent.
 
-Disk: ``participants.db`` is an SQLite database in WAL mode with `synchronous=FULL`. The table `journal` has the columns
-below. The table `identity` has one random number, which is part of the branches' names. `user_version` is the format;
-another format is refused.
+Disk: ``participants.db`` is a `Database`. The key `id` has a random number, which is part of the branches' names. Each other
+key is CBOR [gtid, bqual], and its value is the `Record` in CBOR.
 """
 
 from __future__ import annotations
 
 import logging
 import os
-import sqlite3
 import threading
 from collections.abc import Callable
-from contextlib import ExitStack, closing, suppress
+from contextlib import suppress
 from typing import Final, NamedTuple, Protocol
 
-from coordlib import fork, system
-from coordlib.errors import StorageCorrupt, StorageFailed, invariant
+from coordlib import cbor
+from coordlib.errors import StorageFailed, invariant
+from coordlib.storage.database import Database
 from coordlib.txn.branches import BranchFailed, BranchHeuristic, Finish, PreparedBranch, Vote
 from coordlib.txn.gtid import BranchName, resource_tag
 
@@ -42,7 +41,6 @@ __all__ = [
 ]
 
 log = logging.getLogger("coordlib")
-FORMAT: Final = 1
 
 
 class JournalState:
@@ -130,125 +128,78 @@ class MemoryJournal:
         pass
 
 
-_SCHEMA: Final = """
-CREATE TABLE IF NOT EXISTS journal (
-    service TEXT NOT NULL,
-    gtid BLOB NOT NULL,
-    bqual BLOB NOT NULL,
-    deadline_ms INTEGER NOT NULL,
-    state INTEGER NOT NULL,
-    redo BLOB NOT NULL,
-    PRIMARY KEY (gtid, bqual)
-) WITHOUT ROWID
-"""
-
-_IDENTITY: Final = "CREATE TABLE IF NOT EXISTS identity (id BLOB NOT NULL)"
+_ID_KEY: Final = b"id"
 _ID_SIZE: Final = 8
+_REMEDY: Final = (
+    "the services of this host have lost their votes. Check the transactions that `coordlib tx in-doubt` shows by hand. Then "
+    "move all files whose names begin like this one out of the directory"
+)
 
 
 class SqliteJournal:
     """
-    A journal in a file on a local disk. Only one process at a time can open it.
+    A journal in a file on a local disk. Only one process at a time can open it: two would both run the handlers.
+
+    The records are checked when it is opened, and are read from memory afterwards.
 
     Raises:
         StorageFailed: The file cannot be opened, or another process has it open.
-        StorageCorrupt: The file is not a journal of this format.
+        StorageCorrupt: The file is damaged, or is not a journal of this format.
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path = os.fspath(path)
         self._lock = threading.RLock()
-        with ExitStack() as stack:
+        self._database = Database(self.path, _REMEDY)
+        self._is_closed = False
+        self._values = self._database.open()
+        self.id = self._values.pop(_ID_KEY, b"")
+        if not self.id:
+            self.id = os.urandom(_ID_SIZE)
             try:
-                # Two processes with one journal would both run the handlers.
-                uri = stack.enter_context(closing(system.SqliteLock(self.path))).uri
-                self._connection = sqlite3.connect(
-                    uri, uri=True, isolation_level=None, check_same_thread=False
-                )
-            except BlockingIOError as error:
-                raise StorageFailed(
-                    f"cannot use the journal {self.path}: another process has it open"
-                ) from error
-            except (OSError, sqlite3.Error) as error:
-                raise StorageFailed(f"cannot open the journal {self.path}: {error}") from error
-            stack.callback(self._connection.close)
-            self._open()
-            self._files = stack.pop_all()
-        fork.keep(self)
-
-    def _open(self) -> None:
-        run = self._connection.execute
-        try:
-            run("PRAGMA locking_mode=EXCLUSIVE")
-            run("PRAGMA fullfsync=ON")  # see `system.sync`
-            (mode,) = run("PRAGMA journal_mode=WAL").fetchone()
-            run("PRAGMA synchronous=FULL")
-            (version,) = run("PRAGMA user_version").fetchone()
-            if version not in (0, FORMAT):
-                raise StorageCorrupt(
-                    f"the journal {self.path} has format {version}, this version of coordlib reads {FORMAT}: upgrade "
-                    "coordlib on this node"
-                )
-            run("BEGIN EXCLUSIVE")
-            run(_SCHEMA)
-            run(_IDENTITY)
-            run(
-                "INSERT INTO identity SELECT randomblob(?) WHERE NOT EXISTS (SELECT 1 FROM identity)",
-                (_ID_SIZE,),
-            )
-            (identity,) = run("SELECT id FROM identity").fetchone()
-            self.id: bytes = identity
-            run(f"PRAGMA user_version={FORMAT}")
-            run("COMMIT")
-        except sqlite3.DatabaseError as error:
-            kind = StorageFailed if isinstance(error, sqlite3.OperationalError) else StorageCorrupt
-            raise kind(
-                f"cannot use the journal {self.path}: {error}. Does another process have it open?"
-            ) from error
-        if mode != "wal":
-            raise StorageFailed(
-                f"the journal {self.path} needs WAL mode, but SQLite chose {mode!r}: put it on a local disk"
-            )
-
-    def _write(self, statement: str, *values: object) -> None:
-        with self._lock:
-            try:
-                self._connection.execute(statement, values)  # commits at once
-            except sqlite3.Error as error:
-                raise StorageFailed(f"cannot write the journal {self.path}: {error}") from error
+                self._database.write({_ID_KEY: self.id})
+            except StorageFailed:
+                self.close()
+                raise
 
     def add(self, record: Record) -> None:
-        self._write("INSERT INTO journal VALUES (?, ?, ?, ?, ?, ?)", *record)
+        key, value = cbor.encode((record.gtid, record.bqual)), cbor.encode(tuple(record))
+        with self._lock:
+            self._database.write({key: value})
+            self._values[key] = value
 
     def decide(self, gtid: bytes, bqual: bytes, state: int) -> None:
-        self._write("UPDATE journal SET state = ? WHERE gtid = ? AND bqual = ?", state, gtid, bqual)
+        with self._lock:
+            if (record := self.get(gtid, bqual)) is not None:
+                self.add(record._replace(state=state))
 
     def remove(self, gtid: bytes, bqual: bytes) -> None:
-        self._write("DELETE FROM journal WHERE gtid = ? AND bqual = ?", gtid, bqual)
-
-    def _read(self, condition: str, *values: object) -> list[Record]:
+        key = cbor.encode((gtid, bqual))
         with self._lock:
-            try:
-                rows = self._connection.execute(
-                    f"SELECT service, gtid, bqual, deadline_ms, state, redo FROM journal WHERE {condition} "
-                    "ORDER BY gtid, bqual",
-                    values,
-                ).fetchall()
-            except sqlite3.Error as error:
-                raise StorageFailed(f"cannot read the journal {self.path}: {error}") from error
-        return [Record(*row) for row in rows]
+            self._database.write({key: None})
+            self._values.pop(key, None)
 
     def get(self, gtid: bytes, bqual: bytes) -> Record | None:
-        return next(iter(self._read("gtid = ? AND bqual = ?", gtid, bqual)), None)
+        with self._lock:
+            self._check_open()
+            value = self._values.get(cbor.encode((gtid, bqual)))
+        return None if value is None else Record(*cbor.decode(value))
 
     def records(self, service: str) -> list[Record]:
-        return self._read("service = ?", service)
+        with self._lock:
+            self._check_open()
+            records = [Record(*cbor.decode(value)) for value in self._values.values()]
+        return sorted(record for record in records if record.service == service)
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise StorageFailed(f"the journal {self.path} is closed, and another process may have it now")
 
     def close(self) -> None:
         """Idempotent."""
-        fork.unregister(self)
         with self._lock:
-            self._files.close()
+            self._is_closed = True
+            self._database.close()
 
 
 class BranchBusy(Exception):

@@ -472,5 +472,5 @@ def _open_journal(directory: str | None) -> Journal:
             "a service that keeps its promises in coordlib's journal needs a directory for it: give directory=... (a client "
             "has none of its own)"
         )
-    os.makedirs(directory, exist_ok=True)
+    os.makedirs(directory, 0o700, exist_ok=True)
     return SqliteJournal(os.path.join(directory, "participants.db"))

@@ -27,6 +27,8 @@ from coordlib.node.member.kernel import MemberKernel
 from coordlib.node.member.saving import MapsStore, SavingThread
 from coordlib.sharding import describe
 from coordlib.storage.base import LogStorage
+from coordlib.storage.segments import directory_error
+from coordlib.storage.shards import mark_shard
 from coordlib.wire.messages import LogLine
 
 __all__ = ["STOP_SECONDS", "MemberDriver", "ServerDriver"]
@@ -74,6 +76,8 @@ class ServerDriver(Driver[MemberKernel]):
         self._redirect(kernel, links)
         if self._also_bind is not None:
             self._transport.bind(self._also_bind)
+            with contextlib.suppress(OSError):  # somebody has removed the directory
+                os.chmod(self._also_bind.removeprefix("ipc://"), 0o600)
         kernel.wire_status, kernel.why_no_quorum = self._wire_status, self._why_no_quorum
         self._links = links
         self._kernel = kernel
@@ -135,6 +139,11 @@ class MemberDriver(ServerDriver):
             raise StartError(
                 f"{settings.data_dir} has the log of {describe(group)}, not of {describe(settings.group)}: correct data_dir"
             )
+        if settings.data_dir is not None:
+            try:
+                mark_shard(settings.data_dir, settings.group, recovered.identity.disk_id)
+            except OSError as error:
+                raise directory_error(settings.data_dir, error) from error
         self._log([LogEvent(logging.WARNING, "storage.recovered", note, {}) for note in recovered.notes])
         self._disk = disk = DiskAgent(storage, settings.group)
         kernel = MemberKernel(

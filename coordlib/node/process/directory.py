@@ -23,21 +23,22 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import cache, cached_property
-from itertools import filterfalse
 from pathlib import Path
 from typing import Any, Final
+from zlib import crc32
 
 from coordlib import fork, system
 from coordlib.config import MemberSettings
 from coordlib.errors import StartError
-from coordlib.sharding import counts_in, directory_of, place_of
+from coordlib.sharding import directory_of, place_of
 from coordlib.storage.base import check_identity
 from coordlib.storage.files import PosixFileSystem, PosixLock, describe_holder
 from coordlib.storage.identity import IDENTITY_NAME, read_identity
 from coordlib.storage.segments import LOCK_NAME
+from coordlib.storage.shards import check_shards
 from coordlib.wire.keys import ClusterKeys
 
-__all__ = ["MemberDirectory", "Run", "Version", "check_shards", "wanted"]
+__all__ = ["MemberDirectory", "Run", "Version", "wanted"]
 
 RUN_NAME: Final = "member.json"
 ATTACHED_PREFIX: Final = "attached-"
@@ -167,7 +168,7 @@ class MemberDirectory:
         count = place_of(settings.group)[1]
         top = os.path.dirname(self.path) if count > 1 else self.path
         check_shards(top, count)
-        for index in range(count):  # Invariant: all shards have a directory before the first one has data
+        for index in range(count):  # all of them: `mark_shard` writes into that of another shard
             files.make_directory(directory_of(top, index, count))
         if self.has_identity():
             check_identity(read_identity(files, self.path), self.path, settings.node, settings.cluster)
@@ -219,10 +220,10 @@ class MemberDirectory:
     # -- the run
 
     def read_run(self) -> Run:
-        """Never raises. Without the lock, a run that is being written may look like none."""
+        """Never raises. A damaged run looks like none. Without the lock, so may one that is being written."""
         try:
             with open(f"{self.path}/{RUN_NAME}", "rb") as file:
-                values = json.load(file)
+                values = _decode(file.read())
             return Run(**{**values, "version": values["version"] and Version(**values["version"])})
         except (OSError, ValueError, TypeError, KeyError):
             return Run()
@@ -288,9 +289,9 @@ class MemberDirectory:
             lock = self._open(name, os.O_RDONLY)
             try:
                 if not system.try_lock(lock.fileno()):
-                    versions.append(Version(**json.loads(os.pread(lock.fileno(), 1 << 16, 0))))
+                    versions.append(Version(**_decode(os.pread(lock.fileno(), 1 << 16, 0))))
             except (ValueError, TypeError):
-                pass  # its first handle could not write it
+                pass  # its first handle could not write it, or it is damaged
             finally:
                 lock.release()
         return versions
@@ -314,32 +315,15 @@ class MemberDirectory:
 
 def _overwrite(descriptor: int, values: dict[str, Any]) -> None:
     """In place: a full disk still has room for that."""
-    data = json.dumps(values).encode()
+    data = json.dumps({**values, "checksum": crc32(json.dumps(values).encode())}).encode()
     if os.pwrite(descriptor, data, 0) < len(data):
         raise OSError("the disk is full")
     os.ftruncate(descriptor, len(data))
 
 
-def check_shards(directory: str, count: int) -> None:
-    """
-    Raises:
-        StartError: The member of this directory has run with another number of shards, or has lost one.
-    """
-    paths = [directory_of(directory, index, count) for index in range(count)]
-    try:
-        names = os.listdir(directory)
-    except OSError:
-        return  # it is new, or its storage will explain the error
-    for found in (counts_in(names) | ({1} if IDENTITY_NAME in names else set())) - {count}:
-        raise StartError(
-            f"{directory} belongs to a cluster with shards={found}, not with shards={count}. The number is fixed when a "
-            f"cluster forms: give shards={found}. Only if this member has never joined a cluster, empty the directory",
-            path=directory,
-        )
-    if any(os.path.exists(f"{path}/{IDENTITY_NAME}") for path in paths):
-        for path in filterfalse(os.path.isdir, paths):
-            raise StartError(
-                f"{path} is missing, but other shards of this member have data. An empty shard could give the same tokens "
-                f"again. Put it back. Or empty {directory}, and run `coordlib members replace` or `coordlib restore`",
-                path=path,
-            )
+def _decode(data: bytes) -> dict[str, Any]:
+    """Read what `_overwrite` has written. Raises ValueError or TypeError if it is damaged."""
+    values = dict(json.loads(data))
+    if values.pop("checksum", None) != crc32(json.dumps(values).encode()):
+        raise ValueError("the checksum is wrong")
+    return values

@@ -241,7 +241,7 @@ class HostSupervisor(Supervisor):
         else:
             with contextlib.suppress(FileNotFoundError, PermissionError):
                 status = os.stat(self._settings.local_socket.removeprefix("ipc://"))
-                listening = status.st_ino, status.st_ctime_ns
+                listening = status.st_ino, status.st_mtime_ns
         if listening != self._listening:
             self._listening = listening
             self._client.connect_to_member()

@@ -155,7 +155,7 @@ class StoredCluster:
         if needs_repair(found, voters):
             return sorted(disks.keys() - voters) or [identity.node_id]
 
-        with closing(EventualFile(directory, warn=_refuse)) as file:
+        with closing(EventualFile(directory)) as file:
             states, _ = file.load()
         skip_ahead(machine, now_ms, not_before_ms)
         self._fill(note, identity.cluster_uuid, machine, states)
@@ -267,10 +267,6 @@ def _check_state(machine: Machine, now_ms: int, not_before_ms: int) -> None:
     check_clock(machine.log_time_ms, now_ms, not_before_ms)
     if machine.kind(Streams).next > 1:
         raise UsageError("this cluster has event streams, which need members with disks. Nothing was changed")
-
-
-def _refuse(problem: str) -> None:
-    raise UsageError(f"{problem}, if you finish the move at one of them")
 
 
 def _snapshot(machine: Machine) -> Iterator[bytes]:

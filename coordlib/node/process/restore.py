@@ -40,6 +40,7 @@ from coordlib.storage.eventual import EventualFile, SavedState
 from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.identity import IDENTITY_NAME, write_identity
 from coordlib.storage.segments import SegmentStorage
+from coordlib.storage.shards import mark_shard
 
 __all__ = [
     "check_clock",
@@ -108,11 +109,12 @@ def restore(
         identities = [storage.open().identity for storage in storages]
         for index, part in _by_shard(chain([first], pieces)):
             storage, identity, group = storages[index], identities[index], group_of(index, count)
+            mark_shard(paths[index], group, identity.disk_id)
             _, original, _, _ = cbor.decode(next(part))
             machine, states = load_backup(part, storage.events(group))
             skip_ahead(machine, now_ms, not_before_ms)
             _save_alone(storage, machine, identity, 1, group)
-            with closing(EventualFile(paths[index], warn=lambda text: None)) as file:
+            with closing(EventualFile(paths[index])) as file:
                 file.load()
                 file.write(states, (), SavedMaps.first_notes())
             identity = _alone(identity, successor_of(original, machine.log_time_ms, identity.disk_id))

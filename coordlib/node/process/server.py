@@ -69,11 +69,7 @@ def _driver_with_disk(settings: MemberSettings, lock: PosixLock) -> ServerDriver
         new_disk_id=os.urandom(16),
         segment_size_bytes=settings.segment_size_bytes,
     )
-
-    def warn(text: str) -> None:
-        log.warning("%s: %s", settings.node, text, extra={"event": "eventual.damaged"})
-
-    return MemberDriver(settings, storage, EventualFile(settings.data_dir, warn), settings.local_socket)
+    return MemberDriver(settings, storage, EventualFile(settings.data_dir), settings.local_socket)
 
 
 class Server:

@@ -8,6 +8,7 @@ import os
 import signal
 import socket
 import sqlite3
+import subprocess
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -253,14 +254,23 @@ def test_a_directory_keeps_its_number_of_shards(tmp_path: Path, first: int, late
         member(tmp_path, later, members, transport="memory").start()
 
 
-@pytest.mark.parametrize("index", [0, 1])
-def test_a_lost_shard_does_not_begin_empty(tmp_path: Path, index: int) -> None:
+@pytest.mark.parametrize(
+    "command",
+    [
+        "rm -r shard-0-of-2",
+        "rm shard-1-of-2/*",
+        "rm shard-?-of-2/*",
+        "rm shard-1-of-2/* shard-?-of-2.*",  # data_dir has only the mount points
+        "mv shard-0-of-2 x && mv shard-1-of-2 shard-0-of-2 && mv x shard-1-of-2",
+    ],
+)
+def test_a_lost_shard_does_not_begin_empty(tmp_path: Path, command: str) -> None:
     members = {"a": f"memory://{tmp_path}"}
     with member(tmp_path, 2, members, transport="memory"):
         pass
-    (tmp_path / f"a/shard-{index}-of-2").rename(tmp_path / "lost")
+    subprocess.run(command, shell=True, cwd=tmp_path / "a", check=True)
     for _ in range(2):
-        with pytest.raises(StartError, match=f"shard-{index}-of-2 is missing"):
+        with pytest.raises(StartError, match="-of-2 is missing, empty or exchanged"):
             member(tmp_path, 2, members, transport="memory").start()
 
 

@@ -298,6 +298,20 @@ def test_a_member_whose_write_has_failed_comes_back_in_a_new_process(
     assert any("disk" in text for text in logged(caplog, "member.failed"))
 
 
+def test_a_flush_raises_while_the_members_disk_has_no_room_for_it(
+    environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The log still has room, so the member goes on."""
+    with coordlib.Cluster.from_env(environment) as cluster:
+        resource.prlimit(host_of(tmp_path / "d"), resource.RLIMIT_FSIZE, (1 << 20, 1 << 20))
+        images = cluster.map("images", consistency="eventual")
+        images.update(dict.fromkeys(range(6), bytes(200_000)))
+        until(lambda: logged(caplog, "eventual.not-saved"))
+        with pytest.raises(coordlib.CommitTimeout, match="not on a disk yet"):
+            images.flush(timeout=0.1)
+        cluster.map("m")["k"] = 1
+
+
 def test_a_member_on_a_thread_stays_down_after_a_failed_write(
     trio: Trio, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -1,4 +1,4 @@
-"""The SQLite file of eventual maps."""
+"""The file of eventual maps, and the `Database` below it."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from pathlib import Path
 
 import pytest
 
-from coordlib.errors import StorageFailed
+from coordlib.errors import StorageCorrupt, StorageFailed
 from coordlib.storage.eventual import EventualFile
 from coordlib.testing.disk import SimulatedFileSystem
 from tests.forking import in_child
 
 
-def open_file(directory: Path, warnings: list[str] | None = None) -> EventualFile:
-    return EventualFile(str(directory), ([] if warnings is None else warnings).append)
+def open_file(directory: Path) -> EventualFile:
+    return EventualFile(str(directory))
 
 
-def contents(directory: Path, warnings: list[str] | None = None) -> object:
-    with closing(open_file(directory, warnings)) as file:
+def contents(directory: Path) -> object:
+    with closing(open_file(directory)) as file:
         return file.load()
 
 
@@ -36,37 +36,59 @@ def test_states_come_back_in_the_order_of_their_numbers(tmp_path: Path) -> None:
 
 
 def test_a_batch_is_stored_as_a_whole_or_not_at_all(tmp_path: Path) -> None:
-    file = open_file(tmp_path)
-    file.load()
-    file.write([(b"m", b"a", 1, b"1")], [], b"notes")
-    with pytest.raises(StorageFailed, match="cannot be written"):
-        file.write([(b"m", b"b", 2, b"2"), (b"m", b"a", 2, object())], [(b"m", b"a")], b"other")  # type: ignore[list-item]
-    file.write([], [], b"notes")
-    file.close()
+    def write_without_space() -> None:
+        with closing(open_file(tmp_path)) as file:
+            file.load()
+            file.write([(b"m", b"a", 1, b"1")], [], b"notes")
+            resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, 100_000))
+            with pytest.raises(StorageFailed, match="cannot be written"):
+                file.write([(b"m", b"b", 2, bytes(200_000))], [(b"m", b"a")], b"other")
+            file.write([], [], b"notes")
+
+    in_child(write_without_space)
     assert contents(tmp_path) == ([(b"m", b"a", 1, b"1")], b"notes")
 
 
-@pytest.mark.parametrize("damage", ["noise", "version", "schema"])
-def test_a_damaged_file_is_put_aside(tmp_path: Path, damage: str) -> None:
-    """With a warning. The member begins without, and the next start has what it has written since."""
-    path = tmp_path / "eventual.db"
-    if damage == "noise":
-        path.write_bytes(os.urandom(8192))
-    else:
-        connection = sqlite3.connect(path)
-        connection.execute("CREATE TABLE other (x)" if damage == "schema" else "PRAGMA user_version=9")
-        connection.commit()
-        connection.close()
-    warnings: list[str] = []
-    file = open_file(tmp_path, warnings)
-    assert file.load() == ([], b"")
-    (warning,) = warnings
-    assert "is now" in warning and "come back from the other members" in warning
-    assert (tmp_path / "eventual.db.damaged-1").exists()
-    file.write([(b"m", b"a", 1, b"1")], [], b"")
-    file.close()
-    assert contents(tmp_path, warnings) == ([(b"m", b"a", 1, b"1")], b"")
-    assert len(warnings) == 1
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "PRAGMA user_version=9",
+        "DROP TABLE summary",
+        "DELETE FROM items WHERE key != CAST('notes' AS BLOB)",
+        "UPDATE items SET value = CAST(value AS TEXT)",
+        "UPDATE summary SET commits = 7",
+    ],
+)
+def test_a_changed_table_is_damage(tmp_path: Path, statement: str) -> None:
+    with closing(open_file(tmp_path)) as file:
+        file.load()
+        file.write([(b"m", b"a", 1, b"1")], [], b"notes")
+    with closing(sqlite3.connect(tmp_path / "eventual.db", isolation_level=None)) as connection:
+        connection.execute(statement)
+    with pytest.raises(StorageCorrupt, match=r"eventual\.db is damaged"):
+        contents(tmp_path)
+
+
+@pytest.mark.parametrize("size_bytes", [None, 0, 5000])
+@pytest.mark.parametrize("name", ["eventual.db", "eventual.db-wal"])
+def test_a_lost_or_shortened_file_is_damage_until_the_advice_is_followed(
+    tmp_path: Path, name: str, size_bytes: int | None
+) -> None:
+    """The WAL is there only after a crash."""
+    first, second = tmp_path / "first", tmp_path / "second"
+    first.mkdir()
+    with closing(open_file(first)) as file:
+        file.load()
+        file.write([(b"m", b"a", 1, b"1")], [], b"notes")
+        shutil.copytree(first, second)
+    path = (second if name.endswith("-wal") else first) / name
+    path.unlink() if size_bytes is None else os.truncate(path, size_bytes)
+    for _ in range(2):
+        with pytest.raises(StorageCorrupt, match=r"move all files eventual\.db\*"):
+            contents(path.parent)
+    for each in path.parent.glob("eventual.db*"):
+        each.unlink()
+    assert contents(path.parent) == ([], b"")
 
 
 def test_a_file_that_cannot_be_used_is_an_error(tmp_path: Path) -> None:
@@ -83,7 +105,9 @@ def test_a_commit_whose_fsync_has_failed_is_durable_after_the_next_start(
     with closing(open_file(first)) as file:
         file.load()
         file.write([(b"m", b"a", 1, b"1")], [], b"synced")
-        fs = SimulatedFileSystem.load({f"{second}/eventual.db-wal": (first / "eventual.db-wal").read_bytes()})
+        fs = SimulatedFileSystem.load(
+            {f"{second}/{path.name}": path.read_bytes() for path in first.iterdir()}
+        )
         file.write([(b"m", b"a", 2, b"2")], [], b"not synced")
         shutil.copytree(first, second)
         shutil.copytree(first, third)
@@ -93,7 +117,7 @@ def test_a_commit_whose_fsync_has_failed_is_durable_after_the_next_start(
     with pytest.raises(OSError):
         wal.datasync()
     with monkeypatch.context() as patch:
-        patch.setattr("coordlib.storage.eventual.PosixFileSystem", lambda: fs)
+        patch.setattr("coordlib.storage.database.PosixFileSystem", lambda: fs)
         loaded = contents(second)
     fs.crash_with(lambda change: [], lambda: False)
     (third / "eventual.db-wal").write_bytes(fs.content(f"{second}/eventual.db-wal"))
@@ -103,7 +127,6 @@ def test_a_commit_whose_fsync_has_failed_is_durable_after_the_next_start(
 @pytest.mark.parametrize("size_bytes_max", [0, 4096])
 def test_a_full_disk_is_no_damage(tmp_path: Path, size_bytes_max: int) -> None:
     """The start fails, and the next one succeeds."""
-    warnings: list[str] = []
 
     def start_without_space() -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, (size_bytes_max, size_bytes_max))
@@ -111,8 +134,7 @@ def test_a_full_disk_is_no_damage(tmp_path: Path, size_bytes_max: int) -> None:
             open_file(tmp_path).load()
 
     in_child(start_without_space)
-    assert contents(tmp_path, warnings) == ([], b"")
-    assert not warnings and os.listdir(tmp_path) == ["eventual.db"]
+    assert contents(tmp_path) == ([], b"")
 
 
 def test_a_file_that_cannot_be_opened_now_is_kept(tmp_path: Path) -> None:

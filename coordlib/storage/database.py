@@ -1,0 +1,180 @@
+"""
+Keys and values in an SQLite file, with the rules of the log: mode 0600, durable writes, and damage is noticed.
+
+SQLite alone would break them in three ways:
+
+* It has no checksums of its pages. So the table `summary` has the sum of the checksums of all rows.
+* It drops a damaged commit in its write-ahead log (WAL) and all later ones, as if they were torn. So a second file counts the
+  commits. It is written after each commit, without an fsync: after a power cut it may be behind, but it is never ahead.
+* It accepts each commit that it can read in the WAL, also one whose fsync has failed. A power cut would then lose that commit
+  and all later ones. So the WAL is written again before SQLite opens it. That covers the main file, too: its pages stay in the
+  WAL until a checkpoint has fsynced them.
+
+Disk: see docs/formats-disk.md.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import struct
+from collections.abc import Mapping
+from contextlib import ExitStack, closing, suppress
+from typing import Final
+from zlib import crc32
+
+from coordlib import fork, system
+from coordlib.errors import StorageCorrupt, StorageFailed
+from coordlib.storage.files import File, PosixFileSystem
+
+__all__ = ["Database"]
+
+VERSION: Final = 1
+COPY_SIZE_BYTES: Final = 1 << 20
+
+# Errors of the content. All others, such as a full disk, say nothing about the file.
+_DAMAGE_CODES: Final = (
+    sqlite3.SQLITE_ERROR,
+    sqlite3.SQLITE_CORRUPT,
+    sqlite3.SQLITE_NOTADB,
+    sqlite3.SQLITE_READONLY,
+)
+_COUNT: Final = struct.Struct("<QI")  # commits, and the checksum of that number
+
+# Disk: a change needs a new VERSION.
+_SCHEMA: Final = """
+    CREATE TABLE items (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID;
+    CREATE TABLE summary (commits INTEGER, checksum INTEGER);
+    INSERT INTO summary VALUES (0, 0);
+"""
+
+
+class Database:
+    """
+    For one thread at a time. While it is open, no other process can open it.
+
+    Args:
+        remedy: What to do if the file is damaged, for people.
+    """
+
+    def __init__(self, path: str, remedy: str) -> None:
+        self._path = path
+        self._remedy = remedy
+        self._files = ExitStack()
+        self._connection: sqlite3.Connection
+        self._count_file: File
+
+    def open(self) -> dict[bytes, bytes]:
+        """
+        Open the file, or make it. Returns its content, which is durable.
+
+        Raises:
+            StorageCorrupt: It is damaged, or has lost acknowledged writes.
+            StorageFailed: The disk is full or fails, or another process has it open. It can be tried again.
+        """
+        with ExitStack() as files:
+            try:
+                self._connect(files)
+                items = self._read()
+            except BlockingIOError as error:
+                raise StorageFailed(f"{self._path} cannot be used: another process has it open") from error
+            except (sqlite3.Error, UnicodeDecodeError) as error:  # SQLite's message may quote damaged bytes
+                if getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF in _DAMAGE_CODES:
+                    raise self._damaged(str(error)) from error
+                raise StorageFailed(f"{self._path} cannot be used: {error}") from error
+            except OSError as error:
+                raise StorageFailed(f"{self._path} cannot be used: {error}") from error
+            fork.keep(self)  # a forked child that closed the connection would delete the WAL
+            self._files = files.pop_all()
+        return items
+
+    def _connect(self, files: ExitStack) -> None:
+        fs, wal, count = PosixFileSystem(), f"{self._path}-wal", f"{self._path}-commits"
+        lock = files.enter_context(closing(system.SqliteLock(self._path)))
+        self._count_file = files.enter_context(closing(fs.open(count, create=not os.path.exists(count))))
+        if os.path.exists(wal):
+            with closing(fs.open(wal)) as file:
+                for offset in range(0, file.size(), COPY_SIZE_BYTES):
+                    file.pwrite(file.pread(COPY_SIZE_BYTES, offset), offset)
+                file.datasync()
+        self._connection = sqlite3.connect(lock.uri, uri=True, isolation_level=None, check_same_thread=False)
+        files.callback(self._connection.close)
+        # FULL and fullfsync: what was committed survives a power cut.
+        for setting in ("locking_mode=EXCLUSIVE", "fullfsync=ON", "journal_mode=WAL", "synchronous=FULL"):
+            self._connection.execute(f"PRAGMA {setting}")
+
+    def _read(self) -> dict[bytes, bytes]:
+        run = self._connection.execute
+        (version,) = run("PRAGMA user_version").fetchone()
+        if not version and not run("SELECT count(*) FROM sqlite_schema").fetchone()[0]:
+            self._connection.executescript(f"BEGIN; {_SCHEMA} PRAGMA user_version={VERSION}; COMMIT")
+        elif version != VERSION:
+            raise self._damaged(
+                f"it has format {version}, not {VERSION}. If a newer coordlib wrote it, upgrade"
+            )
+        if (problem := run("PRAGMA quick_check(1)").fetchone()[0]) != "ok":
+            raise self._damaged(problem)
+        # Raises if a damaged header forbids writes.
+        self._connection.executescript("BEGIN; UPDATE summary SET commits = 0; ROLLBACK")
+        items = dict(run("SELECT key, value FROM items"))
+        match run("SELECT commits, checksum FROM summary").fetchall():
+            case [(int(commits), checksum)] if checksum == commits + sum(
+                map(_checksum, items, items.values())
+            ):
+                if commits < (counted := self._read_count()):
+                    raise self._damaged(f"it has only {commits} of {counted} acknowledged writes")
+                return items
+        raise self._damaged("it fails its checksum")
+
+    def _read_count(self) -> int:
+        """0 if the file is new or damaged."""
+        data = self._count_file.pread(_COUNT.size, 0).ljust(_COUNT.size, b"\0")
+        commits: int = _COUNT.unpack(data)[0]
+        return commits if data == _encode_count(commits) else 0
+
+    def _damaged(self, problem: str) -> StorageCorrupt:
+        return StorageCorrupt(f"{self._path} is damaged ({problem}); {self._remedy}", path=self._path)
+
+    def write(self, changes: Mapping[bytes, bytes | None]) -> None:
+        """
+        Store values, and remove the keys whose value is None: all of it, or nothing. Durable when this returns.
+
+        Raises:
+            StorageFailed: The changes may be stored or not. It can be tried again.
+        """
+        try:
+            with self._connection:  # commits, or rolls back
+                commits = self._change(changes)
+        except sqlite3.Error as error:
+            raise StorageFailed(f"{self._path} cannot be written: {error}") from error
+        with suppress(OSError):  # the count may be behind
+            self._count_file.pwrite(_encode_count(commits), 0)
+
+    def _change(self, changes: Mapping[bytes, bytes | None]) -> int:
+        """Begin a transaction with these changes. Returns the number of its commit."""
+        run, difference = self._connection.execute, 0
+        run("BEGIN")
+        for key, value in changes.items():
+            for (old,) in run("SELECT value FROM items WHERE key=?", (key,)).fetchall():
+                difference -= _checksum(key, old)
+            if value is None:
+                run("DELETE FROM items WHERE key=?", (key,))
+            else:
+                run("INSERT OR REPLACE INTO items VALUES (?, ?)", (key, value))
+                difference += _checksum(key, value)
+        run("UPDATE summary SET commits = commits + 1, checksum = checksum + 1 + ?", (difference,))
+        return int(run("SELECT commits FROM summary").fetchone()[0])
+
+    def close(self) -> None:
+        """Idempotent."""
+        fork.unregister(self)
+        self._files.close()
+
+
+def _checksum(key: object, value: object) -> int:
+    """Of a row. Damage can change the type of a column."""
+    return crc32(value, crc32(key, len(key))) if type(key) is bytes and type(value) is bytes else -1
+
+
+def _encode_count(commits: int) -> bytes:
+    return _COUNT.pack(commits, crc32(commits.to_bytes(8, "little")))

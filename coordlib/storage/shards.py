@@ -1,0 +1,68 @@
+"""
+How a member knows which shards it should have. An empty shard beside the others would give the same tokens again.
+
+Disk: before a shard serves, it leaves an empty *marker* file, `shard-<index>-of-<count>.<disk id>`, in two places outside its
+own directory: in `data_dir`, and in the directory of the next shard. So a loss is noticed if `data_dir` is kept, or any shard.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import suppress
+
+from coordlib.errors import StartError
+from coordlib.sharding import counts_in, directory_of, place_of
+from coordlib.storage.files import PosixFileSystem
+from coordlib.storage.identity import IDENTITY_NAME, read_identity
+
+__all__ = ["check_shards", "mark_shard"]
+
+
+def mark_shard(path: str, group: int, disk_id: bytes) -> None:
+    """Record durably that the shard in the directory `path` has this identity. Raises OSError."""
+    index, count = place_of(group)
+    if count == 1:
+        return
+    fs, (top, name) = PosixFileSystem(), os.path.split(path)
+    for place in (top, directory_of(top, (index + 1) % count, count)):
+        if os.access(place, os.W_OK):  # `data_dir` may only hold mount points, and the next shard may be lost
+            with suppress(FileExistsError):
+                fs.open(f"{place}/{name}.{disk_id.hex()}", create=True).close()
+            fs.sync_directory(place)
+
+
+def check_shards(directory: str, count: int) -> None:
+    """
+    Raises:
+        StartError: The member of this directory has run with another number of shards, or has lost one.
+        StorageCorrupt: The identity of a shard is damaged.
+    """
+    try:
+        names = os.listdir(directory)
+    except OSError:
+        return  # it is new, or its storage will explain the error
+    for found in (counts_in(names) | ({1} if IDENTITY_NAME in names else set())) - {count}:
+        raise StartError(
+            f"{directory} belongs to a cluster with shards={found}, not with shards={count}. The number is fixed when a "
+            f"cluster forms: give shards={found}. Only if this member has never joined a cluster, empty the directory",
+            path=directory,
+        )
+    for index in range(count):
+        with suppress(FileNotFoundError):
+            names += os.listdir(directory_of(directory, index, count))
+    for name in sorted(set(names)):
+        if marker := re.fullmatch(r"(shard-\d+-of-\d+)\.([0-9a-f]{32})", name):
+            _check_shard(f"{directory}/{marker[1]}", bytes.fromhex(marker[2]))
+
+
+def _check_shard(path: str, disk_id: bytes) -> None:
+    with suppress(FileNotFoundError):
+        if read_identity(PosixFileSystem(), path).disk_id == disk_id:
+            return
+    raise StartError(
+        f"{path} is missing, empty or exchanged, but this member had data there. It could give the same tokens again. Put the "
+        f"directory back, or mount it. Or empty {os.path.dirname(path)}, and run `coordlib members replace` or "
+        "`coordlib restore`",
+        path=path,
+    )

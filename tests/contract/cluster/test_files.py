@@ -1,0 +1,113 @@
+"""The rules for every file that is found in a member's directory, whichever part of coordlib has made it."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import stat
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+import coordlib
+from coordlib.config import MemberSettings, Tuning
+from coordlib.errors import StorageCorrupt
+from tests.clusters import SECRET, entries, free_ports, member_of
+from tests.contract.cluster.test_shared import Shelf
+
+VALUE = "costs 100"
+WITHOUT_DATA = r"lock|member\.json|attached-.*|.*-commits|.*\.tmp"
+
+
+def member(directory: Path, transport: str = "memory") -> coordlib.Cluster:
+    """It has small segments, and saves a snapshot soon."""
+    endpoint = f"memory://{directory}" if transport == "memory" else f"tcp://127.0.0.1:{free_ports(1)[0]}"
+    with patch.multiple(
+        "coordlib.api.cluster.base",
+        Tuning=partial(Tuning, snapshot_entries=10),
+        MemberSettings=partial(MemberSettings, segment_size_bytes=65_536),
+    ):
+        return coordlib.Cluster(
+            "shop",
+            node="a",
+            members={"a": endpoint},
+            secret=SECRET,
+            data_dir=directory,
+            transport=transport,
+            isolation="thread",
+            heartbeat=0.01,
+            election_timeout=(0.05, 0.1),
+        )
+
+
+def write_everything(cluster: coordlib.Cluster) -> None:
+    cluster.participant("shelf")(Shelf(VALUE))
+    cluster.stream("prices").append(("Set", {"tea": VALUE}))
+    prices = cluster.map("prices", consistency="eventual")
+    prices["tea"] = VALUE
+    prices.flush()
+    cluster.map("prices")["tea"] = VALUE
+    index = entries(cluster)
+    while cluster.stats()["snapshot_index"] < index:
+        cluster.counter("entries").add()
+
+
+def read_everything(cluster: coordlib.Cluster) -> list[Any]:
+    cluster.participant("shelf")(Shelf(VALUE))
+    eventual = cluster.map("prices", consistency="eventual")
+    eventual.flush()  # waits for the contents
+    return [
+        cluster.map("prices")["tea"],
+        eventual["tea"],
+        *(event.data["tea"] for event in cluster.stream("prices").read()),
+    ]
+
+
+@pytest.fixture
+def directory(tmp_path: Path) -> Iterator[Path]:
+    """As systemd and Docker make it. The umask hides nothing."""
+    before = os.umask(0)
+    (tmp_path / "a").mkdir(0o755)
+    yield tmp_path / "a"
+    os.umask(before)
+
+
+def flipped(data: bytes) -> bytes:
+    """With a bit flipped in each stored value, or else in the last byte that is not zero."""
+    if VALUE.encode() in data:
+        return data.replace(VALUE.encode(), b"costs 900")
+    place = max(0, len(data.rstrip(b"\0")) - 1)
+    return data[:place] + bytes(byte ^ 8 for byte in data[place : place + 1]) + data[place + 1 :]
+
+
+@pytest.mark.slow
+def test_every_file_is_private_and_no_flipped_bit_is_served(directory: Path, tmp_path: Path) -> None:
+    """The damage is refused, or it is harmless. Some files are there only after a crash."""
+    killed, closed = tmp_path / "killed", tmp_path / "closed"
+
+    def look() -> dict[str, int]:
+        shutil.copytree(directory, killed, ignore=shutil.ignore_patterns("socket"))
+        return {path.name: stat.S_IMODE(path.stat().st_mode) for path in directory.iterdir()}
+
+    with member(directory, "zmq") as cluster:
+        write_everything(cluster)
+        modes = member_of(cluster).ask(look, 30)  # in its thread, so that no file comes or goes
+    assert modes == dict.fromkeys(modes, 0o600)
+    directory.rename(closed)
+    harmless = set()
+    for name, original in {path.name: path for path in (*killed.iterdir(), *closed.iterdir())}.items():
+        shutil.copytree(original.parent, directory)
+        (directory / name).write_bytes(flipped(original.read_bytes()))
+        with closing(member(directory)) as cluster, suppress(StorageCorrupt):
+            cluster.start()
+            assert read_everything(cluster) == [VALUE] * 3, name
+            harmless.add(name)
+        shutil.rmtree(directory)
+    assert {name for name in harmless if not re.fullmatch(WITHOUT_DATA, name)} == set()
+    assert "member.json" in harmless
