@@ -10,52 +10,135 @@ Keys and values are encoded here: see `codec`. The commit is in `api.transaction
 
 from __future__ import annotations
 
+import sys
+import threading
+import weakref
 from collections.abc import Callable
-from contextvars import ContextVar
+from contextvars import ContextVar, Token
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from coordlib import fork
 from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import EVERYTHING, Span
 from coordlib.api.core.routing import root_of, together
-from coordlib.errors import ForkedError, RevisionCompacted, TransactionConflict, UsageError
+from coordlib.errors import (
+    ForkedError,
+    RevisionCompacted,
+    TransactionAborted,
+    TransactionConflict,
+    UsageError,
+)
 from coordlib.machine.commands import Part
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.transactions import Transactions
-from coordlib.ops.request import OpGen
+from coordlib.ops.request import FOREVER_MS, OpGen
 from coordlib.wire.messages import RequestKind
 
 if TYPE_CHECKING:
     from coordlib.txn.transaction import StateChange
 
-__all__ = ["Enclosing", "WriteBuffer", "current_transaction", "enclosing", "scan_gen"]
+__all__ = ["Enclosing", "WriteBuffer", "current_transaction", "enclosing", "innermost", "scan_gen"]
 
 SCAN_ATTEMPTS_MAX: Final = 5
 Place = tuple[bytes, bytes]  # the name of a map, a key
 
+THREADS_INHERIT_CONTEXT: Final = bool(getattr(sys.flags, "thread_inherit_context", False))
+"""Whether a new thread starts with a copy of its creator's context. Python can do that since 3.14."""
 
-class Enclosing(NamedTuple):
-    """A transaction that the current thread or task is in."""
 
-    node: Node
-    buffer: WriteBuffer
-    transaction: Any  # see `api.transactions`
-    outer: Enclosing | None
+class Enclosing:
+    """
+    One block of a transaction, as the context of a thread or task has it. An inner block that joins has its own.
+
+    Attributes:
+        is_left: The block has ended. Copies of its context may still have it.
+        is_forgotten: The application has dropped the transaction without ending it, and has not been told yet.
+    """
+
+    def __init__(self, node: Node, buffer: WriteBuffer, transaction: Any, outer: Enclosing | None) -> None:
+        self.node = node
+        self.buffer = buffer
+        self.outer = outer
+        self.is_left = self.is_forgotten = False
+        # Weak while the block runs, so that a transaction notices when the application drops it.
+        self._transaction: Callable[[], Any] = weakref.ref(transaction)
+        self._thread = threading.current_thread()
+        self._token: Token[Enclosing | None] | None = None
+
+    @property
+    def transaction(self) -> Any:
+        """The outermost transaction of the block. See `api.transactions`."""
+        return self._transaction()
+
+    def enter(self) -> None:
+        """Make it the innermost block of this context."""
+        self._token = current_transaction.set(self)
+
+    def leave(self, transaction: Any) -> None:
+        """End the block. Idempotent. Blocks may end in any order, and in another context than they began in."""
+        self._transaction = lambda: transaction
+        self.is_left = True
+        found = current_transaction.get()
+        if found is self and not self.is_forgotten:
+            while found is not None and found.is_left and not found.is_forgotten:
+                found = found.outer
+            current_transaction.set(found)
+
+    def _drop(self) -> bool:
+        """Take it out of this context if the block began here. False: this is a copy, such as that of a task."""
+        if self._token is None:
+            return False
+        try:
+            current_transaction.reset(self._token)
+        except (ValueError, RuntimeError):  # another context; the token is used up
+            return False
+        return True
+
+    def _is_inherited(self) -> bool:
+        """Whether this context has it only because Python has copied the context for a new thread."""
+        thread: Any = threading.current_thread()
+        if thread is self._thread or getattr(thread, "_context", None) is None:
+            return False
+        _probe.set(mark := object())  # Python cannot name the current context
+        return thread._context.get(_probe) is mark
 
 
 current_transaction: ContextVar[Enclosing | None] = ContextVar("coordlib_transaction", default=None)
-"""The innermost transaction, of any node."""
+"""The innermost block, of any node. Read it by `innermost`."""
+
+_probe: ContextVar[object] = ContextVar("coordlib_probe")
+
+
+def innermost() -> Enclosing | None:
+    """
+    The innermost block that the caller is in, of any node.
+
+    Raises:
+        UsageError: The caller was in a transaction that nobody can end. Now it no longer is.
+    """
+    while (found := current_transaction.get()) is not None:
+        if THREADS_INHERIT_CONTEXT and found._is_inherited():
+            current_transaction.set(None)
+        elif found.is_forgotten:
+            current_transaction.set(found.outer)
+            raise UsageError(
+                "this thread or task began a transaction, and dropped it without commit() or rollback(). That transaction "
+                "is rolled back, and this call did nothing. Use a `with` block, which always ends its transaction"
+            )
+        elif not (found.is_left and found._drop()):
+            break
+    return found
 
 
 def enclosing(node: Node) -> Enclosing | None:
     """
     The innermost transaction of this node that the caller is in. Transactions of other nodes may be nested in it.
 
-    The transaction uses the node's shard from now on. Raises as `WriteBuffer.use`.
+    The transaction uses the node's shard from now on. Raises as `innermost` and `WriteBuffer.use`.
     """
-    found = current_transaction.get()
+    found = innermost()
     while found is not None and found.node is not root_of(node):
         found = found.outer
     if found is not None:
@@ -121,6 +204,7 @@ class WriteBuffer:
     ) -> None:
         self.is_read_only = is_read_only
         self.has_ended = False
+        self.expires_ms = FOREVER_MS  # the end of the transaction's timeout
         self.shard = node  # of its names, as soon as it has one
         self._node = node
         self._why_read_only = why_read_only
@@ -294,14 +378,24 @@ class WriteBuffer:
         self._parts[part] = part
 
     def check_open(self) -> None:
+        """
+        Raises:
+            ForkedError, UsageError, TransactionAborted: The transaction can no longer commit what is done now.
+        """
         if self._process is not fork.process():
             raise ForkedError(
                 "this transaction belongs to the parent process, where it goes on; begin another one here"
             )
         if self.has_ended:
             raise UsageError(
-                "the transaction has ended, and this task was begun in it: begin tasks that outlive it before it, or with "
-                "context=contextvars.Context()"
+                "the transaction has ended, but this code is still in it. Begin a task that outlives the block before it, "
+                "or with context=contextvars.Context(); or ask for propagation='requires_new'"
+            )
+        if self._node.clock() >= self.expires_ms:
+            raise TransactionAborted(
+                "the transaction was aborted (deadline): its timeout is over. If begin() began it, end it with rollback()",
+                reason="deadline",
+                gtid=b"",
             )
 
     # -- savepoints and the end

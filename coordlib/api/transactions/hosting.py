@@ -31,7 +31,7 @@ from typing import Any, Final, cast
 from coordlib import fork
 from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import decode_value, encode_value
-from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, current_transaction
+from coordlib.api.core.write_buffer import Enclosing, WriteBuffer
 from coordlib.api.transactions.coordinator import Coordinator, decider_service
 from coordlib.api.transactions.transaction import Options, Transaction
 from coordlib.errors import (
@@ -393,12 +393,12 @@ class Host:
         # Changes of maps would have to be sent back to the caller. So they are refused.
         buffer = WriteBuffer(self._node, is_read_only=True, is_serializable=True, why_read_only=_NO_CHANGES)
         joined._enclosing = Enclosing(self._node, buffer, joined, None)
-        token = current_transaction.set(joined._enclosing)
+        joined._enclosing.enter()
         try:
             return self._run(hosted, operation, payload)
         finally:
             joined._has_returned = buffer.has_ended = True
-            current_transaction.reset(token)
+            joined._leave()
 
     def _run(self, hosted: _Hosted, operation: str, payload: bytes) -> bytes:
         """Run an operation. Log the traceback of its exception: the caller does not get it."""

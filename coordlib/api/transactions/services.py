@@ -80,6 +80,7 @@ class _ServiceBase:
             ).encode()
             answer = yield from self._on_some_replica_gen(partial(_call_alone_gen, body, by), by)
         else:
+            found.buffer.check_open()
             answer = yield from self._call_in_transaction_gen(
                 found.transaction._outermost, operation, payload
             )

@@ -17,6 +17,7 @@ import functools
 import inspect
 import itertools
 import logging
+import operator
 import random
 import sys
 import threading
@@ -27,11 +28,12 @@ from typing import Any, Final, NamedTuple, ParamSpec, Self, TypedDict, TypeVar, 
 
 from coordlib import fork
 from coordlib.api.core.base import AsyncBlock, Node, Revision, ask_gen
+from coordlib.api.core.blocks import watched_exit
 from coordlib.api.core.codec import Codec
 from coordlib.api.core.guards import Guard, guard_of
 from coordlib.api.core.routing import count_gen, once_routable, sender
 from coordlib.api.core.values import K, V
-from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, current_transaction, enclosing
+from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, enclosing, innermost
 from coordlib.api.locks.grants import Grant
 from coordlib.api.maps.backends import reach_writes_gen
 from coordlib.api.maps.counters import AsyncCounter, Counter, _CounterBase
@@ -182,6 +184,7 @@ class _TransactionBase:
     """What `Transaction` and `AsyncTransaction` share. For one thread or task at a time."""
 
     is_remote = False  # begun by another application, whose call this process serves
+    _enclosing: Enclosing | None = None  # its block, from `_begin` on
 
     def __init__(self, node: Node, options: Options) -> None:
         self._node = node
@@ -190,7 +193,7 @@ class _TransactionBase:
         self._record: Record | None = None
         self._buffer: WriteBuffer | None = None
         self._joined: _TransactionBase | None = None  # the outer transaction that this one has joined
-        self._enclosing: Enclosing | None = None  # the entry of `current_transaction`
+        self._inner_blocks: set[Enclosing] = set()  # that have joined it, and have not ended
         self._is_block = False
         self._naming = threading.RLock()
         self._is_calling = False  # a service
@@ -373,13 +376,12 @@ class _TransactionBase:
             raise UsageError(
                 "propagation='never': this must not be called within a transaction, and there is one"
             )
-        if outer is not None and propagation != "requires_new":
-            if outer.has_ended:
-                raise UsageError(
-                    "the transaction that this would join has ended, and this task was begun in it: begin tasks that "
-                    "outlive it before it, or with context=contextvars.Context(); or ask for requires_new"
-                )
+        if found is not None and outer is not None and propagation != "requires_new":
+            found.buffer.check_open()
             self._joined = outer
+            self._enclosing = Enclosing(self._node, found.buffer, outer, innermost())
+            outer._inner_blocks.add(self._enclosing)
+            self._enclosing.enter()
             return
         if is_implicit and _is_context_dropped():
             raise UsageError(
@@ -390,11 +392,11 @@ class _TransactionBase:
             self._node, is_read_only=options.is_read_only, is_serializable=options.is_serializable
         )
         self._driver = sender(self._node, lambda: buffer.shard)
-        expires_ms = self._node.clock() + options.timeout_ms
-        self._record, self._buffer = Record(b"", "", b"\0\0", NO_DEADLINE, expires_ms), buffer
-        self._enclosing = Enclosing(self._node, self._buffer, self, current_transaction.get())
+        buffer.expires_ms = self._node.clock() + options.timeout_ms
+        self._record, self._buffer = Record(b"", "", b"\0\0", NO_DEADLINE, buffer.expires_ms), buffer
+        self._enclosing = Enclosing(self._node, buffer, self, innermost() if is_implicit else None)
         if is_implicit:
-            current_transaction.set(self._enclosing)
+            self._enclosing.enter()
 
     def _name_gen(self) -> OpGen[Record]:
         """Give it a gtid, by which participants ask for its outcome."""
@@ -423,18 +425,51 @@ class _TransactionBase:
         Whether the end of the block has nothing to end.
 
         Raises:
-            ForkedError: This is the copy of a forked child, and the block would end without an error.
+            ForkedError, UsageError, TransactionAborted: The block would end without an error, but its work cannot commit.
         """
-        if self._joined is not None:
-            if error is not None:
-                self._outermost._doom_by_inner(error)
-            return True
-        if self._process is fork.process():
-            return self.has_ended
+        if self._joined is None and self._process is fork.process() and not self.has_ended:
+            return False
+        if error is not None and self._joined is not None:
+            self._joined._doom_by_inner(error)
         self._leave()
-        if error is None:
-            raise ForkedError("this transaction belongs to the parent process, where it goes on")
+        if error is None and self._enclosing is not None:
+            self._enclosing.buffer.check_open()
         return True
+
+    def _watch_block(self) -> Callable[[], None] | None:
+        """See `watched_exit`."""
+        if self._enclosing is not None:
+            return None  # `_begin` refuses the block
+        return functools.partial(self._abandon, self._end_soon)
+
+    def _abandon(self, end: Callable[[OpGen[None]], None]) -> None:
+        """No code will end the block: an interrupt has hit its first or last line, or the application has dropped it."""
+        error = UsageError("the block did not reach its end")
+        if self._enclosing is not None and not self._has_nothing_to_end(error):
+            self._leave()
+            end(self._end_gen(error))
+
+    def _finalize(self) -> None:
+        """The application has dropped it without ending it."""
+        if self._enclosing is not None and self._process is fork.process():
+            log.warning(
+                "a transaction was dropped without commit() or rollback(), and is rolled back",
+                extra={"event": "transaction.forgotten"},
+            )
+            self._enclosing.is_forgotten = True
+            self._abandon(self._end_later)
+
+    # Python ignores the exception of a signal handler in a finalizer. So the usual case must run no Python code there:
+    # `_leave` replaces `_finalize` by a built-in function that does nothing.
+    __del__ = property(operator.attrgetter("_finalize"))
+
+    def _end_soon(self, end: OpGen[None]) -> None:
+        """Run it for the thread or task of the block, which cannot await it."""
+        self._end_later(end)
+
+    def _end_later(self, end: OpGen[None]) -> None:
+        """Run it in the background. The garbage collector may call this in any thread."""
+        self._coordinator.help(end)
 
     def _check_mine_to_end(self, method: str) -> None:
         """
@@ -451,7 +486,7 @@ class _TransactionBase:
 
     def _is_current(self) -> bool:
         """Whether the caller is in the context in which it began. Without `implicit`, every context will do."""
-        found = current_transaction.get()
+        found = innermost()
         while found is not None and found.transaction is not self._outermost:
             found = found.outer
         return found is not None or not self._outermost._options.is_implicit
@@ -460,12 +495,10 @@ class _TransactionBase:
         """The code after this is no longer inside of the transaction."""
         if self._buffer is not None:
             self._buffer.has_ended = True
-        # Not by a token: transactions may end in another order than they began, or (a generator's) in another context.
-        found = current_transaction.get()
-        if found is not None and found is self._enclosing:
-            while found is not None and found.buffer.has_ended:
-                found = found.outer
-            current_transaction.set(found)
+        if self._enclosing is not None:
+            self._enclosing.leave(self._outermost)
+            self._outermost._inner_blocks.discard(self._enclosing)
+        vars(self)["_finalize"] = tuple
 
     def _end_gen(self, error: BaseException | None) -> OpGen[None]:
         """Commit. If the block raised `error`, roll back."""
@@ -478,6 +511,8 @@ class _TransactionBase:
                 self._node.driver  # noqa: B018  # raises if the cluster was closed meanwhile
                 for hook in self._hooks["before_commit"]:
                     yield from self._call_hook_gen(hook)
+                if self._inner_blocks:
+                    self.doom("an inner block has not ended, so its work may be half done")
                 yield from self._commit_gen()
             except GeneratorExit:
                 raise
@@ -605,6 +640,7 @@ class _TransactionBase:
         self._is_block = True
         return self
 
+    @watched_exit
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if not self._has_nothing_to_end(error):
             assert self._driver is not None
@@ -708,6 +744,7 @@ class Transaction(_TransactionBase):
         self._is_block = True
         return self
 
+    @watched_exit
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if not self._has_nothing_to_end(error):
             assert self._driver is not None
@@ -729,6 +766,10 @@ class Transaction(_TransactionBase):
         """The service `name`, called in this transaction. See `map`."""
         return self._bind(Service(self._node, name))
 
+    def _end_soon(self, end: OpGen[None]) -> None:
+        assert self._driver is not None
+        run(self._driver, end)
+
     def _call_hook_gen(self, hook: Hook) -> OpGen[None]:
         yield Do(hook)  # with `async with`, on a thread: it may block
 
@@ -740,7 +781,12 @@ class Transaction(_TransactionBase):
         super()._keep_hook(when, hook)
 
     def begin(self) -> Self:
-        """Begin it without a `with` block; end it by `commit` or `rollback`, in the same thread."""
+        """
+        Begin it without a `with` block; end it by `commit` or `rollback`, in the same thread.
+
+        Until then the thread is in it. After the timeout, each call of the thread raises TransactionAborted. If the application
+        drops this object instead, the transaction is rolled back, and the thread's next call raises UsageError.
+        """
         self._begin()
         return self
 
@@ -797,6 +843,10 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
     .. versionadded:: 0.1
     """
 
+    def _begin(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        super()._begin()
+
     def map(
         self, name: str, *, value_type: type[V] | None = None, codec: Codec | None = None
     ) -> AsyncMap[K, V]:
@@ -831,6 +881,12 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
         if self.state == State.ACTIVE.value:
             self._check_mine_to_end("rollback")
             await self.__aexit__(UsageError, UsageError("rollback() was called"), None)
+
+    def _end_later(self, end: OpGen[None]) -> None:
+        try:
+            self._loop.call_soon_threadsafe(self._finish_later, end)
+        except RuntimeError:  # the loop was closed
+            super()._end_later(end)
 
     def _finish_later(self, finish: OpGen[None]) -> bool:
         # In a task: asynchronous connections belong to this event loop.

@@ -1,0 +1,168 @@
+"""Which code is in a transaction. Work is committed or raises: it never goes into a transaction that has ended."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count
+from types import FrameType
+from typing import Any
+
+import pytest
+
+import coordlib
+from coordlib.errors import TransactionAborted, UsageError
+from tests.contract.transactions.test_transactions import Store
+from tests.programs import until
+from tests.unit.ids.test_threads import InterruptAt
+
+
+def stored(cluster: coordlib.Cluster) -> dict[str, Any]:
+    """The map "m", as other processes see it."""
+    return dict(contextvars.Context().run(cluster.map("m").snapshot))
+
+
+def _begins_or_ends(frame: FrameType) -> bool:
+    return frame.f_globals["__name__"] in (
+        "coordlib.api.core.blocks",
+        "coordlib.api.core.write_buffer",
+        "coordlib.api.transactions.transaction",
+    )
+
+
+@pytest.mark.threads_only("signal handlers interrupt the main thread")
+def test_work_after_an_interrupted_block_is_stored(cluster: coordlib.Cluster) -> None:
+    """At one point after the other. Also while the exception and the transaction are still referred to."""
+    numbers, before = cluster.map("m"), sys.gettrace()
+    for nth in count(1):
+        trace, tx = InterruptAt(nth, _begins_or_ends), cluster.transaction()
+        sys.settrace(trace)
+        try:
+            with tx, cluster.transaction():
+                pass
+        except KeyboardInterrupt:
+            numbers["handler"] = nth
+            assert stored(cluster) == {"handler": nth}
+        finally:
+            sys.settrace(before)
+        if not trace.reached:
+            break
+    assert nth > 50
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # the interrupt came before that
+async def test_work_after_an_interrupted_async_block_is_stored(cluster: coordlib.AsyncCluster) -> None:
+    numbers, before = cluster.map("m"), sys.gettrace()
+    for nth in count(1):
+        trace, tx = InterruptAt(nth, _begins_or_ends), cluster.transaction()
+        sys.settrace(trace)
+        try:
+            async with tx:
+                pass
+        except KeyboardInterrupt:
+            await numbers.put("handler", nth)
+            assert await contextvars.Context().run(asyncio.ensure_future, numbers.get("handler")) == nth
+        finally:
+            sys.settrace(before)
+        if not trace.reached:
+            break
+    assert nth > 30
+
+
+def test_a_forgotten_transaction_raises_after_its_timeout(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Until it is rolled back."""
+    numbers = cluster.map("m")
+    put = cluster.transactional(lambda: numbers.put("later", 1))
+    clock, tx = cluster._coordinator.clock, cluster.transaction(timeout=60).begin()
+    with monkeypatch.context() as later:
+        later.setattr(cluster._node, "clock", lambda: clock() + 60_000)
+        for work in put, cluster.counter("n").add, cluster.service("s").work, lambda: numbers.get("a"):
+            with pytest.raises(TransactionAborted, match="rollback"):
+                work()
+    tx.rollback()
+    put()
+    assert stored(cluster) == {"later": 1}
+
+
+@pytest.mark.threads_only("the other face keeps each handle")
+def test_a_dropped_transaction_is_rolled_back_and_reported_once(cluster: coordlib.Cluster) -> None:
+    numbers, orders = cluster.map("m"), cluster.resource(Store("orders"))
+    tx = cluster.transaction().begin()
+    tx.enlist(orders).append("row")
+    numbers["forgotten"] = 1
+    del tx
+    with pytest.raises(UsageError, match="without commit"):
+        numbers["refused"] = 1
+    numbers["later"] = 1
+    assert stored(cluster) == {"later": 1}
+    until(lambda: orders.log == ["rollback"])
+
+
+async def test_a_dropped_async_transaction_calls_its_hooks(cluster: coordlib.AsyncCluster) -> None:
+    aborted = asyncio.Event()
+    (await cluster.transaction().begin()).on_abort(aborted.set)
+    with pytest.raises(UsageError, match="without commit"):
+        await cluster.map("m").put("refused", 1)
+    await aborted.wait()
+
+
+def test_an_inner_block_cannot_outlive_its_transaction(cluster: coordlib.Cluster) -> None:
+    """Its first half is not committed, its second half raises, and so does its end."""
+    numbers, outer = cluster.map("m"), cluster.transaction().begin()
+    with pytest.raises(UsageError, match="has ended"), cluster.transaction():
+        numbers["first"] = 1
+        with pytest.raises(TransactionAborted, match="inner block has not ended"):
+            outer.commit()
+        with pytest.raises(UsageError, match="has ended"):
+            numbers["second"] = 1
+    numbers["later"] = 1
+    assert stored(cluster) == {"later": 1}
+
+
+@pytest.mark.threads_only("the other face copies the context for each call")
+def test_work_begins_afresh_after_a_block_has_ended_in_another_context(cluster: coordlib.Cluster) -> None:
+    """The garbage collector closes generators in any thread."""
+
+    def block() -> Iterator[None]:
+        with cluster.transaction():
+            yield
+
+    generator: Any = block()
+    next(generator)
+    contextvars.Context().run(generator.close)
+    cluster.map("m")["later"] = 1
+    assert stored(cluster) == {"later": 1}
+
+
+class InheritingThread(threading.Thread):
+    """A thread as Python makes it with `-X thread_inherit_context`."""
+
+    def start(self) -> None:
+        self._context = contextvars.copy_context()
+        super().start()
+
+    def run(self) -> None:
+        if sys.version_info >= (3, 14):
+            super().run()
+        else:
+            self._context.run(super().run)
+
+
+@pytest.mark.threads_only("it is about threads")
+def test_a_new_thread_takes_part_only_in_a_context_that_was_copied_on_purpose(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coordlib.api.core.write_buffer.THREADS_INHERIT_CONTEXT", True)
+    monkeypatch.setattr(threading, "Thread", InheritingThread)
+    numbers = cluster.map("m")
+    with ThreadPoolExecutor(1) as pool, cluster.transaction():
+        pool.submit(contextvars.copy_context().run, numbers.put, "copied", 1).result()
+        pool.submit(numbers.put, "bare", 1).result()
+        assert stored(cluster) == {"bare": 1}
+    assert stored(cluster) == {"bare": 1, "copied": 1}
