@@ -57,7 +57,7 @@ def main() -> None:
         orders = cluster.map("orders")
 
         # Runs again after a conflict with another transaction, at most three times.
-        @cluster.transactional(timeout=5, retries=3)
+        @cluster.transactional(timeout=5)
         def place(order: str, pieces: int, price: int) -> None:
             inventory.take(pieces)
             billing.take(pieces * price)

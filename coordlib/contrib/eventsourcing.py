@@ -12,10 +12,11 @@ Invariant: the library's versions rise within a stream. They may begin with any 
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice, pairwise, takewhile
-from typing import Any, Final
+from typing import Any
 from urllib.parse import quote
 from uuid import UUID
 
@@ -28,8 +29,6 @@ from coordlib.api.core.routing import stream_shard
 from coordlib.contrib.common import cluster_of
 
 __all__ = ["AggregateRecorder", "ApplicationRecorder", "Factory", "ProcessRecorder", "TrackingRecorder"]
-
-RETRIES: Final = 10
 
 
 @contextmanager
@@ -68,6 +67,7 @@ class _Recorder:
     def __init__(self, cluster: coordlib.Cluster, name: str) -> None:
         self.cluster = cluster
         self._name = quote(name, safe="").replace("-", "%2D")  # a "-" would end the category
+        self._atomically = cluster.transactional(operator.call)
 
 
 class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
@@ -96,7 +96,6 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
         for event in events:
             by_id.setdefault(str(event.originator_id), []).append(event)
 
-        @self.cluster.transactional(retries=RETRIES)
         def insert() -> dict[str, range]:
             # Check everything before the first write: the caller's transaction may go on after an error.
             ends = {id: self._check(id, own) for id, own in by_id.items()}
@@ -104,7 +103,7 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
                 self.insert_tracking(tracking)
             return {id: self._append(id, end, by_id[id]) for id, end in ends.items() if end is not None}
 
-        return insert()
+        return self._atomically(insert)
 
     def _check(self, id: str, events: list[StoredEvent]) -> int | None:
         """The version of the stream, if these events can follow it. None: leave them out."""
@@ -236,7 +235,6 @@ class TrackingRecorder(_Recorder, persistence.TrackingRecorder):
     def insert_tracking(self, tracking: Tracking) -> None:
         name, id = tracking.application_name, tracking.notification_id
 
-        @self.cluster.transactional(retries=RETRIES)
         def insert() -> None:
             if self.has_tracking_id(name, id):
                 raise IntegrityError(
@@ -244,7 +242,7 @@ class TrackingRecorder(_Recorder, persistence.TrackingRecorder):
                 )
             self._tracked[f"{self._name}/{name}"] = id
 
-        insert()
+        self._atomically(insert)
 
     @_translated()
     def max_tracking_id(self, application_name: str) -> int | None:

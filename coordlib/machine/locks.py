@@ -34,6 +34,7 @@ from coordlib.machine.commands import (
     Uint,
     check_uint,
     command,
+    condition,
     malformed,
     query,
     write,
@@ -475,6 +476,11 @@ class Locks(Kind):
         """The acquisitions in a record of `pins`, without those that were seized."""
         found = [self._by_session.get(session, {}).get(sequence) for session, sequence in decode(record)[-1]]
         return [each for each in found if each is not None]
+
+    @condition(4)
+    def is_free(self, lock: Name) -> bool:
+        """Nobody holds the lock, and nobody waits for it."""
+        return lock not in self.table
 
     @write(2)
     def give_back(self, changes: dict[tuple[bytes, int], None], lock: Name, acquisition: Uint) -> None:

@@ -498,6 +498,7 @@ def _read_decision(tx: Transaction, reply: bytes) -> CommitResult:
         return CommitResult(revision, *more)
     if status == TxStatus.ABORTED:
         tx.become(State.ABORTED)
+        tx.failed_condition = more[1] if more else -1
         raise _aborted(tx, reason, _REASONS.get(reason, "it was refused"))
     tx.become(State.UNKNOWN)
     raise _unknown(tx, "it began so long ago that the log no longer keeps its outcome", None)

@@ -101,6 +101,7 @@ class Transaction:
         has_pins: Whether locks may wait for its branches.
         outcome: COMMITTED or ABORTED once that is certain, else None.
         doomed: Why the transaction must abort, or "".
+        failed_condition: After a conflict, its place in `change.conditions`. Otherwise -1.
         decider_tag: Tag of the last resource if there is one, else empty.
     """
 
@@ -111,6 +112,7 @@ class Transaction:
         "decider_tag",
         "doomed",
         "expires_ms",
+        "failed_condition",
         "gtid",
         "has_pins",
         "locks",
@@ -134,6 +136,7 @@ class Transaction:
         self.state = State.ACTIVE
         self.outcome: State | None = None
         self.doomed = ""
+        self.failed_condition = -1
         self.decider_tag = b""
         self._branch_count = 0
 

@@ -35,13 +35,12 @@ from coordlib.api.recipes.groups import AsyncGroup
 from coordlib.api.streams.aggregates import A, AsyncAggregates
 from coordlib.api.streams.stream import AsyncStream, Event, ReadingAll, keep_events_gen
 from coordlib.api.streams.subscriptions import AsyncSubscription
+from coordlib.api.transactions.decorators import Retries, atransactional
 from coordlib.api.transactions.services import AsyncService
 from coordlib.api.transactions.transaction import (
     AsyncTransaction,
     Options,
-    Retries,
     TransactionOptions,
-    atransactional,
     outcome_gen,
 )
 from coordlib.errors import FlavourError
@@ -318,11 +317,11 @@ class AsyncCluster(ClusterBase, AsyncBlock):
 
     @overload
     def transactional(
-        self, /, *, retries: int = 3, **options: Unpack[TransactionOptions]
+        self, /, *, retries: int | None = None, **options: Unpack[TransactionOptions]
     ) -> Callable[[Callable[P, T]], Callable[P, T]]: ...
 
     def transactional(
-        self, function: Any = None, /, *, retries: int = 3, **options: Unpack[TransactionOptions]
+        self, function: Any = None, /, *, retries: int | None = None, **options: Unpack[TransactionOptions]
     ) -> Any:
         """
         Decorate an `async def` to run in a transaction. See `Cluster.transactional`.

@@ -527,26 +527,29 @@ class Cluster(ClusterBase):
 
     @overload
     def transactional(
-        self, /, *, retries: int = 3, **options: Unpack[TransactionOptions]
+        self, /, *, retries: int | None = None, **options: Unpack[TransactionOptions]
     ) -> Callable[[Callable[P, T]], Callable[P, T]]: ...
 
     def transactional(
-        self, function: Any = None, /, *, retries: int = 3, **options: Unpack[TransactionOptions]
+        self, function: Any = None, /, *, retries: int | None = None, **options: Unpack[TransactionOptions]
     ) -> Any:
         """
         Decorate a function to run in a transaction: `@cluster.transactional`, or with options,
-        `@cluster.transactional(timeout=2)`. After a conflict it runs again, at most `retries` times.
+        `@cluster.transactional(timeout=2)`. After a conflict it runs again, until the timeout is over: that covers all runs.
+        Then the last conflict is raised. Callers that conflict take turns, in all processes.
 
         Inside of another transaction, the function joins it. After a conflict, the outer transaction must run again.
 
         Args:
+            retries: It runs again at most so many times. None: without a limit.
             options: As for `transaction`.
 
         Raises:
             FlavourError: When decorating an `async def` or a generator.
         """
         with fork.importing:
-            from coordlib.api.transactions.transaction import Options, Retries, transactional
+            from coordlib.api.transactions.decorators import Retries, transactional
+            from coordlib.api.transactions.transaction import Options
 
         decorate = partial(
             transactional, retries=Retries.of(self._node, retries), options=Options.of(**options)

@@ -37,6 +37,7 @@ from coordlib.ops.request import FOREVER_MS, OpGen
 from coordlib.wire.messages import RequestKind
 
 if TYPE_CHECKING:
+    from coordlib.api.core.turns import Turn
     from coordlib.txn.transaction import StateChange
 
 __all__ = ["Enclosing", "WriteBuffer", "current_transaction", "enclosing", "innermost", "scan_gen"]
@@ -206,6 +207,8 @@ class WriteBuffer:
         self.has_ended = False
         self.expires_ms = FOREVER_MS  # the end of the transaction's timeout
         self.shard = node  # of its names, as soon as it has one
+        self.turn: Turn | None = None  # only of a decorated function
+        self._subject: Part | None = None  # of the conflict that a read has met
         self._node = node
         self._why_read_only = why_read_only
         self._is_serializable = is_serializable
@@ -271,21 +274,41 @@ class WriteBuffer:
         known = -1
         # Other tasks may read meanwhile: ask until none has.
         while known != (known := len(self._reads) + len(self._scans) + len(self._answers)):
-            body = Transactions.read.encode([*self._read_conditions(), *more], question)
-            failed, index, *results = yield from ask_gen(self._node, RequestKind.QUERY, body)
+            reads = self._read_conditions()
+            failed, index, *results = yield from self._read_gen([*reads.values(), *more], question)
             if failed >= 0:
-                raise self._conflict(index)
+                raise self._conflict(index, [*reads, *more][failed])
         self._pin = index
         return results
 
+    def _read_gen(self, conditions: list[Part], question: Part | None) -> OpGen[list[Any]]:
+        """Ask `Transactions.read`. If another caller has the turn for the question, wait for the turn first."""
+        turn = self.turn
+        if turn is not None and question is not None and (is_free := turn.check_for(question)):
+            body = Transactions.read.encode([*conditions, is_free], question)
+            reply = yield from ask_gen(self._node, RequestKind.QUERY, body)
+            if reply[0] != len(conditions):
+                return reply
+            self.check_open()
+            if not turn.may_wait:
+                self._subject = question
+                raise TransactionConflict(
+                    "other transactions take turns at a value that this one reads; run it again",
+                    reason="conflict",
+                    gtid=b"",
+                )
+            yield from turn.take_gen(self.shard, question)
+        return (
+            yield from ask_gen(self._node, RequestKind.QUERY, Transactions.read.encode(conditions, question))
+        )
+
     def _fetch_gen(self, name: bytes, key: bytes) -> OpGen[tuple[bytes | None, int]]:
         question = Maps.get_versioned.part(name, key)
-        reply = yield from ask_gen(self._node, RequestKind.QUERY, Transactions.read.encode((), question))
-        _, index, value, _, mod, _, map_revision = reply
+        _, index, value, _, mod, _, map_revision = yield from self._read_gen([], question)
         if self._pin is None:
             self._pin = index
         elif mod > self._pin:
-            raise self._conflict(mod)
+            raise self._conflict(mod, question)
         elif value is None and (map_revision > self._pin or not map_revision):
             # The key is missing now, and perhaps was not at the pinned revision.
             value, _, mod, _, _ = yield from self._pin_gen(question)
@@ -334,7 +357,8 @@ class WriteBuffer:
             yield from self._pin_gen(None, condition)
         return dict(zip(flat[::2], flat[1::2], strict=True)), condition
 
-    def _conflict(self, revision: int) -> TransactionConflict:
+    def _conflict(self, revision: int, subject: Part) -> TransactionConflict:
+        self._subject = subject
         return TransactionConflict(
             f"the transaction reads a change (revision {revision}) that is newer than its first read (revision {self._pin}); "
             "run it again",
@@ -415,24 +439,34 @@ class WriteBuffer:
     def has_writes(self) -> bool:
         return bool(self._writes or self._parts)
 
-    def _read_conditions(self, *, is_written: bool = False) -> list[Part]:
-        """That everything read so far still holds. With `is_written` only what this transaction also writes."""
+    def has_written(self, subject: Part) -> bool:
+        """Whether it changes the answer to this question."""
+        return subject in self._parts or subject[1:] in self._writes
+
+    def subject_of_conflict(self, failed: int) -> Part | None:
+        """The read that has caused a conflict, if one has. `failed` is the place of the commit's failed condition, or -1."""
+        if failed < 0:
+            return self._subject
+        return list(self._read_conditions(is_written=not self._is_serializable))[failed]
+
+    def _read_conditions(self, *, is_written: bool = False) -> dict[Part, Part]:
+        """For each read, the condition that it still holds. With `is_written` only what this transaction also writes."""
         maps = {name for name, _ in self._writes}
-        found = [
-            condition
-            for (name, _, _), (_, condition) in self._scans.items()
-            if not is_written or name in maps
-        ]
-        found += [
-            Maps.key_is_at.part(name, key, mod)
+        found: dict[Part, Part] = {
+            scan: condition
+            for scan, (_, condition) in self._scans.items()
+            if not is_written or scan[0] in maps
+        }
+        found |= {
+            Maps.get_versioned.part(name, key): Maps.key_is_at.part(name, key, mod)
             for (name, key), (_, mod) in self._reads.items()
             if (name, EVERYTHING, None) not in self._scans and (not is_written or (name, key) in self._writes)
-        ]
-        found += [
-            condition
+        }
+        found |= {
+            question: condition
             for question, (_, condition) in self._answers.items()
             if not is_written or question in self._parts
-        ]
+        }
         return found
 
     def change(self, *, has_branches: bool) -> StateChange:
@@ -443,7 +477,7 @@ class WriteBuffer:
         if not self.has_writes and not has_branches:
             return StateChange(guards=tuple(self._guards)) if self._guards else StateChange()
         # Snapshot isolation: only what it writes must be unchanged.
-        conditions = self._read_conditions(is_written=not self._is_serializable)
+        conditions = self._read_conditions(is_written=not self._is_serializable).values()
         writes = [
             Maps.delete_key.part(name, key) if value is None else Maps.put_key.part(name, key, value)
             for (name, key), value in self._writes.items()

@@ -7,7 +7,7 @@
         connection.execute("insert ...")
         stock["sku-1"] -= 1                        # a replicated map: written by the log entry of the decision
 
-Elsewhere: the commit itself (`coordlib.txn`), and work in the background (`coordinator`).
+Elsewhere: the commit itself (`coordlib.txn`), runs after a conflict (`decorators`), and work in the background (`coordinator`).
 """
 
 from __future__ import annotations
@@ -15,16 +15,13 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-import itertools
 import logging
 import operator
-import random
 import sys
 import threading
-import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final, NamedTuple, ParamSpec, Self, TypedDict, TypeVar, cast
+from typing import Any, Final, NamedTuple, Self, TypedDict, TypeVar, cast
 
 from coordlib import fork
 from coordlib.api.core.base import AsyncBlock, Node, Revision, ask_gen
@@ -32,6 +29,7 @@ from coordlib.api.core.blocks import watched_exit
 from coordlib.api.core.codec import Codec
 from coordlib.api.core.guards import Guard, guard_of
 from coordlib.api.core.routing import count_gen, once_routable, sender
+from coordlib.api.core.turns import Turn
 from coordlib.api.core.values import K, V
 from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, enclosing, innermost
 from coordlib.api.locks.grants import Grant
@@ -41,7 +39,6 @@ from coordlib.api.maps.map import AsyncMap, Map, _MapBase
 from coordlib.api.streams.stream import AsyncStream, Stream, _StreamBase
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.services import AsyncService, Service, _ServiceBase
-from coordlib.backoff import backoff
 from coordlib.config import milliseconds
 from coordlib.errors import (
     CommitTimeout,
@@ -69,24 +66,17 @@ __all__ = [
     "AsyncTransaction",
     "Options",
     "Outcome",
-    "Retries",
     "Transaction",
     "TransactionOptions",
-    "atransactional",
     "outcome_gen",
-    "transactional",
 ]
 
-P = ParamSpec("P")
-T = TypeVar("T")
 H = TypeVar("H", bound=_MapBase[Any, Any] | _CounterBase | _ServiceBase | _StreamBase)
 Hook = Callable[[], Any]
 log = logging.getLogger("coordlib")
 ISOLATIONS: Final = ("serializable", "snapshot")
 ACKS: Final = ("applied", "decided")
 PROPAGATIONS: Final = ("join", "requires_new", "mandatory", "never")
-BACK_OFF_SECONDS: Final = 0.005
-BACK_OFF_SECONDS_MAX: Final = 0.5
 TIMEOUT_MS_MAX: Final = 600_000
 
 
@@ -95,7 +85,8 @@ class TransactionOptions(TypedDict, total=False):
     The options of `Cluster.transaction` and `Cluster.transactional`.
 
     Attributes:
-        timeout: Seconds, 5 by default. A transaction that is not decided by then is aborted.
+        timeout: Seconds, 5 by default. A transaction that is not decided by then is aborted. For a decorated function it
+            covers all runs.
         isolation: "serializable", the default, commits only if no key that it read has changed. "snapshot" commits if
             no key that it writes has changed.
         ack: "applied", the default: the block ends when every database has committed. "decided": it ends at the
@@ -185,6 +176,7 @@ class _TransactionBase:
 
     is_remote = False  # begun by another application, whose call this process serves
     _enclosing: Enclosing | None = None  # its block, from `_begin` on
+    _turn: Turn | None = None  # only of a decorated function
 
     def __init__(self, node: Node, options: Options) -> None:
         self._node = node
@@ -203,6 +195,7 @@ class _TransactionBase:
         self._grants: list[Grant] = []  # released by the commit
         self._services: dict[str, RemoteParticipant] = {}
         self._notes: dict[Any, Any] = {}
+        vars(self)["_finalize"] = tuple  # see `__del__`
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.state}>"
@@ -382,6 +375,7 @@ class _TransactionBase:
             self._enclosing = Enclosing(self._node, found.buffer, outer, innermost())
             outer._inner_blocks.add(self._enclosing)
             self._enclosing.enter()
+            del vars(self)["_finalize"]
             return
         if is_implicit and _is_context_dropped():
             raise UsageError(
@@ -391,17 +385,22 @@ class _TransactionBase:
         buffer = WriteBuffer(
             self._node, is_read_only=options.is_read_only, is_serializable=options.is_serializable
         )
+        if self._turn is not None and not options.is_read_only:
+            buffer.turn, self._turn.may_wait = self._turn, True
         self._driver = sender(self._node, lambda: buffer.shard)
         buffer.expires_ms = self._node.clock() + options.timeout_ms
         self._record, self._buffer = Record(b"", "", b"\0\0", NO_DEADLINE, buffer.expires_ms), buffer
         self._enclosing = Enclosing(self._node, buffer, self, innermost() if is_implicit else None)
         if is_implicit:
             self._enclosing.enter()
+        del vars(self)["_finalize"]
 
     def _name_gen(self) -> OpGen[Record]:
         """Give it a gtid, by which participants ask for its outcome."""
         record = self._active
         if not record.gtid:
+            if self._turn is not None:
+                self._turn.may_wait = False  # a participant may lock rows
             gtid, log_time_ms = yield from self._coordinator.name_gen()
             with self._naming:
                 # Another task may have done the same meanwhile. Then use its gtid: participants may know it.
@@ -460,7 +459,7 @@ class _TransactionBase:
             self._abandon(self._end_later)
 
     # Python ignores the exception of a signal handler in a finalizer. So the usual case must run no Python code there:
-    # `_leave` replaces `_finalize` by a built-in function that does nothing.
+    # except between `_begin` and `_leave`, a built-in function that does nothing hides `_finalize`.
     __del__ = property(operator.attrgetter("_finalize"))
 
     def _end_soon(self, end: OpGen[None]) -> None:
@@ -620,6 +619,8 @@ class _TransactionBase:
             return
         when = "on_commit" if record.outcome is State.COMMITTED else "on_abort"
         for hook in self._hooks.get(when, ()):
+            if self._turn is not None:
+                self._turn.end()  # a hook may be slow, or need the turn itself
             try:
                 yield from self._call_hook_gen(hook)
             except Exception:
@@ -923,103 +924,3 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
     def _roll_back_late(self, future: asyncio.Future[Any]) -> None:
         if not future.cancelled() and future.exception() is None:
             self._coordinator.roll_back(future.result())
-
-
-# --- running functions in transactions --------------------------------------------------------------------
-
-
-class Retries(NamedTuple):
-    """How often, and when, a decorated function runs again after conflicts."""
-
-    node: Node
-    limit: int
-
-    @classmethod
-    def of(cls, node: Node, limit: int) -> Retries:
-        if type(limit) is not int or not 0 <= limit <= 100:
-            raise UsageError(f"retries is a number from 0 to 100; got {limit!r}")
-        return cls(node, limit)
-
-    def pause_seconds(self, attempt: int, transaction: _TransactionBase, error: Exception) -> float:
-        """
-        How long to wait before the next attempt.
-
-        Raises:
-            Exception: The error itself, if another attempt cannot help.
-        """
-        # An inner function is part of the outer transaction, which must run again as a whole.
-        is_inner = transaction._joined is not None
-        if is_inner or attempt == self.limit or not self.node.part(Coordinator).is_conflict(error):
-            raise error
-        # Random, so that two conflicting transactions do not conflict again.
-        return random.uniform(0.5, 1.0) * backoff(attempt, BACK_OFF_SECONDS, BACK_OFF_SECONDS_MAX)
-
-
-def transactional(function: Callable[P, T], retries: Retries, options: Options) -> Callable[P, T]:
-    """Wrap a function to run in a transaction, and again after a conflict."""
-    if inspect.iscoroutinefunction(function):
-        raise FlavourError(
-            f"{function.__name__} is an `async def`: use an AsyncCluster to decorate coroutines"
-        )
-    _check_decorable(function)
-
-    @functools.wraps(function)
-    def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
-        for attempt in itertools.count():
-            transaction = Transaction(retries.node, options)
-            try:
-                with transaction:
-                    return _check_result(function(*args, **kwargs))
-            except Exception as error:
-                seconds = retries.pause_seconds(attempt, transaction, error)
-            time.sleep(seconds)
-        raise AssertionError("unreachable")
-
-    return wrapper
-
-
-def atransactional(function: Callable[P, T], retries: Retries, options: Options) -> Callable[P, T]:
-    """`transactional`, for tasks."""
-    _check_decorable(function)
-    if not inspect.iscoroutinefunction(function):
-        raise FlavourError(
-            f"{function.__name__} is no `async def`: use a Cluster to decorate plain functions"
-        )
-
-    @functools.wraps(function)
-    async def wrapper(*args: P.args, **kwargs: P.kwargs) -> Any:
-        for attempt in itertools.count():
-            transaction = AsyncTransaction(retries.node, options)
-            try:
-                async with transaction:
-                    return await cast(Awaitable[Any], function(*args, **kwargs))
-            except Exception as error:
-                seconds = retries.pause_seconds(attempt, transaction, error)
-            await asyncio.sleep(seconds)
-        raise AssertionError("unreachable")
-
-    return cast(Callable[P, T], wrapper)
-
-
-def _check_result(result: T) -> T:
-    """
-    Raises:
-        FlavourError: It is a coroutine or a generator, whose code has not run yet.
-    """
-    if inspect.iscoroutine(result) or inspect.isgenerator(result):
-        result.close()
-        raise FlavourError(
-            "a transactional function returned a coroutine or a generator: it would run after the transaction has ended"
-        )
-    return result
-
-
-def _check_decorable(function: Callable[..., Any]) -> None:
-    if not callable(function):
-        raise UsageError(
-            f"transactional decorates a function; got {function!r}. Options have names: transactional(timeout=5)"
-        )
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise FlavourError(
-            f"{function.__name__} is a generator: it would run after the transaction has ended. Use a `with` block in it"
-        )

@@ -426,7 +426,7 @@ def test_many_threads_lose_no_update(cluster: coordlib.Cluster) -> None:
     accounts = cluster.map("accounts")
     accounts.update({str(i): 100 for i in range(4)})
 
-    @cluster.transactional(retries=100, timeout=60)
+    @cluster.transactional(timeout=60)
     def transfer(source: str, target: str) -> None:
         accounts[source] -= 1
         accounts[target] += 1
@@ -848,7 +848,7 @@ async def test_each_task_has_its_own_transaction(cluster: coordlib.AsyncCluster)
     accounts = cluster.map("accounts")
     await accounts.update(a=100, b=100)
 
-    @cluster.transactional(retries=100, timeout=60)
+    @cluster.transactional(timeout=60)
     async def transfer() -> None:
         await accounts.put("a", await accounts.get("a", 0) - 1)
         await accounts.put("b", await accounts.get("b", 0) + 1)

@@ -1,0 +1,118 @@
+"""Decorated functions that conflict: they get slower, and do not fail."""
+
+from __future__ import annotations
+
+import contextvars
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+import coordlib
+from coordlib.api.core import turns
+from coordlib.api.core.codec import encode_key
+from coordlib.errors import TransactionConflict
+from coordlib.machine.maps import Maps
+from tests.contract.locks.test_locks import wait_for_waiters
+from tests.contract.transactions.test_transactions import Store, in_another_thread
+
+
+def turn_of(cluster: coordlib.Cluster, stock: Any, key: str) -> coordlib.Lock:
+    """The lock by which callers take turns at a key."""
+    subject = Maps.get_versioned.part(stock._replicated.name, encode_key(key))
+    name = turns._lock_of(subject).decode()
+    lock = cluster.lock(name)
+    lock._node = stock._node  # it is on the shard of the map
+    return lock
+
+
+def test_no_call_on_a_hot_key_fails(cluster: coordlib.Cluster) -> None:
+    stock = cluster.map("stock")
+    stock["a"] = 0
+
+    @cluster.transactional(timeout=60)
+    def increase(_: int) -> None:
+        stock["a"] += 1
+
+    with ThreadPoolExecutor(16) as pool:
+        list(pool.map(increase, range(48)))
+    assert stock["a"] == 48
+
+
+def test_the_timeout_covers_all_runs(cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each run takes 100 s. Then the last conflict is raised."""
+    stock, clock, runs = cluster.map("stock"), cluster._coordinator.clock, list[int]()
+    stock["a"] = 0
+    monkeypatch.setattr(cluster._node, "clock", lambda: clock() + 100_000 * len(runs))
+
+    @cluster.transactional(timeout=550)
+    def never_wins() -> None:
+        stock["a"] += 1
+        in_another_thread(lambda: stock.put("a", 0))
+        runs.append(1)
+        stock["b"] = 1
+
+    with pytest.raises(TransactionConflict):
+        never_wins()
+    assert len(runs) == 6
+
+
+@pytest.mark.parametrize("has_branch", [False, True])
+def test_a_new_caller_queues_up_behind_one_that_had_a_conflict(
+    cluster: coordlib.Cluster, has_branch: bool
+) -> None:
+    """So quick callers cannot starve a slow one. A caller with a branch rolls it back before it waits."""
+    stock, orders = cluster.map("stock"), cluster.resource(Store("orders"))
+    stock["a"], newcomers = "", []
+
+    @cluster.transactional(timeout=60)
+    def quick() -> None:
+        if has_branch:
+            with cluster.transaction() as tx:
+                tx.enlist(orders).append("row")
+        stock["a"] += " quick"
+
+    @cluster.transactional(timeout=60, retries=1)
+    def slow() -> None:
+        value = stock["a"]
+        if not value:
+            in_another_thread(lambda: stock.put("a", "first"))
+        else:
+            newcomers.append(pool.submit(quick))
+            contextvars.Context().run(wait_for_waiters, turn_of(cluster, stock, "a"), 1)
+            assert orders.log == ["rollback"] * has_branch
+        stock["a"] = value + " slow"
+
+    with ThreadPoolExecutor(1) as pool:
+        slow()
+        newcomers[0].result()
+    assert stock["a"] == "first slow quick"
+
+
+def test_a_holder_that_hangs_loses_its_turn(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(turns, "HOLD_MS_MAX", 20)
+    stock = cluster.map("stock")
+    assert turn_of(cluster, stock, "a").acquire()
+    cluster.transactional(timeout=600)(lambda: stock.put("a", stock.get("a", 0) + 1))()
+    assert stock["a"] == 1
+
+
+def test_a_function_that_only_reads_a_key_queues_up_once(cluster: coordlib.Cluster) -> None:
+    """Otherwise one change of a setting would make all its readers take turns from then on."""
+    settings = cluster.map("settings")
+    read, turn = (
+        cluster.transactional(timeout=600)(lambda: settings.get("a")),
+        turn_of(cluster, settings, "a"),
+    )
+    assert turn.acquire()
+    reader = threading.Thread(target=read)
+    reader.start()
+    wait_for_waiters(turn, 1)
+    turn.release()
+    reader.join()
+    with turn as grant:
+        read()
+        grant.ensure_held()
