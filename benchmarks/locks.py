@@ -30,7 +30,7 @@ async def stand_in_queue(cluster: coordlib.AsyncCluster, tasks: int, waiters: in
             async with lock:
                 pass
 
-    lock = cluster.lock("queue", keep=False)  # each token is a hand-over in the cluster
+    lock = cluster.lock("queue")
     _tasks.extend(asyncio.create_task(work()) for _ in range(tasks))
     async with asyncio.timeout(30):
         while (before := await lock.info()).waiters < waiters:

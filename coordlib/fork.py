@@ -30,7 +30,6 @@ __all__ = [
     "importing",
     "importing_extra",
     "is_importing",
-    "is_worker",
     "keep",
     "process",
     "register",
@@ -67,7 +66,7 @@ class _Inherited(Protocol):
 
 
 # Process-wide on purpose: a fork copies the process, whoever holds the handles.
-_first = _current = Process(os.getpid())
+_current = Process(os.getpid())
 _registered: weakref.WeakSet[_Inherited] = weakref.WeakSet()
 _kept: weakref.WeakSet[object] = weakref.WeakSet()
 _entering: dict[int, threading.RLock] = {}  # by process id: a lock of the parent may be held for ever
@@ -153,16 +152,6 @@ def importing_extra(extra: str) -> Iterator[None]:
             yield
     except ModuleNotFoundError as error:
         raise ConfigError(f"{error.name} is not installed: pip install 'coordlib[{extra}]'") from error
-
-
-def is_worker() -> bool:
-    """
-    Whether this process is a forked child, or a child of multiprocessing or of Celery's billiard.
-
-    Such a process often ends by `os._exit` or by a signal, right after its last task.
-    """
-    modules = filter(None, map(sys.modules.get, ("multiprocessing.process", "billiard.process")))
-    return process() is not _first or any(module.current_process()._parent_pid for module in modules)
 
 
 def is_importing() -> bool:

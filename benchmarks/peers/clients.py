@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from importlib import import_module
 from time import sleep
 from typing import Any, Final
@@ -62,7 +63,7 @@ class Coordlib:
         self.get = self._map.get
         self.get_stale = self._cluster.map("bench", consistency="sequential").get
         self.mint = self._cluster.ids().mint
-        self.held = self._cluster.lock
+        self.held = partial(self._cluster.lock, keep=True)
 
     def is_leader(self) -> bool:
         return self._cluster.stats().get("leader") == self._name
@@ -77,11 +78,10 @@ class Coordlib:
         with self._cluster.lock(name):
             pass
 
-    def lock_waited(self, name: str) -> None:
-        with self._cluster.lock(name, keep=False):
+    def lock_again(self, name: str) -> None:
+        with self._cluster.lock(name, keep=True):
             pass
 
-    lock_again = lock
     put_in_outage = put
 
     def watch(self, key: str, heard: Callable[..., None]) -> None:
@@ -135,7 +135,7 @@ class Etcd:
         assert is_taken
         self._etcd.delete(name)
 
-    lock_waited = lock_again = lock
+    lock_again = lock
 
     @contextmanager
     def held(self, name: str) -> Iterator[None]:
@@ -178,7 +178,7 @@ class ZooKeeper:
         self._zk.create(name, ephemeral=True)
         self._zk.delete(name)
 
-    lock_waited = lock_again = lock
+    lock_again = lock
 
     def held(self, name: str) -> Any:
         if name not in self._locks:
@@ -209,7 +209,7 @@ class Redis:
         with self.held(name):
             pass
 
-    lock_waited = lock_again = lock
+    lock_again = lock
 
     def held(self, name: str) -> Any:
         return self._redis.lock(name, timeout=10, sleep=POLL_SECONDS)
@@ -255,7 +255,7 @@ class PySyncObj:
         with self.held(name):
             pass
 
-    lock_waited = lock_again = lock
+    lock_again = lock
 
     @contextmanager
     def held(self, name: str) -> Iterator[None]:

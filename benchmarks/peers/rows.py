@@ -33,8 +33,7 @@ ROWS: Final = {
     "put_leader": Row("Put at the leader"),
     "put_follower": Row("Put at a follower"),
     "lock": Row("Lock and unlock"),
-    "lock_waited": Row("Lock and unlock, keep=False"),
-    "lock_again": Row("The same lock again"),
+    "lock_again": Row("The same lock again, keep=True"),
     "tasks": Row("64 puts in flight, asyncio", "/s"),
     "threads": Row("64 puts in flight, threads", "/s"),
     "read_leader": Row("Read the latest value at the leader"),
@@ -44,7 +43,7 @@ ROWS: Final = {
     "watch": Row("From a put to its watcher"),
     "idle": Row("CPU of an idle server", "%"),
     "memory": Row("Memory of a server after the work", "MiB"),
-    "contended": Row(f"One lock, {CONTENDERS} processes", "/s"),
+    "contended": Row(f"One lock, {CONTENDERS} processes, keep=True", "/s"),
     "fairness": Row("Fairness of that lock (1 is even)", "index"),
     "outage": Row("No writes after kill -9 of the leader"),
 }
@@ -106,9 +105,6 @@ class Measurement:
 
     def lock(self) -> list[float]:
         return self._at_leader("lock")
-
-    def lock_waited(self) -> list[float]:
-        return self._at_leader("lock_waited")
 
     def lock_again(self) -> list[float]:
         return self._at_leader("lock_again")

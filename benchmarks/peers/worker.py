@@ -55,7 +55,6 @@ class Worker:
         once = {
             "mint": method,
             "lock": lambda: method(next(self._names)),
-            "lock_waited": lambda: method(next(self._names)),
             "lock_again": partial(method, next(self._names)),
         }.get(operation, partial(method, KEYS[0]))
         once()

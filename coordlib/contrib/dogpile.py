@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from dogpile.cache.api import NO_VALUE, BytesBackend, CacheMutex, SerializedReturnType
@@ -21,16 +22,17 @@ class Mutex(CacheMutex):
     """The lock for the creation of one value. Any thread may release it, as `async_creation_runner` needs."""
 
     def __init__(self, cluster: Cluster, name: str, key: str) -> None:
-        self._lock = cluster.lock(short(f"{name}/{key}"))
-        self._creator = (
-            threading.Lock()
-        )  # so a thread that has lost the lock cannot release that of the next one
+        self._new_lock = partial(cluster.lock, short(f"{name}/{key}"))
+        self._lock = self._new_lock()
+        # So a thread that has lost the lock cannot release that of the next one.
+        self._creator = threading.Lock()
 
     def acquire(self, wait: bool = True) -> bool:
         if not self._creator.acquire(wait):
             return False
         grant = None
         try:
+            self._lock = self._new_lock()  # any thread may release a handle that it has not used
             grant = self._lock.acquire(wait)
         finally:
             if grant is None:

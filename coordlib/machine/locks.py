@@ -66,9 +66,6 @@ TOKENS_MAX: Final = 65_536
 _DELAYS_ENDED_MAX: Final = 256  # by one command
 _UNTIL_UNPINNED: Final = UINT_MAX
 
-_YOUNG_MS = (
-    100  # only so long after its grant may a holder's release be on its way: see `api.locks.cache.BRIEF_MS`
-)
 _CONTENDERS_SHOWN = 100
 _LOCKS_SHOWN = 1000
 
@@ -255,7 +252,7 @@ class Locks(Kind):
         """
         Take a lock, or wait for it. The acquisition is known by the session and sequence of this command.
 
-        Reply: is granted, token, place in the queue. A refusal has place 1 if it has recalled a lock that may be idle.
+        Reply: is granted, token, place in the queue. A refusal has place 1 if only kept locks are in its way.
         """
         return self._enter([lock], wait, _PLAIN)
 
@@ -321,9 +318,10 @@ class Locks(Kind):
     def _enter(self, names: list[bytes], wait: bool, terms: Terms) -> Reply:
         is_free = self._admit(names, wait, terms)
         if not is_free:
-            recalled = [name for name in names if self._recall(name)]
+            for name in names:
+                self._recall(name)
             if not wait:
-                return False, 0, 1 if recalled else 0
+                return False, 0, 1 if self._obstacles(names, terms.permits)[1] else 0
         session, sequence = self.context.session, self.context.sequence
         new = Acquisition(session, sequence, names, terms)
         self._by_session.setdefault(session, {})[sequence] = new
@@ -397,6 +395,12 @@ class Locks(Kind):
             self._demand(holder, Demand.BREAK)
         self._evict([holder for holder in holders if holder.until_ms])
         return (holders[-1].token if holders else 0,)
+
+    @command(23)
+    def recall(self, lock: Name) -> Reply:
+        """If a process keeps this lock, ask it to give the lock back."""
+        self._recall(lock)
+        return ()
 
     @command(21, is_internal=True)
     def tidy(self) -> Reply:
@@ -552,30 +556,21 @@ class Locks(Kind):
 
     @query(20)
     def is_taken(self, locks: Sequence[Name], permits: Uint) -> Reply:
-        """Reply: would an acquisition with these permits have to wait."""
-        found = filter(None, map(self.table.get, locks))
-        return (any(lock.waiters or not lock.has_room(permits) for lock in found),)
-
-    @query(21)
-    def pending_releases(self, locks: Sequence[Name], permits: Uint) -> Reply:
         """
-        `is_taken`, for a caller that must not count a holder that has left without waiting for its release.
-
-        Reply: is it taken for certain; if not, [[lock, token, does it need a recall], ...] of the holders that may have left.
+        Reply: would an acquisition with these permits have to wait; [[lock, token], ...] of the kept locks in its way, if
+        nothing else is.
         """
-        rows, young_ms = [], self._read_clock() - _YOUNG_MS
-        for name in locks:
+        return self._obstacles(locks, permits)
+
+    def _obstacles(self, names: Sequence[bytes], permits: int) -> tuple[bool, list[tuple[bytes, int]]]:
+        kept = []
+        for name in names:
             lock = self.table.get(name)
-            if lock is None or (not lock.waiters and lock.has_room(permits)):
-                continue
-            holder = lock.holder
-            if lock.waiters or holder is None or holder.terms.permits > 1 or len(holder.names) > 1:
-                return True, []
-            is_kept = holder.state == "keeping"
-            if not is_kept and holder.since_ms <= young_ms:
-                return True, []
-            rows.append((name, holder.token, is_kept and not holder.demand))
-        return False, rows
+            if lock is not None and (lock.waiters or not lock.has_room(permits)):
+                if lock.waiters or lock.holder is None or lock.holder.state != "keeping":
+                    return True, []
+                kept.append((name, lock.holder.token))
+        return bool(kept), kept
 
     @query(22)
     def pinning(self, resources: Sequence[Text]) -> Reply:
@@ -694,14 +689,11 @@ class Locks(Kind):
         holder.demand = demand
         self.context.effects.append(LockDemanded(holder.session, holder.sequence, holder.token, demand))
 
-    def _recall(self, name: bytes) -> bool:
-        """If a process keeps this lock, ask it to give the lock back. Returns whether that is news."""
+    def _recall(self, name: bytes) -> None:
         lock = self.table.get(name)
         holder = None if lock is None else lock.holder
-        if holder is None or holder.terms.tokens == 1 or holder.demand or holder.until_ms:
-            return False
-        self._demand(holder, Demand.RECALL)
-        return True
+        if holder is not None and holder.state == "keeping" and not holder.demand:
+            self._demand(holder, Demand.RECALL)
 
     def _end(self, acquisition: Acquisition) -> bool:
         """End an acquisition. Returns whether it is gone, as it is unless it is pinned. Then `_pass_on` must follow."""

@@ -20,7 +20,7 @@ from tests.programs import Program
 def test_operations_have_these_names(cluster: coordlib.Cluster, site: Site) -> None:
     """Dashboards depend on them. A missing key is no failure."""
     cluster.metrics()  # a second call does not count twice
-    with cluster.lock("report", keep=False), cluster.transaction():
+    with cluster.lock("report"), cluster.transaction():
         cluster.map("rates")["eur"] = 1
     cluster.counter("hits").add()
     with pytest.raises(KeyError):

@@ -10,7 +10,8 @@ from typing import Any, cast
 import pytest
 
 from coordlib.api.locks.grants import Grant, GrantCallbacks, cancel_task
-from coordlib.api.locks.lock import PENDING_RELEASE_MS, AsyncLock, Lock
+from coordlib.api.locks.holds import LOST_HOLDS_MAX, Hold
+from coordlib.api.locks.lock import AsyncLock, Lock
 from coordlib.cbor import encode
 from coordlib.errors import CommitTimeout, ForkedError, LockLost, NoQuorum, NotHolder, SessionExpired
 from coordlib.machine.locks import Demand, Locks
@@ -18,7 +19,7 @@ from coordlib.ops.request import FOREVER_MS, Expiry, OpGen, Pause, Request, Sess
 
 LEASE_MS = 10_000
 GRANTED, QUEUED, REFUSED = (True, 7, 0), (False, 0, 1), (False, 0, 0)
-LEAVING = (False, [(b"a", 6, False)])  # the release of this holder may be on its way
+KEPT = (True, [(b"a", 6)])  # its process may not use it now
 
 
 class Node:
@@ -168,13 +169,16 @@ def test_a_grant_that_ends_before_its_caller_has_it_is_given_back(
 ) -> None:
     node = Node(lambda node: meanwhile(node) or GRANTED)
     with pytest.raises(error, match="lost before this process could use it"):
-        node.lock.acquire()
+        node.lock.acquire(timeout=1)
     assert (node.lock.grant, node.view.grants, len(node.background)) == (None, {}, 1)
 
 
 @pytest.mark.parametrize(
     ("script", "error"),
-    [([("none", 0, 0)], LockLost), ([NoQuorum("late"), NoQuorum("cut off")], CommitTimeout)],
+    [
+        ([("none", 0, 0)], LockLost),
+        ([lambda node: node.pause() or NoQuorum("late"), NoQuorum("cut off")], CommitTimeout),
+    ],
 )
 def test_a_wait_can_end_without_a_grant_or_a_confirmed_withdrawal(
     script: list[Any], error: type[Exception]
@@ -194,21 +198,16 @@ def test_a_cancel_before_the_wait_begins_ends_it() -> None:
 @pytest.mark.parametrize(
     ("script", "is_granted"),
     [
-        ([REFUSED, (True, [])], False),
-        ([REFUSED, (False, []), GRANTED], True),
-        ([REFUSED, LEAVING, (True, []), REFUSED], False),
-        ([REFUSED, (False, [(b"a", 6, True)]), (False, [(b"a", 8, False)]), GRANTED], True),
-        ([REFUSED, *[LEAVING] * 7, REFUSED], False),
+        ([REFUSED], False),
         ([QUEUED, QUEUED, ("held", 7, 0)], True),  # the refusal has recalled a kept lock
     ],
 )
-def test_a_caller_that_does_not_block_asks_once_more_if_the_holder_may_have_left(
+def test_a_caller_that_does_not_block_asks_once_more_if_the_lock_is_kept(
     script: list[Any], is_granted: bool
 ) -> None:
     """No release waits for a ttl of an attempt that was refused."""
     node = Node(*script, ttl=1)
     assert (bool(node.lock.acquire(blocking=False)), node.script) == (is_granted, [])
-    assert node.now <= PENDING_RELEASE_MS
     assert sum(cast(Expiry, each).hold_until(0) != FOREVER_MS for each in node.background) == is_granted
 
 
@@ -247,10 +246,11 @@ def test_a_reader_whose_lease_has_run_out_does_not_ask_for_an_upgrade() -> None:
 @pytest.mark.parametrize(
     ("names", "permits", "script", "is_locked"),
     [
-        (["a"], 1, [(None, [], 1)], True),  # a multilock waits for it
-        (["a"], 2, [(True,), (True, [])], True),
-        (["a", "b"], 1, [(False,)], False),
-        (["a", "b"], 1, [(True,), LEAVING, (False, []), (False,)], False),
+        (["a"], 2, [(True, [])], True),
+        (["a", "b"], 1, [(False, [])], False),
+        (["a", "b"], 1, [KEPT, (), KEPT, (False, [])], False),
+        (["a"], 1, [KEPT, (), (True, [(b"a", 22)])], True),  # it has passed on
+        (["a"], 1, [KEPT, (), *[KEPT] * 8], True),
     ],
 )
 def test_locked_tells_whether_an_acquisition_would_wait(
@@ -288,20 +288,22 @@ def test_cancel_task_spares_a_task_that_has_released_and_keeps_another_cancellat
         asyncio.run(hold())
 
 
-@pytest.mark.parametrize(("step", "is_block"), [("_acquired", False), ("_release", False), ("_left", True)])
-def test_an_interrupt_between_two_steps_leaves_no_lock_behind(step: str, is_block: bool) -> None:
-    node = Node(GRANTED)
-    real = getattr(node.lock, step)
-
+@pytest.mark.parametrize(
+    ("step", "is_block"), [("begin", False), ("end", False), ("end", True), ("leave", True)]
+)
+def test_an_interrupt_between_two_steps_leaves_no_lock_behind(
+    step: str, is_block: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def interrupt(*arguments: Any) -> None:
-        setattr(node.lock, step, real)
+        monkeypatch.undo()
         raise KeyboardInterrupt
 
-    setattr(node.lock, step, interrupt)
+    node = Node(GRANTED, ("held",))
+    monkeypatch.setattr(Hold, step, interrupt)
     with pytest.raises(KeyboardInterrupt), node.lock if is_block else nullcontext(node.grant()):
         if not is_block:
             node.lock.release()
-    assert (node.view.grants, node.lock._blocks) == ({}, {})
+    assert (node.view.grants, node.lock._holds.all()) == ({}, [])
     assert node.background[0].body == Locks.release.encode(b"a", 1)
 
 
@@ -310,14 +312,16 @@ def test_a_lost_lock_does_not_hide_the_error_of_its_block() -> None:
         raise KeyError
 
 
-def test_a_block_keeps_its_grant_while_its_handle_gets_others() -> None:
-    """As a semaphore's does. A stranger cannot end one of several blocks."""
-    lock = Node(*[GRANTED] * 3, *[("held",)] * 3).lock
-    with lock as first:
-        second, third = lock.acquire(), lock.acquire()
-        assert second is not None and third is not None
-        lock._entered(threading.Thread(), second)
+def test_a_stranger_cannot_end_one_of_several_blocks() -> None:
+    lock = Node(*[GRANTED] * 2, ("held",)).lock
+    with lock:
+        lock._acquire(None, lock._holds.for_block(threading.Thread()))
         with pytest.raises(NotHolder):
-            lock._left(threading.Thread())
-        lock.release()
-        assert (first.state, lock.grant) == ("released", third)
+            lock._holds.to_leave(threading.Thread(), None)
+
+
+def test_a_handle_forgets_old_grants_that_were_lost_and_never_released() -> None:
+    node = Node(*[GRANTED] * 2 * LOST_HOLDS_MAX)
+    while node.script:
+        node.grant()._lose()
+    assert len(node.lock._holds.all()) == LOST_HOLDS_MAX + 1

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import os
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -20,10 +19,11 @@ from coordlib.api.core.codec import Codec
 from coordlib.api.core.routing import shard_for
 from coordlib.api.core.values import K, V
 from coordlib.api.ids import AsyncIds, Generators
-from coordlib.api.locks.cache import AsyncKeptLock, hold_in
+from coordlib.api.locks.cache import AsyncKeptLock
 from coordlib.api.locks.grants import GrantCallback
 from coordlib.api.locks.kinds import AsyncRLock, AsyncRWLock, AsyncSemaphore
 from coordlib.api.locks.lock import AsyncLock, LockName, LockOptions
+from coordlib.api.locks.locked import locked
 from coordlib.api.maps.batches import AsyncBatch, Equals, Unchanged
 from coordlib.api.maps.counters import AsyncCounter
 from coordlib.api.maps.eventual import AsyncEventualMap
@@ -43,7 +43,6 @@ from coordlib.api.transactions.transaction import (
     TransactionOptions,
     outcome_gen,
 )
-from coordlib.errors import FlavourError
 from coordlib.ids.layout import Layout
 from coordlib.txn.branches import Resource
 
@@ -93,12 +92,13 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         timeout: float | None = None,
         ttl: float | None = None,
         delay: float = 0,
-        keep: bool | None = None,
+        keep: bool = False,
         on_lost: GrantCallback | None = None,
         on_suspended: GrantCallback | None = None,
     ) -> AsyncLock:
         """The lock `name`, for `async with`. See `Cluster.lock`. Callbacks run on another thread."""
-        return AsyncKeptLock(self._node, name, timeout, on_lost, on_suspended, ttl, delay, keep)
+        kind = AsyncKeptLock if keep else AsyncLock
+        return kind(self._node, name, timeout, on_lost, on_suspended, ttl, delay)
 
     def rlock(self, name: str, **options: Unpack[LockOptions]) -> AsyncRLock:
         """The lock `name`, which the task that holds it may acquire again. For the options, see `lock`."""
@@ -122,24 +122,15 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         *,
         timeout: float | None = None,
         ttl: float | None = None,
-        keep: bool | None = None,
+        keep: bool = False,
     ) -> Callable[[Callable[P, T]], Callable[P, T]]:
         """
-        Decorate an `async def` to run only while holding a lock.
+        Decorate an `async def` to run only while holding a lock. See `Cluster.locked`.
 
         Raises:
             FlavourError: When decorating a plain function: it would block the event loop.
         """
-
-        def decorate(function: Callable[P, T]) -> Callable[P, T]:
-            held = hold_in(self._node, function, name, timeout, ttl, keep)
-            if not inspect.iscoroutinefunction(function):
-                raise FlavourError(
-                    f"{function.__name__} is no `async def`: use a Cluster to decorate plain functions"
-                )
-            return held
-
-        return decorate
+        return locked(self._node, name, timeout, ttl, keep, needs_async=True)
 
     @overload
     def map(

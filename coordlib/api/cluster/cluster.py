@@ -25,7 +25,7 @@ from coordlib import fork
 from coordlib.api.cluster.base import ClusterBase
 from coordlib.api.cluster.signals import stopped_by_signals
 from coordlib.api.core.routing import shard_for
-from coordlib.api.locks.cache import KeptLock, hold_in
+from coordlib.api.locks.cache import KeptLock
 from coordlib.api.locks.grants import GrantCallback
 from coordlib.api.locks.kinds import RLock, RWLock, Semaphore
 from coordlib.api.locks.lock import Lock, LockName, LockOptions
@@ -130,7 +130,7 @@ class Cluster(ClusterBase):
         timeout: float | None = None,
         ttl: float | None = None,
         delay: float = 0,
-        keep: bool | None = None,
+        keep: bool = False,
         on_lost: GrantCallback | None = None,
         on_suspended: GrantCallback | None = None,
     ) -> Lock:
@@ -143,13 +143,13 @@ class Cluster(ClusterBase):
                 lives. None: it is held until it is released, or its process dies.
             delay: If the holder's session expires, nobody gets the lock for so many more seconds. It is for stores that
                 cannot check tokens: late writes of the holder can arrive meanwhile.
-            keep: After a brief use, nobody waits for the release. If this process takes the lock again and again, it keeps it
-                in between and asks nobody, until another process wants it. False: each acquisition and each release asks the
-                cluster. None: True, except with a `ttl`, and in a forked child or the worker of a pool.
+            keep: For a lock that is taken very often. After a brief use this process keeps it, and takes it again without
+                asking, until another process wants it or for a second. If the process is killed meanwhile, the lock is
+                blocked until its session ends. It cannot have a `ttl`.
             on_lost: Called with the grant, on a thread of coordlib, when the lock was lost.
             on_suspended: The same, when the cluster does not answer, and the lock may soon be lost.
         """
-        return KeptLock(self._node, name, timeout, on_lost, on_suspended, ttl, delay, keep)
+        return (KeptLock if keep else Lock)(self._node, name, timeout, on_lost, on_suspended, ttl, delay)
 
     def rlock(self, name: str, **options: Unpack[LockOptions]) -> RLock:
         """The lock `name`, which the thread that holds it may acquire again. For the options, see `lock`."""
@@ -173,7 +173,7 @@ class Cluster(ClusterBase):
         *,
         timeout: float | None = None,
         ttl: float | None = None,
-        keep: bool | None = None,
+        keep: bool = False,
     ) -> Callable[[Callable[P, T]], Callable[P, T]]:
         """
         Decorate a function, `def` or `async def`, to run only while holding a lock.
@@ -181,8 +181,15 @@ class Cluster(ClusterBase):
         Args:
             name: The lock's name, or a function of the call's arguments that returns it.
             timeout, ttl, keep: Those of `lock`. The function cannot extend the ttl.
+
+        Raises:
+            FlavourError: The function is a generator. A call raises it if the function returns a coroutine, a generator or a
+                context manager: their code would run without the lock.
         """
-        return lambda function: hold_in(self._node, function, name, timeout, ttl, keep)
+        with fork.importing:
+            from coordlib.api.locks.locked import locked
+
+        return locked(self._node, name, timeout, ttl, keep, needs_async=False)
 
     @overload
     def map(

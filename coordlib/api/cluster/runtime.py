@@ -205,12 +205,6 @@ class ClusterNode:
     def fresh_ms(self) -> int | None:
         return self.driver.fresh_ms
 
-    @property
-    def is_worker(self) -> bool:
-        return (
-            isinstance(self._runtime.driver, ClientDriver) and fork.is_worker()
-        )  # a simulated process is none
-
     def grant_ended(self, grant: Grant) -> None:
         self._runtime.callbacks.ended(grant)
 

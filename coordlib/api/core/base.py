@@ -112,10 +112,6 @@ class Node(Protocol):
     def kept_locks(self) -> OrderedDict[Any, Any]:
         """For `locks.cache` alone. A plain attribute, because looking up a component calls `getpid()`."""
 
-    @property
-    def is_worker(self) -> bool:
-        """Whether its process is likely to end without closing the session. See `fork.is_worker`."""
-
     def grant_ended(self, grant: Any) -> None:
         """This grant was broken, or its ttl is over. Called in the node thread."""
 

@@ -120,10 +120,6 @@ class Shard:
         return self.root.kept_locks
 
     @property
-    def is_worker(self) -> bool:
-        return self.root.is_worker
-
-    @property
     def loop(self) -> AbstractEventLoop:
         return self.root.loop
 

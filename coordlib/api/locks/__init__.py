@@ -1,6 +1,6 @@
 """
 Locks on the caller's side. The members' side is `coordlib.machine.locks`.
 
-Begin with `lock`. `grants` has what a holder gets, `kinds` the reentrant and shared locks, and `cache` keeps a lock in the
-process between two uses.
+Begin with `lock`. `grants` has what a holder gets, `holds` says what a release ends, and `kinds` has the reentrant and shared
+locks. `cache` and `recall` are for `keep=True` alone.
 """

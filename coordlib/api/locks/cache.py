@@ -1,10 +1,9 @@
 """
-Lock caching for `cluster.lock(name)`: a process keeps a lock that it takes often, and a brief use waits for no release.
+Lock caching for `cluster.lock(name, keep=True)`: a process keeps the lock between brief uses. No other lock uses this module.
 
 The cluster grants the lock with a range of tokens: a `_CachedGrant`. From it, one thread or task after the other gets a
 `_LocalGrant` with the next token, without a request. The cached grant is *closed* when the cluster recalls it, when its tokens
-are used up, or after a second without use. Then it is released as soon as it has no user. The first cached grant of a name
-has one token: to the cluster it is a plain lock.
+are used up, or after a second without use. Then it is released as soon as it has no user.
 
 A hand-over between processes costs a round trip. So a process in a tight loop gets a short *turn* after it has waited: a
 cached grant that ignores recalls, and is closed after `TURN_MS`.
@@ -23,28 +22,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial, wraps
-from typing import Any, Final, ParamSpec, TypeVar, cast
+from functools import partial
+from typing import Any, Final
 
 from coordlib.api.core.base import Node
 from coordlib.api.core.guards import EncodedGuard, OpenGuard
 from coordlib.api.locks.grants import Grant
-from coordlib.api.locks.lock import (
-    AsyncLock,
-    Lock,
-    LockInfo,
-    LockName,
-    _Attempt,
-    _LockBase,
-    _ttl_ms,
-    _wait_ms,
-)
-from coordlib.errors import (
-    FlavourError,
-    LockTimeout,
-    NoQuorum,
-    UsageError,
-)
+from coordlib.api.locks.lock import AsyncLock, Lock, LockInfo, _Attempt, _LockBase
+from coordlib.errors import LockTimeout, NoQuorum, UsageError
 from coordlib.machine.locks import TOKENS_MAX, Demand
 from coordlib.ops.request import (
     FOREVER_MS,
@@ -58,10 +43,8 @@ from coordlib.ops.request import (
 )
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["AsyncKeptLock", "KeptLock", "hold_in"]
+__all__ = ["AsyncKeptLock", "KeptLock"]
 
-P = ParamSpec("P")
-T = TypeVar("T")
 BRIEF_MS: Final = 25
 """
 A longer use gains little from saving a round, so it waits for its release. A longer wait for the other threads and tasks goes
@@ -71,7 +54,7 @@ on in the cluster's queue, where all see it and nobody overtakes it.
 IDLE_MS: Final = 1000
 TURN_MS: Final = 2  # about the time of a hand-over
 GROWTH: Final = 16
-"""A block that was used up is followed by a larger one. So a use costs at most about so many of the cluster's tokens."""
+"""The first block of tokens. One that was used up is followed by a larger one. So a use costs at most about so many."""
 
 QUEUES_MAX: Final = 1024  # of a process: a quarter of `Limits.session_acquisitions_max`
 
@@ -127,7 +110,7 @@ class _CachedGrant(Grant):
         self.queue = queue
         self.next_token = self._token
         self.end_token = self._token + tokens
-        self.granted_ms = self.used_ms = lock._node.clock()  # when its last use began, and when it ended
+        self.used_ms = lock._node.clock()  # when its last use ended
         self.turn_until_ms = FOREVER_MS
         self.is_closed = False
         self.is_wanted = False  # by others
@@ -150,7 +133,6 @@ class _CachedGrant(Grant):
             return None
         local._token = self.next_token
         self.next_token += 1
-        self.granted_ms = now
         return local
 
     def close(self) -> None:
@@ -167,12 +149,8 @@ class _CachedGrant(Grant):
 
     def next_size(self, now: int) -> int:
         """How many tokens to ask for after these."""
-        if self.used_ms >= self.granted_ms + BRIEF_MS:
-            return 1
-        if self.is_wanted:
-            return GROWTH if now < self.used_ms + TURN_MS else 1
-        if self.next_token < self.end_token or now >= self.used_ms + IDLE_MS:
-            return 1
+        if self.is_wanted or self.next_token < self.end_token or now >= self.used_ms + IDLE_MS:
+            return GROWTH
         return min((self.end_token - self._token) * GROWTH, TOKENS_MAX)
 
     def _lose(self) -> None:
@@ -199,6 +177,7 @@ class _LocalGrant(Grant):
         self._is_released = self._is_lost = False
         self._since_ms = now
         self._owner = attempt.owner
+        self._holds = {}
         self._cached = cached
         self._open_guards: list[None] = []  # one item for each write that may still be applied
 
@@ -211,7 +190,8 @@ class _LocalGrant(Grant):
         guard.resolve = self._open_guards.pop
         return guard
 
-    def _leave_briefly(self) -> bool:
+    def leave_briefly(self) -> bool:
+        """Release it, if nobody needs to wait for that. Returns whether it did."""
         now = self._lock._node.clock()
         if now >= self._since_ms + BRIEF_MS or self._is_lost or not self._view.is_valid(now):
             return False
@@ -239,6 +219,18 @@ class _LocalGrant(Grant):
 class _Kept(_LockBase):
     """What `KeptLock` and `AsyncKeptLock` share."""
 
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        if self._ttl_ms is not None:
+            raise UsageError("a lock with keep=True cannot have a ttl: leave out one of them")
+
+    def cancel(self) -> None:
+        """See `Lock.cancel`."""
+        super().cancel()
+        for attempt in list(self._attempts):
+            if attempt.is_cancelled:
+                self._queue().wake(attempt)
+
     def _queue(self) -> _Queue:
         queues, key = self._node.kept_locks, (self._lock_name, self._terms.delay_ms)
         queue: _Queue = queues.get(key) or queues.setdefault(key, _Queue())
@@ -248,7 +240,7 @@ class _Kept(_LockBase):
 
     def _take_at_once(self, attempt: _Attempt) -> Grant | None:
         queue = self._node.kept_locks.get((self._lock_name, self._terms.delay_ms))
-        if queue is None or self._keep is False or (queue.waiters and queue.next() is not attempt):
+        if queue is None or (queue.waiters and queue.next() is not attempt):
             return None
         cached: _CachedGrant | None = queue.cached
         # Not while the session is suspended: `on_suspended` would not tell the new holder.
@@ -261,34 +253,23 @@ class _Kept(_LockBase):
             self._grant = grant
         return grant
 
-    def _acquire_gen(self, timeout: float | None, attempt: _Attempt | None = None) -> OpGen[Grant]:
+    def _try_gen(self, timeout: float | None, attempt: _Attempt) -> OpGen[Grant]:
         """Wait for the other threads and tasks of this process. Then use the cached grant, or get a new one."""
-        if self._keep is False or (not self._keep and self._node.is_worker):
-            return (yield from super()._acquire_gen(timeout, attempt))
-        attempt = attempt or _Attempt()
-        queue, start = self._queue(), self._node.clock()
-        attempt.wake = queue.wake
+        queue = self._queue()
         try:
-            self._attempts[attempt] = None
             queue.waiters.append(attempt)
             if queue.next() is not attempt:
-                yield from self._sleep_gen(queue, attempt, timeout, start)
-            grant = self._take_at_once(attempt) or (
-                yield from self._refill_gen(queue, attempt, timeout, start)
-            )
+                yield from self._sleep_gen(queue, attempt, self._deadline_of(timeout, attempt))
+            grant = self._take_at_once(attempt) or (yield from self._refill_gen(queue, attempt, timeout))
             queue.leave(attempt)  # not in a `finally`: an interrupt in it would leave the waiter behind
         except BaseException:
             queue.leave(attempt)
             raise
-        finally:
-            self._attempts.pop(attempt, None)
-        self._grant = grant
         return grant
 
-    def _sleep_gen(self, queue: _Queue, attempt: _Attempt, timeout: float | None, start: int) -> OpGen[None]:
+    def _sleep_gen(self, queue: _Queue, attempt: _Attempt, deadline: int) -> OpGen[None]:
         """Wait briefly for the other threads and tasks of this process. Leave their queue if that is not enough."""
-        wait_ms = FOREVER_MS if timeout is None else _wait_ms(timeout)
-        end = start + min(wait_ms, BRIEF_MS)
+        end = min(deadline, self._node.clock() + BRIEF_MS)
 
         def sleep(join: Request) -> None:
             queue.sleep(attempt, join)
@@ -301,7 +282,7 @@ class _Kept(_LockBase):
             self._check_cancelled(attempt)
             if self._node.clock() >= end:
                 cached = queue.cached
-                if wait_ms <= BRIEF_MS and cached and (user := cached._user) and not user.lost:
+                if end == deadline and cached and (user := cached._user) and not user.lost:
                     raise LockTimeout(
                         f"lock {self.name!r} is held by {self._holder(cached._view)}", lock=self.name
                     )
@@ -310,31 +291,31 @@ class _Kept(_LockBase):
             with suppress(NoQuorum):
                 yield Join(sleep, end)
 
-    def _refill_gen(
-        self, queue: _Queue, attempt: _Attempt, timeout: float | None, start: int
-    ) -> OpGen[Grant]:
+    def _refill_gen(self, queue: _Queue, attempt: _Attempt, timeout: float | None) -> OpGen[Grant]:
         """Get a new cached grant from the cluster, and be its first user."""
-        now, tokens = self._node.clock(), 1
-        if queue.cached is not None:
-            queue.cached.close()
-            if queue.next() is attempt:
-                tokens = queue.cached.next_size(now)
-        terms = self._terms if tokens == 1 else self._terms._replace(tokens=tokens)
-        granted = yield from self._claim_gen(timeout, attempt, terms, now - start)
+        now, last, tokens = self._node.clock(), queue.cached, GROWTH
+        if last is not None:
+            last.close()
+            tokens = last.next_size(now)
+        granted = yield from self._claim_gen(timeout, attempt, self._terms._replace(tokens=tokens))
         cached = _CachedGrant(self, queue, granted, tokens)
         grant = cached.grant_locally(self, attempt, cached.used_ms)
         assert grant is not None  # no other thread knows the cached grant yet
         if attempt.wait is not None:
-            cached.is_wanted, cached.turn_until_ms = True, cached.used_ms + TURN_MS
-        elif tokens == 1:
-            grant._since_ms = now  # others count its age from the log entry, which may have taken long
-        if tokens > 1:
-            _set_timer(self._node, cached.idle_at, cached.close)
+            cached.is_wanted = True
+            if last is not None and now < last.used_ms + TURN_MS:
+                cached.turn_until_ms = cached.used_ms + TURN_MS
+        _set_timer(self._node, cached.idle_at, cached.close)
         if self._register(cached) == Demand.RECALL:
             cached._demanded(Demand.RECALL)
         attempt.ask = None  # before others can use the cached grant: an interrupt must not withdraw it then
         queue.cached = cached
         return grant
+
+    def _release_at_once(self, grant: Grant, wait: bool | None) -> bool:
+        if wait is None and not grant._holds and isinstance(grant, _LocalGrant) and grant.leave_briefly():
+            return True
+        return super()._release_at_once(grant, wait)
 
     def _release_gen(self, grant: Grant) -> OpGen[bool]:
         if not isinstance(grant, _LocalGrant) or grant._view.state is SessionState.INHERITED:
@@ -352,67 +333,25 @@ class _Kept(_LockBase):
             cached._send_release()
             raise
 
-    def _known_here(self, record: LockInfo) -> LockInfo | None:
+    def _user_here(self) -> Grant | None:
         queue = self._node.kept_locks.get((self._lock_name, self._terms.delay_ms))
-        cached = None if queue is None else queue.cached
-        if cached is None or cached._token != record.token or cached._is_lost:
-            return super()._known_here(record)
-        user = cached._user  # the cluster cannot know it
-        return LockInfo("", 0, record.waiters) if user is None else record._replace(token=user._token)
+        user = None if queue is None or queue.cached is None else queue.cached._user
+        return None if user is None or user.lost else user
+
+    def _info_gen(self) -> OpGen[LockInfo]:
+        if (user := self._user_here()) is None:
+            return (yield from super()._info_gen())
+        record = yield from self._record_gen()
+        # The cluster knows only the first token.
+        return record._replace(token=user._token) if 0 < record.token <= user._token else record
+
+    def _locked_gen(self) -> OpGen[bool]:
+        return self._user_here() is not None or (yield from super()._locked_gen())
 
 
 class KeptLock(_Kept, Lock):
-    """The `Lock` of `Cluster.lock`."""
+    """The `Lock` of `Cluster.lock` with `keep=True`."""
 
 
 class AsyncKeptLock(_Kept, AsyncLock):
-    """The `AsyncLock` of `AsyncCluster.lock`."""
-
-
-def hold_in(
-    node: Node,
-    function: Callable[P, T],
-    name: LockName,
-    timeout: float | None,
-    ttl: float | None,
-    keep: bool | None,
-) -> Callable[P, T]:
-    """
-    The same function, `def` or `async def`, that runs only while it holds the lock.
-
-    Raises:
-        UsageError: It is no function, because the decorator was used without a name.
-        FlavourError: It is a generator.
-    """
-    import inspect
-
-    if not callable(function):
-        raise UsageError(
-            f'locked decorates a function; got {function!r}. It needs the name of a lock: @cluster.locked("name")'
-        )
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise FlavourError(
-            f"{function.__name__} is a generator: it would run after the lock was released. Use a `with` block inside it"
-        )
-    if timeout is not None:
-        _wait_ms(timeout)  # raises if it is wrong: now, and not at the first call
-    _ttl_ms(ttl)
-
-    def name_for(*args: P.args, **kwargs: P.kwargs) -> str:
-        return name if isinstance(name, str) else name(*args, **kwargs)
-
-    if inspect.iscoroutinefunction(function):
-
-        @wraps(function)
-        async def awrapper(*args: P.args, **kwargs: P.kwargs) -> Any:
-            async with AsyncKeptLock(node, name_for(*args, **kwargs), timeout, None, None, ttl, 0, keep):
-                return await function(*args, **kwargs)
-
-        return cast(Callable[P, T], awrapper)
-
-    @wraps(function)
-    def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
-        with KeptLock(node, name_for(*args, **kwargs), timeout, None, None, ttl, 0, keep):
-            return function(*args, **kwargs)
-
-    return wrapper
+    """The `AsyncLock` of `AsyncCluster.lock` with `keep=True`."""

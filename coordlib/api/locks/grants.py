@@ -73,7 +73,6 @@ class Grant:
     _owner: Owner | None = None
     _limit: _Limit | None = None  # only with a ttl
     _until_ms = FOREVER_MS
-    _depth = 0  # of a reentrant lock: acquisitions that are not released yet
     _is_released = False
     _is_lost = False
     _is_broken = False
@@ -85,6 +84,7 @@ class Grant:
         self._view = view
         self._sequence = sequence
         self._token = token
+        self._holds: dict[Any, None] = {}  # oldest first: see `holds`
 
     def __repr__(self) -> str:
         return f"<coordlib.Grant of {self.name!r}, token {self._token}, {self.state}>"
@@ -190,10 +190,6 @@ class Grant:
         """Release it, without waiting for the cluster. It may be repeated."""
         self._released()
         self._send_release()
-
-    def _leave_briefly(self) -> bool:
-        """Release it, if nobody needs to wait for that by default. Returns whether it did. See `cache`."""
-        return False
 
     def _send_release(self) -> None:
         if self._view.state < SessionState.LOST:

@@ -1,6 +1,6 @@
 """Reentrant locks, semaphores, and locks for readers and writers.
 
-The cluster has one rule for all of them: see `machine.locks`. Here they differ only in which grant a `release` gives up.
+The cluster has one rule for all of them: see `machine.locks`. Here they differ only in their holds: see `holds`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Generic, TypeVar, Unpack
 from coordlib.api.core.base import Node
 from coordlib.api.core.routing import root_of
 from coordlib.api.locks.grants import Grant
-from coordlib.api.locks.lock import AsyncLock, Lock, LockOptions, _Attempt, _LockBase
+from coordlib.api.locks.holds import Hold, Holds
+from coordlib.api.locks.lock import AsyncLock, Lock, LockOptions, _Attempt, _current_task, _LockBase
 from coordlib.errors import NotHolder, UsageError
 from coordlib.machine.locks import SHARED
 
@@ -24,8 +25,8 @@ __all__ = ["AsyncRLock", "AsyncRWLock", "AsyncSemaphore", "RLock", "RWLock", "Se
 L = TypeVar("L", bound=_LockBase)
 
 
-class _Owned(dict[tuple[bytes, "Owner | None"], Grant]):
-    """A part of a node: the grants of reentrant locks, by lock and owner. All handles of a name share them."""
+class _Owned(dict[Hold, None]):
+    """A part of a node: the holds of all its reentrant locks."""
 
     def __init__(self, node: Node) -> None:
         super().__init__()
@@ -34,37 +35,39 @@ class _Owned(dict[tuple[bytes, "Owner | None"], Grant]):
         """The end of the session releases them."""
 
 
-class _Reentrant(_LockBase):
-    """Counts the acquisitions of an owner. As in the base class, the change is the last step of each method."""
+class _ReentrantHolds(Holds):
+    """All handles of a name share them. Nobody releases for another thread or task."""
 
-    def _own(self, owner: Owner | None) -> Grant | None:
-        grant = self._node.part(_Owned).get((self._lock_name, owner))
-        return None if grant is None or grant._is_released else grant
+    def __init__(self, node: Node, name: str) -> None:
+        super().__init__(name, counts=True)
+        self._node = node
+
+    def table(self) -> dict[Hold, None]:
+        return self._node.part(_Owned)
+
+    def all(self) -> list[Hold]:
+        return [hold for hold in list(self.table()) if hold.holds.name == self.name]
+
+    def _may_stand_in(self, caller: Owner, hold: Hold) -> bool:
+        return False
+
+    def not_held(self) -> NotHolder:
+        return NotHolder(f"this thread or task does not hold lock {self.name!r}")
+
+
+class _Reentrant(_LockBase):
+    """An owner that has the lock gets another hold of the same grant."""
+
+    def _new_holds(self) -> Holds:
+        return _ReentrantHolds(self._node, self.name)
 
     def _take_at_once(self, attempt: _Attempt) -> Grant | None:
-        grant = self._own(attempt.owner)
-        if grant is not None:
-            grant.ensure_held()
-            self._grant = grant
-        return grant
-
-    def _entered(self, owner: Owner, grant: Grant) -> Grant:
-        self._node.part(_Owned)[self._lock_name, owner] = grant
-        grant._depth += 1
-        return grant
-
-    def _left(self, owner: Owner) -> Grant:
-        owned = self._node.part(_Owned)
-        grant = owned.get((self._lock_name, owner))
-        if grant is None or not grant._depth:
-            raise NotHolder(f"this thread or task does not hold lock {self.name!r}")
-        grant._depth -= 1
-        if not grant._depth:
-            del owned[self._lock_name, owner]
-        return grant
-
-    _acquired = _entered
-    _take_grant = _left
+        for hold in self._holds.of(attempt.owner):
+            if hold.grant is not None and hold.is_open:
+                hold.grant.ensure_held()
+                self._grant = hold.grant
+                return hold.grant
+        return None
 
 
 class RLock(_Reentrant, Lock):
@@ -80,11 +83,7 @@ class RLock(_Reentrant, Lock):
     # threading.Condition uses these.
 
     def _recursion_count(self) -> int:
-        grant = self._own(threading.current_thread())
-        return 0 if grant is None else grant._depth
-
-    def _is_owned(self) -> bool:
-        return self._recursion_count() > 0
+        return len(self._holds.to_release(threading.current_thread()))
 
     def _release_save(self) -> int:
         depth = self._recursion_count()
@@ -94,7 +93,8 @@ class RLock(_Reentrant, Lock):
 
     def _acquire_restore(self, state: object) -> None:
         assert isinstance(state, int)
-        self._acquire(self._timeout, self._acquired)._depth = state
+        for _ in range(state):
+            super()._acquire_restore(state)
 
 
 class AsyncRLock(_Reentrant, AsyncLock):
@@ -113,37 +113,15 @@ class _Shared(_LockBase):
             raise UsageError(f"permits must be a whole number from 1 to {SHARED}; got {permits!r}")
         super().__init__(node, name, **options)
         self._permitting(permits)
-        self._loose: dict[Grant, Owner] = {}  # the grants of no `with` block, oldest first
 
-    def _acquired(self, owner: Owner, grant: Grant) -> Grant:
-        for old in list(self._loose):
-            if old._is_released:  # by a transaction
-                self._loose.pop(old, None)
-        grants = self._blocks.get(owner)
-        if grants and grants[-1]._is_released:
-            grants[-1] = grant
-        else:
-            self._loose[grant] = owner
-        return grant
+    def _new_holds(self) -> Holds:
+        return Holds(self.name, counts=True)
 
-    def _take_grant(self, owner: Owner) -> Grant:
-        """The caller's latest loose grant, or else that of its `with` block, or else the oldest loose one."""
-        loose = self._loose.copy()
-        own = [grant for grant in reversed(loose) if loose[grant] is owner]
-        blocks = self._blocks.get(owner, [])
-        for grant in (*own, *reversed(blocks), *loose):
-            # Of two threads that release at once, only one removes a grant.
-            if (grant in blocks or self._loose.pop(grant, None) is not None) and not grant._is_released:
-                return grant
-        raise NotHolder(
-            f"this handle holds no permit of {self.name!r}: it can only release what it has acquired"
-        )
-
-    def _check_count(self, n: int) -> None:
+    def _check_count(self, owner: Owner, n: int) -> None:
         if type(n) is not int or n < 1:
             raise UsageError(f"n must be one or more; got {n!r}")
-        if n > len(self._loose) + sum(map(len, list(self._blocks.values()))):
-            raise NotHolder(f"this handle holds fewer than {n} permit(s) of {self.name!r}; none was released")
+        if n > 1 and n > len(self._holds.to_release(owner)):
+            raise NotHolder(f"the caller holds fewer than {n} permits of {self.name!r}; none was released")
 
 
 class Semaphore(_Shared, Lock):
@@ -157,8 +135,8 @@ class Semaphore(_Shared, Lock):
     """
 
     def release(self, n: int = 1, *, wait: bool | None = None) -> None:
-        """Give back `n` permits of this handle, first those of the calling thread. See `Lock.release`."""
-        self._check_count(n)
+        """Give back `n` permits. `Lock.release` says which ones, and when a thread may release those of another."""
+        self._check_count(threading.current_thread(), n)
         with ExitStack() as stack:  # a lost permit must not keep the others from their release
             for _ in range(n):
                 stack.callback(super().release, wait=wait)
@@ -173,7 +151,7 @@ class AsyncSemaphore(_Shared, AsyncLock):
 
     async def release(self, n: int = 1, *, wait: bool | None = None) -> None:
         """See `Semaphore.release`."""
-        self._check_count(n)
+        self._check_count(_current_task(), n)
         async with AsyncExitStack() as stack:
             for _ in range(n):
                 stack.push_async_callback(super().release, wait=wait)
@@ -227,9 +205,10 @@ class _RWLockBase(Generic[L]):
 
     def _beside(self, grant: Grant, permits: int) -> L:
         writer = self._writer
-        lock = grant._lock if type(grant) is Grant and not grant._depth else None
+        lock = grant._lock if type(grant) is Grant else None
         if (
             not isinstance(lock, _LockBase)
+            or isinstance(lock, _Reentrant)
             or lock._names != writer._names
             or root_of(lock._node) is not root_of(writer._node)
         ):

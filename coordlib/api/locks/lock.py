@@ -1,28 +1,25 @@
 """Locks: first come, first served; fenced by tokens; bound to the session of this process.
 
 `_LockBase` has the operations of every kind of lock. `Lock` and `AsyncLock` run them for threads and for tasks. `kinds`
-and `cache` build on these three. `grants` has what a holder gets.
+and `cache` build on these three. `grants` has what a holder gets, and `holds` says what a release ends.
 
-To follow an acquisition, read `Lock._acquire`, `_acquire_gen`, `_claim_gen` and `_wait_gen`. `cache` has an `_acquire_gen` and
-a `_release_gen` of its own, which use the same steps.
+To follow an acquisition, read `Lock._acquire`, `_acquire_gen`, `_try_gen`, `_claim_gen` and `_wait_gen`.
 """
 
 from __future__ import annotations
 
 import functools
 import logging
-import opcode
-import sys
 import threading
-import weakref
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypedDict, cast
 
 from coordlib.api.core.base import AsyncBlock, Node, ask_gen
 from coordlib.api.core.codec import encode_name
 from coordlib.api.core.routing import shard_for, together
-from coordlib.api.locks.grants import Grant, GrantCallback, GrantState, _Limit, cancel_task, check_callback
+from coordlib.api.locks.grants import Grant, GrantCallback, _Limit, cancel_task, check_callback
+from coordlib.api.locks.holds import BlockExit, Hold, Holds
+from coordlib.api.locks.recall import RECALL_MS, is_taken_gen
 from coordlib.config import milliseconds
 from coordlib.errors import (
     CommitTimeout,
@@ -36,7 +33,7 @@ from coordlib.errors import (
     LockLost,
     LockTimeout,
     NoQuorum,
-    NotHolder,
+    Overloaded,
     SessionExpired,
     UsageError,
 )
@@ -64,15 +61,8 @@ if TYPE_CHECKING:
 __all__ = ["AsyncLock", "Contender", "Lock", "LockInfo", "LockName", "LockOptions"]
 
 log = logging.getLogger("coordlib")
-WITHDRAW_MS: Final = 1000
 WAIT_MS_MAX: Final = 10 * 365 * 86_400_000
-RECALL_MS: Final = 500
-"""A caller that does not block still waits so long for a process that keeps the lock: it may be idle."""
-
-PENDING_RELEASE_MS: Final = 100
-"""It waits at most so long for a release that may be on its way."""
-
-RELEASE_POLL_MS: Final = 2
+RETRY_SECONDS: Final = 0.1
 BREAK_LOOK_SECONDS: Final = 0.05
 _PLAIN: Final = Terms()
 LockName = str | Callable[..., str]
@@ -103,7 +93,7 @@ class Contender(NamedTuple):
 
     Attributes:
         owner: The name of its process. Empty if the process has died.
-        state: "holding", "waiting", "keeping" (its process takes the lock often, and may not use it now), "broken" (it has
+        state: "holding", "waiting", "keeping" (with `keep=True`: its process may not use it now), "broken" (it has
             not confirmed that yet), or "delayed" (it has died, see `delay=`).
         token, held_seconds: 0 for a waiter.
     """
@@ -122,13 +112,13 @@ class _Attempt:
     """One call of `acquire`, as `cancel` and the clean-up after an interrupt see it."""
 
     owner: Owner | None = None
+    deadline_ms: int | None = None
     ask: Request | None = None
     wait: Request | None = None
     limit: _Limit | None = None  # only with a ttl
     grant: Grant | None = None
-    wake: Callable[[_Attempt], None] | None = None  # ends a wait within this process
     is_cancelled = False
-    is_repeated = False  # it does not wait, and was refused once
+    holds_more = False  # its owner has held another lock while it waited
 
 
 def _wait_ms(timeout: float) -> int:
@@ -157,7 +147,6 @@ class _LockBase:
         on_suspended: GrantCallback | None = None,
         ttl: float | None = None,
         delay: float = 0,
-        keep: bool | None = None,
     ) -> None:
         self.name = name
         self._node = node if node.shard_count == 1 else shard_for(node, name)  # saves a call
@@ -171,12 +160,7 @@ class _LockBase:
         self._timeout = timeout
         if timeout is not None:
             _wait_ms(timeout)
-        self._ttl_ms = None
-        self._keep = keep  # for `cache`
-        if ttl is not None:
-            if keep:
-                raise UsageError("a lock with keep=True cannot have a ttl: leave out one of them")
-            self._ttl_ms, self._keep = _ttl_ms(ttl), False
+        self._ttl_ms = _ttl_ms(ttl)
         if on_lost is not None:
             check_callback("on_lost", on_lost)
         if on_suspended is not None:
@@ -188,8 +172,11 @@ class _LockBase:
         self._on_lost = on_lost
         self._on_suspended = on_suspended
         self._grant: Grant | None = None
-        self._blocks: dict[Owner, list[Grant]] = {}  # the grants of the `with` blocks of each
         self._attempts: dict[_Attempt, None] = {}
+        self._holds = self._new_holds()
+
+    def _new_holds(self) -> Holds:
+        return Holds(self.name, counts=False)
 
     @classmethod
     def _of_all(cls, node: Node, names: Iterable[str], options: LockOptions) -> Self:
@@ -203,7 +190,7 @@ class _LockBase:
         for name in by_bytes.values():
             lock._node = together(lock._node, shard_for(node, name))
         lock._names = sorted(by_bytes)
-        lock.name = ", ".join([by_bytes[name] for name in lock._names])
+        lock.name = lock._holds.name = ", ".join([by_bytes[name] for name in lock._names])
         return lock
 
     def _permitting(self, permits: int, base: Grant | None = None) -> Self:
@@ -232,8 +219,6 @@ class _LockBase:
             attempt.is_cancelled = True  # first: the waiter sets `wait`, and reads this then
             if attempt.wait is not None:
                 self._node.submit(Interruption(attempt.wait))
-            elif attempt.wake is not None:
-                attempt.wake(attempt)
 
     def _release_body(self, sequence: int) -> bytes:
         return Locks.release.encode(self._lock_name, sequence)
@@ -245,11 +230,12 @@ class _LockBase:
         Raises:
             UsageError: threading.Lock refuses them, too.
         """
-        if timeout == -1 or timeout is None:
+        if timeout == -1 or (timeout is None and not blocking):
             return self._timeout if blocking else 0
         if not blocking:
             raise UsageError("acquire() with blocking=False does not wait: leave out the timeout")
-        _wait_ms(timeout)
+        if timeout is not None:
+            _wait_ms(timeout)
         return timeout
 
     def _take_at_once(self, attempt: _Attempt) -> Grant | None:
@@ -258,12 +244,38 @@ class _LockBase:
 
     def _acquire_gen(self, timeout: float | None, attempt: _Attempt | None = None) -> OpGen[Grant]:
         """
+        Try until the timeout, through outages and in one session after the other.
+
         Raises:
             LockTimeout, LockCancelled: Not granted. The others are those of `Lock.acquire`.
         """
         attempt = attempt or _Attempt()
         try:
             self._attempts[attempt] = None
+            while True:
+                try:
+                    grant = self._grant = yield from self._try_gen(timeout, attempt)
+                    return grant
+                except (NoQuorum, IndeterminateError, SessionExpired) as error:
+                    self._check_cancelled(attempt)
+                    if attempt.holds_more or self._node.clock() >= self._deadline_of(timeout, attempt):
+                        raise
+                    extra = {"event": "lock.waiting", "lock": self.name}
+                    log.warning("lock %r: the wait goes on: %s", self.name, error, extra=extra)
+                yield Pause(RETRY_SECONDS)
+                self._check_cancelled(attempt)
+        finally:
+            self._attempts.pop(attempt, None)
+
+    def _deadline_of(self, timeout: float | None, attempt: _Attempt) -> int:
+        """When the wait for other holders ends. The first call fixes it."""
+        if attempt.deadline_ms is None:
+            attempt.deadline_ms = FOREVER_MS if timeout is None else self._node.clock() + _wait_ms(timeout)
+        return attempt.deadline_ms
+
+    def _try_gen(self, timeout: float | None, attempt: _Attempt) -> OpGen[Grant]:
+        """Take one place in the queue, and wait there. After an error the request is withdrawn."""
+        try:
             view, sequence, token = yield from self._claim_gen(timeout, attempt, self._terms)
             grant = attempt.grant = Grant(self, view, sequence, token)
             grant._owner = attempt.owner
@@ -272,14 +284,11 @@ class _LockBase:
             self._register(grant)
             if self._base is not None and self._terms.permits > 1:
                 self._base._give_back()  # a downgrade
-            self._grant = grant
             return grant
         except BaseException:
             if attempt.limit is not None:
                 attempt.limit.is_over = True
             raise
-        finally:
-            self._attempts.pop(attempt, None)
 
     def _register(self, grant: Grant) -> int:
         """Have the node thread watch a new grant. Returns the `Demand` that came before."""
@@ -293,22 +302,15 @@ class _LockBase:
         return demand
 
     def _claim_gen(
-        self, timeout: float | None, attempt: _Attempt, terms: Terms, spent_ms: int = 0
+        self, timeout: float | None, attempt: _Attempt, terms: Terms
     ) -> OpGen[tuple[SessionView, int, int]]:
         """Ask the cluster, and wait. Returns the session, the sequence and the token of the grant."""
-        node = self._node
-        start = node.clock()
-        wait_ms = None if timeout is None else _wait_ms(timeout)
-        deadline = FOREVER_MS if wait_ms is None else start + wait_ms - spent_ms
-        # Even `timeout=0` needs time for one round trip.
-        ask_deadline = max(
-            min(deadline, start + node.request_timeout_ms), start + min(WITHDRAW_MS, node.request_timeout_ms)
-        )
+        node, deadline, waits = self._node, self._deadline_of(timeout, attempt), timeout != 0
         if terms == _PLAIN and len(self._names) == 1:
-            body = Locks.acquire.encode(self._lock_name, wait_ms != 0)  # shorter, and quicker to apply
+            body = Locks.acquire.encode(self._lock_name, waits)  # shorter, and quicker to apply
         else:
-            body = Locks.claim.encode(self._names, wait_ms != 0, *terms)
-        ask = attempt.ask = Request(RequestKind.COMMAND, body, ask_deadline)
+            body = Locks.claim.encode(self._names, waits, *terms)
+        ask = attempt.ask = Request(RequestKind.COMMAND, body, node.clock() + node.request_timeout_ms)
         if self._base is not None:
             self._base.ensure_held()
             ask.view = self._base._view  # its sequence means something else in another session
@@ -332,52 +334,14 @@ class _LockBase:
         assert view is not None
         if is_granted:
             return view, ask.sequence, token
-        if wait_ms != 0:
+        if waits:
             return view, ask.sequence, (yield from self._wait_gen(ask, view, deadline, timeout, attempt))
         if attempt.limit is not None:
             attempt.limit.is_over = True
-        if not attempt.is_repeated and self._own_grant(view) is None:
-            attempt.is_repeated = True
-            if place:
-                return (yield from self._claim_gen(RECALL_MS / 1000, attempt, terms))
-            if (
-                yield from self._wait_for_releases_gen(self._names, terms.permits, ask_deadline, recall=False)
-            ):
-                return (yield from self._claim_gen(0, attempt, terms))
+        if place and self._own_grant(view) is None:  # see `recall`
+            attempt.deadline_ms = node.clock() + RECALL_MS
+            return (yield from self._claim_gen(RECALL_MS / 1000, attempt, terms))
         raise LockTimeout(f"lock {self.name!r} is held by {self._holder(view)}", lock=self.name)
-
-    def _wait_for_releases_gen(
-        self, names: list[bytes], permits: int, ask_deadline: int, *, recall: bool = True
-    ) -> OpGen[bool]:
-        """
-        These locks seem taken. But a holder may have left its block: wait a moment for its release, and recall a kept lock.
-
-        Returns whether the caller should ask again.
-        """
-        clock, body = self._node.clock, Locks.pending_releases.encode(names, permits)
-        start, limit_ms, pending = clock(), PENDING_RELEASE_MS, None
-        while True:
-            reply = yield Request(RequestKind.QUERY, body, ask_deadline + limit_ms)
-            is_taken, rows = commands.decode_reply(reply)
-            tokens = {token for _, token, _ in rows}
-            if pending is None:
-                pending = tokens
-                for name in [name for name, _, needs_recall in rows if needs_recall and recall]:
-                    limit_ms = RECALL_MS
-                    yield from self._recall_gen(name, ask_deadline)
-            spent_ms = clock() - start
-            if not pending & tokens or spent_ms >= limit_ms:
-                return bool(pending) or not is_taken
-            yield Pause(min(RELEASE_POLL_MS + spent_ms, limit_ms - spent_ms) / 1000)
-
-    def _recall_gen(self, name: bytes, deadline: int) -> OpGen[None]:
-        """Every acquisition recalls a kept lock. This one is withdrawn at once."""
-        ask = Request(RequestKind.COMMAND, Locks.acquire.encode(name, False), deadline)
-        try:
-            with suppress(IndeterminateError, SessionExpired):
-                yield ask
-        finally:
-            self._node.submit(Withdrawal(ask, functools.partial(Locks.release.encode, name)))
 
     def _check_cancelled(self, attempt: _Attempt) -> None:
         if attempt.is_cancelled:
@@ -392,6 +356,8 @@ class _LockBase:
             wait.deadline_ms = 0
         if attempt.limit is not None:
             attempt.limit.request = wait
+        others = (grant._user for grant in list(view.grants.values()))
+        attempt.holds_more = any(each and each._owner and each._owner is attempt.owner for each in others)
         try:
             reply = yield wait
         except NoQuorum:
@@ -413,9 +379,9 @@ class _LockBase:
         return int(token)
 
     def _withdraw_gen(self, ask: Request, view: SessionView) -> OpGen[None]:
-        body = self._release_body(ask.sequence)
+        body, deadline = self._release_body(ask.sequence), self._node.clock() + self._node.request_timeout_ms
         try:
-            yield Request(RequestKind.COMMAND, body, self._node.clock() + WITHDRAW_MS, view=view)
+            yield Request(RequestKind.COMMAND, body, deadline, view=view)
         except SessionExpired:
             pass
         except BaseException as error:
@@ -439,7 +405,7 @@ class _LockBase:
             reply = yield Request(RequestKind.COMMAND, body, deadline, view=view)
         except SessionExpired:
             return False
-        except (NoQuorum, IndeterminateError):
+        except (NoQuorum, Overloaded, IndeterminateError):
             if view.state >= SessionState.LOST:
                 return False
             # Sent again in the background until it is confirmed or the session ends. Both free the lock.
@@ -457,15 +423,20 @@ class _LockBase:
         return bool(was == AcquisitionState.HELD) and not grant._is_broken
 
     def _release_at_once(self, grant: Grant, wait: bool | None) -> bool:
-        """Do a release that needs no answer. Returns False if it needs one. Raises as `Lock.release` does."""
-        if wait is None and grant._leave_briefly():
-            return True
-        if not grant._depth and (wait is None or wait):
-            return False
+        """
+        A hold has ended. Do what needs no answer of the cluster. Returns False if `_release_gen` must follow.
+
+        Raises as `Lock.release` does.
+        """
+        if not grant._holds:
+            if self._grant is grant:
+                self._grant = None
+            if wait is not False:
+                return False
         was_lost = grant._has_ended()
         if was_lost and grant._view.state is SessionState.INHERITED:
             raise ForkedError(grant._whose())
-        if not grant._depth:
+        if not grant._holds:
             grant._give_back()
         self._check_release(grant, not was_lost)
         return True
@@ -487,51 +458,6 @@ class _LockBase:
             return f"this process (thread {owner.name!r})"
         return f"this process (task {owner.get_name()!r})"
 
-    # The next three methods end with the one step that changes `_blocks`. Python looks for signals only after calls and in
-    # loops. So an interrupt comes before this step, or when the caller has the result.
-
-    def _entered(self, owner: Owner, grant: Grant) -> Grant:
-        """Remember the grant of a `with` block. The handle may get others before the block ends."""
-        self._blocks[owner] = [*self._blocks[owner], grant] if owner in self._blocks else [grant]
-        return grant
-
-    def _acquired(self, owner: Owner, grant: Grant) -> Grant:
-        """In a `with` block whose grant was released or lost, the new grant takes its place: the block's end releases it."""
-        grants = self._blocks.get(owner)
-        if grants and grants[-1].state in (GrantState.RELEASED, GrantState.LOST):
-            grants[-1] = grant
-        return grant
-
-    def _left(self, owner: Owner) -> Grant:
-        """The grant of the `with` block that ends. The block may have released it."""
-        if owner not in self._blocks:
-            # Entered by another thread, for example in a fixture. With one block it is clear which one ends.
-            if len(self._blocks) != 1:
-                raise NotHolder(
-                    f"lock {self.name!r}: this thread or task is in no `with` block of this handle, but several others "
-                    "are. Give each of them its own handle: cluster.lock(...)"
-                )
-            owner = next(iter(self._blocks))
-        grants = self._blocks[owner]
-        grant, others = grants[-1], grants[:-1]
-        if self._grant is grant:
-            self._grant = None
-        if others:
-            self._blocks[owner] = others
-        else:
-            del self._blocks[owner]
-        return grant
-
-    def _take_grant(self, owner: Owner) -> Grant:
-        """The grant that `release` means: that of the caller's own `with` block, or else the handle's latest."""
-        grants = self._blocks.get(owner)
-        grant = grants[-1] if grants and not grants[-1]._is_released else self.grant
-        if grant is None:
-            raise NotHolder(f"this handle does not hold lock {self.name!r}")
-        if self._grant is grant:
-            self._grant = None
-        return grant
-
     def _check_release(self, grant: Grant, was_held: bool) -> None:
         if not was_held:
             raise LockLost(
@@ -549,21 +475,11 @@ class _LockBase:
         )
 
     def _info_gen(self) -> OpGen[LockInfo]:
-        deadline = self._node.clock() + self._node.request_timeout_ms
-        info = yield from self._record_gen()
-        if (known := self._known_here(info)) is not None:
-            return known
-        if info.token and (yield from self._wait_for_releases_gen([self._lock_name], 1, deadline)):
-            return (yield from self._record_gen())
-        return info
-
-    def _known_here(self, record: LockInfo) -> LockInfo | None:
-        """The true state of the lock, if the holder in the cluster's record is known in this process."""
-        grant = self.grant
-        return record if grant is not None and grant._token == record.token else None
+        yield from is_taken_gen(self._node, [self._lock_name], 1)  # a lock that is only kept has no holder
+        return (yield from self._record_gen())
 
     def _record_gen(self) -> OpGen[LockInfo]:
-        """The lock as the cluster has it. Its holder may have left: see `_wait_for_releases_gen`."""
+        """The lock as the cluster has it. Its holder may only keep it: see `recall`."""
         holder, _, waiters = yield from ask_gen(
             self._node, RequestKind.QUERY, Locks.info.encode(self._lock_name)
         )
@@ -572,23 +488,15 @@ class _LockBase:
         return LockInfo(holder[1], holder[2], waiters)
 
     def _locked_gen(self) -> OpGen[bool]:
-        if self._terms.permits == 1 and len(self._names) == 1:
-            info = yield from self._info_gen()
-            return bool(info.token or info.waiters)
-        body = Locks.is_taken.encode(self._names, self._terms.permits)
-        deadline = self._node.clock() + self._node.request_timeout_ms
-        (is_taken,) = yield from ask_gen(self._node, RequestKind.QUERY, body)
-        if is_taken and (yield from self._wait_for_releases_gen(self._names, self._terms.permits, deadline)):
-            (is_taken,) = yield from ask_gen(self._node, RequestKind.QUERY, body)
-        return bool(is_taken)
+        return (yield from is_taken_gen(self._node, self._names, self._terms.permits))
 
     def _contenders_gen(self) -> OpGen[list[Contender]]:
         (rows,) = yield from ask_gen(self._node, RequestKind.QUERY, Locks.contenders.encode(self._lock_name))
         return [Contender(owner, state, token, held_ms / 1000) for owner, state, token, held_ms, *_ in rows]
 
-    def _break_gen(self, timeout: float, force: bool) -> OpGen[bool]:
+    def _break_gen(self, timeout: float | None, force: bool) -> OpGen[bool]:
         node, command = self._node, Locks.seize if force else Locks.revoke
-        deadline = node.clock() + _wait_ms(timeout)
+        deadline = self._deadline_of(timeout, _Attempt())
         tokens = {}
         for name in self._names:
             *_, tokens[name] = yield from ask_gen(node, RequestKind.COMMAND, command.encode(name))
@@ -613,61 +521,13 @@ class _LockBase:
         return holder is None or bool(holder[2] > token)
 
 
-class _Block:
-    """One run of a `with` block of a `Lock`. Nothing refers to it any more when the interpreter has left the block."""
-
-    lock: Lock
-    grant: Grant | None = None
-    has_left = False
-
-    def __del__(self) -> None:
-        if self.grant is not None and not self.grant._is_released:
-            if self.grant._depth and not self.has_left:
-                self.grant._depth -= 1
-            self.lock._abandon(self.grant)
-
-
-class _Entering(threading.local):
-    """The block that this thread is about to enter, if a `with` statement still refers to it."""
-
-    block: Callable[[], _Block | None] = staticmethod(lambda: None)
-
-
-_entering: Final = _Entering()
-_WITH_OPCODE: Final = opcode.opmap.get("BEFORE_WITH") or opcode.opmap.get("LOAD_SPECIAL")
-"""The instruction with which a `with` statement gets `__exit__`. Python 3.14 has replaced it."""
-
-
-class _Exit:
-    """
-    `Lock.__exit__`.
-
-    Python can raise the exception of a signal handler where `__exit__` begins, before its first line. So no code of ours
-    would release the lock. But a `with` statement gets this attribute before it calls `__enter__`, and drops it after the
-    block. So it refers to a `_Block`, which then releases the lock.
-
-    Other callers get a plain method, because they may drop it and keep the lock: `ExitStack.pop_all()` since Python 3.15.
-    """
-
-    def __get__(self, lock: Lock | None, kind: type[Lock]) -> Callable[..., None]:
-        if lock is None:
-            return lambda lock, *exception: lock._exit(None, *exception)
-        caller = sys._getframe(1)
-        if caller.f_code.co_code[caller.f_lasti] != _WITH_OPCODE:
-            return functools.partial(Lock._exit, lock, None)
-        block = _Block()
-        block.lock = lock
-        _entering.block = weakref.ref(block)
-        return functools.partial(Lock._exit, lock, block)
-
-
 class Lock(_LockBase):
     """
     Mutual exclusion over the cluster, as a context manager.
 
-    First come, first served. Not reentrant: a second acquisition by the same handle or process waits like any other. The
-    handle owns it, not the thread: any thread may release it, as with threading.Lock. The lock is bound to the process's
-    session and lost with it, at the latest a session TTL after contact was lost.
+    First come, first served. Not reentrant: a second acquisition by the same handle or process waits like any other. Threads
+    may share a handle: see `release`. The lock is bound to the process's session and lost with it, at the latest a session
+    TTL after contact was lost.
 
     .. versionadded:: 0.1
     """
@@ -679,42 +539,46 @@ class Lock(_LockBase):
         After a timeout, `cancel` or an interrupt it is not granted any more: the request is withdrawn. In a `with` block whose
         grant has ended, the end of the block releases the new grant.
 
+        The wait goes on through outages, and takes a new place in the queue if the session of the process ends.
+
         Args:
-            blocking: Whether to wait for another holder. If that one may have left already, even False waits a moment for
-                its release: up to 0.1 s, or 0.5 s if its process keeps the lock.
-            timeout: Seconds. -1 or None: that of the handle, or without a limit if it has none.
+            blocking: Whether to wait for another holder. Even False waits up to 0.5 s for a process that has `keep=True`.
+            timeout: Seconds to wait for other holders. 0: look once. None: without a limit. -1: that of the handle. Each
+                answer of the cluster may take `request_timeout`, whatever the timeout is.
 
         Raises:
-            NoQuorum: The cluster could not be asked; nothing happened.
-            CommitTimeout, LeadershipLost: It was asked and did not answer; a grant that still comes is given back.
-            SessionExpired: Contact was lost for longer than the session's TTL.
+            NoQuorum: The timeout is over, and the cluster could not be asked; nothing happened.
+            CommitTimeout, LeadershipLost: The same, but it was asked; a grant that still comes is given back.
+            SessionExpired: The session has ended, and with it another lock of this thread, or the timeout is over.
             LockLost: It was broken as soon as it was granted.
         """
         within = self._timeout_of(blocking, timeout)
         try:
-            return self._acquire(within, self._acquired)
+            return self._acquire(within, self._holds.for_call(threading.current_thread()))
         except (LockTimeout, LockCancelled):
             return None
 
     # threading.Condition uses the next two methods if a lock has them.
 
     def _is_owned(self) -> bool:
-        return self.grant is not None
+        return any(hold.is_open for hold in self._holds.of(threading.current_thread()))
 
     def _acquire_restore(self, state: object) -> None:
         # The end of Condition.wait(). With acquire(), which may return None, the block would go on without the lock.
-        self._acquire(self._timeout, self._acquired)
+        self._acquire(self._timeout, self._holds.for_call(threading.current_thread()))
 
-    def _acquire(self, timeout: float | None, keep: Callable[[Owner, Grant], Grant]) -> Grant:
-        """Acquire it, and `keep` the grant. If a signal handler raises an exception meanwhile, nobody has the lock."""
+    def _acquire(self, timeout: float | None, hold: Hold) -> Grant:
+        """Acquire it for this hold. If a signal handler raises an exception meanwhile, nobody has the lock."""
         attempt = _Attempt()
-        owner = attempt.owner = threading.current_thread()
+        attempt.owner = hold.owner
         try:
             grant = self._take_at_once(attempt) or self._node.run(self._acquire_gen(timeout, attempt))
-            return keep(owner, grant)
+            hold.begin(grant)
+            return grant
         except (DefiniteError, IndeterminateError):
             raise
         except BaseException:
+            hold.abandon()
             if attempt.grant is not None:
                 attempt.grant._give_back()
             if attempt.ask is not None:
@@ -723,66 +587,60 @@ class Lock(_LockBase):
 
     def release(self, *, wait: bool | None = None) -> None:
         """
-        Give the lock back. Without contact to the cluster, the release is retried in the background.
+        End the caller's acquisition, and no other. Without contact to the cluster, the release is retried in the background.
+
+        A thread that has never asked this handle for the lock may release for another thread, as with threading.Lock. It ends
+        the oldest acquisition outside of a `with` block, even a lost one.
 
         Args:
-            wait: Whether to return only when other processes see the release. By default it waits, except after a brief
-                use of a `Cluster.lock`: see `keep` there.
+            wait: Whether to return only when other processes see the release. By default it waits, unless the lock is kept.
 
         Raises:
-            NotHolder: This handle does not hold it.
+            NotHolder: The caller does not hold it. Nothing was released.
             LockLost: It had been lost before; another process may have held it meanwhile.
         """
-        grant = None
+        for hold in self._holds.to_release(threading.current_thread()):
+            if self._end(hold, wait):
+                return
+        raise self._holds.not_held()
+
+    def _end(self, hold: Hold, wait: bool | None = None) -> bool:
+        """End a hold, and release its grant if it was the last one. False: it had ended before."""
         try:
-            grant = self._take_grant(threading.current_thread())
-            self._release(grant, wait)
+            grant = hold.grant
+            if grant is None or not hold.end():
+                return False
+            if not self._release_at_once(grant, wait):
+                self._check_release(grant, self._node.run(self._release_gen(grant)))
+            return True
         except CoordError:
             raise
         except BaseException:
-            if grant is not None and not grant._depth:
-                grant._give_back()  # a signal handler has raised it, perhaps before the release was sent
+            hold.abandon()  # a signal handler has raised it, perhaps before the release was sent
             raise
-
-    def _release(self, grant: Grant, wait: bool | None = None) -> None:
-        if not self._release_at_once(grant, wait):
-            self._check_release(grant, self._node.run(self._release_gen(grant)))
 
     def __enter__(self) -> Grant:
-        block = _entering.block()
-        grant = self._acquire(self._timeout, self._entered)
-        if block is not None and block.lock is self and block.grant is None:
-            block.grant = grant
-        return grant
-
-    __exit__ = _Exit()
-
-    def _exit(self, block: _Block | None, kind: object, error: BaseException | None, trace: object) -> None:
-        grant = None
+        hold = self._holds.for_block(threading.current_thread())
         try:
-            grant = self._left(threading.current_thread())
-            if not (grant._is_released or grant._leave_briefly()):
-                self._release(grant)
+            return self._acquire(self._timeout, hold)
+        except BaseException:
+            hold.leave()
+            raise
+
+    __exit__ = BlockExit()
+
+    def _exit(self, hold: Hold | None, kind: object, error: BaseException | None, trace: object) -> None:
+        try:
+            hold = self._holds.to_leave(threading.current_thread(), hold)
+            self._end(hold)
+            hold.leave()
         except CoordError as failure:
+            if hold is not None:
+                hold.leave()
             self._check_exit(error, failure)
         except BaseException:
-            # A signal handler has raised it, perhaps before the release was sent.
-            grant = grant or self._left(threading.current_thread())
-            self._abandon(grant)
+            (hold or self._holds.to_leave(threading.current_thread(), None)).interrupted()
             raise
-        finally:
-            if block is not None and grant is not None:
-                block.has_left = True
-
-    def _abandon(self, grant: Grant) -> None:
-        """Release it in the background, after an interrupt of its block."""
-        if not grant._depth:
-            grant._give_back()
-        for owner, grants in list(self._blocks.items()):
-            if grant in grants:
-                grants.remove(grant)
-                if not grants:
-                    del self._blocks[owner]
 
     def info(self) -> LockInfo:
         """Its oldest holder, and the number of waiters. Of a multilock: those of its first name."""
@@ -796,7 +654,7 @@ class Lock(_LockBase):
         """Whether a new acquisition would have to wait."""
         return self._node.run(self._locked_gen())
 
-    def break_(self, *, timeout: float = 30, force: bool = False) -> bool:
+    def break_(self, *, timeout: float | None = 30, force: bool = False) -> bool:
         """
         Take the lock away from all its holders, in any process, and wait until they have left. Returns whether it had any.
 
@@ -804,7 +662,7 @@ class Lock(_LockBase):
         hangs. If the process does not answer, the lock passes on when its session ends. A running `delay` ends at once.
 
         Args:
-            timeout: Seconds to wait for the holders.
+            timeout: Seconds to wait for the holders. None: without a limit.
             force: Pass the lock on at once. A holder may then still rely on it: only tokens and guards protect the data.
 
         Raises:
@@ -824,41 +682,52 @@ class AsyncLock(_LockBase, AsyncBlock):
         """See `Lock.acquire`."""
         within = self._timeout_of(blocking, timeout)
         try:
-            return await self._acquire(within, self._acquired)
+            return await self._acquire(within, self._holds.for_call(_current_task()))
         except (LockTimeout, LockCancelled):
             return None
 
-    async def _acquire(self, timeout: float | None, keep: Callable[[Owner, Grant], Grant]) -> Grant:
+    async def _acquire(self, timeout: float | None, hold: Hold) -> Grant:
         attempt = _Attempt()
-        owner = attempt.owner = _current_task()
-        return keep(
-            owner, self._take_at_once(attempt) or await self._node.arun(self._acquire_gen(timeout, attempt))
-        )
+        attempt.owner = hold.owner
+        grant = self._take_at_once(attempt) or await self._node.arun(self._acquire_gen(timeout, attempt))
+        hold.begin(grant)
+        return grant
 
     async def release(self, *, wait: bool | None = None) -> None:
         """See `Lock.release`. Cancelled, the release is retried in the background."""
-        await self._release(self._take_grant(_current_task()), wait)
+        for hold in self._holds.to_release(_current_task()):
+            if await self._end(hold, wait):
+                return
+        raise self._holds.not_held()
 
-    async def _release(self, grant: Grant, wait: bool | None = None) -> None:
+    async def _end(self, hold: Hold, wait: bool | None = None) -> bool:
+        grant = hold.grant
+        if grant is None or not hold.end():
+            return False
         if not self._release_at_once(grant, wait):
             self._check_release(grant, await self._node.arun(self._release_gen(grant)))
+        return True
 
     async def __aenter__(self) -> Grant:
-        return await self._acquire(self._timeout, self._entered)
+        return await self._acquire(self._timeout, self._holds.for_block(_current_task()))
 
-    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+    __aexit__ = BlockExit()
+
+    async def _exit(
+        self, hold: Hold | None, kind: object, error: BaseException | None, trace: object
+    ) -> None:
         task, wait = _current_task(), None
         try:
-            grant = self._left(task)
-            if grant._has_cancelled:
+            hold = self._holds.to_leave(task, hold)
+            hold.leave()
+            if hold.grant is not None and hold.grant._has_cancelled:
                 from asyncio import CancelledError
 
                 # As asyncio.timeout does: the cancellation becomes an error, unless somebody else has cancelled, too.
-                grant._has_cancelled = wait = False
+                hold.grant._has_cancelled = wait = False
                 if not task.uncancel() and isinstance(error, CancelledError):
                     error = None
-            if not grant._is_released:
-                await self._release(grant, wait)
+            await self._end(hold, wait)
         except CoordError as failure:
             self._check_exit(error, failure)
 
@@ -874,7 +743,7 @@ class AsyncLock(_LockBase, AsyncBlock):
         """Whether a new acquisition would have to wait."""
         return await self._node.arun(self._locked_gen())
 
-    async def break_(self, *, timeout: float = 30, force: bool = False) -> bool:
+    async def break_(self, *, timeout: float | None = 30, force: bool = False) -> bool:
         """See `Lock.break_`."""
         return await self._node.arun(self._break_gen(timeout, force))
 

@@ -9,16 +9,17 @@ Invariant: the tokens of the announcements of an election never fall.
 from __future__ import annotations
 
 import functools
-import inspect
 from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, ExitStack, suppress
 from typing import Any, ClassVar, Final, NamedTuple, ParamSpec, TypeVar, overload
 
 from coordlib.api.core.base import AsyncBlock, Node, Token, ask_gen
 from coordlib.api.core.codec import decode_value, encode_key, encode_name, encode_value
+from coordlib.api.core.decorators import check_function, check_result
 from coordlib.api.core.guards import guard_of
 from coordlib.api.core.routing import shard_for
 from coordlib.api.locks.grants import Grant, GrantCallback, GrantState, cancel_task, check_callback
+from coordlib.api.locks.holds import Hold
 from coordlib.api.locks.lock import AsyncLock, Lock
 from coordlib.api.maps.backends import KeyExpiry, ReplicatedMap
 from coordlib.api.recipes.prefixes import AsyncObserver, EphemeralKey, Items, KeyPrefix, Observer
@@ -87,6 +88,11 @@ class _ElectionBase:
         """Whether this candidate leads now. See `grant`."""
         return self.grant is not None
 
+    def _holds(self) -> list[Hold]:
+        """What `resign` ends, in whichever thread or task it began: the latest leadership."""
+        grant = self._lock.grant
+        return [] if grant is None else list(grant._holds)
+
     def _lost(self, grant: Grant) -> None:
         self._retract()  # the session lives on if the lock was broken
         if self._on_lost is not None:
@@ -149,7 +155,7 @@ class Election(_ElectionBase):
     _lock_type = Lock
     _lock: Lock
 
-    def campaign(self, blocking: bool = True, timeout: float = -1) -> Grant | None:
+    def campaign(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
         """
         Become the leader, until `resign()` or a loss. Returns the grant, or None if this candidate was not elected in time.
 
@@ -189,8 +195,8 @@ class Election(_ElectionBase):
         """
         self._lock.cancel()
         try:
-            with suppress(NotHolder):
-                self._lock.release()
+            for hold in self._holds():
+                self._lock._end(hold)
         finally:
             self._retract()
 
@@ -226,7 +232,7 @@ class AsyncElection(_ElectionBase, AsyncBlock):
     _lock_type = AsyncLock
     _lock: AsyncLock
 
-    async def campaign(self, blocking: bool = True, timeout: float = -1) -> Grant | None:
+    async def campaign(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
         """See `Election.campaign`."""
         grant = self.grant
         if grant is None:
@@ -251,8 +257,8 @@ class AsyncElection(_ElectionBase, AsyncBlock):
         """See `Election.resign`."""
         self._lock.cancel()
         try:
-            with suppress(NotHolder):
-                await self._lock.release()
+            for hold in self._holds():
+                await self._lock._end(hold)
         finally:
             self._retract()
 
@@ -312,21 +318,19 @@ class LeaderOnly:
     def __call__(self, function: Callable[P, T]) -> Callable[P, T | None]: ...
 
     def __call__(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-            raise FlavourError(f"{function!r} is a generator, and would run later: use an election inside it")
-        if inspect.iscoroutinefunction(function):
+        if check_function(function, '@cluster.leader_only("name")', needs_async=self._is_async):
 
             @functools.wraps(function)
             async def awrapper(*args: Any, **kwargs: Any) -> Any:
-                return await function(*args, **kwargs) if await self._aleads() else None
+                return (
+                    check_result(function, await function(*args, **kwargs)) if await self._aleads() else None
+                )
 
             return awrapper
-        if self._is_async:
-            raise FlavourError(f"{function!r} is no `async def`: use a Cluster to decorate plain functions")
 
         @functools.wraps(function)
         def wrapper(*args: Any, **kwargs: Any) -> Any:
-            return function(*args, **kwargs) if self._leads() else None
+            return check_result(function, function(*args, **kwargs)) if self._leads() else None
 
         return wrapper
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import functools
-import inspect
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple, ParamSpec, TypeVar, cast
 
 from coordlib.api.core.base import Node
+from coordlib.api.core.decorators import check_function, check_result
 from coordlib.api.core.turns import Turn
 from coordlib.api.core.write_buffer import innermost
 from coordlib.api.transactions.coordinator import Coordinator
@@ -30,6 +30,7 @@ X = TypeVar("X", bound=_TransactionBase)
 BACK_OFF_MS: Final = 1
 BACK_OFF_MS_MAX: Final = 100
 UNWRITTEN_MAX: Final = 1024
+_EXAMPLE: Final = "@cluster.transactional or @cluster.transactional(timeout=5)"
 
 
 class Retries(NamedTuple):
@@ -154,11 +155,8 @@ class _Call:
 
 def transactional(function: Callable[P, T], retries: Retries, options: Options) -> Callable[P, T]:
     """Wrap a function to run in a transaction, and again after a conflict."""
-    if inspect.iscoroutinefunction(function):
-        raise FlavourError(
-            f"{function.__name__} is an `async def`: use an AsyncCluster to decorate coroutines"
-        )
-    _check_decorable(function)
+    if check_function(function, _EXAMPLE):
+        raise FlavourError(f"{function!r} is an `async def`: use an AsyncCluster to decorate coroutines")
     shared = _Function(function, retries, options)
 
     @functools.wraps(function)
@@ -168,7 +166,7 @@ def transactional(function: Callable[P, T], retries: Retries, options: Options) 
             while True:
                 try:
                     with call.next_run(Transaction):
-                        result = _check_result(function(*args, **kwargs))
+                        result = check_result(function, function(*args, **kwargs))
                     call.end()  # an interrupt may hit this one or the one below, but not both
                     return result
                 except Exception as error:
@@ -183,11 +181,7 @@ def transactional(function: Callable[P, T], retries: Retries, options: Options) 
 
 def atransactional(function: Callable[P, T], retries: Retries, options: Options) -> Callable[P, T]:
     """`transactional`, for tasks."""
-    _check_decorable(function)
-    if not inspect.iscoroutinefunction(function):
-        raise FlavourError(
-            f"{function.__name__} is no `async def`: use a Cluster to decorate plain functions"
-        )
+    check_function(function, _EXAMPLE, needs_async=True)
     shared = _Function(function, retries, options)
 
     @functools.wraps(function)
@@ -197,7 +191,7 @@ def atransactional(function: Callable[P, T], retries: Retries, options: Options)
             while True:
                 try:
                     async with call.next_run(AsyncTransaction):
-                        return await cast(Awaitable[Any], function(*args, **kwargs))
+                        return check_result(function, await cast(Awaitable[Any], function(*args, **kwargs)))
                 except Exception as error:
                     if not call.may_run_again(error):
                         raise
@@ -206,27 +200,3 @@ def atransactional(function: Callable[P, T], retries: Retries, options: Options)
             call.end()
 
     return cast(Callable[P, T], wrapper)
-
-
-def _check_result(result: T) -> T:
-    """
-    Raises:
-        FlavourError: It is a coroutine or a generator, whose code has not run yet.
-    """
-    if inspect.iscoroutine(result) or inspect.isgenerator(result):
-        result.close()
-        raise FlavourError(
-            "a transactional function returned a coroutine or a generator: it would run after the transaction has ended"
-        )
-    return result
-
-
-def _check_decorable(function: Callable[..., Any]) -> None:
-    if not callable(function):
-        raise UsageError(
-            f"transactional decorates a function; got {function!r}. Options have names: transactional(timeout=5)"
-        )
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise FlavourError(
-            f"{function.__name__} is a generator: it would run after the transaction has ended. Use a `with` block in it"
-        )

@@ -28,11 +28,12 @@ from coordlib.api.core.base import AsyncBlock, Node, Revision, ask_gen
 from coordlib.api.core.blocks import watched_exit
 from coordlib.api.core.codec import Codec
 from coordlib.api.core.guards import Guard, guard_of
-from coordlib.api.core.routing import count_gen, once_routable, sender
+from coordlib.api.core.routing import count_gen, once_routable, root_of, sender
 from coordlib.api.core.turns import Turn
 from coordlib.api.core.values import K, V
 from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, enclosing, innermost
 from coordlib.api.locks.grants import Grant
+from coordlib.api.locks.holds import Hold
 from coordlib.api.maps.backends import reach_writes_gen
 from coordlib.api.maps.counters import AsyncCounter, Counter, _CounterBase
 from coordlib.api.maps.map import AsyncMap, Map, _MapBase
@@ -45,6 +46,7 @@ from coordlib.errors import (
     CoordError,
     FlavourError,
     ForkedError,
+    NotHolder,
     TransactionAborted,
     TransactionOutcomeUnknown,
     UsageError,
@@ -192,7 +194,7 @@ class _TransactionBase:
         self._process = fork.process()
         self._hooks: dict[str, list[Hook]] = {"before_commit": [], "on_commit": [], "on_abort": []}
         self._result: CommitResult | None = None
-        self._grants: list[Grant] = []  # released by the commit
+        self._holds: list[Hold] = []  # ended by the commit
         self._services: dict[str, RemoteParticipant] = {}
         self._notes: dict[Any, Any] = {}
         vars(self)["_finalize"] = tuple  # see `__del__`
@@ -281,11 +283,21 @@ class _TransactionBase:
         """
         Release the lock by the commit itself, and commit only if the lock is still held then.
 
-        After an abort the lock is held as before. If the outcome is unknown, the lock is released.
+        After an abort the lock is held as before. If the outcome is unknown, the lock is released. Of a reentrant lock it
+        ends only the innermost acquisition.
+
+        Raises:
+            NotHolder: The grant was released, or is one of another handle.
         """
         self.guard(grant)
-        self._open_buffer.release(grant._lock_name, grant._sequence)
-        self._outermost._grants.append(grant)
+        if root_of(grant._node) is not root_of(self._node):
+            raise NotHolder(
+                f"another handle holds lock {grant.name!r}: release it there, and use guard() here"
+            )
+        holds = [hold for hold in list(grant._holds) if hold.is_open]
+        if not holds:
+            raise NotHolder(f"lock {grant.name!r} (token {grant.token}) was released before")
+        self._outermost._holds.append(holds[-1])
 
     @property
     def _open_buffer(self) -> WriteBuffer:
@@ -306,13 +318,13 @@ class _TransactionBase:
         """
         buffer = self._open_buffer
         saved = buffer.save()
-        grants = self._outermost._grants
-        grant_count = len(grants)
+        holds = self._outermost._holds
+        hold_count = len(holds)
         try:
             yield
         except BaseException:
             buffer.restore(saved)
-            del grants[grant_count:]
+            del holds[hold_count:]
             raise
 
     def before_commit(self, hook: Hook) -> None:
@@ -567,7 +579,13 @@ class _TransactionBase:
     def _decide_gen(self, record: Record) -> OpGen[None]:
         buffer, coordinator = self._buffer, self._coordinator
         assert buffer is not None
+        grants = [
+            grant for hold in self._holds if (grant := hold.grant) and grant._holds.keys() <= {*self._holds}
+        ]
         try:
+            for grant in grants:
+                if not grant.lost:  # its sequence means another acquisition in the next session
+                    buffer.release(grant._lock_name, grant._sequence)
             self._leave()  # what a signal handler writes from here on would be lost in it
             record.change = buffer.change(has_branches=bool(record.participants))
             commit = commit_gen(record, coordinator.context, until_applied=self._options.until_applied)
@@ -580,11 +598,14 @@ class _TransactionBase:
                 coordinator.doubt_time()
             raise
         finally:
-            for grant in self._grants:
-                if record.outcome is State.COMMITTED:
-                    grant._released()
-                elif record.state in (State.DECIDING, State.UNKNOWN):
-                    grant._give_back()  # the lock may have passed on, so nobody may rely on the grant
+            if record.outcome is State.COMMITTED:
+                for hold in self._holds:
+                    hold.end()
+                for grant in grants:
+                    (grant._give_back if grant.lost else grant._released)()
+            elif record.state in (State.DECIDING, State.UNKNOWN):
+                for hold in self._holds:
+                    hold.abandon()  # the lock may have passed on, so nobody may rely on the grant
 
     def _finish_gen(self, record: Record) -> OpGen[None]:
         try:

@@ -761,7 +761,6 @@ class ClientProcess(SimulatedProcess, ClientDriver, _OperationsOnly):
         self._learnt = Learnt({})
         self._submitted = deque()
         self.kept_locks: OrderedDict[Any, Any] = OrderedDict()
-        self.is_worker = False
         callbacks = GrantCallbacks()
         self.grant_ended = callbacks.ended
         self._listeners: list[SessionListener] = [callbacks.session_changed]

@@ -187,7 +187,7 @@ def test_a_killed_parent_restarts_while_its_child_lives(tmp_path: Path) -> None:
 def test_a_child_does_not_use_the_locks_that_its_parent_keeps_or_owns() -> None:
     """Neither kind asks the node, so each must notice the fork by itself."""
     with coordlib.local() as cluster, cluster.rlock("owned"):
-        kept = cluster.lock("kept")
+        kept = cluster.lock("kept", keep=True)
         for _ in range(3):
             with kept:
                 pass

@@ -219,8 +219,8 @@ def _is_launching(frame: FrameType) -> bool:
 def test_an_interrupted_block_releases_its_lock(cluster: coordlib.Cluster) -> None:
     """A signal handler raises KeyboardInterrupt at one point after the other, from `with` to the end of the block."""
     for nth in count(1):
-        is_reached = _interrupt_block(cluster.lock("a", keep=False), nth)
-        with cluster.lock("a", keep=False, timeout=5):
+        is_reached = _interrupt_block(cluster.lock("a"), nth)
+        with cluster.lock("a", timeout=5):
             pass
         if not is_reached:
             break
@@ -233,7 +233,7 @@ def test_an_interrupted_block_leaves_a_kept_lock_to_others(
 ) -> None:
     """While it gets its tokens, and while it borrows one. The next holder of the process really has the lock."""
     for nth in count(1):
-        lock = cluster.lock(str(nth), timeout=5)
+        lock = cluster.lock(str(nth), timeout=5, keep=True)
         for _ in range(uses_before):
             with lock:
                 pass
@@ -241,7 +241,7 @@ def test_an_interrupted_block_leaves_a_kept_lock_to_others(
             break
         with lock as grant:
             cluster.map("m").put("k", 1, guard=grant)
-        assert cluster.lock(str(nth), keep=False).acquire(timeout=5)
+        assert cluster.lock(str(nth)).acquire(timeout=5)
     assert nth > 20
 
 
@@ -251,9 +251,9 @@ def test_an_interrupted_long_block_releases_its_lock(
     """It waits for its release."""
     monkeypatch.setattr("coordlib.api.locks.cache.BRIEF_MS", 0)
     for nth in count(1):
-        if not _interrupt_block(cluster.lock(str(nth)), nth):
+        if not _interrupt_block(cluster.lock(str(nth), keep=True), nth):
             break
-        assert cluster.lock(str(nth), keep=False).acquire(timeout=5)
+        assert cluster.lock(str(nth)).acquire(timeout=5)
     assert nth > 50
 
 
@@ -288,6 +288,7 @@ def _is_locking(frame: FrameType) -> bool:
     return frame.f_globals.get("__name__") in (
         "coordlib.api.locks.grants",
         "coordlib.api.locks.cache",
+        "coordlib.api.locks.holds",
         "coordlib.api.locks.kinds",
         "coordlib.api.locks.lock",
         "coordlib.api.cluster.cluster",

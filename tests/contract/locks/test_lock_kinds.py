@@ -22,7 +22,7 @@ from tests.contract.locks.test_locks import Background, lose_session, run_simula
 Make = Callable[..., Any]
 KINDS: dict[str, Make] = {
     "lock": lambda cluster, **options: cluster.lock("a", **options),
-    "not kept": lambda cluster, **options: cluster.lock("a", keep=False, **options),
+    "kept": lambda cluster, **options: cluster.lock("a", keep=True, **options),
     "rlock": lambda cluster, **options: cluster.rlock("a", **options),
     "reader": lambda cluster, **options: cluster.rwlock("a", **options).read(),
     "semaphore": lambda cluster, **options: cluster.semaphore("a", 2, **options),
@@ -38,11 +38,9 @@ def served(cluster: coordlib.Cluster, what: str) -> int:
 
 def kept(cluster: coordlib.Cluster) -> coordlib.Lock:
     """A lock that the process keeps now, with tokens left."""
-    lock = cluster.lock("a")
-    for _ in range(2):
-        with lock:
-            pass
-    return lock
+    lock = cluster.lock("a", keep=True)
+    with lock:
+        return lock
 
 
 def test_readers_share_and_do_not_overtake_a_writer(cluster: coordlib.Cluster) -> None:
@@ -79,7 +77,7 @@ def test_no_writer_comes_between_an_upgrade_and_a_downgrade(cluster: coordlib.Cl
 
 
 def test_a_multilock_takes_all_or_none_with_one_command(cluster: coordlib.Cluster) -> None:
-    with cluster.lock("b", keep=False):
+    with cluster.lock("b"):
         assert cluster.multilock(["a", "b"]).acquire(timeout=0.01) is None
         assert not cluster.lock("a").locked()
     before = entries(cluster)
@@ -226,7 +224,7 @@ def test_the_next_holder_does_not_ask_for_its_grant() -> None:
     async def main(cluster: Any) -> None:
         async def work() -> None:
             for _ in range(10):
-                async with cluster.lock("a", keep=False):
+                async with cluster.lock("a"):
                     await asyncio.sleep(0.01)
 
         await asyncio.gather(work(), work())
@@ -287,15 +285,24 @@ async def test_a_task_is_cancelled_when_its_lock_is_lost(cluster: coordlib.Async
 # --- kept locks ---------------------------------------------------------------------------------------------
 
 
+def test_a_lock_is_kept_only_on_request(cluster: coordlib.Cluster) -> None:
+    """So a process that is killed after its last block leaves nothing behind."""
+    task = cluster.locked("a")(lambda: None)
+    for _ in range(5):
+        task()
+        with cluster.lock("a"):
+            pass
+        assert cluster.lock("a").contenders() == []
+
+
 def test_a_kept_lock_asks_nobody_and_comes_back_when_it_is_idle() -> None:
     def main(cluster: coordlib.Cluster) -> None:
         tokens = []
         for _ in range(1000):
-            with cluster.lock("a") as grant:
+            with cluster.lock("a", keep=True) as grant:
                 tokens.append(grant.token)
         assert tokens == list(range(1, 1001))
         assert served(cluster, "commands") < 10
-        assert not cluster.lock("a").locked()
         assert [each.state for each in cluster.lock("a").contenders()] == ["keeping"]
         time.sleep(1.1)
         assert not cluster.lock("a").contenders()
@@ -306,14 +313,16 @@ def test_a_kept_lock_asks_nobody_and_comes_back_when_it_is_idle() -> None:
 def test_an_idle_kept_lock_does_not_look_taken() -> None:
     def main(cluster: coordlib.Cluster) -> None:
         with kept(cluster):
-            assert cluster.lock("a", keep=False).acquire(False) is None
+            assert cluster.lock("a").acquire(False) is None
+        assert not kept(cluster).locked()
+        assert kept(cluster).info().token == 0
         lock = kept(cluster)
         lock.acquire()
         lock.release(wait=True)
         assert not cluster.lock("a").contenders()
         kept(cluster)
         assert cluster.lock("a").contenders()
-        assert cluster.lock("a", keep=False).acquire(False)
+        assert cluster.lock("a").acquire(False)
 
     run_simulated(main)
 
@@ -340,7 +349,7 @@ def test_another_process_finds_the_lock_free_after_a_block(
     def holder(cluster: coordlib.Cluster) -> None:
         time.sleep(1)
         for use in range(uses):
-            with cluster.lock("a"):
+            with cluster.lock("a", keep=True):
                 if use == uses - 1:
                     monkeypatch.setattr(kept_locks._CachedGrant, "_send_release", send_late)
         has_left.append(True)
@@ -358,14 +367,14 @@ def test_another_process_finds_the_lock_free_after_a_block(
         sim.run_until(lambda: application.is_done, seconds=30)
 
 
-def test_a_long_use_is_in_no_doubt_and_keeps_nothing() -> None:
+def test_a_long_use_keeps_nothing() -> None:
     def main(cluster: coordlib.Cluster) -> None:
-        for token in (1, 2, 3):
-            with cluster.lock("a") as grant:
-                time.sleep(0.2)
-                began = time.monotonic()
-                assert cluster.rlock("a").locked() and time.monotonic() - began < 0.01
-            assert grant.token == token and not cluster.lock("a").contenders()
+        with kept(cluster) as grant:
+            assert cluster.rlock("a").locked()
+            assert cluster.lock("a", keep=True).info().token == grant.token
+        with kept(cluster):
+            time.sleep(0.2)
+        assert not cluster.lock("a").contenders()
 
     run_simulated(main)
 
@@ -374,7 +383,7 @@ def test_a_kept_lock_is_not_lent_without_contact_to_the_cluster() -> None:
     """Its new holder would get no `on_suspended`, and might have only a millisecond."""
 
     def main(cluster: coordlib.Cluster) -> None:
-        lock = cluster.lock("a")
+        lock = cluster.lock("a", keep=True, timeout=1)
         for _ in range(300):
             with lock:
                 pass
@@ -420,7 +429,7 @@ def test_a_kept_lock_is_lent_again_only_after_its_guarded_writes() -> None:
 
 def test_waiters_for_a_kept_lock_time_out_are_cancelled_and_outlive_its_holder() -> None:
     async def main(cluster: coordlib.AsyncCluster) -> None:
-        lock, began = cluster.lock("a"), time.monotonic()
+        lock, began = cluster.lock("a", keep=True), time.monotonic()
         await lock.acquire()
         assert await lock.acquire(timeout=0.05) is None
         asyncio.get_running_loop().call_later(0.05, lock.cancel)
@@ -433,7 +442,7 @@ def test_waiters_for_a_kept_lock_time_out_are_cancelled_and_outlive_its_holder()
 
 def test_processes_in_a_tight_loop_take_short_turns() -> None:
     def main(cluster: coordlib.Cluster) -> None:
-        lock = cluster.lock("a")
+        lock = cluster.lock("a", keep=True)
         with lock:
             time.sleep(2)  # until the other one waits
         for _ in range(100):
@@ -444,7 +453,8 @@ def test_processes_in_a_tight_loop_take_short_turns() -> None:
     with Simulation(1, members=1) as sim:
         applications = [sim.start(name, main) for name in ("one", "two")]
         sim.run_until(lambda: all(each.is_done for each in applications), seconds=30)
-    assert max(len(list(turn)) for _, turn in groupby(holders[:150])) == 16
+    turns = [len(list(turn)) for _, turn in groupby(holders[:150])]
+    assert max(turns[1:]) == 16  # during the first one, the other process still waits for its release
 
 
 def test_closing_ends_the_wait_for_a_kept_lock(cluster: coordlib.Cluster) -> None:
@@ -459,7 +469,7 @@ def test_closing_ends_the_wait_for_a_kept_lock(cluster: coordlib.Cluster) -> Non
 def test_a_process_keeps_a_limited_number_of_locks(monkeypatch: pytest.MonkeyPatch) -> None:
     def main(cluster: coordlib.Cluster) -> None:
         kept(cluster)
-        with cluster.lock("b"):
+        with cluster.lock("b", keep=True):
             assert not cluster.lock("a").contenders()
 
     monkeypatch.setattr(kept_locks, "QUEUES_MAX", 1)

@@ -253,7 +253,7 @@ def test_locked_without_a_name_is_refused(cluster: coordlib.Cluster) -> None:
         return f"paid {invoice}"
 
     decorated = cluster.locked(pay)
-    with pytest.raises(coordlib.UsageError, match="needs the name of a lock"):
+    with pytest.raises(coordlib.UsageError, match=r'like @cluster.locked\("name"\)'):
         decorated(42)  # type: ignore[arg-type]  # as a caller of the decorated function does
 
 

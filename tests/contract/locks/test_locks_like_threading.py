@@ -18,6 +18,7 @@ NOT_APPLICABLE = {
     "test_repr": "repr() does not ask the cluster",
     "test_locked_repr": "the same",
     "test_at_fork_reinit": "a forked child must not free the lock of its parent",
+    "test_multirelease": "a thread that has acquired permits releases only its own",
 }
 
 
@@ -43,7 +44,7 @@ def condition(cluster: coordlib.Cluster, name: str, lock: Any = None) -> object:
 # The suite, the name of its factory, and ours.
 KINDS: dict[str, tuple[str, str, Callable[..., object]]] = {
     "lock": ("LockTests", "locktype", lambda cluster, name: cluster.lock(name)),
-    "not_kept": ("LockTests", "locktype", lambda cluster, name: cluster.lock(name, keep=False)),
+    "kept": ("LockTests", "locktype", lambda cluster, name: cluster.lock(name, keep=True)),
     "multilock": ("LockTests", "locktype", lambda cluster, name: cluster.multilock([name, name + "+"])),
     "rlock": ("RLockTests", "locktype", lambda cluster, name: cluster.rlock(name)),
     "semaphore": (
@@ -58,6 +59,7 @@ CASES = [
     for kind, (suite, _, _) in KINDS.items()
     for name in unittest.defaultTestLoader.getTestCaseNames(getattr(lock_tests, suite))
     if name not in NOT_APPLICABLE
+    and (kind, name) != ("semaphore", "test_acquire_contended")  # as test_multirelease
 ]
 
 

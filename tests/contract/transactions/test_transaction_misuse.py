@@ -712,6 +712,6 @@ def test_a_decorated_function_cannot_return_a_coroutine_or_generator(cluster: co
 
     functions: list[Callable[[], Any]] = [Later(), Piecemeal()]
     for function in functions:
-        with pytest.raises(FlavourError, match="has ended"):
+        with pytest.raises(FlavourError, match=r"is an `async def`|is a generator"):
             cluster.transactional()(function)()
     assert stock.snapshot() == {}

@@ -362,7 +362,7 @@ def test_hooks_are_called_at_the_end(cluster: coordlib.Cluster, caplog: pytest.L
 
 def test_a_commit_can_check_and_release_a_lock(cluster: coordlib.Cluster) -> None:
     """By the same log entry: the next holder sees the writes."""
-    stock, lock = cluster.map("stock"), cluster.lock("sku", keep=False)
+    stock, lock = cluster.map("stock"), cluster.lock("sku")
     grant = lock.acquire()
     assert grant
     with cluster.transaction() as tx:
@@ -370,7 +370,7 @@ def test_a_commit_can_check_and_release_a_lock(cluster: coordlib.Cluster) -> Non
         tx.release(grant)
     assert not lock.locked()
     assert grant.state == coordlib.GrantState.RELEASED
-    second = cluster.lock("sku", keep=False).acquire()
+    second = cluster.lock("sku").acquire()
     assert second
     with pytest.raises(TransactionAborted) as caught, cluster.transaction() as tx:
         stock.put("a", 2, guard=grant)

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from coordlib.api.locks.grants import Grant
-from coordlib.api.locks.lock import _LockBase
+from coordlib.api.locks.lock import _Attempt, _LockBase
 from coordlib.api.maps.map import ABSENT, _MapBase
 from coordlib.api.maps.sequential import _SequentialBase
 from coordlib.config import Timing
@@ -623,7 +623,7 @@ class Play(Claims):
         process = self._up(node)
         lock = _LockBase(process.client, lock_name)
         timeout = _milliseconds(options["timeout"]) / 1000 if "timeout" in options else None
-        self._begin(process, lock._acquire_gen(timeout), name)
+        self._begin(process, lock._try_gen(timeout, _Attempt()), name)
 
     def do_release(self, words: list[str], options: dict[str, str], name: str) -> None:
         """`release a1 [as p1]`: the process that acquired the lock releases it."""

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from coordlib.errors import LockLost, UpgradeConflict, UsageError
-from coordlib.machine import decode_reply
 from coordlib.machine.effects import Applied, LockDemanded, LockGranted
 from coordlib.machine.locks import SHARED, TOKENS_MAX, Demand, Locks, _LockTable
 from coordlib.machine.sessions import Sessions
@@ -127,32 +126,29 @@ def test_only_a_reader_that_still_holds_is_upgraded(
 
 
 @pytest.mark.parametrize(
-    ("commands", "age_ms", "permits", "expected"),
+    ("commands", "permits", "expected"),
     [
-        ([], 0, 1, [False, []]),
-        ([PLAIN], 99, 1, [False, [[b"a", 1, False]]]),
-        ([PLAIN], 100, 1, [True, []]),
-        ([PLAIN, PLAIN], 0, 1, [True, []]),
-        ([KEPT], 100, 1, [False, [[b"a", 1, True]]]),
-        ([KEPT, Locks.acquire.encode(b"a", False)], 100, 1, [False, [[b"a", 1, False]]]),
-        ([BOTH], 0, 1, [True, []]),
-        ([READER], 0, 1, [True, []]),
-        ([READER], 0, SHARED, [False, []]),
-        ([READER, PLAIN], 0, SHARED, [True, []]),
+        ([], 1, [False, []]),
+        ([PLAIN], 1, [True, []]),
+        ([KEPT], 1, [True, [[b"a", 1]]]),
+        ([KEPT, Locks.recall.encode(b"a")], 1, [True, [[b"a", 1]]]),
+        ([KEPT, PLAIN], 1, [True, []]),
+        ([BOTH], 1, [True, []]),
+        ([READER], 1, [True, []]),
+        ([READER], SHARED, [False, []]),
+        ([READER, PLAIN], SHARED, [True, []]),
     ],
 )
-def test_only_a_young_or_kept_lock_without_waiters_is_in_doubt(
-    commands: list[bytes], age_ms: int, permits: int, expected: list[Any]
+def test_only_a_kept_lock_without_waiters_may_be_idle(
+    commands: list[bytes], permits: int, expected: list[Any]
 ) -> None:
-    """The age is that by the leader's clock: the time of the log stands still while nothing is written."""
+    """A refusal says so, too."""
     driver = Driver()
     for command in commands:
         driver.run(driver.open(), command)
-    reply = driver.machine.query(
-        Locks.pending_releases.encode([b"a"], permits), lambda: driver.now_ms + age_ms
-    )
-    assert decode_reply(reply) == expected
-    assert driver.ask(Locks.is_taken.encode([b"a"], permits)) == [any(expected)]
+    assert driver.ask(Locks.is_taken.encode([b"a"], permits)) == expected
+    is_granted, _, place = driver.run(driver.open(), Locks.claim.encode([b"a"], False, permits))
+    assert (not is_granted, place) == (expected[0], len(expected[1]))
 
 
 @pytest.mark.parametrize("command", [Locks.revoke, Locks.seize], ids=["revoke", "seize"])
@@ -193,7 +189,7 @@ def test_a_kept_lock_has_a_block_of_tokens_and_is_recalled_once() -> None:
     locks.check_guard(b"a", 16)
     with pytest.raises(LockLost):
         locks.check_guard(b"a", 17)
-    assert [driver.run(other, Locks.acquire.encode(b"a", False))[2] for _ in range(2)] == [1, 0]
+    assert [driver.run(other, Locks.acquire.encode(b"a", False))[2] for _ in range(2)] == [1, 1]
     assert locks.demands(keeper) == [LockDemanded(keeper, 1, 1, Demand.RECALL)]
     assert driver.run(other, Locks.acquire.encode(b"b")) == [True, 17, 0]
 

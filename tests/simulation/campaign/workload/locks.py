@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from coordlib.api.locks.grants import Grant, GrantState
-from coordlib.api.locks.lock import LockInfo, _LockBase
+from coordlib.api.locks.lock import LockInfo, _Attempt, _LockBase
 from coordlib.api.maps.map import ABSENT
 from coordlib.errors import LockLost, LockTimeout, SessionExpired
 from coordlib.machine import commands
@@ -148,7 +148,7 @@ class Locks(Service):
             worker,
             self.name,
             f"acquire of {name} within {timeout} s",
-            lambda _: lock._acquire_gen(timeout),
+            lambda _: lock._try_gen(timeout, _Attempt()),  # the history knows one request for each call
             ended,
             record=("acquire", name, {"owner": client, "ttl_ns": None}),
             client=client,

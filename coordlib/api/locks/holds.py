@@ -1,0 +1,219 @@
+"""
+Holds: which `with` block or call of `acquire` a release ends.
+
+A `Grant` is what the cluster has given. A `Hold` is one use of it by the application. The grant is released when its last
+hold ends. Only a reentrant lock has several holds of one grant.
+
+Invariant: a hold ends once, and by its own block, its own thread or task, or a caller that stands in for them: see `Holds`.
+
+There is no mutex here, because a signal handler can raise anywhere. Each race is decided by one step of the interpreter,
+and each clean-up may be repeated.
+"""
+
+from __future__ import annotations
+
+import functools
+import opcode
+import sys
+import threading
+import weakref
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+from coordlib.errors import NotHolder
+
+if TYPE_CHECKING:
+    from coordlib.api.locks.grants import Grant, Owner
+
+__all__ = ["BlockExit", "Hold", "Holds"]
+
+LOST_HOLDS_MAX: Final = 100
+"""A handle remembers so many lost acquisitions that nobody has released."""
+
+
+class Hold:
+    """One `with` block, or one successful call of `acquire`."""
+
+    grant: Grant | None = None
+    watch: object = None  # see `BlockExit`
+
+    def __init__(self, holds: Holds, owner: Owner | None, *, is_block: bool) -> None:
+        self.holds = holds
+        self._all: dict[Hold, None] = {}  # where it is listed
+        self.owner = owner
+        self.is_block = is_block
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it still needs a release. That of a lost grant does."""
+        grant = self.grant
+        return grant is not None and self in grant._holds and not grant._is_released
+
+    def begin(self, grant: Grant) -> None:
+        self.grant, self._all = grant, self.holds.table()
+        grant._holds[self] = self._all[self] = None
+
+    def end(self) -> bool:
+        """Returns whether this call has ended it. Then the caller must release the grant, unless that has other holds."""
+        if not self.is_block:
+            self._all.pop(self, None)
+        grant = self.grant
+        return grant is not None and grant._holds.pop(self, False) is None and not grant._is_released
+
+    def abandon(self) -> None:
+        """End it without waiting for the cluster."""
+        self.end()
+        if self.grant is not None and not self.grant._holds:
+            self.grant._give_back()
+
+    def leave(self) -> None:
+        """Its block is over, and its grant needs nothing more."""
+        self._all.pop(self, None)
+        self.watch = None
+
+    def interrupted(self, _: object = None) -> None:
+        """Its block is over, but an interrupt may have prevented the release."""
+        self.abandon()
+        self.leave()
+
+
+class Holds:
+    """
+    The holds of one handle.
+
+    A thread or task may release what another one has acquired, as with `threading.Lock`. But one that has itself asked this
+    handle for the lock means its own acquisition. If it has none, it has failed to get one or releases twice.
+
+    Args:
+        counts: An owner may have several holds at once. Otherwise its earlier ones are lost or released.
+    """
+
+    def __init__(self, name: str, *, counts: bool) -> None:
+        self.name = name
+        self._counts = counts
+        self._table: dict[Hold, None] = {}
+        self._callers: weakref.WeakSet[Owner] = weakref.WeakSet()
+
+    def table(self) -> dict[Hold, None]:
+        """Where the holds are listed, oldest first. That of a block stays until the block ends."""
+        return self._table
+
+    def all(self) -> list[Hold]:
+        return list(self._table)
+
+    def of(self, owner: Owner | None) -> list[Hold]:
+        """The holds of a thread or task, newest first."""
+        return [hold for hold in reversed(self.all()) if hold.owner is owner]
+
+    def for_block(self, owner: Owner) -> Hold:
+        """The hold of the block that begins."""
+        self._callers.add(owner)
+        hold = _entering.hold()
+        if hold is None or hold.holds is not self or hold.owner is not None:
+            return Hold(self, owner, is_block=True)
+        hold.owner = owner
+        return hold
+
+    def for_call(self, owner: Owner) -> Hold:
+        """The hold for a call of `acquire`. A block whose grant has ended takes the new grant, and releases it at its end."""
+        self._callers.add(owner)
+        self._forget_ended()
+        for hold in self.of(owner):
+            is_replaced = not self._counts and hold.grant is not None and hold.grant.lost
+            if hold.is_block and (is_replaced or not hold.is_open):
+                return hold
+        return Hold(self, owner, is_block=False)
+
+    def _forget_ended(self) -> None:
+        calls = [(hold, hold.grant) for hold in self.all() if not hold.is_block and hold.grant]
+        lost = [hold for hold, grant in calls if grant._is_lost]
+        for hold in [hold for hold, grant in calls if grant._is_released] + lost[:-LOST_HOLDS_MAX]:
+            hold.end()
+
+    def to_release(self, owner: Owner) -> list[Hold]:
+        """The holds that a `release` of this caller may end, in the order in which it does."""
+        own = [hold for hold in self.of(owner) if hold.is_open]
+        if self._counts:
+            own.sort(key=lambda hold: hold.is_block)  # a block releases its hold itself
+        elif own:
+            return own
+        # Oldest first: a late release finds the lost acquisition, not that of the next holder.
+        calls = [hold for hold in self.all() if hold.owner is not owner and not hold.is_block]
+        return own + [hold for hold in calls if hold.is_open and self._may_stand_in(owner, hold)]
+
+    def _may_stand_in(self, caller: Owner, hold: Hold) -> bool:
+        if caller not in self._callers:
+            return True
+        # For example, `asyncio.wait_for(lock.acquire(), 5)` acquires in a task of its own.
+        owner = hold.owner
+        return owner is None or (
+            not owner.is_alive() if isinstance(owner, threading.Thread) else owner.done()
+        )
+
+    def not_held(self) -> NotHolder:
+        """The error of a release that finds nothing to end."""
+        if any(hold.is_open for hold in self.all()):
+            return NotHolder(
+                f"lock {self.name!r} is held by another thread or task, and was not released. To pass a lock on, call "
+                "acquire() of a new handle, and give that handle to the other one"
+            )
+        return NotHolder(
+            f"this handle does not hold lock {self.name!r}: it can only release what it has acquired"
+        )
+
+    def to_leave(self, owner: Owner, hold: Hold | None) -> Hold:
+        """The hold of the block that ends. A `with` statement knows it; an `ExitStack` does not."""
+        if hold is not None and hold.owner is not None:
+            return hold
+        blocks = [each for each in self.all() if each.is_block]
+        own = [each for each in blocks if each.owner is owner]
+        # Another thread may have entered it, for example in a fixture.
+        if not own and len({each.owner for each in blocks}) != 1:
+            raise NotHolder(
+                f"lock {self.name!r}: this thread or task is in no `with` block of this handle, and it is not clear "
+                "which block ends. Give each block its own handle: cluster.lock(...)"
+            )
+        return (own or blocks)[-1]
+
+
+class _Entering(threading.local):
+    """The hold of the block that this thread is about to enter, if a `with` statement still refers to it."""
+
+    hold: Callable[[], Hold | None] = staticmethod(lambda: None)
+
+
+_entering: Final = _Entering()
+_WITH_OPCODES: Final = {
+    opcode.opmap.get(name) for name in ("BEFORE_WITH", "BEFORE_ASYNC_WITH", "LOAD_SPECIAL")
+}
+"""The instructions with which a `with` statement gets its exit method. Python 3.14 has replaced the first two."""
+
+
+class BlockExit:
+    """
+    The `__exit__` or `__aexit__` of a handle that has `_holds`. It calls the handle's `_exit` with the hold of the block.
+
+    A `with` statement gets its exit method before it enters, and drops it after the block. So the method can carry the hold.
+    Then a block ends its own acquisition, also a generator's that another thread or task resumes.
+
+    Python can raise the exception of a signal handler where `__exit__` begins, before its first line. So no code of ours
+    would release the lock. If the method is dropped before it has done its work, a weak reference does that.
+
+    Other callers get a plain method, because they may drop it and keep the lock: `ExitStack.pop_all()` since Python 3.15.
+    """
+
+    def __set_name__(self, kind: type, name: str) -> None:
+        self._is_watched = name == "__exit__"  # `__aexit__` is dropped before its coroutine runs
+
+    def __get__(self, handle: Any, kind: type) -> Callable[..., Any]:
+        if handle is None:
+            return lambda handle, *exception: handle._exit(None, *exception)
+        caller = sys._getframe(1)
+        if caller.f_code.co_code[caller.f_lasti] not in _WITH_OPCODES:
+            return functools.partial(handle._exit, None)
+        hold = Hold(handle._holds, None, is_block=True)
+        method = functools.partial(handle._exit, hold)
+        if self._is_watched:
+            hold.watch = weakref.ref(method, hold.interrupted)
+        _entering.hold = weakref.ref(hold)
+        return method

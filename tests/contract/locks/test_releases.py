@@ -1,0 +1,135 @@
+"""A release ends its own acquisition, and no other."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Generator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import coordlib
+from tests.clusters import Trio
+from tests.contract.locks.test_lock_kinds import KINDS, Make, every_kind
+from tests.contract.locks.test_locks import Background
+
+for_any_thread = pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "rlock"])
+
+
+@pytest.fixture
+def other() -> Iterator[ThreadPoolExecutor]:
+    """One more thread, always the same."""
+    with ThreadPoolExecutor(1) as pool:
+        yield pool
+
+
+def is_held(cluster: coordlib.Cluster, grant: coordlib.Grant | None) -> bool:
+    return grant is not None and grant.state == "held" and bool(cluster.lock("a").contenders())
+
+
+@every_kind
+def test_a_late_release_spares_the_next_holder_of_its_handle(
+    cluster: coordlib.Cluster, make: Make, other: ThreadPoolExecutor
+) -> None:
+    lock = make(cluster)
+    other.submit(lock.acquire).result()
+    lock.break_()
+    grant = lock.acquire()
+    assert isinstance(other.submit(lock.release).exception(), coordlib.LockLost)
+    assert is_held(cluster, grant)
+
+
+@every_kind
+@pytest.mark.parametrize("mistake", ["twice", "refused"])
+def test_a_thread_does_not_release_what_it_has_not_got(
+    cluster: coordlib.Cluster, make: Make, other: ThreadPoolExecutor, mistake: str
+) -> None:
+    """For example in a `finally`."""
+    lock = make(cluster)
+    if mistake == "twice":
+        with lock:
+            pass
+    else:
+        with cluster.lock("a"):
+            assert lock.acquire(False) is None
+    grant = other.submit(lock.acquire).result()
+    with pytest.raises(coordlib.NotHolder):
+        lock.release()
+    assert is_held(cluster, grant)
+
+
+@for_any_thread
+def test_a_lock_can_be_passed_to_another_thread(cluster: coordlib.Cluster, kind: str) -> None:
+    """Its release means the oldest acquisition, and never that of a block."""
+    lock = KINDS[kind](cluster)
+    lock.acquire()
+    lock.break_()
+    grant = lock.acquire()
+    with pytest.raises(coordlib.LockLost):
+        Background(lock.release).result()
+    assert is_held(cluster, grant)
+    Background(lock.release).result()
+    with lock, pytest.raises(coordlib.NotHolder):
+        Background(lock.release).result()
+    assert not cluster.lock("a").locked()
+
+
+async def test_a_task_releases_what_a_task_of_its_own_has_acquired(cluster: coordlib.AsyncCluster) -> None:
+    lock = cluster.lock("a")
+    async with lock:
+        pass
+    await asyncio.create_task(lock.acquire())
+    await lock.release()
+    assert not await lock.locked()
+
+
+@pytest.mark.threads_only("the next test is for tasks")
+def test_the_block_of_a_generator_ends_its_own_acquisition(cluster: coordlib.Cluster) -> None:
+    permits = cluster.semaphore("a", 2)
+
+    def stream() -> Generator[coordlib.Grant]:
+        with permits as grant:
+            yield grant
+
+    streams = [stream(), stream()]
+    grants = list(map(next, streams))
+    Background(streams[0].close).result()
+    assert [grant.state for grant in grants] == ["released", "held"]
+    streams[1].close()
+
+
+async def test_the_block_of_an_async_generator_ends_its_own_acquisition(
+    cluster: coordlib.AsyncCluster,
+) -> None:
+    permits = cluster.semaphore("a", 2)
+
+    async def stream() -> AsyncGenerator[coordlib.Grant]:
+        async with permits as grant:
+            yield grant
+
+    streams = [stream(), stream()]
+    grants = [await anext(each) for each in streams]
+    await streams[0].aclose()
+    assert [grant.state for grant in grants] == ["released", "held"]
+    await streams[1].aclose()
+
+
+def test_a_commit_ends_one_acquisition_of_a_reentrant_lock(cluster: coordlib.Cluster) -> None:
+    with cluster.rlock("a") as outer:
+        with cluster.rlock("a") as inner, cluster.transaction() as tx:
+            tx.release(inner)
+        assert is_held(cluster, outer)
+    assert not cluster.lock("a").locked()
+
+
+def test_a_transaction_does_not_release_the_grant_of_another_handle(trio: Trio) -> None:
+    """In its own session, the number of that acquisition means another one."""
+    with (
+        trio.connect() as first,
+        trio.connect() as second,
+        first.semaphore("a", 2) as theirs,
+        second.semaphore("a", 2),
+    ):
+        with pytest.raises(coordlib.NotHolder, match="another handle"), second.transaction() as tx:
+            tx.release(theirs)
+        assert len(first.lock("a").contenders()) == 2
