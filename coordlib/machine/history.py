@@ -54,6 +54,8 @@ class History:
         "_dropped",
         "_last",
         "_shift",
+        "_sorted_count",
+        "_sorted_keys",
         "age_ms_max",
         "changes_max",
         "compacted",
@@ -71,6 +73,9 @@ class History:
         self._dropped = 0  # changes at the beginning of the list that are no longer there
         self._shift = 0  # the number of the first change in the list. Each member has its own numbers
         self._last: dict[bytes, int] = {}  # the number of each key's last change
+        # For `has_changed`: the keys of the newest changes, and of how many. -1: it was not called since the last change.
+        self._sorted_keys: list[bytes] = []
+        self._sorted_count = -1
 
     def configure(self, changes_max: int, age_ms_max: int) -> None:
         """Change how much is kept. What is too much now is dropped later."""
@@ -90,6 +95,8 @@ class History:
         changes.append((revision, time_ms, key, new, old, last.get(key, -1)))
         last[key] = number
         self.count += 1
+        if self._sorted_count >= 0:
+            self._sorted_keys, self._sorted_count = [], -1
         size = CHANGE_OVERHEAD_BYTES + len(key) + (0 if old is None else len(old))
         self.size_bytes += size
         return size
@@ -130,6 +137,24 @@ class History:
             change = changes[position]
             if start <= change[2] and (stop is None or change[2] < stop):
                 yield change
+
+    def has_changed(self, revision: int, start: bytes, stop: bytes | None) -> bool:
+        """
+        Whether a key with start <= key < stop has changed after a revision.
+
+        A transaction may ask this for thousands of ranges. So the second call sorts the changed keys, and later ones bisect.
+        """
+        if self._sorted_count < 0:
+            self._sorted_count = 0
+            return next(self.since(revision, start, stop), None) is not None
+        first = self.first_after(revision)
+        if self.end - first > self._sorted_count:
+            # At least twice as many as before: each call may have an older revision.
+            self._sorted_count = min(self.count, max(self.end - first, 2 * self._sorted_count))
+            self._sorted_keys = sorted({change[2] for change in self._changes[-self._sorted_count :]})
+        keys = self._sorted_keys
+        end = len(keys) if stop is None else bisect_left(keys, stop)
+        return any(self._last.get(keys[place], -1) >= first for place in range(bisect_left(keys, start), end))
 
     def first_after(self, revision: int) -> int:
         """The number of the first change after a revision."""

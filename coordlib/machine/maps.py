@@ -402,7 +402,7 @@ class Maps(Kind):
             return self.forgotten <= revision
         if history.compacted > revision or history.count_after(revision) > _LOOKBACK_MAX:
             return False
-        return next(history.since(revision, start, stop), None) is None
+        return not history.has_changed(revision, start, stop)
 
     @condition(2)
     def key_equals(self, name: Name, key: Key, value: Value | None) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Callable, Mapping
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -25,7 +26,7 @@ def do_all(steps: Mapping[int, Callable[[], Any]]) -> dict[int, Ended]:
     """
     Do all at once. Returns the results and errors under the same keys.
 
-    This thread does the first step, and each other step gets a worker thread.
+    This thread does the first step, and each other step gets a worker thread, with a copy of this context.
 
     Raises:
         BaseException: The interrupt of this thread, after all have ended. The next step may use the same connections.
@@ -43,7 +44,7 @@ def do_all(steps: Mapping[int, Callable[[], Any]]) -> dict[int, Ended]:
     try:
         places = list(steps)
         for place in places[1:]:
-            helped.append(_begin(partial(do, place)))
+            helped.append(_begin(partial(copy_context().run, do, place)))
         for place in places[:1]:
             do(place)
     except BaseException as error:

@@ -94,6 +94,8 @@ async def _perform(driver: RequestDriver, step: Step) -> Any:
     if isinstance(step, Pause):
         return await asyncio.sleep(step.seconds)
     if isinstance(step, Do):
+        if step.arun is not None:
+            return await step.arun()  # in the caller's task, which may own locks
         (outcome,) = await _perform_together(driver, (step,))
         if isinstance(outcome, Failure):
             raise outcome.error

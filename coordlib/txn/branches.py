@@ -143,6 +143,11 @@ class Branch(Protocol):
     A branch may also have `seems_read_only: bool`, read before the vote, if it can guess this for free. If all branches
     but one seem read-only, they vote first, and the last one may commit in one phase. A wrong guess costs one more round.
 
+    A branch that runs code of the application before its vote, as an ORM does, has `needs_flush` and `flush()`, and
+    `needs_seal` and `seal()`. The methods are called in the caller's context, inside of the transaction: `flush` whenever it
+    is needed, `seal` when no branch needs a flush. A service's branch is only flushed, after each call. They keep an error
+    for the vote.
+
     If its database can read from a snapshot, it must have `has_snapshot() -> bool`: whether later reads may miss what others
     have committed by now. A lock that is taken then is a conflict. After True the branch need not be able to commit.
     """

@@ -15,6 +15,7 @@ import threading
 import zlib
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Final
 
@@ -327,7 +328,7 @@ class Coordinator:
         """Run an operation in the background. False: too many wait already, the caller must run it itself."""
         if self._is_closed or self._notifiers.backlog >= LATER_MAX:
             return False
-        self._notifiers.submit(lambda: self._node.run(operation))
+        self._notifiers.submit(partial(copy_context().run, self._node.run, operation))
         return True
 
     def help(self, operation: OpGen[None]) -> None:

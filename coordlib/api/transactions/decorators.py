@@ -94,8 +94,7 @@ class _Call:
         Raises:
             Exception: The conflict of an earlier run, which is why this one had too little time.
         """
-        assert self._transaction is not None
-        record = self._transaction._record
+        record = None if self._transaction is None else self._transaction._record
         if record is None:
             return False  # it has not begun; or it has joined an outer one, which must run again as a whole
         if (

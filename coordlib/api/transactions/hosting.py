@@ -61,6 +61,7 @@ from coordlib.txn.journal import (
     MemoryJournal,
     SqliteJournal,
 )
+from coordlib.txn.participants import next_before_vote
 from coordlib.txn.service import (
     ServiceCall,
     ServiceReply,
@@ -395,7 +396,10 @@ class Host:
         joined._enclosing = Enclosing(self._node, buffer, joined, None)
         joined._enclosing.enter()
         try:
-            return self._run(hosted, operation, payload)
+            result = self._run(hosted, operation, payload)
+            while joined.remaining() and (flush := next_before_vote(branch.participants, "flush")):
+                flush()
+            return result
         finally:
             joined._has_returned = buffer.has_ended = True
             joined._leave()

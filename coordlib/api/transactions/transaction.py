@@ -58,7 +58,7 @@ from coordlib.txn.branches import Branch
 from coordlib.txn.commit import abort_gen, commit_gen, finish_gen, leave_to_recovery
 from coordlib.txn.gtid import node_tag
 from coordlib.txn.outcomes import ALL_OUTCOMES
-from coordlib.txn.participants import LocalParticipant
+from coordlib.txn.participants import LocalParticipant, next_before_vote
 from coordlib.txn.service import RemoteParticipant
 from coordlib.txn.transaction import CommitResult, State
 from coordlib.txn.transaction import Transaction as Record
@@ -312,19 +312,21 @@ class _TransactionBase:
     @contextmanager
     def savepoint(self) -> Iterator[None]:
         """
-        A block that can fail alone. An exception that leaves it undoes its changes of replicated state, and is raised.
+        A block that can fail alone. An exception that leaves it undoes its changes of replicated state, drops its hooks,
+        and is raised.
 
         It has no effect on databases: use their own savepoints.
         """
         buffer = self._open_buffer
         saved = buffer.save()
-        holds = self._outermost._holds
-        hold_count = len(holds)
+        lists: list[list[Any]] = [self._outermost._holds, *self._outermost._hooks.values()]
+        counts = [len(items) for items in lists]
         try:
             yield
         except BaseException:
             buffer.restore(saved)
-            del holds[hold_count:]
+            for items, count in zip(lists, counts, strict=True):
+                del items[count:]
             raise
 
     def before_commit(self, hook: Hook) -> None:
@@ -520,10 +522,7 @@ class _TransactionBase:
             try:
                 self._check_was_entered()
                 self._node.driver  # noqa: B018  # raises if the cluster was closed meanwhile
-                for hook in self._hooks["before_commit"]:
-                    yield from self._call_hook_gen(hook)
-                if self._inner_blocks:
-                    self.doom("an inner block has not ended, so its work may be half done")
+                yield from self._before_commit_gen()
                 yield from self._commit_gen()
             except GeneratorExit:
                 raise
@@ -533,6 +532,20 @@ class _TransactionBase:
                 raise
         finally:
             self._leave()
+
+    def _before_commit_gen(self) -> OpGen[None]:
+        """Run the application's last code in the transaction: hooks, and the flushes of an ORM. Each may cause more."""
+        record, hooks = self._active, self._hooks["before_commit"]
+        while True:
+            if hooks:
+                yield from self._call_hook_gen(hooks.pop(0))
+            elif step := next_before_vote(record.participants, "flush", "seal"):
+                yield Do(step)
+            else:
+                break
+            self._open_buffer.check_open()  # the timeout ends a cycle
+        if self._inner_blocks:
+            self.doom("an inner block has not ended, so its work may be half done")
 
     def _check_was_entered(self) -> None:
         """
@@ -617,6 +630,7 @@ class _TransactionBase:
         record, coordinator = self._record, self._coordinator
         assert record is not None
         try:
+            self._leave()  # what a listener or a signal handler writes from here on would be lost in it
             coordinator.count("rolled_back")
             yield from abort_gen(record, coordinator.context)
         except CoordError as failure:

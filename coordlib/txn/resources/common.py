@@ -6,15 +6,16 @@ method returned. `run` and `arun` run it.
 
 from __future__ import annotations
 
+import inspect
 import logging
 import re
 import threading
 import time
-from collections.abc import Awaitable, Callable, Generator, Iterator
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
 
 from coordlib import fork
-from coordlib.errors import UsageError, invariant
+from coordlib.errors import FlavourError, UsageError, invariant
 from coordlib.txn.gtid import BranchName, resource_tag, text_of
 from coordlib.txn.resources.watchdog import watchdog
 
@@ -34,6 +35,7 @@ __all__ = [
     "ResourceBusy",
     "arun",
     "attempts",
+    "check_configure",
     "error_of",
     "missing_driver",
     "run",
@@ -101,6 +103,15 @@ async def arun(flow: Flow[T]) -> T:
 
 def missing_driver(module: str, needs: str, extra: str) -> ImportError:
     return ImportError(f"{module} needs {needs}, which is not installed: pip install 'coordlib[{extra}]'")
+
+
+def check_configure(name: str, configure: object) -> None:
+    """
+    Raises:
+        FlavourError: Nobody would await it.
+    """
+    if inspect.iscoroutinefunction(configure):
+        raise FlavourError(f"configure of {name!r} is for blocking connections, and cannot be an `async def`")
 
 
 def error_of(kind: type[E], error: BaseException) -> E | None:
@@ -222,6 +233,8 @@ class BranchBase(Generic[R, C]):
     """
 
     is_last_resource = False
+    OPTIONS: ClassVar[tuple[str, ...]] = ()
+    """Attributes of the connection that the application may set. The next transaction gets them as this one did."""
 
     def __init__(
         self, resource: R, connection: C, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
@@ -232,6 +245,12 @@ class BranchBase(Generic[R, C]):
         self._gtid = gtid
         self._remaining_s = remaining_s  # seconds until the transaction's timeout
         self._state = "active"
+        self._options = {name: getattr(connection, name) for name in self.OPTIONS}
+
+    def _restore_options(self) -> None:
+        """Undo the application's settings, before the connection goes back to the pool."""
+        for name, value in self._options.items():
+            setattr(self.connection, name, value)
 
     def __repr__(self) -> str:
         return f"<branch of {text_of(self._gtid)} in {self.resource.name!r}, {self._state}>"
@@ -292,6 +311,16 @@ class PooledResource(ResourceBase, Generic[C, B]):
         super().__init__(name)
         self._driver = driver
         self._begin_branch = begin_branch
+
+    def _check_options(self, connect: object, parameters: Iterable[str]) -> None:
+        """
+        Raises:
+            UsageError: An option would be ignored.
+        """
+        if connect is not None and (ignored := ", ".join(parameters)):
+            raise UsageError(
+                f"{self.name!r} has connect=..., so it does not take {ignored}: set that in the function"
+            )
 
     def _connect(self) -> C:
         raise NotImplementedError

@@ -51,6 +51,7 @@ from coordlib.txn.resources.common import (
     PooledResource,
     ResourceBusy,
     attempts,
+    check_configure,
     error_of,
     missing_driver,
 )
@@ -147,6 +148,8 @@ class MariaDB(PooledResource[_Connection, "MariaDBBranch"]):
         super().__init__(name, pymysql, MariaDBBranch)
         if "autocommit" in parameters:
             raise UsageError(f"{name!r} does not take 'autocommit': the resource begins transactions itself")
+        self._check_options(connect, parameters)
+        check_configure(name, configure)
         self._parameters = parameters
         self._new = connect or (lambda: _dial(parameters))
         self._configure = configure
@@ -382,6 +385,8 @@ class MariaDB(PooledResource[_Connection, "MariaDBBranch"]):
 class MariaDBBranch(BranchBase[MariaDB, _Connection]):
     """A branch on one connection."""
 
+    OPTIONS = ("cursorclass",)
+
     def __init__(
         self,
         resource: MariaDB,
@@ -603,6 +608,7 @@ class MariaDBBranch(BranchBase[MariaDB, _Connection]):
         if self._owns_connection:
             self._owns_connection = False
             if self.connection.open:
+                self._restore_options()
                 self.resource._give(self.connection)
 
 

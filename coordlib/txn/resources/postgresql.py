@@ -42,6 +42,7 @@ from coordlib.txn.resources.common import (
     ResourceBusy,
     arun,
     attempts,
+    check_configure,
     error_of,
     missing_driver,
     run,
@@ -125,7 +126,7 @@ class PostgreSQL(PooledResource[psycopg.Connection[Any], "PostgreSQLBranch"]):
         conninfo: For `psycopg.connect`. It never appears in our errors or logs. Use the same user on every node: only
             the owner of a prepared transaction, or a superuser, can end it. `connect_timeout` is 5 s by default.
         connect: Makes a connection that is not in autocommit mode. Use it instead of `conninfo` and `parameters`.
-        configure: Called with each new blocking connection, in a transaction of its own.
+        configure: Called with each new blocking connection, in a transaction of its own. Tasks cannot use it.
         idle_max: Most idle connections to keep.
         is_durable: False accepts a server with `fsync` off. It may lose prepared branches at a power failure.
         parameters: For `psycopg.connect`.
@@ -153,7 +154,9 @@ class PostgreSQL(PooledResource[psycopg.Connection[Any], "PostgreSQLBranch"]):
         except psycopg.ProgrammingError:
             # The driver's error quotes the conninfo, which may hold a password.
             raise ConfigError(f"the conninfo of {name!r} is malformed") from None
-        self._has_own_connect = connect is not None
+        self._check_options(connect, [*parameters, *["conninfo"] * bool(conninfo)])
+        check_configure(name, configure)
+        self._is_blocking_only = connect is not None or configure is not None
         if connect is None and "connect_timeout" not in conninfo and not os.environ.get("PGCONNECT_TIMEOUT"):
             parameters.setdefault("connect_timeout", CONNECT_S)
         self._conninfo = conninfo
@@ -226,10 +229,10 @@ class PostgreSQL(PooledResource[psycopg.Connection[Any], "PostgreSQLBranch"]):
     ) -> AsyncPostgreSQLBranch:
         """See `begin`. Uses an asynchronous connection of the running event loop."""
         self.check_bqual(bqual)
-        if self._has_own_connect:
+        if self._is_blocking_only:
             raise UsageError(
-                f"{self.name!r} makes blocking connections (connect=...): for tasks, create the resource with a conninfo, or "
-                "enlist a connection of your own with using=..."
+                f"{self.name!r} makes blocking connections (connect=... or configure=...): for tasks, create the resource with "
+                "a conninfo and parameters, such as options='-c search_path=shop', or enlist your own connection with using=..."
             )
         while (idle := self._async_idle.take(asyncio.get_running_loop())) is not None:
             if self._was_used_late(idle):
@@ -244,6 +247,7 @@ class PostgreSQL(PooledResource[psycopg.Connection[Any], "PostgreSQLBranch"]):
                 _close_at_once(idle)  # a cancelled task must not wait
                 raise
         fresh = await psycopg.AsyncConnection.connect(self._conninfo, **self._parameters)
+        self._adapt(fresh)
         cursors.install(fresh)
         try:
             return await _abegin_branch(self, fresh, gtid, bqual, remaining_s, owns_connection=True)
@@ -369,7 +373,7 @@ class PostgreSQL(PooledResource[psycopg.Connection[Any], "PostgreSQLBranch"]):
         return True
 
     def _give(self, connection: psycopg.Connection[Any]) -> None:
-        if _reset(connection):
+        if _is_usable(connection):
             if connection.pgconn.transaction_status == TransactionStatus.INTRANS:
                 connection.rollback()
             cursors.mark_idle(connection)
@@ -378,7 +382,7 @@ class PostgreSQL(PooledResource[psycopg.Connection[Any], "PostgreSQLBranch"]):
             connection.close()
 
     def _agive(self, connection: psycopg.AsyncConnection[Any], loop: asyncio.AbstractEventLoop) -> None:
-        if _reset(connection) and connection.info.transaction_status is TransactionStatus.IDLE:
+        if _is_usable(connection) and connection.info.transaction_status is TransactionStatus.IDLE:
             cursors.mark_idle(connection)
             self._async_idle.give(connection, loop)
         else:
@@ -404,6 +408,8 @@ _PROBLEMS: Final[dict[int, str]] = {
 
 class _Branch(BranchBase[PostgreSQL, Any]):
     """Both flavours of a branch, written as flows."""
+
+    OPTIONS = ("row_factory", "cursor_factory", "server_cursor_factory", "prepare_threshold")
 
     def __init__(
         self,
@@ -681,6 +687,7 @@ class _Branch(BranchBase[PostgreSQL, Any]):
         self._unwatch()
         if self._owns_connection:
             self._owns_connection = False
+            self._restore_options()
             self._release()
 
 
@@ -839,12 +846,8 @@ def _how_it_ended_gen(connection: Any, evidence: _Evidence, commit: bool) -> Flo
     return Finish.HAZARD  # too old: the server no longer keeps its status
 
 
-def _reset(connection: Any) -> bool:
-    """Undo the application's settings on a connection. Return whether it can be used again."""
-    if connection.closed or connection.pgconn.transaction_status not in _USABLE:
-        return False
-    connection.row_factory = tuple_row
-    return True
+def _is_usable(connection: Any) -> bool:
+    return not connection.closed and connection.pgconn.transaction_status in _USABLE
 
 
 _USABLE: Final = (TransactionStatus.IDLE, TransactionStatus.INTRANS)

@@ -6,6 +6,9 @@ crash between the two steps nobody knows which transactions belong together.
 So this module replaces the two-phase methods of the engine's dialect. For coordlib's branches they call this package's
 PostgreSQL or MariaDB adapter. Other transactions work as before. SQLAlchemy still does its own flushes and events.
 
+SQLAlchemy's own prepare only flushes and calls listeners, and sends nothing. So it can run before the vote, inside of the
+transaction: see `SQLAlchemyBranch.seal`.
+
 The application must not commit such a session itself: the commit is refused, and the branch votes NO.
 """
 
@@ -13,7 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -36,6 +39,8 @@ log = logging.getLogger("coordlib")
 
 _DRIVERS: Final = {"postgresql": ("psycopg",), "mysql": ("pymysql",), "mariadb": ("pymysql",)}
 
+_OPTIONS: Final = frozenset(("is_durable", "has_markers", "idle_max"))
+
 _beginning: ContextVar[SQLAlchemyBranch | None] = ContextVar("coordlib_beginning", default=None)
 """The branch for which SQLAlchemy is beginning a transaction now."""
 
@@ -50,7 +55,7 @@ class SQLAlchemy(ResourceBase):
         options: For `PostgreSQL` or `MariaDB`: `is_durable`, `has_markers`, `idle_max`.
 
     Raises:
-        ConfigError: The engine has another dialect or driver.
+        ConfigError: The engine has another dialect or driver, or there is another option.
     """
 
     def __init__(self, name: str, engine: Engine, **options: Any) -> None:
@@ -64,6 +69,10 @@ class SQLAlchemy(ResourceBase):
             raise ConfigError(
                 f"the engine of {name!r} uses {dialect}+{driver}: two-phase commit needs postgresql+psycopg or "
                 "mariadb+pymysql. For SQLite use coordlib.txn.resources.SQLite"
+            )
+        if others := sorted(options.keys() - _OPTIONS):
+            raise ConfigError(
+                f"{name!r} does not take {', '.join(others)}: it uses the engine's connections, so configure the engine"
             )
         self.engine = engine
         self._adapter = self._make_adapter(dialect, options)
@@ -161,11 +170,9 @@ class SQLAlchemyBranch:
         self._remaining_s = remaining_s
         self._owns_session = owns_session
         self._branch: Any = None  # the adapter's
-        self._vote: Callable[[], Vote] | None = (
-            None  # called when SQLAlchemy prepares; None: it must not prepare
-        )
-        self._voted: Vote | None = None
-        self._has_asked_to_vote = False
+        self._context = copy_context()  # it is in the transaction
+        self._is_sealed = False  # SQLAlchemy has prepared, or does so now
+        self._failure: Exception | None = None  # of a flush or a listener
         self._has_ended = False  # SQLAlchemy knows that the transaction has ended
         self.session: Session | None = None
         self._begin(target)
@@ -216,39 +223,54 @@ class SQLAlchemyBranch:
 
     def begin_on(self, connection: Any) -> None:
         """Begin the adapter's branch on the driver's connection. SQLAlchemy calls this."""
-        from coordlib.txn.resources.mariadb import MariaDB
-        from coordlib.txn.resources.postgresql import PostgreSQL
-
         adapter = self.resource._adapter
-        if isinstance(adapter, MariaDB):
-            self._branch = adapter.enlist(connection, self._gtid, self._bqual, self._remaining_s)
-        elif isinstance(adapter, PostgreSQL):
-            self._branch = adapter.enlist_managed(connection, self._gtid, self._bqual, self._remaining_s)
+        enlist = getattr(adapter, "enlist_managed", adapter.enlist)
+        self._branch = enlist(connection, self._gtid, self._bqual, self._remaining_s)
 
     # -- called by commit
 
     @property
-    def seems_read_only(self) -> bool:
-        # The database has not seen changes that the session has not flushed yet.
+    def needs_flush(self) -> bool:
         session = self.session
-        has_changes = session is not None and bool(session.new or session.dirty or session.deleted)
-        return not has_changes and bool(self._branch.seems_read_only)
+        if session is None or self._failure is not None or self._branch._state != "active":
+            return False
+        return bool(session.new or session.dirty or session.deleted)
+
+    def flush(self) -> None:
+        assert self.session is not None
+        self._call(self.session.flush)
+
+    @property
+    def needs_seal(self) -> bool:
+        return not self._is_sealed and self._failure is None and self._branch._state == "active"
+
+    def seal(self) -> None:
+        """Let SQLAlchemy prepare: it calls the listeners of `before_commit`, and flushes for the last time."""
+        self._is_sealed = True
+        self._call(self._target.prepare)
+
+    def _call(self, method: Callable[[], None]) -> None:
+        """Call a method that runs code of the application. An error becomes a vote of NO."""
+        try:
+            method()
+        except Exception as error:
+            self._failure = error
+
+    @property
+    def seems_read_only(self) -> bool:
+        return not self.needs_flush and bool(self._branch.seems_read_only)
 
     def has_snapshot(self) -> bool:
         return bool(self._branch.has_snapshot())
 
     def prepare(self) -> Vote:
-        vote = self._prepare_with(self._branch.prepare)
+        vote: Vote = self._vote(self._branch.prepare)
         if vote is Vote.READ_ONLY:
             self._end_in_sqlalchemy(commit=True)
         return vote
 
     def commit_one_phase(self) -> None:
-        def vote() -> Vote:
-            self._branch.commit_one_phase()
-            return Vote.YES
-
-        self._prepare_with(vote)
+        self._vote(self._branch.commit_one_phase)
         self._end_in_sqlalchemy(commit=True)
 
     def commit(self) -> None:
@@ -259,33 +281,21 @@ class SQLAlchemyBranch:
         self._branch.rollback()
         self._end_in_sqlalchemy(commit=False)
 
-    def _prepare_with(self, vote: Callable[[], Vote]) -> Vote:
-        """Let SQLAlchemy flush, call its listeners, and prepare. Instead of sending a PREPARE it calls `vote`."""
-        name = self.resource.name
-        if self._branch._state == "ended":
-            raise BranchFailed(
-                f"the branch in {name!r} was rolled back: the application ended the transaction itself"
-            )
-        self._vote, self._voted = vote, None
+    def _vote(self, vote: Callable[[], Any]) -> Any:
+        """Call this method of the adapter's branch, unless the application has failed."""
         try:
-            self._target.prepare()
-        except BranchFailed:
-            self._end_in_sqlalchemy(commit=False)
-            raise
-        except BaseException as exc:
-            if self._branch._state == "active" or not self._has_asked_to_vote:
-                self._abort()  # an error of the flush or of a listener; nothing was prepared
-                if isinstance(exc, Exception):
-                    raise BranchFailed(f"the branch in {name!r} was rolled back: {exc}") from exc
-            raise
-        finally:
-            self._vote = None
-        if self._voted is None:
+            if self.needs_seal:
+                # A service's call has returned. In its context, the listeners cannot write outside of the transaction.
+                self._context.run(self.seal)
+            if self._failure is not None or self._branch._state == "ended":
+                why = self._failure or "the application ended the transaction itself"
+                raise BranchFailed(
+                    f"the branch in {self.resource.name!r} was rolled back: {why}"
+                ) from self._failure
+            return vote()
+        except BaseException:
             self._abort()
-            raise BranchFailed(
-                f"the branch in {name!r} was rolled back: the session has another transaction now"
-            )
-        return self._voted
+            raise
 
     def _abort(self) -> None:
         if self._branch._state == "active":
@@ -316,13 +326,8 @@ class SQLAlchemyBranch:
     # -- called by SQLAlchemy
 
     def handle_prepare(self) -> None:
-        if self._branch._state == "ended":
-            return
-        if self._vote is None:
+        if self._branch._state != "ended" and not self._is_sealed:
             raise self._committed_by_application()
-        if self._voted is None:
-            self._has_asked_to_vote = True
-            self._voted = self._vote()
 
     def handle_commit(self) -> None:
         if not self._has_ended:

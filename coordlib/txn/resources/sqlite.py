@@ -36,6 +36,7 @@ from coordlib.txn.resources.common import (
     Failures,
     IdleConnections,
     ResourceBase,
+    check_configure,
     error_of,
 )
 
@@ -93,12 +94,14 @@ class _Connection(sqlite3.Connection):
 
     @contextlib.contextmanager
     def own_statements(self) -> Iterator[None]:
-        """Allow all statements: these are the resource's own."""
-        self.allows_all = True
+        """Allow all statements, and return plain rows: these are the resource's own."""
+        factories = self.row_factory, self.text_factory
+        self.allows_all, self.row_factory, self.text_factory = True, None, str
         try:
             yield
         finally:
             self.allows_all = False
+            self.row_factory, self.text_factory = factories
 
 
 class _Cursor(sqlite3.Cursor):
@@ -153,6 +156,7 @@ class SQLite(ResourceBase):
     ) -> None:
         super().__init__(name)
         self._path = str(path)
+        check_configure(name, configure)
         self._configure = configure
         self._timeout = milliseconds(timeout, "timeout", low=0) / 1000
         self._idle: IdleConnections[_Connection] = IdleConnections(idle_max, _Connection.close)
@@ -306,9 +310,9 @@ class SQLite(ResourceBase):
             connection.execute(f"PRAGMA synchronous = {_EXTRA if journal == 'delete' else _FULL}")
             if self._configure is not None:
                 self._configure(connection)
-            self._check(connection)
+            with connection.own_statements():
+                self._check(connection)
             connection.set_authorizer(connection.authorize)
-            connection.allows_all = False
         except BaseException:
             connection.close()
             raise
@@ -347,6 +351,7 @@ class SQLiteBranch(BranchBase[SQLite, _Connection]):
     """A branch of a last resource."""
 
     is_last_resource = True
+    OPTIONS = ("row_factory", "text_factory")
 
     def __init__(
         self,
@@ -430,7 +435,7 @@ class SQLiteBranch(BranchBase[SQLite, _Connection]):
     def _end(self) -> None:
         self._state = "ended"
         connection = self.connection
-        connection.row_factory = None
+        self._restore_options()
         connection.is_lent = False
         self.resource._idle.give(connection)
 

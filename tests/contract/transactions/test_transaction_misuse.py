@@ -7,7 +7,7 @@ import contextvars
 import functools
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, TypeVar
 
 import pytest
@@ -544,6 +544,35 @@ def test_hooks_run_after_every_known_outcome(cluster: coordlib.Cluster, stores: 
     with pytest.raises(TransactionOutcomeUnknown):
         tx.commit()
     assert heard == []
+
+
+def test_the_hooks_of_an_undone_savepoint_are_dropped(cluster: coordlib.Cluster) -> None:
+    heard: list[str] = []
+    for is_failing, expected in (False, ["kept", "kept"]), (True, ["kept"]):
+        heard.clear()
+        with suppress(KeyError), cluster.transaction() as tx:
+            for name in "kept", "undone":
+                with suppress(ValueError), tx.savepoint():
+                    for add in (tx.before_commit, tx.on_commit, tx.on_abort):
+                        add(functools.partial(heard.append, name))
+                    if name == "undone":
+                        raise ValueError
+            if is_failing:
+                raise KeyError
+        assert heard == expected
+
+
+async def test_an_async_hook_runs_in_the_task_of_its_block(cluster: coordlib.AsyncCluster) -> None:
+    """That task may own locks."""
+    tasks = []
+
+    async def hook() -> None:
+        tasks.append(asyncio.current_task())
+
+    async with cluster.transaction() as tx:
+        tx.before_commit(hook)
+        tx.on_commit(hook)
+    assert tasks == [asyncio.current_task()] * 2
 
 
 def test_a_transaction_of_threads_refuses_async_hooks() -> None:

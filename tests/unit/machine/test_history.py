@@ -445,3 +445,33 @@ def test_settings_of_maps_without_keys_are_limited() -> None:
     driver.run(session, Maps.keep_history.encode(b"5", 1, None))
     driver.run(session, Maps.keep_history.encode(b"5", None, None))
     driver.run(session, Maps.keep_history.encode(b"6", 1, None))
+
+
+def test_many_ranges_are_checked_as_one_is() -> None:
+    """The first check looks through the changes, and later ones use an index."""
+    chance, changes = random.Random(1), history.History(0, 1000, 1000)
+    for revision in range(1, 200):
+        changes.add(revision, 0, b"%02d" % chance.randrange(50), b"", None)
+        if revision % 7 == 0:
+            changes.drop(3)
+        for _ in range(chance.randrange(8)):
+            since, start = chance.randint(changes.compacted, revision), chance.randrange(50)
+            span = b"%02d" % start, chance.choice([None, b"%02d" % (start + chance.randrange(4))])
+            assert changes.has_changed(since, *span) == any(changes.since(since, *span))
+
+
+@pytest.mark.patches_core
+def test_a_commit_looks_through_the_changes_of_a_map_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """However many ranges it has read."""
+    (driver, session), looks, since = ready(), [], history.History.since
+
+    def counted(*arguments: Any) -> Any:
+        looks.append(arguments)
+        return since(*arguments)
+
+    (revision, *_) = driver.run(session, Maps.put.encode(b"m", b"a", b""))
+    driver.run(session, Maps.put.encode(b"m", b"z", b""))
+    ranges = [Maps.range_is_at.part(b"m", revision, b"%d" % start, b"%d/" % start) for start in range(100)]
+    monkeypatch.setattr(history.History, "since", counted)
+    assert driver.ask(Transactions.read.encode(ranges))[0] == -1
+    assert len(looks) == 1

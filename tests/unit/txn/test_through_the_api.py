@@ -5,16 +5,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import sys
 from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
 import psycopg
 import pymysql
 import pytest
-from sqlalchemy import create_engine, text
+from psycopg.rows import dict_row, tuple_row
+from pymysql.cursors import Cursor, DictCursor
+from sqlalchemy import create_engine, event, text
 from sqlalchemy.exc import TimeoutError as PoolTimeout
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import coordlib
 from coordlib.errors import ConfigError, FlavourError, ResourceNotTwoPhase, TransactionAborted, UsageError
@@ -336,3 +340,126 @@ def test_passwords_are_in_no_error_and_no_log(
             assert secret not in str(error) + repr(error)
             error = error.__cause__ or (None if error.__suppress_context__ else error.__context__)
     assert secret not in caplog.text
+
+
+# --- the application's code and options -------------------------------------------------------------------
+
+
+class _Base(DeclarativeBase):
+    pass
+
+
+class Row(_Base):
+    __tablename__ = "api_row"
+    name: Mapped[str] = mapped_column(primary_key=True)
+
+
+@pytest.fixture
+def orm(cluster: coordlib.Cluster, conninfo: str) -> Iterator[SQLAlchemy]:
+    engine = create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(conninfo))
+    with contextlib.closing(SQLAlchemy("orm", engine, is_durable=False)) as resource:
+        yield cluster.resource(resource)
+        cluster.close()  # its search of the resource may have a connection
+    engine.dispose()
+
+
+@pytest.mark.parametrize("when", ["before_flush", "before_commit"])
+def test_listeners_of_a_session_run_in_the_transaction_and_in_the_callers_context(
+    cluster: coordlib.Cluster, orders: PostgreSQL, orm: SQLAlchemy, when: str
+) -> None:
+    """What they write is committed with the row, or not at all. The session is not the first branch."""
+    index, user = cluster.map("index"), ContextVar[str]("user")
+    heard = []
+
+    def add(name: str) -> None:
+        user.set(name)
+        with cluster.transaction() as tx:
+            insert(tx.enlist(orders), name)
+            session = tx.enlist(orm)
+            event.listen(session, when, lambda *_: index.put("row", user.get()))
+            event.listen(session, when, lambda *_: tx.before_commit(lambda: index.put("hook", name)))
+            event.listen(session, "after_commit", lambda _: heard.append(user.get()))
+            session.add(Row(name="taken"))
+
+    add("first")
+    with pytest.raises(TransactionAborted, match="duplicate key"):
+        add("second")
+    assert (index.snapshot(), heard) == ({"row": "first", "hook": "first"}, ["first"])
+
+
+@pytest.mark.parametrize("when", ["before_flush", "before_commit"])
+def test_listeners_in_a_service_cannot_write_outside_of_the_transaction(
+    cluster: coordlib.Cluster, orm: SQLAlchemy, conninfo: str, when: str
+) -> None:
+    index = cluster.map("index")
+
+    @cluster.participant("rows")
+    class Rows:
+        def add(self) -> None:
+            with cluster.transaction() as tx:
+                event.listen(tx.enlist(orm), when, lambda *_: index.put("row", 1))
+                tx.enlist(orm).add(Row(name="a"))
+
+    with pytest.raises(TransactionAborted), cluster.transaction():
+        cluster.service("rows").add()
+    assert (index.snapshot(), pg_names(conninfo)) == ({}, [])
+
+
+@pytest.mark.parametrize("kind", ["postgresql", "mariadb", "sqlite"])
+def test_a_connection_from_the_pool_has_the_options_of_a_new_one(
+    cluster: coordlib.Cluster, kind: str, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    """Whatever the transaction before it has set."""
+    option, of_resource, of_application = {
+        "postgresql": ("row_factory", dict_row, tuple_row),
+        "mariadb": ("cursorclass", DictCursor, Cursor),
+        "sqlite": ("row_factory", lambda cursor, row: {cursor.description[0][0]: row[0]}, None),
+    }[kind]
+
+    def configure(connection: object) -> None:
+        setattr(connection, option, of_resource)
+
+    resource: Any
+    if kind == "postgresql":
+        resource = PostgreSQL(
+            "db", request.getfixturevalue("conninfo"), configure=configure, is_durable=False
+        )
+    elif kind == "mariadb":
+        resource = MariaDB("db", configure=configure, is_durable=False, **request.getfixturevalue("options"))
+    else:
+        resource = SQLite("db", tmp_path / "db", configure=configure)
+    with contextlib.closing(cluster.resource(resource)), cluster:
+        for _ in range(3):
+            with cluster.transaction() as tx:
+                cursor = tx.enlist(resource).cursor()
+                cursor.execute("SELECT 1 AS pieces")
+                assert cursor.fetchone() == {"pieces": 1}
+                setattr(tx.enlist(resource), option, of_application)
+
+
+def test_an_option_that_cannot_apply_is_refused(conninfo: str) -> None:
+    async def configure(connection: object) -> None: ...
+
+    async def enlist_in_a_task() -> None:
+        with contextlib.closing(PostgreSQL("db", conninfo, configure=id, is_durable=False)) as resource:
+            async with coordlib.AsyncCluster.local() as cluster, cluster.transaction(timeout=60) as tx:
+                await tx.enlist(await cluster.resource(resource))
+
+    for option, use in (
+        ("row_factory", lambda: PostgreSQL("db", connect=psycopg.connect, row_factory=dict_row)),
+        ("conninfo", lambda: PostgreSQL("db", conninfo, connect=psycopg.connect)),
+        ("database", lambda: MariaDB("db", connect=pymysql.connect, database="shop")),
+        ("configure", lambda: SQLAlchemy("db", create_engine("postgresql+psycopg://"), configure=id)),
+        ("configure", lambda: SQLite("db", "db", configure=configure)),
+        ("configure", lambda: asyncio.run(enlist_in_a_task())),
+    ):
+        with pytest.raises(UsageError, match=option):
+            use()
+
+
+def test_sqlalchemy_over_postgresql_needs_no_other_driver(
+    cluster: coordlib.Cluster, orm: SQLAlchemy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, "coordlib.txn.resources.mariadb", None)
+    with cluster.transaction() as tx:
+        tx.enlist(orm).add(Row(name="a"))
