@@ -166,6 +166,15 @@ def test_a_flush_raises_while_etcd_takes_nothing(fleet: Fleet, fault: str) -> No
     flush(fleet, client)
 
 
+def test_a_member_that_must_close_without_etcd_reports_its_unsaved_writes(fleet: Fleet) -> None:
+    member = fleet.launch()
+    fleet.etcd.down_until_ms = fleet.now + 10_000
+    eventual(member)["ann"] = 1
+    member.leave()
+    fleet.until(lambda: not member.is_up)
+    assert "unflushed writes may be lost" in str(member.events[-1])
+
+
 def test_there_may_be_more_members_than_raft_allows(fleet: Fleet) -> None:
     members = [fleet.launch() for _ in range(17)]
     fleet.close(members[0])
