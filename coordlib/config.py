@@ -13,6 +13,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
+from typing import TypeVar, cast
 
 from coordlib.errors import ConfigError
 from coordlib.sharding import directory_of, endpoint_of, group_of
@@ -25,6 +26,7 @@ __all__ = [
     "Tuning",
 ]
 
+T = TypeVar("T")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z")
 _ENDPOINT = re.compile(r"(tcp://(\[[0-9A-Fa-f:.]+\]|[^:/\s\[\]]+):(\d{1,5})|ipc://.+|memory://.+)\Z")
 _SERVER = r"(\[[0-9A-Fa-f:.]+\]|[\w.-]+)(?::(\d{1,5}))?"
@@ -36,13 +38,18 @@ _ETCD_FILES = ("ca_file", "cert_file", "key_file", "password_file")
 MEMBERS_MAX = 15
 
 
+def plain_name(name: T) -> T:
+    """A subclass of str as its plain text: `f"{name}"` of an enum may be another text. Anything else stays as it is."""
+    return cast(T, str.__str__(name)) if isinstance(name, str) else name
+
+
 def check_name(value: object, setting: str) -> str:
     if not isinstance(value, str) or not _NAME.match(value):
         raise ConfigError(
             f"{setting} must be 1 to 63 letters, digits, '.', '_' or '-', starting with a letter or digit; "
             f"got {value!r}"
         )
-    return value
+    return plain_name(value)
 
 
 def check_endpoint(value: object, setting: str) -> str:

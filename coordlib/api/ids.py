@@ -28,7 +28,7 @@ from typing import Any, Final, NamedTuple, Self, TypeVar, cast
 
 from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import encode_name
-from coordlib.config import milliseconds
+from coordlib.config import milliseconds, plain_name
 from coordlib.errors import (
     CoordError,
     IdLeaseExpired,
@@ -105,7 +105,7 @@ class _IdsBase:
         on_exhausted: Callable[[NeedsWindow | NeedsWait], None] | None = None,
     ) -> None:
         self._node = node
-        self.name = name
+        self.name = plain_name(name)
         self.layout = layout
         self._generator_name = encode_name(name, "generator of ids")
         shortest_ms = WINDOW_UNITS_MIN * layout.unit_ms

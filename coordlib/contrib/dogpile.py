@@ -22,7 +22,7 @@ class Mutex(CacheMutex):
     """The lock for the creation of one value. Any thread may release it, as `async_creation_runner` needs."""
 
     def __init__(self, cluster: Cluster, name: str, key: str) -> None:
-        self._new_lock = partial(cluster.lock, short(f"{name}/{key}"))
+        self._new_lock = partial(cluster.lock, short(name + "/" + key))
         self._lock = self._new_lock()
         # So a thread that has lost the lock cannot release that of the next one.
         self._creator = threading.Lock()

@@ -20,7 +20,7 @@ from typing import (
 from coordlib import fork, system
 from coordlib.api.cluster.runtime import ClusterNode
 from coordlib.api.core.base import NodeDriver
-from coordlib.config import ClientSettings, MemberSettings, Timing, Tuning, check_secrets
+from coordlib.config import ClientSettings, MemberSettings, Timing, Tuning, check_secrets, plain_name
 from coordlib.errors import (
     ConfigError,
     UsageError,
@@ -112,10 +112,13 @@ class ClusterBase:
         if isolation not in (None, "thread", "process"):
             raise ConfigError(f"isolation is 'process' or 'thread'; got {isolation!r}")
         system.check_member_is_supported()
+        name, node = plain_name(name), plain_name(node)
+        if isinstance(members, Mapping):
+            members = {plain_name(member): endpoint for member, endpoint in members.items()}
         settings = MemberSettings(
             cluster=name,
             node=node,
-            members=dict(members) if isinstance(members, Mapping) else members or {},
+            members=members or {},
             log="" if log is None else log,
             secrets=check_secrets(secret),
             data_dir=None if data_dir is None else os.path.abspath(os.fspath(data_dir)),
@@ -191,6 +194,7 @@ class ClusterBase:
         Raises:
             ConfigError: A setting is missing or wrong, or a COORDLIB_* variable is unknown.
         """
+        cluster, name = plain_name(cluster), plain_name(name)
         settings = make_client_settings(load_client(locals()), name)
         _check_secrets_and_transport(settings)
         return cls._client(settings)
@@ -326,7 +330,7 @@ class ClusterBase:
             from coordlib.api.transactions.hosting import Host, operations_of
             from coordlib.api.transactions.services import check_service_name
 
-        check_service_name(name)
+        name = check_service_name(name)
         where = self._node.journal_directory
         if where is not None and directory is not None:
             where = os.fspath(directory)

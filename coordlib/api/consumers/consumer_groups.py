@@ -36,7 +36,7 @@ from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import Event, ReadingAll, encode_category
 from coordlib.api.streams.subscriptions import _SubscriptionBase
 from coordlib.backoff import backoff
-from coordlib.config import milliseconds
+from coordlib.config import milliseconds, plain_name
 from coordlib.errors import ClusterClosed, CoordError, ForkedError, KeyMissing, UsageError
 from coordlib.ops.request import FOREVER_MS, Do, OpGen, Pause
 
@@ -111,7 +111,7 @@ class _GroupBase:
         for what, number, least in (("after", after, 0), ("attempts", attempts, 1)):
             if type(number) is not int or number < least:
                 raise UsageError(f"{what} is a whole number, {least} at least; got {number!r}")
-        self.name = name
+        self.name = plain_name(name)
         self.error: Exception | None = None
         node = shard_for(node, name)
         self._node = node

@@ -31,6 +31,7 @@ from coordlib.api.streams.stream import Event
 from coordlib.api.streams.subscriptions import Subscription
 from coordlib.api.transactions.transaction import Options, Transaction
 from coordlib.backoff import backoff
+from coordlib.config import plain_name
 from coordlib.errors import ClusterClosed, ConditionFailed, FlavourError, UsageError
 
 __all__ = ["AsyncProjection", "Projection"]
@@ -266,7 +267,7 @@ class Projection(Background):
         if inspect.iscoroutinefunction(on_live):
             raise FlavourError("on_live is async, and nothing would await it. Use a plain function")
         super().__init__()
-        self.name = name
+        self.name = plain_name(name)
         self.error: Exception | None = None
         self._node = node
         self._handlers = Handlers(handlers)

@@ -32,7 +32,8 @@ def watched_exit(method: F) -> F:
 
     Before a `with` statement enters the block, it calls `_watch_block()` of the handle. That returns a clean-up function, or
     None. The function is called if the statement ends before the method has returned or has raised a `CoordError`. So it must
-    cope with every state, from "not entered" to "left".
+    cope with every state, from "not entered" to "left". A method with the keyword `block` gets that function, to tell the
+    blocks of one handle apart.
 
     Other callers get a plain method, because they may drop it and stay in the block: `ExitStack.pop_all()` since Python 3.15.
     """
@@ -42,6 +43,7 @@ def watched_exit(method: F) -> F:
 class _WatchedExit:
     def __init__(self, method: Callable[..., Any]) -> None:
         self._method = method
+        self._takes_block = "block" in (method.__kwdefaults__ or ())
 
     def __get__(self, handle: Any, kind: type) -> Callable[..., Any]:
         if handle is None:
@@ -51,7 +53,7 @@ class _WatchedExit:
         clean_up = handle._watch_block() if is_statement else None
         if clean_up is None:
             return method
-        watch = _Watch(method, clean_up)
+        watch = _Watch(partial(method, block=clean_up) if self._takes_block else method, clean_up)
         # A partial, because no frame refers to it. A traceback would keep a function alive.
         end = partial(watch.exit if self._method.__name__ == "__exit__" else watch.aexit)
         watch.follow(end)

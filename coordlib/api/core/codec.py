@@ -26,6 +26,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import cbor2
 
 from coordlib import cbor
+from coordlib.config import plain_name
 from coordlib.errors import QuotaExceeded, UsageError
 
 __all__ = [
@@ -293,7 +294,7 @@ def encode_key(key: Any) -> bytes:
     """
     kind = type(key)
     try:
-        if kind is str:
+        if kind is str or isinstance(key, str):
             data = _STR + key.encode()
         elif kind is int:
             data = _INT + (key + _INT_OFFSET).to_bytes(8)
@@ -330,7 +331,7 @@ def key_range(prefix: Any = None, start: Any = None, stop: Any = None) -> Span:
     given = [bound for bound in (prefix, start, stop) if bound is not None]
     if not given:
         return EVERYTHING
-    if len(set(map(type, given))) > 1:
+    if len({type(plain_name(bound)) for bound in given}) > 1:
         raise UsageError("prefix, start and stop must be of one type: that of the keys that are wanted")
     if type(prefix) is int:
         raise UsageError(f"a prefix must be str or bytes; got {prefix!r}")
@@ -345,7 +346,7 @@ def key_range(prefix: Any = None, start: Any = None, stop: Any = None) -> Span:
 
 def encode_name(name: str, what: str) -> bytes:
     """Encode the name of a map, a lock or the like. `what` is for the error."""
-    if type(name) is not str or not name:
+    if not isinstance(name, str) or not name:
         raise UsageError(f"the name of a {what} must be a non-empty str; got {name!r}")
     try:
         data = name.encode()

@@ -8,6 +8,7 @@ from coordlib.api.core import versions
 from coordlib.api.core.codec import CANONICAL, Codec, Unfit
 from coordlib.api.core.value_types import TypedCodec, codec_for
 from coordlib.cbor import CBORError
+from coordlib.config import plain_name
 from coordlib.errors import CoordError, KeyMissing, UsageError, ValueUnreadable
 
 __all__ = ["NOT_GIVEN", "HasValues"]
@@ -46,7 +47,7 @@ class HasValues(Generic[K, V]):
             if codec is not None:
                 raise UsageError("a map has a value_type or a codec, not both")
             codec = codec_for(value_type)
-        self.name = name
+        self.name = plain_name(name)
         self._codec = codec or CANONICAL
         self._is_typed = isinstance(codec, TypedCodec)
         self._has_classes = isinstance(codec, TypedCodec) and codec.has_classes

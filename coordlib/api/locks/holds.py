@@ -12,20 +12,17 @@ and each clean-up may be repeated.
 
 from __future__ import annotations
 
-import functools
-import opcode
-import sys
 import threading
 import weakref
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from coordlib.errors import NotHolder
 
 if TYPE_CHECKING:
     from coordlib.api.locks.grants import Grant, Owner
 
-__all__ = ["BlockExit", "Hold", "Holds"]
+__all__ = ["Hold", "Holds"]
 
 LOST_HOLDS_MAX: Final = 100
 """A handle remembers so many lost acquisitions that nobody has released."""
@@ -35,7 +32,6 @@ class Hold:
     """One `with` block, or one successful call of `acquire`."""
 
     grant: Grant | None = None
-    watch: object = None  # see `BlockExit`
 
     def __init__(self, holds: Holds, owner: Owner | None, *, is_block: bool) -> None:
         self.holds = holds
@@ -69,10 +65,9 @@ class Hold:
     def leave(self) -> None:
         """Its block is over, and its grant needs nothing more."""
         self._all.pop(self, None)
-        self.watch = None
 
-    def interrupted(self, _: object = None) -> None:
-        """Its block is over, but an interrupt may have prevented the release."""
+    def __call__(self) -> None:
+        """The clean-up for `watched_exit`: its block is over, but an interrupt may have prevented the release."""
         self.abandon()
         self.leave()
 
@@ -104,6 +99,12 @@ class Holds:
     def of(self, owner: Owner | None) -> list[Hold]:
         """The holds of a thread or task, newest first."""
         return [hold for hold in reversed(self.all()) if hold.owner is owner]
+
+    def for_statement(self) -> Hold:
+        """The hold of a `with` statement that is about to enter. The statement ends it, in whichever thread or task."""
+        hold = Hold(self, None, is_block=True)
+        _entering.hold = weakref.ref(hold)
+        return hold
 
     def for_block(self, owner: Owner) -> Hold:
         """The hold of the block that begins."""
@@ -183,37 +184,3 @@ class _Entering(threading.local):
 
 
 _entering: Final = _Entering()
-_WITH_OPCODES: Final = {
-    opcode.opmap.get(name) for name in ("BEFORE_WITH", "BEFORE_ASYNC_WITH", "LOAD_SPECIAL")
-}
-"""The instructions with which a `with` statement gets its exit method. Python 3.14 has replaced the first two."""
-
-
-class BlockExit:
-    """
-    The `__exit__` or `__aexit__` of a handle that has `_holds`. It calls the handle's `_exit` with the hold of the block.
-
-    A `with` statement gets its exit method before it enters, and drops it after the block. So the method can carry the hold.
-    Then a block ends its own acquisition, also a generator's that another thread or task resumes.
-
-    Python can raise the exception of a signal handler where `__exit__` begins, before its first line. So no code of ours
-    would release the lock. If the method is dropped before it has done its work, a weak reference does that.
-
-    Other callers get a plain method, because they may drop it and keep the lock: `ExitStack.pop_all()` since Python 3.15.
-    """
-
-    def __set_name__(self, kind: type, name: str) -> None:
-        self._is_watched = name == "__exit__"  # `__aexit__` is dropped before its coroutine runs
-
-    def __get__(self, handle: Any, kind: type) -> Callable[..., Any]:
-        if handle is None:
-            return lambda handle, *exception: handle._exit(None, *exception)
-        caller = sys._getframe(1)
-        if caller.f_code.co_code[caller.f_lasti] not in _WITH_OPCODES:
-            return functools.partial(handle._exit, None)
-        hold = Hold(handle._holds, None, is_block=True)
-        method = functools.partial(handle._exit, hold)
-        if self._is_watched:
-            hold.watch = weakref.ref(method, hold.interrupted)
-        _entering.hold = weakref.ref(hold)
-        return method

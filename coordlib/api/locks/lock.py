@@ -15,12 +15,13 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypedDict, cast
 
 from coordlib.api.core.base import AsyncBlock, Node, ask_gen
+from coordlib.api.core.blocks import watched_exit
 from coordlib.api.core.codec import encode_name
 from coordlib.api.core.routing import shard_for, together
 from coordlib.api.locks.grants import Grant, GrantCallback, _Limit, cancel_task, check_callback
-from coordlib.api.locks.holds import BlockExit, Hold, Holds
+from coordlib.api.locks.holds import Hold, Holds
 from coordlib.api.locks.recall import RECALL_MS, is_taken_gen
-from coordlib.config import milliseconds
+from coordlib.config import milliseconds, plain_name
 from coordlib.errors import (
     CommitTimeout,
     ConfigError,
@@ -148,7 +149,7 @@ class _LockBase:
         ttl: float | None = None,
         delay: float = 0,
     ) -> None:
-        self.name = name
+        self.name = name = plain_name(name)
         self._node = node if node.shard_count == 1 else shard_for(node, name)  # saves a call
         # Only a str is surely hashable. Anything else gets the error of `encode_name`.
         encode = _encode_cached if type(name) is str else encode_name
@@ -183,7 +184,7 @@ class _LockBase:
         """One handle for several locks."""
         if isinstance(names, str | bytes) or not isinstance(names, Iterable):
             raise UsageError(f"multilock takes a list of names; got {names!r}")
-        by_bytes = {encode_name(name, "lock"): name for name in names}
+        by_bytes = {encode_name(name, "lock"): plain_name(name) for name in names}
         if not 1 <= len(by_bytes) <= NAMES_MAX:
             raise UsageError(f"multilock takes 1 to {NAMES_MAX} names; got {len(by_bytes)}")
         lock = cls(node, by_bytes[min(by_bytes)], **options)
@@ -219,6 +220,10 @@ class _LockBase:
             attempt.is_cancelled = True  # first: the waiter sets `wait`, and reads this then
             if attempt.wait is not None:
                 self._node.submit(Interruption(attempt.wait))
+
+    def _watch_block(self) -> Hold:
+        """See `watched_exit`."""
+        return self._holds.for_statement()
 
     def _release_body(self, sequence: int) -> bytes:
         return Locks.release.encode(self._lock_name, sequence)
@@ -620,27 +625,18 @@ class Lock(_LockBase):
             raise
 
     def __enter__(self) -> Grant:
-        hold = self._holds.for_block(threading.current_thread())
+        return self._acquire(self._timeout, self._holds.for_block(threading.current_thread()))
+
+    @watched_exit
+    def __exit__(
+        self, kind: object, error: BaseException | None, trace: object, *, block: Hold | None = None
+    ) -> None:
         try:
-            return self._acquire(self._timeout, hold)
-        except BaseException:
+            hold = self._holds.to_leave(threading.current_thread(), block)
             hold.leave()
-            raise
-
-    __exit__ = BlockExit()
-
-    def _exit(self, hold: Hold | None, kind: object, error: BaseException | None, trace: object) -> None:
-        try:
-            hold = self._holds.to_leave(threading.current_thread(), hold)
             self._end(hold)
-            hold.leave()
         except CoordError as failure:
-            if hold is not None:
-                hold.leave()
             self._check_exit(error, failure)
-        except BaseException:
-            (hold or self._holds.to_leave(threading.current_thread(), None)).interrupted()
-            raise
 
     def info(self) -> LockInfo:
         """Its oldest holder, and the number of waiters. Of a multilock: those of its first name."""
@@ -711,14 +707,13 @@ class AsyncLock(_LockBase, AsyncBlock):
     async def __aenter__(self) -> Grant:
         return await self._acquire(self._timeout, self._holds.for_block(_current_task()))
 
-    __aexit__ = BlockExit()
-
-    async def _exit(
-        self, hold: Hold | None, kind: object, error: BaseException | None, trace: object
+    @watched_exit
+    async def __aexit__(
+        self, kind: object, error: BaseException | None, trace: object, *, block: Hold | None = None
     ) -> None:
         task, wait = _current_task(), None
         try:
-            hold = self._holds.to_leave(task, hold)
+            hold = self._holds.to_leave(task, block)
             hold.leave()
             if hold.grant is not None and hold.grant._has_cancelled:
                 from asyncio import CancelledError

@@ -9,6 +9,7 @@ from coordlib.api.core.codec import encode_name
 from coordlib.api.core.guards import EncodedGuard, Guard, guard_of, write_gen
 from coordlib.api.core.routing import shard_for
 from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, enclosing
+from coordlib.config import plain_name
 from coordlib.errors import UsageError
 from coordlib.machine.commands import Part
 from coordlib.machine.counters import Counters
@@ -90,7 +91,7 @@ class _CounterBase:
     _within: Enclosing | None = None  # for handles of a transaction, see `Transaction.map`
 
     def __init__(self, node: Node, name: str) -> None:
-        self.name = name
+        self.name = plain_name(name)
         self._node = node = shard_for(node, name)
         self._replicated = ReplicatedCounter(node, encode_name(name, "counter"))
 

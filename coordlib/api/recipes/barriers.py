@@ -22,6 +22,7 @@ from coordlib.api.core.base import AsyncBlock, Node
 from coordlib.api.core.codec import decode_value, encode_name, encode_value
 from coordlib.api.core.routing import shard_for
 from coordlib.api.recipes.prefixes import EphemeralKey, Items, KeyPrefix, WatchCache, deadline_of, unique_name
+from coordlib.config import plain_name
 from coordlib.errors import (
     CommitTimeout,
     CoordError,
@@ -85,7 +86,7 @@ class _BarrierBase:
                 "action is a coroutine function: use an AsyncCluster, or give a plain function"
             )
         deadline_of(node, timeout)  # raises if it is wrong
-        self.name = name
+        self.name = plain_name(name)
         self.parties = _checked(parties, "parties", 1, PARTIES_MAX)
         self._node = node = shard_for(node, name)
         self._prefix = KeyPrefix(node, "barrier", name)
@@ -289,7 +290,7 @@ class _LatchBase:
     """What `Latch` and `AsyncLatch` share. The key prefix has one lasting item for each finished part."""
 
     def __init__(self, node: Node, name: str, count: int) -> None:
-        self.name = name
+        self.name = plain_name(name)
         self.count = _checked(count, "count", 0, COUNT_MAX)
         self._node = node = shard_for(node, name)
         self._prefix = KeyPrefix(node, "latch", name)

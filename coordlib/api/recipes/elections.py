@@ -10,21 +10,30 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Coroutine
-from contextlib import AsyncExitStack, ExitStack, suppress
+from contextlib import suppress
 from typing import Any, ClassVar, Final, NamedTuple, ParamSpec, TypeVar, overload
 
 from coordlib.api.core.base import AsyncBlock, Node, Token, ask_gen
+from coordlib.api.core.blocks import watched_exit
 from coordlib.api.core.codec import decode_value, encode_key, encode_name, encode_value
 from coordlib.api.core.decorators import check_function, check_result
 from coordlib.api.core.guards import guard_of
 from coordlib.api.core.routing import shard_for
 from coordlib.api.locks.grants import Grant, GrantCallback, GrantState, cancel_task, check_callback
 from coordlib.api.locks.holds import Hold
-from coordlib.api.locks.lock import AsyncLock, Lock
+from coordlib.api.locks.lock import AsyncLock, Lock, _Attempt, _LockBase
 from coordlib.api.maps.backends import KeyExpiry, ReplicatedMap
 from coordlib.api.recipes.prefixes import AsyncObserver, EphemeralKey, Items, KeyPrefix, Observer
-from coordlib.config import milliseconds
-from coordlib.errors import CoordError, FlavourError, KeyExists, NotHolder, UsageError
+from coordlib.config import milliseconds, plain_name
+from coordlib.errors import (
+    CoordError,
+    FlavourError,
+    KeyExists,
+    LockLost,
+    NotHolder,
+    SessionExpired,
+    UsageError,
+)
 from coordlib.machine.locks import Locks
 from coordlib.ops.request import OpGen
 from coordlib.wire.messages import RequestKind
@@ -48,10 +57,36 @@ def _leader_of(items: Items) -> Leader | None:
     return Leader(*decode_value(items[_LEADER])) if _LEADER in items else None
 
 
+class _Candidacy(_LockBase):
+    """The lock of an election. An attempt succeeds only with the announcement. So a campaign outlives an outage there, too."""
+
+    announce_gen: Callable[[Grant], OpGen[None]]
+
+    def _try_gen(self, timeout: float | None, attempt: _Attempt) -> OpGen[Grant]:
+        grant = yield from super()._try_gen(timeout, attempt)
+        try:
+            yield from self.announce_gen(grant)
+            self._check_cancelled(attempt)
+        except BaseException as error:
+            grant._give_back()
+            if isinstance(error, LockLost) and not grant._is_broken:
+                raise SessionExpired(f"the session ended just when {self.name!r} was granted") from error
+            raise
+        return grant
+
+
+class _ThreadCandidacy(_Candidacy, Lock):
+    pass
+
+
+class _TaskCandidacy(_Candidacy, AsyncLock):
+    pass
+
+
 class _ElectionBase:
     """What `Election` and `AsyncElection` share."""
 
-    _lock_type: ClassVar[type[Lock | AsyncLock]]
+    _lock_type: ClassVar[type[_Candidacy]]
 
     def __init__(
         self,
@@ -64,14 +99,15 @@ class _ElectionBase:
         encode_value(payload)  # raises if it cannot be stored
         if on_lost is not None:
             check_callback("on_lost", on_lost)
-        if on_lost is cancel_task and self._lock_type is Lock:
+        if on_lost is cancel_task and issubclass(self._lock_type, Lock):
             raise FlavourError("a thread cannot be cancelled: on_lost=cancel_task needs an AsyncCluster")
-        self.name = name
+        self.name = name = plain_name(name)
         self._node = node = shard_for(node, name)
         self._prefix = KeyPrefix(node, "election", name)
         self._payload = payload
         self._on_lost = on_lost
         self._lock = self._lock_type(node, f"coordlib.election.{name}", None, self._lost, on_suspended)
+        self._lock.announce_gen = lambda grant: self._announce_gen(grant, self._payload)
         self._announcements: dict[Grant, EphemeralKey] = {}
 
     def __repr__(self) -> str:
@@ -87,6 +123,16 @@ class _ElectionBase:
     def is_leader(self) -> bool:
         """Whether this candidate leads now. See `grant`."""
         return self.grant is not None
+
+    def _watch_block(self) -> Callable[[], None]:
+        """See `watched_exit`."""
+        hold = self._lock._watch_block()
+
+        def clean_up() -> None:
+            hold()
+            self._retract()
+
+        return clean_up
 
     def _holds(self) -> list[Hold]:
         """What `resign` ends, in whichever thread or task it began: the latest leadership."""
@@ -152,8 +198,8 @@ class Election(_ElectionBase):
     .. versionadded:: 0.1
     """
 
-    _lock_type = Lock
-    _lock: Lock
+    _lock_type = _ThreadCandidacy
+    _lock: _ThreadCandidacy
 
     def campaign(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
         """
@@ -162,20 +208,10 @@ class Election(_ElectionBase):
         A candidate that leads already gets its grant at once. Arguments and errors are those of `Lock.acquire`. After an error
         it does not lead.
         """
-        grant = self.grant
-        if grant is None:
-            grant = self._lock.acquire(blocking, timeout)
-            if grant is not None:
-                self._announce(grant, self._payload)
-        return grant
-
-    def _announce(self, grant: Grant, payload: Any) -> None:
         try:
-            self._node.run(self._announce_gen(grant, payload))
-        except BaseException:
-            with suppress(CoordError):
-                self.resign()
-            raise
+            return self.grant or self._lock.acquire(blocking, timeout)
+        finally:
+            self._retract()
 
     def proclaim(self, payload: Any) -> None:
         """
@@ -184,7 +220,13 @@ class Election(_ElectionBase):
         Raises:
             NotHolder: This candidate does not lead.
         """
-        self._announce(self._check_proclaim(payload), payload)
+        grant = self._check_proclaim(payload)
+        try:
+            self._node.run(self._announce_gen(grant, payload))
+        except BaseException:
+            with suppress(CoordError):
+                self.resign()
+            raise
 
     def resign(self) -> None:
         """
@@ -201,12 +243,9 @@ class Election(_ElectionBase):
             self._retract()
 
     def __enter__(self) -> Grant:
-        with ExitStack() as stack:
-            grant = stack.enter_context(self._lock)
-            self._node.run(self._announce_gen(grant, self._payload))
-            stack.pop_all()
-        return grant
+        return self._lock.__enter__()
 
+    @watched_exit
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
             self._lock.__exit__(kind, error, trace)
@@ -229,29 +268,25 @@ class AsyncElection(_ElectionBase, AsyncBlock):
     .. versionadded:: 0.1
     """
 
-    _lock_type = AsyncLock
-    _lock: AsyncLock
+    _lock_type = _TaskCandidacy
+    _lock: _TaskCandidacy
 
     async def campaign(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
         """See `Election.campaign`."""
-        grant = self.grant
-        if grant is None:
-            grant = await self._lock.acquire(blocking, timeout)
-            if grant is not None:
-                await self._announce(grant, self._payload)
-        return grant
+        try:
+            return self.grant or await self._lock.acquire(blocking, timeout)
+        finally:
+            self._retract()
 
-    async def _announce(self, grant: Grant, payload: Any) -> None:
+    async def proclaim(self, payload: Any) -> None:
+        """See `Election.proclaim`."""
+        grant = self._check_proclaim(payload)
         try:
             await self._node.arun(self._announce_gen(grant, payload))
         except BaseException:
             with suppress(CoordError):
                 await self.resign()
             raise
-
-    async def proclaim(self, payload: Any) -> None:
-        """See `Election.proclaim`."""
-        await self._announce(self._check_proclaim(payload), payload)
 
     async def resign(self) -> None:
         """See `Election.resign`."""
@@ -263,12 +298,9 @@ class AsyncElection(_ElectionBase, AsyncBlock):
             self._retract()
 
     async def __aenter__(self) -> Grant:
-        async with AsyncExitStack() as stack:
-            grant = await stack.enter_async_context(self._lock)
-            await self._node.arun(self._announce_gen(grant, self._payload))
-            stack.pop_all()
-        return grant
+        return await self._lock.__aenter__()
 
+    @watched_exit
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
             await self._lock.__aexit__(kind, error, trace)
@@ -291,7 +323,7 @@ class LeaderOnly:
         if callable(name):
             raise UsageError('leader_only needs the name of an election: @cluster.leader_only("name")')
         self._node = node = shard_for(node, name)
-        self._name = name
+        self._name = plain_name(name)
         self._is_async = is_async
         self._leads_here_gen = Election(node, name)._leads_here_gen
 

@@ -20,6 +20,7 @@ from coordlib.api.core.base import Node, NodeDriver
 from coordlib.api.core.codec import decode_value, encode_key, encode_name, encode_value
 from coordlib.api.core.routing import shard_for
 from coordlib.api.recipes.prefixes import AsyncObserver, EphemeralKey, Items, KeyPrefix, Observer, unique_name
+from coordlib.config import plain_name
 from coordlib.errors import CoordError, QuotaExceeded
 from coordlib.ops.request import OpGen, Request, RequestDriver, SessionState, SessionView
 
@@ -173,7 +174,7 @@ class _GroupBase:
     """What `Group` and `AsyncGroup` share."""
 
     def __init__(self, node: Node, name: str) -> None:
-        self.name = name
+        self.name = plain_name(name)
         self._node = node = shard_for(node, name)
         self._prefix = KeyPrefix(node, "group", name)
 
@@ -187,8 +188,7 @@ class _GroupBase:
         return None if membership is None else membership.member
 
     def _join_gen(self, payload: Any, member: str | None, unique: str) -> OpGen[str]:
-        if member is None:
-            member = self.member or unique
+        member = (self.member or unique) if member is None else plain_name(member)
         encode_name(member, "member")  # raises if it is no name
         memberships = self._node.part(_Memberships)
         membership = _Membership(self._prefix, unique, member, payload)

@@ -17,7 +17,7 @@ from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import decode_key, encode_key, encode_name, key_range
 from coordlib.api.core.feed import RETRY_SECONDS, AsyncFeedIterator, FeedIterator, FeedIteratorBase
 from coordlib.api.maps.watches import feed_of
-from coordlib.config import milliseconds
+from coordlib.config import milliseconds, plain_name
 from coordlib.errors import NoQuorum, Overloaded, QuotaExceeded, RevisionCompacted
 from coordlib.machine.commands import Guard, Part, decode_reply
 from coordlib.machine.locks import Locks
@@ -69,7 +69,7 @@ class KeyPrefix:
         encode_name(name, kind)  # raises if it is no name
         self.node = node
         self.map = f"coordlib.{kind}".encode()
-        self._prefix = f"{len(name)}:{name}/"
+        self._prefix = f"{len(name)}:{plain_name(name)}/"
         self.span = key_range(self._prefix)
 
     def place(self, item: str) -> tuple[bytes, bytes]:

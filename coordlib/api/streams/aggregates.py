@@ -22,6 +22,7 @@ from coordlib.api.core.value_types import codec_for
 from coordlib.api.core.versions import known_part
 from coordlib.api.streams.backends import streams_of
 from coordlib.api.streams.events import EventMethod, NewEvent, RecordedEvent
+from coordlib.config import plain_name
 from coordlib.errors import (
     CoordError,
     FlavourError,
@@ -193,9 +194,9 @@ class _AggregatesBase(Generic[A]):
         return f"<coordlib.{type(self).__name__} of {self._kind.__name__}>"
 
     def _stream(self, id: str) -> str:
-        if type(id) is not str or not id:
+        if not isinstance(id, str) or not id:
             raise UsageError(f"the id of an aggregate must be a non-empty str; got {id!r}")
-        return f"{self._kind._category}-{id}"
+        return f"{self._kind._category}-{plain_name(id)}"
 
     def _shard(self, id: str) -> Node:
         return stream_shard(self._node, self._stream(id))

@@ -28,6 +28,7 @@ from typing import (
 
 from coordlib.api.core.codec import Unfit, decode_value, encode_value
 from coordlib.api.core.value_types import codec_for
+from coordlib.config import plain_name
 from coordlib.errors import UsageError, ValueUnreadable
 
 __all__ = [
@@ -155,7 +156,7 @@ def reader_of(kind: Any) -> tuple[Sequence[str], Callable[[RecordedEvent], Any]]
         kind: A class of events, a method of an aggregate, or just a name. By the name alone, events are read as dicts.
     """
     if isinstance(kind, str):
-        return (kind,), lambda event: decode_value(event.data)
+        return (plain_name(kind),), lambda event: decode_value(event.data)
     event_type = kind.type if isinstance(kind, EventMethod) else type_of(kind)
     return event_type.names, event_type.decode
 
@@ -292,6 +293,6 @@ def event(target: Any = None, /, *, upcasters: Sequence[Upcaster] = (), formerly
     def declare(target: Any) -> Any:
         return _mark(target, declared) if isinstance(target, type) else EventMethod(target, declared)
 
-    name = target if isinstance(target, str) else None
-    declared = Declaration(name, tuple(upcasters), tuple(formerly))
+    name = plain_name(target) if isinstance(target, str) else None
+    declared = Declaration(name, tuple(upcasters), tuple(map(plain_name, formerly)))
     return declare(target) if callable(target) else declare

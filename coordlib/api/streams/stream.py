@@ -21,7 +21,7 @@ from coordlib.api.core.routing import ask_each_gen, count_gen, stream_shard
 from coordlib.api.core.write_buffer import Enclosing, enclosing
 from coordlib.api.streams.backends import ReplicatedStreams, streams_of, unpack
 from coordlib.api.streams.events import NewEvent, RecordedEvent, reader_of, type_of
-from coordlib.config import milliseconds
+from coordlib.config import milliseconds, plain_name
 from coordlib.errors import UsageError
 from coordlib.machine import streams as machine
 from coordlib.machine.commands import UINT_MAX
@@ -279,7 +279,7 @@ class _StreamBase:
 
     def __init__(self, node: Node, name: str) -> None:
         encode_name(name, "stream")
-        self.name = name
+        self.name = plain_name(name)
         self._node = stream_shard(node, name)
 
     def __repr__(self) -> str:
@@ -333,9 +333,9 @@ def keep_events_gen(node: Node, count: int | None, seconds: float | None) -> OpG
 
 
 def _encode(event: Any) -> NewEvent:
-    if type(event) is tuple and len(event) == 2 and type(event[0]) is str and type(event[1]) is dict:
+    if type(event) is tuple and len(event) == 2 and isinstance(event[0], str) and type(event[1]) is dict:
         name, fields = event
-        return NewEvent(name, encode_value(fields, "event"))
+        return NewEvent(plain_name(name), encode_value(fields, "event"))
     if isinstance(event, _PLAIN):
         raise UsageError(
             f"an event is an object of a class, such as a dataclass, or a pair of a type's name and a dict; got {event!r:.50}"

@@ -21,6 +21,7 @@ from coordlib.api.core.codec import decode_value, encode_value
 from coordlib.api.core.write_buffer import Enclosing, enclosing
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.backoff import backoff
+from coordlib.config import plain_name
 from coordlib.errors import (
     CallLost,
     CallTimeout,
@@ -52,9 +53,11 @@ HOST_WAIT_SHARE: Final = 0.5
 """The share of its time that a call waits for a host. At a reload, the old workers stop before the new ones have started."""
 
 
-def check_service_name(name: str) -> None:
-    if type(name) is not str or not name or len(name) > 255:
+def check_service_name(name: str) -> str:
+    """Returns it as a plain str."""
+    if not isinstance(name, str) or not name or len(name) > 255:
         raise UsageError(f"the name of a service is a str of 1 to 255 characters; got {name!r}")
+    return plain_name(name)
 
 
 class _ServiceBase:
@@ -63,14 +66,14 @@ class _ServiceBase:
     _within: Enclosing | None = None  # for handles of a transaction, see `Transaction.map`
 
     def __init__(self, node: Node, name: str) -> None:
-        check_service_name(name)
         self._node = node
-        self._name = name
+        self._name = check_service_name(name)
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self._name!r}>"
 
     def _call_gen(self, operation: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> OpGen[Any]:
+        operation = plain_name(operation)
         payload = encode_value([list(args), kwargs], "(args, kwargs)")
         found = self._within or enclosing(self._node)
         if found is None:

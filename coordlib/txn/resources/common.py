@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
 
 from coordlib import fork
+from coordlib.config import plain_name
 from coordlib.errors import FlavourError, UsageError, invariant
 from coordlib.txn.gtid import BranchName, resource_tag, text_of
 from coordlib.txn.resources.watchdog import watchdog
@@ -193,7 +194,7 @@ class ResourceBase:
     def __init__(self, name: str) -> None:
         if not name:
             raise UsageError("a resource needs a name: the same on every node that reaches the same database")
-        self._name = name
+        self._name = name = plain_name(name)
         self._tag = resource_tag(name)
         self._cluster: bytes | None = None
 

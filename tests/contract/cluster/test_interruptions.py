@@ -270,7 +270,17 @@ def test_an_interrupted_block_of_a_reentrant_lock_counts_once(cluster: coordlib.
                 break
 
 
-def _interrupt_block(lock: coordlib.Lock, nth: int) -> bool:
+def test_an_interrupted_block_of_an_election_leaves_no_leader(cluster: coordlib.Cluster) -> None:
+    election = cluster.election("a")
+    for nth in count(1):
+        is_reached = _interrupt_block(election, nth)
+        assert not election.is_leader and not election._announcements
+        with cluster.lock(election._lock.name, timeout=5):
+            if not is_reached:
+                break
+
+
+def _interrupt_block(lock: coordlib.Lock | coordlib.Election, nth: int) -> bool:
     before, trace = sys.gettrace(), InterruptAt(nth, _is_locking)
     sys.settrace(trace)
     try:
@@ -286,6 +296,8 @@ def _interrupt_block(lock: coordlib.Lock, nth: int) -> bool:
 
 def _is_locking(frame: FrameType) -> bool:
     return frame.f_globals.get("__name__") in (
+        "coordlib.api.core.blocks",
+        "coordlib.api.recipes.elections",
         "coordlib.api.locks.grants",
         "coordlib.api.locks.cache",
         "coordlib.api.locks.holds",
