@@ -17,7 +17,7 @@ ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "coordlib"
 
 # Every layer may import itself and what its entry names. What is not listed here fails the test.
-BASE = {"backoff", "errors", "cbor", "compiled", "sharding", "fork", "system"}
+BASE = {"backoff", "errors", "quotas", "cbor", "compiled", "sharding", "fork", "system"}
 ARROWS: dict[str, set[str]] = {
     "errors": set(),
     "fork": {"errors"},
@@ -26,6 +26,7 @@ ARROWS: dict[str, set[str]] = {
     "compiled": set(),
     "cbor": {"errors", "compiled"},
     "sharding": {"errors"},
+    "quotas": {"errors"},
     "config": {"errors", "sharding"},
     "settings": {"errors", "config"},
     "ids": {"errors", "fork", "system"},

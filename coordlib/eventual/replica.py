@@ -6,6 +6,7 @@ has, and merges them (`coordlib.node.common.gossip`). A key has one number, that
 gets it once.
 
 A deletion is remembered as the state of its key. After some days it is forgotten, see `coordlib.node.common.gossip`.
+If deletions need much memory, those of expired keys are forgotten sooner: see `forget_expired`.
 """
 
 from __future__ import annotations
@@ -18,18 +19,27 @@ from itertools import takewhile
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from coordlib.errors import QuotaExceeded, RemoteProtocolError, UsageError
+from coordlib.errors import RemoteProtocolError, UsageError
 from coordlib.eventual.clock import HybridClock, milliseconds_of, time_of
 from coordlib.eventual.log import Change, ChangeLog, Place
-from coordlib.eventual.strategies import STRATEGIES, Stamp, Strategy, strategy_number
+from coordlib.eventual.strategies import FOREVER_MS, STRATEGIES, Stamp, Strategy, strategy_number
+from coordlib.quotas import Quotas, exceeded
 
-__all__ = ["Change", "Changes", "Contents", "Replica", "Watcher"]
+__all__ = ["Change", "Changes", "Contents", "Replica", "Usage", "Watcher"]
 
 ENTRY_OVERHEAD_BYTES: Final = 300  # of a key in memory, measured
 STATE_SIZE_BYTES_MAX: Final = 256 * 1024  # that this process writes
 MERGED_SIZE_BYTES_MAX: Final = 4 << 20  # more cannot be sent
 TIME_MAX: Final = 1 << 62  # of a stamp: there must be later ones
 ROWS_MAX: Final = 2000  # looked at in one call, so that writers wait for less than a millisecond
+EXPIRED_SHARE: Final = 16  # expired keys are remembered while deletions need at most this part of the limit
+
+
+class Usage(NamedTuple):
+    """The memory of some maps."""
+
+    live_bytes: int = 0
+    deleted_bytes: int = 0
 
 
 class Changes(NamedTuple):
@@ -69,6 +79,10 @@ class Watcher:
         wake()
 
 
+def _size_of(key: bytes, state: bytes) -> int:
+    return len(key) + len(state) + ENTRY_OVERHEAD_BYTES
+
+
 def _nobody() -> None:
     """Nobody waits."""
 
@@ -76,7 +90,17 @@ def _nobody() -> None:
 class Contents:
     """The keys of one map. `Replica` changes them; any thread may read them."""
 
-    __slots__ = ("count", "entries", "id", "strategy", "timed", "was_awaited", "watchers")
+    __slots__ = (
+        "count",
+        "deleted_bytes",
+        "entries",
+        "id",
+        "live_bytes",
+        "strategy",
+        "timed",
+        "was_awaited",
+        "watchers",
+    )
 
     def __init__(self, id: bytes) -> None:
         self.id = id
@@ -85,6 +109,7 @@ class Contents:
             bytes, tuple[bytes, int]
         ] = {}  # key -> its state, and the number of its last change
         self.count = 0  # keys that are there
+        self.live_bytes = self.deleted_bytes = 0
         self.timed: dict[bytes, int] = {}  # key -> its first time in `Replica._timers`
         self.watchers: tuple[Watcher, ...] = ()
         self.was_awaited = False  # the first use in this process has waited for the keys
@@ -105,9 +130,11 @@ class Replica:
 
     Args:
         run: Identifies this run of the process.
+        size_bytes_max: For the keys that are there. With the deletions, the replica may need twice as much.
         lock: Held during each change. A signal handler may take it again.
 
     Attributes:
+        elsewhere: Of a client: what its member needs for other maps. It counts against the limits, too.
         has_news: Set by writes and new maps. The node thread clears it, and then looks for them.
         wake: Called when it is set.
         horizon_ms: Every forgotten deletion has an earlier stamp. So a new key gets a later one.
@@ -130,7 +157,8 @@ class Replica:
         self.written = 0
         self.horizon_ms = 0
         self._writes = 0  # begun, to see those of signal handlers
-        self.size_bytes = 0
+        self.live_bytes = self.deleted_bytes = 0
+        self.elsewhere = Usage()
         self.has_news = False
         self.wake: Callable[[], None] = lambda: None
         self._lock = lock
@@ -138,6 +166,9 @@ class Replica:
         self._past: dict[int, int] = {}  # earlier run -> its last number that this one has, too
         # Keys that are deleted now, oldest first: (map, key) -> number of the last change before that.
         self._removed: OrderedDict[tuple[bytes, bytes], int] = OrderedDict()
+        self._expired: OrderedDict[tuple[bytes, bytes], int] = (
+            OrderedDict()
+        )  # those of them that have a `last_ms`
         self._timers: list[
             tuple[int, bytes, bytes, int]
         ] = []  # a heap: (when its value ends, map, key, number of the change)
@@ -182,10 +213,8 @@ class Replica:
             new = change(old, Stamp(time, self.run))
             if new == old:
                 return old
-            if len(new) > len(old):
-                self._check_room(
-                    len(new), len(new) - len(old) + (0 if old else len(key) + ENTRY_OVERHEAD_BYTES)
-                )
+            if contents.strategy.is_live(new):
+                self._check_room(contents, key, old, new)
             self._writes = count = self._writes + 1
             try:
                 self.written = self._put(contents, key, new, None)
@@ -197,18 +226,34 @@ class Replica:
         self._tell()
         return old
 
-    def _check_room(self, state_size_bytes: int, more_bytes: int) -> None:
-        for limit, maximum, wanted in (
-            ("state_size_bytes_max", STATE_SIZE_BYTES_MAX, state_size_bytes),
-            ("eventual_size_bytes_max", self._size_bytes_max, self.size_bytes + more_bytes),
+    def _check_room(self, contents: Contents, key: bytes, old: bytes, new: bytes) -> None:
+        size, old_size = _size_of(key, new), _size_of(key, old) if old else 0
+        live_growth = size - old_size if old and contents.strategy.is_live(old) else size
+        quotas = self.quotas()
+        for limit, growth, (used, maximum) in (
+            ("eventual_state_size_bytes_max", len(new) - len(old), (len(old), STATE_SIZE_BYTES_MAX)),
+            ("eventual_size_bytes_max", live_growth, quotas["eventual_size_bytes_max"]),
+            ("eventual_total_bytes_max", size - old_size, quotas["eventual_total_bytes_max"]),
         ):
-            if wanted > maximum:
-                raise QuotaExceeded(
-                    f"{limit} is {maximum}, and the eventual maps would need {wanted}; nothing was written",
-                    limit=limit,
-                    maximum=maximum,
-                    wanted=wanted,
-                )
+            if growth > 0 and used + growth > maximum:
+                raise exceeded(limit, maximum, used + growth)
+
+    def quotas(self) -> Quotas:
+        """How much of each limit is used."""
+        live_bytes = self.live_bytes + self.elsewhere.live_bytes
+        total_bytes = live_bytes + self.deleted_bytes + self.elsewhere.deleted_bytes
+        return {
+            "eventual_size_bytes_max": (live_bytes, self._size_bytes_max),
+            "eventual_total_bytes_max": (total_bytes, 2 * self._size_bytes_max),
+        }
+
+    def usage_without(self, maps: Iterable[bytes]) -> Usage:
+        """The memory of all other maps."""
+        known = [self.maps[id] for id in maps if id in self.maps]
+        return Usage(
+            max(0, self.live_bytes - sum(contents.live_bytes for contents in known)),
+            max(0, self.deleted_bytes - sum(contents.deleted_bytes for contents in known)),
+        )
 
     # -- other replicas ----------------------------------------------------------------------------------------
 
@@ -260,7 +305,7 @@ class Replica:
                 if size_bytes_max < 0:
                     return rows, rows[-1][2], False
                 state = self.maps[id].entries[key][0]
-                size_bytes_max -= len(key) + len(state) + ENTRY_OVERHEAD_BYTES
+                size_bytes_max -= _size_of(key, state)
                 rows.append((id, key, number, state))
             return rows, self.log.last, True
 
@@ -364,16 +409,39 @@ class Replica:
                 if before > up_to:
                     break
                 contents = self.maps[id]
-                state, number = contents.entries[key]
+                state, _ = contents.entries[key]
                 if contents.strategy.time(state) >= time_of(self.horizon_ms):
                     # A wrong clock made this stamp. The deletion still wins over new writes, so it counts as new.
                     self._put(contents, key, state, None)
                     continue
-                del removed[id, key], contents.entries[key]
-                self.log.drop(number)
-                self.size_bytes -= len(key) + len(state) + ENTRY_OVERHEAD_BYTES
+                self._forget(contents, key)
                 gone.append((id, key))
         return gone
+
+    def forget_expired(self) -> list[tuple[bytes, bytes]]:
+        """
+        If deletions need much memory, forget some whose values have expired everywhere. Returns their maps and keys.
+
+        An earlier write that none of the replicas had seen until then is no longer hidden by such a key.
+        """
+        gone: list[tuple[bytes, bytes]] = []
+        expired, now_ms = self._expired, self.clock.now_ms()
+        with self._lock:
+            for _ in range(min(len(expired), ROWS_MAX)):
+                if self.deleted_bytes <= self._size_bytes_max // EXPIRED_SHARE:
+                    break
+                (id, key), last_ms = next(iter(expired.items()))
+                if last_ms < now_ms:
+                    self._forget(self.maps[id], key)
+                    gone.append((id, key))
+                else:
+                    expired.move_to_end((id, key))
+        return gone
+
+    def _forget(self, contents: Contents, key: bytes) -> None:
+        state, number = contents.entries.pop(key)
+        self.log.drop(number)
+        self._uncount(contents, key, state)
 
     # -- states ------------------------------------------------------------------------------------------------
 
@@ -393,8 +461,6 @@ class Replica:
         _, last = contents.entries.get(key, (b"", 0))
         if last:
             self.log.drop(last)
-        else:
-            self.size_bytes += len(key) + ENTRY_OVERHEAD_BYTES
         number = self.log.append(contents.id, key, source)
         if self._is_over(contents, key, new, number):
             new = contents.strategy.drop(new)
@@ -407,14 +473,35 @@ class Replica:
             for watcher in contents.watchers:
                 watcher.changed(key, old)
         contents.entries[key] = new, number
-        is_live = contents.strategy.is_live(new)
-        was_live = bool(old) and contents.strategy.is_live(old)
-        contents.count += is_live - was_live
-        self.size_bytes += len(new) - len(old)
-        if old and not was_live:
-            del self._removed[contents.id, key]
-        if not is_live:
-            self._removed[contents.id, key] = self.log.last
+        was_live = bool(old) and self._uncount(contents, key, old)
+        contents.count += self._count(contents, key, new, self.log.last) - was_live
+
+    def _count(self, contents: Contents, key: bytes, state: bytes, last_number: int) -> bool:
+        """Note the memory of a state, and that it is a deletion. Returns whether the key is there."""
+        size = _size_of(key, state)
+        if contents.strategy.is_live(state):
+            contents.live_bytes += size
+            self.live_bytes += size
+            return True
+        contents.deleted_bytes += size
+        self.deleted_bytes += size
+        self._removed[contents.id, key] = last_number
+        if (last_ms := contents.strategy.last_ms(state)) < FOREVER_MS:
+            self._expired[contents.id, key] = last_ms
+        return False
+
+    def _uncount(self, contents: Contents, key: bytes, state: bytes) -> bool:
+        """Undo `_count`."""
+        size = _size_of(key, state)
+        if contents.strategy.is_live(state):
+            contents.live_bytes -= size
+            self.live_bytes -= size
+            return True
+        contents.deleted_bytes -= size
+        self.deleted_bytes -= size
+        del self._removed[contents.id, key]
+        self._expired.pop((contents.id, key), None)
+        return False
 
     def _mend(self) -> None:
         """Make everything anew that follows from the states of the keys. Each key has its old state or the new one."""
@@ -431,19 +518,18 @@ class Replica:
             for key, (_, number) in contents.entries.items()
         )
         last = self.log.last
-        self.log, self._removed, self._timers, self.size_bytes = ChangeLog(), OrderedDict(), [], 0
+        self.log, self._removed, self._expired, self._timers = ChangeLog(), OrderedDict(), OrderedDict(), []
+        self.live_bytes = self.deleted_bytes = 0
         counts = dict.fromkeys(self.maps, 0)
         for contents in self.maps.values():
-            contents.timed = {}
+            contents.timed, contents.live_bytes, contents.deleted_bytes = {}, 0, 0
         for number, id, key in rows:
             contents = self.maps[id]
             state, _ = contents.entries[key]
             self.log.last = max(self.log.last, number - 1)
             number = self.log.append(id, key)
             contents.entries[key] = state, number
-            self.size_bytes += len(key) + len(state) + ENTRY_OVERHEAD_BYTES
-            if not contents.strategy.is_live(state):
-                self._removed[id, key] = last
+            if not self._count(contents, key, state, last):
                 continue
             counts[id] += 1
             if self._is_over(contents, key, state, number):

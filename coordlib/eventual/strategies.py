@@ -25,8 +25,20 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from coordlib import cbor
 from coordlib.errors import QuotaExceeded, RemoteProtocolError, UsageError
+from coordlib.eventual.clock import milliseconds_of
 
-__all__ = ["STRATEGIES", "Causal", "Counter", "LastWriterWins", "Stamp", "Strategy", "strategy_number"]
+__all__ = [
+    "FOREVER_MS",
+    "STRATEGIES",
+    "Causal",
+    "Counter",
+    "LastWriterWins",
+    "Stamp",
+    "Strategy",
+    "strategy_number",
+]
+
+FOREVER_MS: Final = (1 << 62) - 1
 
 
 class Stamp(NamedTuple):
@@ -62,6 +74,10 @@ class Strategy:
         """How long the value lives after its stamp; 0: for ever."""
         return 0
 
+    def last_ms(self, state: bytes) -> int:
+        """The time until which this value, or one that it has replaced, can live in some replica."""
+        return FOREVER_MS
+
     def drop(self, state: bytes) -> bytes:
         """Remove what this state has, and nothing that others have written and it has not seen."""
         raise NotImplementedError
@@ -76,18 +92,31 @@ class Strategy:
 _LIVE: Final = 0
 _REMOVED: Final = 1  # greater: with the same stamp, it wins over the value
 
-_HEAD = Struct(">QQBQ")  # time, run, _LIVE or _REMOVED, time to live in ms (0: for ever)
+_HEAD = Struct(">QQBQQ")  # time, run, _LIVE or _REMOVED, time to live in ms (0: for ever), `last_ms`
+_LAST_AT: Final = _HEAD.size - 8
 
 
 class LastWriterWins(Strategy):
-    """A state begins with its stamp, so the later one is the greater one."""
+    """
+    A state begins with its stamp, so the later one is the greater one.
+
+    A merge keeps the later `last_ms` of both. After that time a deletion hides no value that it has met, so a replica may
+    forget it alone. If another replica still has it and meets a value that lives longer, their merge goes to all replicas.
+    """
 
     name = "last-writer-wins"
 
     def merge(self, a: bytes, b: bytes) -> bytes:
         if b and (len(b) < _HEAD.size or b[16] > _REMOVED):
             raise RemoteProtocolError("not a state of last-writer-wins")
-        return a if a >= b else b
+        winner, loser = (a, b) if a >= b else (b, a)
+        last = loser[_LAST_AT : _HEAD.size]
+        if last <= winner[_LAST_AT : _HEAD.size]:
+            return winner
+        return winner[:_LAST_AT] + last + winner[_HEAD.size :]
+
+    def last_ms(self, state: bytes) -> int:
+        return int.from_bytes(state[_LAST_AT : _HEAD.size], "big")
 
     def is_live(self, state: bytes) -> bool:
         return state[16:17] == b"\0"
@@ -97,13 +126,15 @@ class LastWriterWins(Strategy):
 
     def drop(self, state: bytes) -> bytes:
         time, run, *_ = _HEAD.unpack_from(state)
-        return _HEAD.pack(time, run, _REMOVED, 0)
+        return _HEAD.pack(time, run, _REMOVED, 0, self.last_ms(state))
 
     def remove(self, state: bytes, stamp: Stamp) -> bytes:
-        return _HEAD.pack(*stamp, _REMOVED, 0)
+        return _HEAD.pack(*stamp, _REMOVED, 0, max(self.last_ms(state), milliseconds_of(stamp.time)))
 
     def put(self, value: bytes, stamp: Stamp, ttl_ms: int = 0) -> bytes:
-        return _HEAD.pack(*stamp, _LIVE, ttl_ms) + value
+        """The state of a new value. Merge it with the one that it replaces."""
+        last_ms = milliseconds_of(stamp.time) + ttl_ms if ttl_ms else FOREVER_MS
+        return _HEAD.pack(*stamp, _LIVE, ttl_ms, last_ms) + value
 
     def value(self, state: bytes) -> bytes:
         return state[_HEAD.size :]

@@ -98,6 +98,9 @@ class Counters(Kind):
 
     # --- state --------------------------------------------------------------------------------------------
 
+    def usage(self) -> dict[str, int]:
+        return {"counters_max": len(self.table)}
+
     def counters(self) -> dict[str, int]:
         return {"counters": len(self.table)}
 

@@ -87,6 +87,12 @@ class ExpiryIndex:
             return []
         return list(self._places(_ORDER.pack(_SESSION, session), _ORDER.pack(_SESSION, session + 1)))
 
+    def keys_of(self, name: bytes, start: bytes, limit: int) -> list[bytes]:
+        """The first keys of a map that have an expiry, from `start` on."""
+        prefix = _place(name, b"")
+        places = [place for place, _ in islice(self.table.items(prefix + start), limit)]
+        return [place[len(prefix) :] for place in places if place.startswith(prefix)]
+
     def due(self, now_ms: int, limit: int) -> list[tuple[bytes, bytes]]:
         """Map and key of the first keys whose ttl is over."""
         return list(islice(self._places(b"", _ORDER.pack(_TIME, now_ms + 1)), limit))

@@ -364,6 +364,9 @@ class IdWindows(Kind):
             held = _decoded(record)
             self._generators[name].set_free_at(worker, 0 if held.lease <= self.fence else held.free_at)
 
+    def usage(self) -> dict[str, int]:
+        return {"id_generators_max": len(self.layouts), "id_workers_max": len(self.workers)}
+
     def counters(self) -> dict[str, int]:
         return {"id_generators": len(self.layouts), "id_workers": len(self.workers)}
 

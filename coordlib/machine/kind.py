@@ -151,5 +151,9 @@ class Kind:
         """What there is, for statistics. The names are stable."""
         return {}
 
+    def usage(self) -> dict[str, int]:
+        """How much of its limits in `quotas.REMEDIES` is used, by their names."""
+        return {}
+
     def check_invariants(self) -> None:
         """For tests: everything that is derived agrees with its source."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from coordlib.errors import QuotaExceeded
+from coordlib.quotas import exceeded
 
 __all__ = ["ENTRY_OVERHEAD_BYTES", "Limits", "exceeded"]
 
@@ -61,15 +61,7 @@ class Limits(NamedTuple):
     )  # of all maps, not in `state_size_bytes_max`. The largest gives way
     history_changes_max: int = 100_000  # kept for one map, unless it has settings of its own
     history_age_ms_max: int = 24 * 60 * 60 * 1000  # the same
-    session_keys_max: int = 4096  # that end with a session
+    session_keys_max: int = 4096  # that end with a session; with those in `maps.RESERVED_MAPS`, twice as many
     append_events_max: int = 4096  # in one append to a stream
-
-
-def exceeded(limit: str, maximum: int, wanted: int) -> QuotaExceeded:
-    """The error that names the limit, its value and the value that was needed."""
-    return QuotaExceeded(
-        f"{limit} is {maximum}, this needs {wanted}; deletes and releases still work",
-        limit=limit,
-        maximum=maximum,
-        wanted=wanted,
-    )
+    # Each of `maps.RESERVED_MAPS` may take so much also of a full state. And the largest map leaves so much for the others.
+    reserve_size_bytes: int = 64 * 1024 * 1024

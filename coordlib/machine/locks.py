@@ -617,6 +617,9 @@ class Locks(Kind):
             self.acquisitions += 1
         self.table.put(key, lock)
 
+    def usage(self) -> dict[str, int]:
+        return {"acquisitions_max": self.acquisitions}
+
     def counters(self) -> dict[str, int]:
         return {"locks": len(self.table), "acquisitions": self.acquisitions, "grants": self.grants}
 

@@ -58,6 +58,7 @@ from coordlib.machine.snapshots import (
 from coordlib.machine.streams import Streams
 from coordlib.machine.table import BytesTable, Reclaimer, Table
 from coordlib.machine.transactions import Transactions
+from coordlib.quotas import Quotas
 
 __all__ = ["KINDS", "Machine"]
 
@@ -338,6 +339,13 @@ class Machine:
         for kind in self._context.kinds.values():
             found.update(kind.counters())
         return found
+
+    def quotas(self) -> Quotas:
+        """How much of each shared limit is used."""
+        usage = {"state_size_bytes_max": self._context.size_bytes}
+        for kind in self._context.kinds.values():
+            usage.update(kind.usage())
+        return {limit: (used, getattr(self.limits, limit)) for limit, used in usage.items()}
 
     # --- housekeeping -------------------------------------------------------------------------------------
 

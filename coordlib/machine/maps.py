@@ -47,6 +47,12 @@ _LOOKBACK_MAX = 10_000  # changes that a condition looks through: in about 1 ms
 _CHANGE_BYTES = 32  # of a change in a reply, beside its key and records
 CURSORS_BYTES_MAX = 64 * 1024 * 1024  # held for all cursors together, because maps have changed
 
+RESERVED_MAPS = frozenset(
+    b"coordlib." + name
+    for name in (b"barrier", b"consumers", b"election", b"group", b"latch", b"once_per", b"projections")
+)
+"""The maps that coordinate processes. Each has `reserve_size_bytes` that no other data can take, and is not in `maps_max`."""
+
 Key: TypeAlias = Annotated[bytes, "key_size_bytes_max"]
 Value: TypeAlias = Annotated[bytes, "value_size_bytes_max"]
 Pairs: TypeAlias = Annotated[Mapping[Key, Value], "update_pairs_max"]
@@ -91,7 +97,7 @@ class _Cursor:
 class Maps(Kind):
     """All maps."""
 
-    FIELDS = ("revisions", "forgotten")
+    FIELDS = ("revisions", "forgotten", "cleared")
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -101,6 +107,7 @@ class Maps(Kind):
         self.history_bytes = 0  # of all histories together
         self.expiries = ExpiryIndex(context)
         self.forgotten = 0  # the last revision at which a map was changed that has no history any more
+        self.cleared: dict[bytes, bytes] = {}  # map -> the key from which on it may have obsolete expiries
         self._cursors: OrderedDict[tuple[bytes, int], _Cursor] = OrderedDict()
 
     # --- commands -----------------------------------------------------------------------------------------
@@ -173,6 +180,8 @@ class Maps(Kind):
         else:
             del self.maps[name], self.revisions[name]
             table.clear()
+            if self.expiries.keys_of(name, b"", 1):
+                self.cleared[name] = b""
             history = self.histories[name]
             self.history_bytes -= history.size_bytes
             self.histories[name] = History(index, history.changes_max, history.age_ms_max)
@@ -269,10 +278,11 @@ class Maps(Kind):
         present = self.expiries.get(name, key)
         if ends_with_session and (present is None or present.session != context.session):
             count = self.expiries.count_of(context.session) + 1
-            if count > context.limits.session_keys_max:
-                raise exceeded("session_keys_max", context.limits.session_keys_max, count)
+            maximum = context.limits.session_keys_max * (2 if name in RESERVED_MAPS else 1)
+            if count > maximum:
+                raise exceeded("session_keys_max", maximum, count)
         growth = self.growth({name: {key: value}})
-        if present is None:
+        if present is None and (growth or name not in RESERVED_MAPS):
             growth += ENTRY_OVERHEAD_BYTES + len(name) + len(key) + EXPIRY_BYTES
         context.check_room(growth)
 
@@ -342,6 +352,8 @@ class Maps(Kind):
         now_ms = self.context.now_ms
         for place in self.expiries.due(now_ms, ENDED_MAX):
             self._end(*place)
+        if self.cleared:
+            self._drop_obsolete_expiries(min(self.cleared))
         dropped = 0
         for name, history in sorted(self.histories.items()):
             due_ms = history.due_ms()
@@ -355,9 +367,20 @@ class Maps(Kind):
                     break
         return ()
 
+    def _drop_obsolete_expiries(self, name: bytes) -> None:
+        """Free some of the room that `clear` has left taken."""
+        keys = self.expiries.keys_of(name, self.cleared.pop(name), ENDED_MAX)
+        for key in keys:
+            if self._expiry(name, key) is None:
+                self.expiries.discard(name, key)
+        if len(keys) == ENDED_MAX:
+            self.cleared[name] = keys[-1] + b"\0"
+
     def due_ms(self) -> int | None:
         """The log_time from which on there is something to `tidy`."""
         times = [self.expiries.first_ms(), *[history.due_ms() for history in self.histories.values()]]
+        if self.cleared:
+            times.append(self.context.now_ms)
         return min([time for time in times if time is not None], default=None)
 
     @put.before_append
@@ -420,10 +443,10 @@ class Maps(Kind):
         changes.setdefault(name, {})[key] = None
 
     def growth(self, changes: Changes) -> int:
-        size = maps = 0
+        size = maps = largest_bytes = 0
         for name, values in changes.items():
             table = self.maps.get(name)
-            keys = 0
+            keys, size_before = 0, size
             for key, value in values.items():
                 old = None if table is None else table.get(key)
                 if old is not None:
@@ -432,13 +455,29 @@ class Maps(Kind):
                 if value is not None:
                     keys += 1
                     size += ENTRY_OVERHEAD_BYTES + len(key) + _PREFIX + len(value)
-            if table is None:
+            if name in RESERVED_MAPS:
+                wanted = size - size_before + (0 if table is None else table.size_bytes)
+                if wanted <= self.context.limits.reserve_size_bytes:
+                    size = min(size, size_before)
+            elif table is None:
                 maps += keys > 0
             elif keys < 0:
                 maps -= len(table) + keys == 0
-        if maps > 0 and len(self.maps) + maps > self.context.limits.maps_max:
-            raise exceeded("maps_max", self.context.limits.maps_max, len(self.maps) + maps)
+            if table is not None and size > size_before:
+                largest_bytes = max(largest_bytes, table.size_bytes)
+        if maps > 0 and (count := self.usage()["maps_max"] + maps) > self.context.limits.maps_max:
+            raise exceeded("maps_max", self.context.limits.maps_max, count)
+        if size > 0 and largest_bytes > self.context.limits.reserve_size_bytes:
+            self._check_room_for_others(largest_bytes, size)
         return size
+
+    def _check_room_for_others(self, map_size_bytes: int, growth_bytes: int) -> None:
+        """The largest map leaves some of the state free. So a map that grows without end fails alone."""
+        context = self.context
+        maximum = context.limits.state_size_bytes_max - context.limits.reserve_size_bytes
+        wanted = context.size_bytes + context.pending_bytes + growth_bytes
+        if wanted > maximum and all(table.size_bytes <= map_size_bytes for table in self.maps.values()):
+            raise exceeded("state_size_bytes_max", maximum, wanted)
 
     def change(self, changes: Changes) -> None:
         index = self.context.index
@@ -806,6 +845,9 @@ class Maps(Kind):
         if table not in self.maps:
             self.maps[table] = BytesTable(self.context)
         self.maps[table].put(key, record)
+
+    def usage(self) -> dict[str, int]:
+        return {"maps_max": len(self.maps) - sum([name in self.maps for name in RESERVED_MAPS])}
 
     def counters(self) -> dict[str, int]:
         return {

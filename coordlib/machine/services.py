@@ -93,6 +93,9 @@ class Services(Kind):
         super().load(table, key, record)
         self._note(*_parts(key))
 
+    def usage(self) -> dict[str, int]:
+        return {"services_max": len(self.table)}
+
     def counters(self) -> dict[str, int]:
         return {"services": len(self.table)}
 

@@ -321,6 +321,9 @@ class Sessions(Kind):
         self.replies_bytes += session.replies_bytes
         self._insert(session)
 
+    def usage(self) -> dict[str, int]:
+        return {"sessions_max": len(self._live)}
+
     def counters(self) -> dict[str, int]:
         return {"sessions": len(self._live), "replies_bytes": self.replies_bytes}
 

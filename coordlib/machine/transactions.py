@@ -378,6 +378,9 @@ class Transactions(Kind):
             super().load(table, key, record)
             self._noted[key] = decode(record)[3]
 
+    def usage(self) -> dict[str, int]:
+        return {"tx_outcomes_max": len(self._pending)}
+
     def counters(self) -> dict[str, int]:
         return {
             "tx_committed": len(self.finished) + len(self._pending),

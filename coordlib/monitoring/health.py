@@ -11,6 +11,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
+from coordlib.quotas import warnings_of
+
 __all__ = [
     "IN_DOUBT_MS_MAX",
     "Status",
@@ -182,12 +184,8 @@ class Survey:
             )
 
     def _state_problems(self) -> Iterator[str]:
-        state, transactions = self.newest.get("state", {}), self.newest.get("transactions", {})
-        if state and state["state_bytes"] > 0.9 * state["state_bytes_max"]:
-            yield (
-                f"the state takes {format_size(state['state_bytes'])} of {format_size(state['state_bytes_max'])}. At the "
-                "limit, writes are refused: delete keys (`coordlib map ls` shows the sizes)"
-            )
+        yield from warnings_of(self.newest.get("quotas", {})).values()
+        transactions = self.newest.get("transactions", {})
         if (age_ms := transactions.get("pending_oldest_ms", 0)) > IN_DOUBT_MS_MAX:
             yield f"a transaction has been unfinished for {format_duration(age_ms)}: see `coordlib tx in-doubt`"
         if transactions.get("heuristics"):

@@ -58,7 +58,8 @@ _NUMBERS: Final = (
     ("etcd_request_seconds_total", "etcd.requests_ms", "Duration of all requests to etcd."),
     ("etcd_batches_total", "counters.etcd_batches", "Batches of entries that this member has written to etcd."),
     ("state_bytes", "state.state_bytes", "Size of the replicated state."),
-    ("state_limit_bytes", "state.state_bytes_max", "At this size of the state, writes are refused."),
+    ("history_bytes", "state.history_bytes", "Size of the history of all maps. At its limit, the oldest changes go."),
+    ("transactions_remembered", "transactions.committed", "Commits that are remembered. At their limit, the oldest go."),
     ("transactions_pending", "transactions.pending", "Decided transactions with unfinished branches."),
     ("transactions_pending_oldest_seconds", "transactions.pending_oldest_ms", "Age of the oldest pending transaction."),
     ("transactions_heuristic", "transactions.heuristics", "Branches that people have ended by hand."),
@@ -189,7 +190,14 @@ def _families(status: Status) -> Iterator[Metric]:
     )
     for name, count in status.get("wire", {}).items():
         wire.add_metric([name], count)
-    yield from (up, objects, wire)
+    used = GaugeMetricFamily("coordlib_quota_used", "How much of this limit is used.", labels=["limit"])
+    limits = GaugeMetricFamily(
+        "coordlib_quota_limit", "Beyond it, calls raise QuotaExceeded.", labels=["limit"]
+    )
+    for name, (amount, maximum) in status.get("quotas", {}).items():
+        used.add_metric([name], amount)
+        limits.add_metric([name], maximum)
+    yield from (up, objects, wire, used, limits)
     if disk := status.get("disk"):
         bounds = [str(2**power / 1000) for power in range(len(disk["writes"]) - 1)]
         yield HistogramMetricFamily(

@@ -12,6 +12,7 @@ from enum import IntEnum
 from typing import Final, NamedTuple, TypeAlias
 
 from coordlib.eventual.log import Change, Place
+from coordlib.eventual.replica import Usage
 from coordlib.machine.features import Feature
 from coordlib.machine.members import MemberRecord
 from coordlib.raft.messages import SnapshotMeta
@@ -316,6 +317,7 @@ class GossipReply(NamedTuple):
     changes: tuple[Change, ...]
     is_flushing: bool  # to a member: a flush waits until the sender's changes are safe
     safe: Place  # of a member: up to which the receiver's changes are on a disk
+    elsewhere: Usage  # of a member: its memory for the maps that the query has not named
 
 
 NodeMessage: TypeAlias = (

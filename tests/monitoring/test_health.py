@@ -26,7 +26,7 @@ WELL = {
         ({"members": {**MEMBERS, "a": {**MEMBERS["a"], "is_fit": False}}}, "a: lets others lead"),
         ({"wall_ms": 300_000}, "the clock of a is 5 min ahead of the clock of b"),
         ({"disk": {"free_bytes": 1 << 20}}, "a: only 1.0 MiB of the disk are free"),
-        ({"state": {"state_bytes": 95, "state_bytes_max": 100}}, "the state takes 95 B of 100 B"),
+        ({"quotas": {"maps_max": [95, 100], "counters_max": [80, 100]}}, "95 % of maps_max (100) are used"),
         ({"transactions": {"pending_oldest_ms": 61_000}}, "unfinished for 61 s"),
         ({"transactions": {"heuristics": 1}}, "ended by hand"),
         (

@@ -169,7 +169,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
             ttl: The value disappears everywhere after so many seconds, unless it is put again. Only with last-writer-wins.
 
         Raises:
-            QuotaExceeded: The eventual maps of this process need too much memory. Deletions still work.
+            QuotaExceeded: The eventual maps need too much memory. Deletions still work.
             UsageError: The value cannot be stored, or this is a counter.
         """
         strategy = self._strategy
@@ -178,7 +178,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
             data = self._encode(value)
             if self._has_classes and (state := self._open()[1].live(encode_key(key))):
                 data = self._merge(key, strategy.value(state), data)
-            self._write(key, lambda _, stamp: strategy.put(data, stamp, ttl_ms))
+            self._write(key, lambda state, stamp: strategy.merge(state, strategy.put(data, stamp, ttl_ms)))
             return
         if ttl is not None:
             raise UsageError(

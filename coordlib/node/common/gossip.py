@@ -42,7 +42,7 @@ from coordlib import cbor
 from coordlib.config import Tuning
 from coordlib.errors import CommitTimeout, CoordError
 from coordlib.eventual.log import Place
-from coordlib.eventual.replica import Replica
+from coordlib.eventual.replica import Replica, Usage
 from coordlib.node.common.calls import CallNode
 from coordlib.node.common.effects import Effects, SaveStates, Source
 from coordlib.ops.request import Request
@@ -206,6 +206,7 @@ class Gossip:
         self._checkpoints: list[tuple[int, int]] = []  # (time, number of the last change that a majority had)
         self._next_checkpoint = 0
         self._forgettable = 0  # number of a change: forget the deletions before it
+        self._is_forgetting = False
         self._new_start: _NewStart | None = None
         # The disk:
         self._has_disk = saved is not None
@@ -429,6 +430,7 @@ class Gossip:
         if not isinstance(source, str):
             self._from_clients = replica.log.last
             return
+        replica.elsewhere = reply.elsewhere
         if (safe := replica.number_of(reply.safe)) > self._safe_at_peer:
             self._safe_at_peer = safe
             self._end_flushes()
@@ -499,6 +501,7 @@ class Gossip:
             tuple(changes.rows),
             is_flushing,
             peer.safe,
+            replica.usage_without(query.maps) if query.maps else Usage(),
         )
         self._out.send_to(source, reply)
 
@@ -569,7 +572,7 @@ class Gossip:
         replica = self.replica
         return {
             "maps": len(replica.maps),
-            "size_bytes": replica.size_bytes,
+            "size_bytes": replica.live_bytes + replica.deleted_bytes,
             "changes": replica.log.last,
             **self.counters,
         }
@@ -584,7 +587,7 @@ class Gossip:
         expiry = self.replica.next_ms
         return min(
             self._timers[0][0] if self._timers else _NEVER,
-            self._quiet_until if self.replica.has_news or self._due or self._forgettable else _NEVER,
+            self._quiet_until if self.replica.has_news or self._due or self._is_forgetting else _NEVER,
             _NEVER if expiry is None else expiry,
             self._next_checkpoint if self.replica.log.last else _NEVER,
             self._save_ms,
@@ -616,12 +619,7 @@ class Gossip:
         if now >= self._next_checkpoint:
             self._next_checkpoint = now + self._memory_ms // CHECKPOINTS
             self._check()
-        if self._forgettable:
-            gone = replica.forget(self._forgettable)
-            if not gone:
-                self._forgettable = 0
-            elif self._has_disk:
-                self._gone += gone
+        self._forget()
         if now >= self._save_ms:
             self._out.save = self.unsaved(SAVE_SIZE_BYTES)
             self._is_saving, self._next_save = True, now + SAVE_MS
@@ -722,6 +720,16 @@ class Gossip:
         self._checkpoints = list({time // step_ms: (time, number) for time, number in checkpoints}.values())
         self._next_checkpoint = clock.monotonic(clock.now_ms()) + min(step_ms, FIRST_CHECK_MS)
 
+    def _forget(self) -> None:
+        """Forget some deletions. If there were any, the next tick comes soon and goes on."""
+        gone = self.replica.forget(self._forgettable) if self._forgettable else []
+        if not gone:
+            self._forgettable = 0
+        gone += self.replica.forget_expired()
+        self._is_forgetting = bool(gone)
+        if self._has_disk:
+            self._gone += gone
+
     def _check(self) -> None:
         """Note what a majority has, and raise the horizon to the latest such note that is old enough."""
         replica, needed = self.replica, self._quorum() - 1
@@ -741,6 +749,7 @@ class Gossip:
     def _pass_checkpoints(self) -> None:
         while self._checkpoints and self._checkpoints[0][0] <= self.replica.horizon_ms:
             self._forgettable = max(self._forgettable, self._checkpoints.pop(0)[1])
+            self._is_forgetting = True
 
 
 def _reached(values: Iterable[int], needed: int, own: int) -> int:

@@ -42,6 +42,7 @@ from coordlib.node.member.leadership import Leadership
 from coordlib.node.member.owners import SessionOwners
 from coordlib.node.member.profiles import Profiles
 from coordlib.node.member.reconfiguration import Reconfiguration
+from coordlib.quotas import Quotas, warnings_of
 from coordlib.raft import RawNode
 from coordlib.sharding import mismatch
 from coordlib.storage.base import DiskIdentity, EventStorage, RecoveredGroup
@@ -72,6 +73,7 @@ from coordlib.wire.messages import (
 
 __all__ = ["MemberKernel"]
 
+QUOTA_WARNING_EVERY_MS: Final = 600_000
 STATUS_EVERY_MS: Final = 1000
 REPLIES_SIZE_BYTES_MAX: Final = 2 * 1024 * 1024
 """Of the replies in one message. Others go into the next message."""
@@ -158,6 +160,7 @@ class MemberKernel:
         self._leader_seen = (0, "")  # term and leader
         self._members_seen = self.membership.revision
         self._has_warned = False  # of a member that the settings lack
+        self._next_quota_warnings: dict[str, int] = {}  # by limit
         self._is_closing = False
         self._close_deadline = _NEVER
         self.counters = dict.fromkeys(
@@ -575,8 +578,18 @@ class MemberKernel:
             self.log.remind()
             self.peers.search()
             self._backups.close(now)
+            self._warn_of_quotas(now)
             if self.is_formed and not self._is_closing:
                 self._leadership.review(self._consensus, now)
+
+    def _quotas(self) -> Quotas:
+        return self.group.machine.quotas() | self.gossip.replica.quotas()
+
+    def _warn_of_quotas(self, now: int) -> None:
+        for limit, text in warnings_of(self._quotas()).items():
+            if now >= self._next_quota_warnings.get(limit, now):
+                self._next_quota_warnings[limit] = now + QUOTA_WARNING_EVERY_MS
+                self.out.say(logging.WARNING, "quota.nearly-full", text)
 
     def _report_ended_sessions(self, now: int) -> None:
         sessions = self.owners.take_due(self.group.machine, now)
@@ -713,7 +726,8 @@ class MemberKernel:
         status.update(
             applied_index=machine.applied_index,
             sessions=len(machine.sessions),
-            state={**machine.counters, "state_bytes_max": machine.limits.state_size_bytes_max},
+            state=machine.counters,
+            quotas=self._quotas(),
             members=members,
             transactions=self._transactions_status(),
             counters={**self.counters, **group.counters, **group.service.counters, **log.counters},

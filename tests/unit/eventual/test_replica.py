@@ -22,7 +22,8 @@ LWW = LastWriterWins()
 
 
 def put(replica: Replica, key: bytes, value: bytes, ttl_ms: int = 0, name: str = "presence") -> None:
-    replica.write(replica.open(name, "last-writer-wins"), key, lambda _, stamp: LWW.put(value, stamp, ttl_ms))
+    map = replica.open(name, "last-writer-wins")
+    replica.write(map, key, lambda old, stamp: LWW.merge(old, LWW.put(value, stamp, ttl_ms)))
 
 
 def delete(replica: Replica, key: bytes, name: str = "presence") -> None:
@@ -274,10 +275,10 @@ def test_deletions_are_forgotten_when_they_may_be() -> None:
     assert forget(replica, 2) == []
     assert forget(replica, 99) == [(b"\1presence", b"a")]
     assert list(replica.open("presence", "last-writer-wins").entries) == [b"b"]
-    size_bytes = replica.size_bytes
+    size_bytes = replica.live_bytes
     delete(replica, b"b")
     forget(replica, 99)
-    assert replica.size_bytes == 0 < size_bytes
+    assert replica.live_bytes == replica.deleted_bytes == 0 < size_bytes
 
 
 @pytest.mark.parametrize("raises", [True, False])
@@ -306,7 +307,7 @@ def test_a_signal_handler_does_no_harm_wherever_it_interrupts_a_write(raises: bo
         for key in (b"a", b"b", b"c"):
             delete(replica, key)
         assert len(forget(replica, 99)) == 3
-        assert replica.size_bytes == 0
+        assert replica.live_bytes == replica.deleted_bytes == 0
     assert line > 20
 
 
@@ -347,7 +348,74 @@ def test_a_full_replica_refuses_writes_and_accepts_deletions() -> None:
         put(replica, b"b", bytes(1000))
     assert values(replica) == {b"a": bytes(1000)}
     delete(replica, b"a")
-    put(replica, b"b", bytes(500))
+    put(replica, b"b", bytes(1500))
+
+
+def test_deletions_have_a_limit_too() -> None:
+    replica = new_replica(size_bytes_max=2000)
+    with pytest.raises(QuotaExceeded, match=r"eventual_total_bytes_max is 4000.*eventual_memory_ms"):
+        for number in range(20):
+            put(replica, b"%d" % number, b"")
+            delete(replica, b"%d" % number)
+    forget(replica, 99)
+    put(replica, b"new", bytes(1500))
+
+
+def test_the_other_maps_of_its_member_count_for_a_client() -> None:
+    """Otherwise each client could add as much to the members as the limit allows."""
+    member, client = (new_replica(run, size_bytes_max=2000) for run in (1, 2))
+    put(member, b"a", bytes(1000), name="other")
+    put(member, b"a", b"")
+    client.elsewhere = member.usage_without([b"\1presence"])
+    put(client, b"b", bytes(300))
+    with pytest.raises(QuotaExceeded, match="eventual_size_bytes_max"):
+        put(client, b"c", b"")
+
+
+class Crowded:
+    """Two replicas whose limit is so small that they forget expired keys at once."""
+
+    def __init__(self) -> None:
+        self.now = 0
+        self.replicas = [new_replica(run, lambda: self.now, size_bytes_max=2000) for run in (1, 2)]
+
+    def pass_time(self, duration_ms: int, *replicas: Replica) -> None:
+        self.now += duration_ms
+        for replica in replicas:
+            replica.expire()
+            replica.forget_expired()
+
+
+def test_expired_keys_give_their_room_back() -> None:
+    """Also those that were deleted before their end."""
+    crowded = Crowded()
+    replica = crowded.replicas[0]
+    for number in range(50):
+        put(replica, b"%d" % number, bytes(1000), ttl_ms=100)
+        if number % 2:
+            delete(replica, b"%d" % number)
+        crowded.pass_time(101, replica)
+    assert (replica.live_bytes, replica.deleted_bytes, contents(replica)) == (0, 0, {})
+
+
+@pytest.mark.parametrize("old_ttl_ms", [0, 60_000])
+@pytest.mark.parametrize("is_seen", [True, False])
+def test_an_expired_key_is_remembered_while_a_value_that_it_has_met_can_live(
+    old_ttl_ms: int, is_seen: bool
+) -> None:
+    """The replica that is away keeps the old value. The other one meets it before or after its own write."""
+    crowded = Crowded()
+    here, away = crowded.replicas
+    put(away, b"a", b"old", old_ttl_ms)
+    if is_seen:
+        pull(here, away)
+    crowded.pass_time(10)
+    put(here, b"a", b"new", ttl_ms=100)
+    pull(here, away)
+    crowded.pass_time(1000, here, away)
+    pull(here, away)
+    pull(away, here)
+    assert values(here) == values(away) == {}
 
 
 def test_a_map_has_one_strategy() -> None:

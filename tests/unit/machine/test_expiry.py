@@ -108,6 +108,20 @@ def test_what_changes_nothing_leaves_the_end_as_it_is() -> None:
     assert (tidy(driver), keys(driver)) == (1, [])
 
 
+def test_a_large_clear_soon_frees_the_room_of_the_expiries() -> None:
+    """It does not wait for their time. A key that was set again keeps its own."""
+    driver = Driver(Limits(update_pairs_max=2))
+    session = driver.open()
+    for number in range(ENDED_MAX + 1):
+        driver.run(session, put(b"%d" % number, 1_000_000))
+    driver.run(session, Maps.clear.encode(M))
+    driver.run(session, put(b"0", 100))
+    driver.machine = restore(snapshot(driver.machine))
+    assert (tidy(driver), driver.machine.counters["keys_ending"]) == (2, 1)
+    driver.now_ms += 100
+    assert (tidy(driver), driver.machine.counters["state_bytes"]) == (1, 0)
+
+
 def test_the_end_of_a_key_does_not_hit_a_later_one_of_the_same_name() -> None:
     """Also if a large map was cleared meanwhile, which does not look at its keys."""
     driver = Driver(Limits(update_pairs_max=2))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
@@ -16,9 +17,10 @@ from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import PAGE_BYTES_MAX, Maps
 from coordlib.machine.services import Services
-from coordlib.machine.sessions import OVERLOAD_FACTOR
+from coordlib.machine.sessions import OVERLOAD_FACTOR, Sessions
 from coordlib.machine.streams import ANY, Streams
 from coordlib.machine.transactions import Transactions
+from coordlib.quotas import REMEDIES, warnings_of
 from tests.unit.machine import test_history, test_ids, test_sessions, test_transactions
 from tests.unit.machine.driver import Driver
 
@@ -114,6 +116,60 @@ def test_a_limit_itself_is_allowed_and_one_more_is_refused(limit: str, value: in
     driver.machine.check_invariants()
 
 
+def _prepared(number: int) -> bytes:
+    return Transactions.decide.encode(number.to_bytes(16), participants=[("db", "a", b"x")])
+
+
+SHARED: dict[str, tuple[Callable[[int], bytes], bytes | None]] = {
+    "maps_max": (lambda n: Maps.put.encode(b"%d" % n, b"k", b""), Maps.clear.encode(b"0")),
+    "counters_max": (lambda n: Counters.add.encode(b"%d" % n), Counters.set.encode(b"0", 0)),
+    "acquisitions_max": (lambda n: Locks.acquire.encode(b"%d" % n), Locks.release.encode(b"0", 1)),
+    "services_max": (lambda n: Services.register.encode(f"{n}", ""), Services.unregister.encode("0")),
+    "sessions_max": (lambda n: Sessions.open.encode(n.to_bytes(16), 1000, ""), Sessions.close.encode()),
+    "tx_outcomes_max": (_prepared, Transactions.forget.encode([(bytes(16), b"x")])),
+    "id_generators_max": (lambda n: IdWindows.lease.encode(b"%d" % n, IDS, 9), None),
+    "id_workers_max": (lambda _: IdWindows.lease.encode(b"n", (41, 0, 20, 1, 1, 1), 9), None),
+    "state_size_bytes_max": (lambda n: Maps.put.encode(b"m", b"%d" % n, bytes(46)), Maps.clear.encode(b"m")),
+}
+"""Limit -> a command that takes some more of it, and one that makes room."""
+
+
+@pytest.mark.parametrize("limit", [limit for limit in REMEDIES if limit in Limits._fields])
+def test_a_shared_limit_warns_before_it_refuses_and_can_be_freed(limit: str) -> None:
+    take, free = SHARED[limit]
+    driver, session = ready(limit, 2000 if "bytes" in limit else 10)
+    sender, warned = 0 if limit == "sessions_max" else session, []
+    with pytest.raises(QuotaExceeded, match=re.escape(REMEDIES[limit])):
+        for number in range(11):
+            warned.append(limit in warnings_of(driver.machine.quotas()))
+            driver.machine.check(sender, driver.sequences.get(sender, 0) + bool(sender), 0, take(number))
+            driver.run(sender, take(number))
+    assert (warned[0], warned[-2]) == (False, True)
+    if free is not None:
+        driver.run(session, free)
+        driver.run(sender, take(number))
+
+
+def test_a_reserved_map_takes_no_more_than_its_reserve_of_a_full_state() -> None:
+    """And it does not take that of another one."""
+    driver = Driver(Limits(state_size_bytes_max=0, reserve_size_bytes=KEY_OVERHEAD_BYTES + 100))
+    session = driver.open()
+    driver.run(session, Maps.put_expiring.encode(b"coordlib.once_per", b"k", bytes(100), 1000, False))
+    with pytest.raises(QuotaExceeded, match="state_size_bytes_max"):
+        driver.run(session, Maps.put.encode(b"coordlib.once_per", b"k", bytes(101)))
+    driver.run(session, Maps.put.encode(b"coordlib.election", b"k", bytes(100)))
+
+
+def test_the_largest_map_leaves_room_for_the_others() -> None:
+    driver = Driver(Limits(state_size_bytes_max=5000, reserve_size_bytes=1000))
+    session = driver.open()
+    with pytest.raises(QuotaExceeded, match="state_size_bytes_max is 4000"):
+        for number in range(50):
+            driver.run(session, put(number))
+    driver.run(session, put(0))
+    driver.run(session, Maps.put.encode(b"other", b"k", bytes(800)))
+
+
 def test_a_time_to_live_is_within_its_limits() -> None:
     """The shortest and the longest allowed TTL are accepted."""
     driver = Driver(Limits(session_ttl_ms_min=200, session_ttl_ms_max=300))
@@ -166,6 +222,7 @@ ELSEWHERE: dict[str, object] = {
     "session_ttl_ms_max": test_a_time_to_live_is_within_its_limits,
     "replies_max": test_as_many_replies_are_kept_as_the_limit_says,
     "replies_size_bytes_max": test_replies_are_kept_up_to_a_size,
+    "reserve_size_bytes": test_a_reserved_map_takes_no_more_than_its_reserve_of_a_full_state,
     "sessions_max": test_sessions.test_sessions_are_limited,
     "id_workers_max": test_ids.test_workers_ever_used_are_limited_and_those_used_go_on,
     "tx_lifetime_ms": test_transactions.test_no_transaction_is_committed_beyond_the_longest_life_whatever_its_deadline_says,

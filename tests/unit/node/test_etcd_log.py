@@ -332,7 +332,7 @@ def test_deletions_are_forgotten_although_no_member_lives_that_long(fleet: Fleet
         fleet.close(member)
         member = fleet.launch()
         fleet.run(8000)
-        sizes.append(member.replica.size_bytes)
+        sizes.append(member.replica.deleted_bytes)
     assert sizes[0] == sizes[8] > sizes[-1]
     assert dict(eventual(member)) == {"bob": 1}
 

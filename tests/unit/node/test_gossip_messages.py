@@ -11,6 +11,7 @@ from coordlib.config import Tuning
 from coordlib.errors import ClusterClosed
 from coordlib.eventual.clock import time_of
 from coordlib.eventual.log import Change, Place
+from coordlib.eventual.replica import Usage
 from coordlib.eventual.strategies import LastWriterWins, Stamp
 from coordlib.node.common.effects import SaveStates, Source
 from coordlib.node.common.gossip import (
@@ -76,7 +77,7 @@ class Node:
         state = LWW.put(b"", Stamp(time_of(WALL_MS), 2), 0)
         rows = tuple(Change(self.map.id, key.encode(), state) for key in keys)
         reply = GossipReply(
-            self.queries[source].number, WALL_MS + self.now, 0, 0, THEIRS, True, rows, False, NOTHING
+            self.queries[source].number, WALL_MS + self.now, 0, 0, THEIRS, True, rows, False, NOTHING, Usage()
         )
         self.gossip.receive(source, reply._replace(**fields), self.now)
 
@@ -257,11 +258,19 @@ def test_a_save_that_fails_is_repeated_with_its_forgotten_deletions() -> None:
     assert (again.gone, [key for _, key, _, _ in again.states]) == (failed.gone, [b"z"])
 
 
+def test_a_client_counts_the_other_maps_of_its_member() -> None:
+    member, client = Node(), Node(is_member=False)
+    (name,) = client.queries
+    member.gossip.receive(b"client", client.queries[name]._replace(maps=(b"\1other",)), 0)
+    client.hear_reply(name, elsewhere=member.replies[b"client"].elsewhere)
+    assert client.replica.elsewhere.live_bytes == member.replica.live_bytes > 0
+
+
 def test_a_restart_goes_on_only_from_places_whose_changes_are_all_saved() -> None:
     node = Node(saved=SavedMaps((), b""))
     node.hear_reply("a", "vw")
     node.gossip._known = b""  # as if no save had been complete yet
-    for size_bytes_max, since in ((1, NOTHING), (1000, THEIRS)):
+    for size_bytes_max, since in ((1, NOTHING), (1 << 20, THEIRS)):
         batch = node.gossip.unsaved(size_bytes_max)
         assert Node("", saved=SavedMaps(batch.states, batch.notes)).queries["a"].since == since
 

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from coordlib import cbor
 from coordlib.errors import LocalProtocolError, RemoteProtocolError
 from coordlib.eventual.log import Change, Place
+from coordlib.eventual.replica import Usage
 from coordlib.machine.features import Feature
 from coordlib.machine.members import MemberRecord
 from coordlib.raft.messages import (
@@ -125,6 +126,7 @@ EXAMPLES: list[Message] = [
         (Change(b"\1presence", b"key", b"state"),),
         True,
         Place(44, 3),
+        Usage(5000, 300),
     ),
 ]
 
@@ -353,7 +355,7 @@ def test_an_entry_kind_is_one_byte() -> None:
 
 
 def gossip(change: Change, count: int = 1) -> GossipReply:
-    return GossipReply(1, 1, 1, 1, PLACE, True, (change,) * count, False, PLACE)
+    return GossipReply(1, 1, 1, 1, PLACE, True, (change,) * count, False, PLACE, Usage())
 
 
 def longer(where: tuple[str, str], by: int) -> Message:

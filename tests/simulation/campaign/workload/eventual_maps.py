@@ -8,8 +8,9 @@ from typing import Any, Final, NamedTuple, cast
 from coordlib.api.core.base import Node
 from coordlib.api.core.codec import decode_value, encode_key
 from coordlib.api.maps.eventual import EventualMap
+from coordlib.config import Tuning
 from coordlib.eventual.replica import Contents, Replica
-from coordlib.eventual.strategies import STRATEGIES, Causal, Counter, Strategy
+from coordlib.eventual.strategies import FOREVER_MS, STRATEGIES, Causal, Counter, Strategy
 from coordlib.node.etcd.eventual import rows_of
 from coordlib.node.etcd.keyring import Keyring
 from coordlib.node.etcd.layout import CLUSTER, REPLICA, Archive
@@ -95,6 +96,9 @@ class EventualMaps(Service):
         self._disks: dict[str, SimulatedFileSystem] = {}
         memory_ms = min(tuning.eventual_memory_ms for tuning in site.world.tunings)
         self._forgets = memory_ms < MEMORY_MS_MIN
+        self._is_crowded = any(
+            tuning.eventual_size_bytes_max < Tuning().eventual_size_bytes_max for tuning in site.world.tunings
+        )
         # While deletions are remembered, clocks may differ by half of that time.
         self._are_clocks_right = 4 * site.world.clock.wall_offset_ms_max < memory_ms
 
@@ -123,7 +127,9 @@ class EventualMaps(Service):
 
         def ended(task: Task) -> None:
             if task.outcome is Outcome.DONE:
-                self._flushed += [(place, state) for place, state in task.result.items() if state]
+                self._flushed += [
+                    (place, state) for place, state in task.result.items() if self._lasts(place, state)
+                ]
 
         self.site.begin(worker, self.name, f"write {key} ({strategy.name})", write_gen, ended)
 
@@ -158,6 +164,10 @@ class EventualMaps(Service):
     def member_started(self, member: MemberProcess) -> None:
         if self._disks.setdefault(member.name, member.fs) is not member.fs:
             self._has_lost = True  # an operator has replaced it by an old copy
+
+    def _lasts(self, place: Place, state: bytes) -> bool:
+        """Whether the replicas must remember a state. With little room they forget expired keys."""
+        return bool(state) and not (self._is_crowded and _strategy(place).last_ms(state) < FOREVER_MS)
 
     def worker_ended(self, worker: Worker) -> None:
         self._written.pop(worker, None)

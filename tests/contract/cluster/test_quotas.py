@@ -1,0 +1,66 @@
+"""The application fills every quota for its data. Coordination goes on, and the application can make room again."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import count
+from typing import Any
+
+import pytest
+
+import coordlib
+from coordlib.eventual.replica import Replica
+from coordlib.machine import Limits
+from coordlib.monitoring.health import Survey
+
+SMALL = Limits(state_size_bytes_max=20_000, maps_max=3, counters_max=3, session_keys_max=3)
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    def replica(*arguments: Any, size_bytes_max: int) -> Replica:
+        return Replica(*arguments, size_bytes_max=20_000)
+
+    monkeypatch.setattr("coordlib.node.member.driver.Limits", lambda: SMALL)
+    monkeypatch.setattr("coordlib.node.etcd.kernel.Limits", lambda: SMALL)
+    monkeypatch.setattr("coordlib.node.common.driver.Replica", replica)
+
+
+def fill(limit: str, write: Callable[[str], object]) -> None:
+    """Write under new names until this limit refuses it."""
+    names: Iterator[str] = map(str, count())
+    with pytest.raises(coordlib.QuotaExceeded, match=limit):
+        while True:
+            write(next(names))
+
+
+def test_coordination_goes_on_while_every_quota_is_full_and_deletes_make_room(
+    cluster: coordlib.Cluster,
+) -> None:
+    cache, online = cluster.map("0"), cluster.map("online", consistency="eventual")
+    fill("maps_max", lambda name: cluster.map(name).put("key", 1))
+    fill("counters_max", lambda name: cluster.counter(name).add())
+    fill("session_keys_max", lambda name: cache.put(f"mine/{name}", 1, ephemeral=True))
+    fill("state_size_bytes_max", lambda name: cache.put(f"large/{name}", bytes(2000), ttl=3600))
+    fill("state_size_bytes_max", lambda name: cache.put(name, 1))
+    fill("eventual_size_bytes_max", lambda name: online.put(name, bytes(1000)))
+
+    online.flush()
+    assert cluster.once_per("report", 60)
+    with cluster.lock("lock"), cluster.election("leader"):
+        assert cluster.group("workers").join()
+        assert cluster.barrier("start", 1).wait() == 0
+        cluster.latch("done", 1).count_down()
+        assert cluster.ids().mint()
+
+    stats = cluster.stats()
+    problems = [text for shard in stats.get("shards", [stats]) for text in Survey("", {"": shard}).problems()]
+    for limit in ("maps_max", "counters_max", "state_size_bytes_max", "eventual_size_bytes_max"):
+        assert any(f"% of {limit}" in text for text in problems)
+
+    cache.clear()
+    online.clear()
+    cluster.counter("0").set(0)
+    cluster.map("new").put("key", bytes(10_000), ephemeral=True)
+    cluster.counter("new").add()
+    online["new"] = bytes(19_000)
