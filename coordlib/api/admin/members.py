@@ -6,9 +6,9 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from coordlib.api.core.base import Node, ask_gen
+from coordlib.api.core.base import Node, ask_gen, deadline_of
 from coordlib.api.core.routing import ask_each_gen, count_gen
-from coordlib.config import check_endpoint, check_name, milliseconds
+from coordlib.config import check_endpoint, check_name
 from coordlib.errors import (
     CommitTimeout,
     ConditionFailed,
@@ -69,7 +69,7 @@ class _MembersBase:
         return [_shard_list(*reply) for reply in replies]
 
     def _change_gen(
-        self, add: Mapping[str, str] | None, remove: Collection[str], learner: bool, timeout: float
+        self, add: Mapping[str, str] | None, remove: Collection[str], learner: bool, timeout: float | None
     ) -> OpGen[None]:
         add = {} if add is None else add
         if not isinstance(add, Mapping) or isinstance(remove, str) or not isinstance(remove, Collection):
@@ -79,7 +79,7 @@ class _MembersBase:
             raise UsageError("a member is named twice: use `replace` to give a name to a new disk")
         for name, endpoint in add.items():
             check_endpoint(endpoint, f"the endpoint of {name!r}")
-        deadline_ms = self._deadline_ms(timeout)
+        deadline_ms = deadline_of(self._node, timeout)
         shards = yield from self._shard_lists_gen()
         members = _merged(shards)
         _check_endpoints([member for member in members if member.name not in remove], add, len(shards))
@@ -91,17 +91,17 @@ class _MembersBase:
             bodies.append(machine.Members.request.encode(added, [n for n in remove if n not in gone], (), ()))
         try:
             yield from self._request_gen(bodies)
-            if timeout:
+            if timeout != 0:
                 members = yield from self._await_gen(names, _UNDER_WAY, deadline_ms)
                 _check_outcome(members, add, remove)
         except MemberRemoved as removed:
             if removed.details.get("node") not in remove:
                 raise
 
-    def _replace_gen(self, name: str, endpoint: str | None, timeout: float) -> OpGen[None]:
+    def _replace_gen(self, name: str, endpoint: str | None, timeout: float | None) -> OpGen[None]:
         check_name(name, "a member's name")
         place = "" if endpoint is None else check_endpoint(endpoint, f"the endpoint of {name!r}")
-        deadline_ms = self._deadline_ms(timeout)
+        deadline_ms = deadline_of(self._node, timeout)
         members = yield from self._list_gen()
         count = yield from count_gen(self._node)
         _check_endpoints(members, {name: place} if place else {}, count)
@@ -110,25 +110,22 @@ class _MembersBase:
         yield from self._request_gen(
             [machine.Members.request.encode((), (), [(name, at)], ()) for at in places]
         )
-        if timeout:
+        if timeout != 0:
             after = yield from self._await_gen([name], [REPLACED], deadline_ms)
             known = {member.since for member in members if member.name == name}
             _check_outcome([member for member in after if member.since not in known], [name], ())
 
-    def _promote_gen(self, name: str, timeout: float) -> OpGen[None]:
+    def _promote_gen(self, name: str, timeout: float | None) -> OpGen[None]:
         check_name(name, "a member's name")
-        deadline_ms = self._deadline_ms(timeout)
+        deadline_ms = deadline_of(self._node, timeout)
         count = yield from count_gen(self._node)
         yield from self._request_gen([machine.Members.request.encode((), (), (), [name])] * count)
-        if timeout:
+        if timeout != 0:
             members = yield from self._await_gen([name], _UNDER_WAY, deadline_ms)
             _check_outcome(members, [name], ())
 
-    def _wait_gen(self, timeout: float) -> OpGen[None]:
-        yield from self._await_gen(None, _UNDER_WAY, self._deadline_ms(timeout))
-
-    def _deadline_ms(self, timeout: float) -> int:
-        return self._node.clock() + milliseconds(timeout, "timeout", low=0)
+    def _wait_gen(self, timeout: float | None) -> OpGen[None]:
+        yield from self._await_gen(None, _UNDER_WAY, deadline_of(self._node, timeout))
 
     def _request_gen(self, bodies: Sequence[bytes]) -> OpGen[None]:
         """Send each shard its command."""
@@ -242,7 +239,7 @@ class Members(_MembersBase):
     .. versionadded:: 0.1
     """
 
-    def add(self, name: str, endpoint: str, *, learner: bool = False, timeout: float = 60.0) -> None:
+    def add(self, name: str, endpoint: str, *, learner: bool = False, timeout: float | None = 60.0) -> None:
         """
         Add a member. Start it on an empty directory, before or after this call. It votes when it has caught up.
 
@@ -254,7 +251,7 @@ class Members(_MembersBase):
         """
         self._node.run(self._change_gen({name: endpoint}, (), learner, timeout))
 
-    def remove(self, name: str, *, timeout: float = 60.0) -> None:
+    def remove(self, name: str, *, timeout: float | None = 60.0) -> None:
         """
         Remove a member, running or not. It may be the leader, or this very node. Its node stops with MemberRemoved.
 
@@ -269,12 +266,12 @@ class Members(_MembersBase):
         add: Mapping[str, str] | None = None,
         remove: Collection[str] = (),
         learner: bool = False,
-        timeout: float = 60.0,
+        timeout: float | None = 60.0,
     ) -> None:
         """Add and remove any members in one step. No voter leaves before all new ones have caught up. See `add`, `remove`."""
         self._node.run(self._change_gen(add, remove, learner, timeout))
 
-    def replace(self, name: str, *, endpoint: str | None = None, timeout: float = 60.0) -> None:
+    def replace(self, name: str, *, endpoint: str | None = None, timeout: float | None = 60.0) -> None:
         """
         Give up a member's disk for good, and keep its name for a new one.
 
@@ -288,7 +285,7 @@ class Members(_MembersBase):
         """
         self._node.run(self._replace_gen(name, endpoint, timeout))
 
-    def promote(self, name: str, *, timeout: float = 60.0) -> None:
+    def promote(self, name: str, *, timeout: float | None = 60.0) -> None:
         """
         Let a learner vote when it has caught up. This also takes back a removal that still waits.
 
@@ -297,7 +294,7 @@ class Members(_MembersBase):
         """
         self._node.run(self._promote_gen(name, timeout))
 
-    def wait(self, *, timeout: float = 60.0) -> None:
+    def wait(self, *, timeout: float | None = 60.0) -> None:
         """
         Wait until all changes are complete.
 
@@ -318,11 +315,13 @@ class AsyncMembers(_MembersBase):
     .. versionadded:: 0.1
     """
 
-    async def add(self, name: str, endpoint: str, *, learner: bool = False, timeout: float = 60.0) -> None:
+    async def add(
+        self, name: str, endpoint: str, *, learner: bool = False, timeout: float | None = 60.0
+    ) -> None:
         """See `Members.add`."""
         await self._node.arun(self._change_gen({name: endpoint}, (), learner, timeout))
 
-    async def remove(self, name: str, *, timeout: float = 60.0) -> None:
+    async def remove(self, name: str, *, timeout: float | None = 60.0) -> None:
         """See `Members.remove`."""
         await self._node.arun(self._change_gen(None, [name], False, timeout))
 
@@ -332,20 +331,20 @@ class AsyncMembers(_MembersBase):
         add: Mapping[str, str] | None = None,
         remove: Collection[str] = (),
         learner: bool = False,
-        timeout: float = 60.0,
+        timeout: float | None = 60.0,
     ) -> None:
         """See `Members.change`."""
         await self._node.arun(self._change_gen(add, remove, learner, timeout))
 
-    async def replace(self, name: str, *, endpoint: str | None = None, timeout: float = 60.0) -> None:
+    async def replace(self, name: str, *, endpoint: str | None = None, timeout: float | None = 60.0) -> None:
         """See `Members.replace`."""
         await self._node.arun(self._replace_gen(name, endpoint, timeout))
 
-    async def promote(self, name: str, *, timeout: float = 60.0) -> None:
+    async def promote(self, name: str, *, timeout: float | None = 60.0) -> None:
         """See `Members.promote`."""
         await self._node.arun(self._promote_gen(name, timeout))
 
-    async def wait(self, *, timeout: float = 60.0) -> None:
+    async def wait(self, *, timeout: float | None = 60.0) -> None:
         """See `Members.wait`."""
         await self._node.arun(self._wait_gen(timeout))
 

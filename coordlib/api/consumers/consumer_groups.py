@@ -26,12 +26,12 @@ from typing import Any, Final, NamedTuple, Self
 from zlib import crc32
 
 from coordlib.api.consumers.handlers import Background, Handler, Handlers
-from coordlib.api.core.base import AsyncBlock, Node
+from coordlib.api.core.base import AsyncBlock, Node, deadline_of, look_gen
 from coordlib.api.core.codec import decode_value, encode_value
 from coordlib.api.core.positions import distance, earliest, index_of, just_before, latest, reaches, storable
 from coordlib.api.core.routing import shard_for
 from coordlib.api.recipes.groups import Roster
-from coordlib.api.recipes.prefixes import EphemeralKey, Items, KeyPrefix, deadline_of, unique_name
+from coordlib.api.recipes.prefixes import EphemeralKey, Items, KeyPrefix, unique_name
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import Event, ReadingAll, encode_category
 from coordlib.api.streams.subscriptions import _SubscriptionBase
@@ -138,9 +138,9 @@ class _GroupBase:
         position = yield from self._position_gen()
         return distance(position, (yield from ReplicatedStreams(self._node).newest_gen()))
 
-    def _wait_gen(self, position: int, timeout: float) -> OpGen[bool]:
+    def _wait_gen(self, position: int, timeout: float | None) -> OpGen[bool]:
         deadline_ms = deadline_of(self._node, timeout)
-        while not reaches((yield from self._position_gen()), position):
+        while not reaches((yield from look_gen(self._node, deadline_ms, self._position_gen)), position):
             if self._node.clock() >= deadline_ms:
                 return False
             yield Pause(POLL_SECONDS)
@@ -375,7 +375,7 @@ class ConsumerGroup(_GroupBase, Background):
         """The number of events, of all types, that were appended since then."""
         return self._node.run(self._lag_gen())
 
-    def wait(self, position: int, *, timeout: float = 10.0) -> bool:
+    def wait(self, position: int, *, timeout: float | None = 10.0) -> bool:
         """Wait until the group has reached a position, for at most `timeout` seconds. Returns whether it has."""
         return self._node.run(self._wait_gen(position, timeout))
 
@@ -461,7 +461,7 @@ class AsyncConsumerGroup(_GroupBase, AsyncBlock):
         """See `ConsumerGroup.lag`."""
         return await self._node.arun(self._lag_gen())
 
-    async def wait(self, position: int, *, timeout: float = 10.0) -> bool:
+    async def wait(self, position: int, *, timeout: float | None = 10.0) -> bool:
         """See `ConsumerGroup.wait`."""
         return await self._node.arun(self._wait_gen(position, timeout))
 

@@ -20,7 +20,7 @@ from itertools import zip_longest
 from typing import Any, Final, NamedTuple, Protocol, Self
 
 from coordlib.api.consumers.handlers import Background, Handler, Handlers
-from coordlib.api.core.base import AsyncBlock, Node
+from coordlib.api.core.base import AsyncBlock, Node, deadline_of, look_gen
 from coordlib.api.core.positions import distance, latest, parts_of, reaches, storable, with_part
 from coordlib.api.core.routing import root_of, shard_for
 from coordlib.api.locks.grants import Grant
@@ -33,6 +33,7 @@ from coordlib.api.transactions.transaction import Options, Transaction
 from coordlib.backoff import backoff
 from coordlib.config import plain_name
 from coordlib.errors import ClusterClosed, ConditionFailed, FlavourError, UsageError
+from coordlib.ops.request import Do, OpGen
 
 __all__ = ["AsyncProjection", "Projection"]
 
@@ -53,6 +54,7 @@ LOCK_SECONDS: Final = 1.0
 """So long `close` may take while another process has the lock."""
 
 POLL_SECONDS: Final = 0.01
+POLL_MS_MAX: Final = 500
 
 
 class Mark(NamedTuple):
@@ -299,22 +301,37 @@ class Projection(Background):
         """The number of events, of all types, that were appended since then. Any process may ask."""
         return distance(self.position(), self._newest())
 
-    def wait(self, position: int, *, timeout: float = 10.0) -> bool:
+    def wait(self, position: int, *, timeout: float | None = 10.0) -> bool:
         """
         Wait until the view has all events up to a position, for example that of an aggregate that was just changed.
 
         Args:
-            timeout: Seconds.
+            timeout: Seconds. None: without a limit.
 
         Returns:
             Whether it has them.
         """
-        end = time.monotonic() + timeout
-        with closing(self._view()) as view:
-            while not reaches(view.read().position, position):
-                if time.monotonic() > end:
-                    return False
-                time.sleep(POLL_SECONDS)
+        return self._node.run(self._wait_gen(position, timeout))
+
+    def _wait_gen(self, position: int, timeout: float | None) -> OpGen[bool]:
+        node, deadline_ms = self._node, deadline_of(self._node, timeout)
+
+        def poll() -> bool:
+            """It ends soon, because a task that is cancelled waits for its thread."""
+            end_ms = min(deadline_ms, node.clock() + POLL_MS_MAX)
+            with closing(self._view()) as view:
+                while not reaches(view.read().position, position):
+                    if node.clock() >= end_ms:
+                        return False
+                    time.sleep(POLL_SECONDS)
+            return True
+
+        def poll_gen() -> OpGen[bool]:
+            return bool((yield Do(poll)))
+
+        while not (yield from look_gen(node, deadline_ms, poll_gen)):
+            if node.clock() >= deadline_ms:
+                return False
         return True
 
     # -- running
@@ -448,6 +465,6 @@ class AsyncProjection(AsyncBlock):
         """See `Projection.lag`."""
         return await asyncio.to_thread(self._projection.lag)
 
-    async def wait(self, position: int, *, timeout: float = 10.0) -> bool:
+    async def wait(self, position: int, *, timeout: float | None = 10.0) -> bool:
         """See `Projection.wait`."""
-        return await asyncio.to_thread(self._projection.wait, position, timeout=timeout)
+        return await self._projection._node.arun(self._projection._wait_gen(position, timeout))

@@ -6,15 +6,26 @@ view for one shard. The simulator's processes have the part of it that operation
 
 from __future__ import annotations
 
+import logging
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NewType, Protocol, TypeVar
 
-from coordlib.errors import CoordError, FlavourError
+from coordlib.config import milliseconds
+from coordlib.errors import CoordError, FlavourError, NoQuorum, Overloaded
 from coordlib.machine import commands
 from coordlib.machine.maps import Maps
 from coordlib.node.common.effects import InboundCall
-from coordlib.ops.request import Destination, OpGen, Request, RequestDriver, SessionListener, SessionView
+from coordlib.ops.request import (
+    FOREVER_MS,
+    Destination,
+    OpGen,
+    Pause,
+    Request,
+    RequestDriver,
+    SessionListener,
+    SessionView,
+)
 from coordlib.wire.messages import RequestKind
 
 if TYPE_CHECKING:
@@ -24,6 +35,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ABSENT",
+    "LOOK_AGAIN_SECONDS",
     "Absent",
     "AnyPart",
     "AsyncBlock",
@@ -35,9 +47,13 @@ __all__ = [
     "Revision",
     "Token",
     "ask_gen",
+    "deadline_of",
+    "look_gen",
 ]
 
 T = TypeVar("T")
+log = logging.getLogger("coordlib")
+LOOK_AGAIN_SECONDS: Final = 0.1
 
 
 class Absent:
@@ -246,3 +262,28 @@ def ask_gen(
     """Ask the cluster within the node's request timeout. Returns the fields of the reply. For the rest, see `Request`."""
     reply = yield Request(kind, body, node.clock() + node.request_timeout_ms, sequence=sequence, to=to)
     return commands.decode_reply(reply)
+
+
+def deadline_of(node: Node, timeout: float | None) -> int:
+    """When a wait ends that begins now. It is never shorter than `timeout`, although the clock rounds down."""
+    if timeout is None:
+        return FOREVER_MS
+    wait_ms = milliseconds(timeout, "timeout", low=0, high=10**12)
+    return node.clock() + (wait_ms + 1 if timeout else 0)
+
+
+def look_gen(node: Node, deadline_ms: int, look: Callable[[], OpGen[T]]) -> OpGen[T]:
+    """
+    One look of a method that waits. It has the whole request timeout, and is repeated during an outage.
+
+    Raises:
+        NoQuorum, Overloaded: The deadline of the wait is over, and the cluster has not answered.
+    """
+    while True:
+        try:
+            return (yield from look())
+        except (NoQuorum, Overloaded) as error:
+            if node.clock() >= deadline_ms:
+                raise
+            log.warning("a wait goes on: %s", error, extra={"event": "wait.stalled"})
+        yield Pause(LOOK_AGAIN_SECONDS)

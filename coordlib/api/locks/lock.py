@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypedDict, cast
 
-from coordlib.api.core.base import AsyncBlock, Node, ask_gen
+from coordlib.api.core.base import LOOK_AGAIN_SECONDS, AsyncBlock, Node, ask_gen
 from coordlib.api.core.blocks import watched_exit
 from coordlib.api.core.codec import encode_name
 from coordlib.api.core.routing import shard_for, together
@@ -63,7 +63,6 @@ __all__ = ["AsyncLock", "Contender", "Lock", "LockInfo", "LockName", "LockOption
 
 log = logging.getLogger("coordlib")
 WAIT_MS_MAX: Final = 10 * 365 * 86_400_000
-RETRY_SECONDS: Final = 0.1
 BREAK_LOOK_SECONDS: Final = 0.05
 _PLAIN: Final = Terms()
 LockName = str | Callable[..., str]
@@ -120,6 +119,12 @@ class _Attempt:
     grant: Grant | None = None
     is_cancelled = False
     holds_more = False  # its owner has held another lock while it waited
+
+    @property
+    def may_go_on(self) -> bool:
+        """After an outage, or the end of its session."""
+        view = None if self.ask is None else self.ask.view
+        return not self.holds_more and (view is None or view.state is not SessionState.CLOSED)
 
 
 def _wait_ms(timeout: float) -> int:
@@ -263,11 +268,11 @@ class _LockBase:
                     return grant
                 except (NoQuorum, IndeterminateError, SessionExpired) as error:
                     self._check_cancelled(attempt)
-                    if attempt.holds_more or self._node.clock() >= self._deadline_of(timeout, attempt):
+                    if not attempt.may_go_on or self._node.clock() >= self._deadline_of(timeout, attempt):
                         raise
-                    extra = {"event": "lock.waiting", "lock": self.name}
+                    extra = {"event": "wait.stalled", "lock": self.name}
                     log.warning("lock %r: the wait goes on: %s", self.name, error, extra=extra)
-                yield Pause(RETRY_SECONDS)
+                yield Pause(LOOK_AGAIN_SECONDS)
                 self._check_cancelled(attempt)
         finally:
             self._attempts.pop(attempt, None)

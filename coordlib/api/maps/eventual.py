@@ -14,7 +14,7 @@ from functools import reduce
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from coordlib.api.core.base import ABSENT, Node, Revision
+from coordlib.api.core.base import ABSENT, Node, Revision, deadline_of
 from coordlib.api.core.codec import (
     EVERYTHING,
     Codec,
@@ -87,7 +87,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
             contents = replica.open(self.name, self._resolve)
             if not contents.was_awaited:
                 with suppress(CommitTimeout):
-                    run(self._node.driver, self._wait_gen(0, FIRST_READ_MS))
+                    run(self._node.driver, self._wait_gen(0, self._node.clock() + FIRST_READ_MS))
                 contents.was_awaited = True
             opened = self._opened = replica, contents
         return opened
@@ -273,12 +273,12 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
     def _flush_gen(self, timeout: float | None) -> OpGen[None]:
         node = self._node
-        timeout_ms = node.request_timeout_ms if timeout is None else milliseconds(timeout, "timeout", low=0)
-        return self._wait_gen(self._open()[0].written, timeout_ms)
+        deadline_ms = deadline_of(node, node.request_timeout_ms / 1000 if timeout == -1 else timeout)
+        return self._wait_gen(self._open()[0].written, deadline_ms)
 
-    def _wait_gen(self, written: int, timeout_ms: int) -> OpGen[None]:
+    def _wait_gen(self, written: int, deadline_ms: int) -> OpGen[None]:
         """Wait until the write of this number is safe, and a client has read all of its maps."""
-        yield Request(RequestKind.FLUSH, b"", self._node.clock() + timeout_ms, sequence=written)
+        yield Request(RequestKind.FLUSH, b"", deadline_ms, sequence=written)
 
 
 # --- watches ----------------------------------------------------------------------------------------------
@@ -396,12 +396,12 @@ class EventualMap(_EventualMapBase[K, V]):
     .. versionadded:: 0.1
     """
 
-    def flush(self, *, timeout: float | None = None) -> None:
+    def flush(self, *, timeout: float | None = -1) -> None:
         """
         Wait until everything that this cluster handle has written to eventual maps is on a member's disk, or in etcd.
 
         Args:
-            timeout: Seconds, by default the request timeout.
+            timeout: Seconds. None: without a limit. -1: the request timeout.
 
         Raises:
             CommitTimeout: It is not safe yet. Nothing is lost while this process lives.
@@ -431,7 +431,7 @@ class AsyncEventualMap(_EventualMapBase[K, V]):
     .. versionadded:: 0.1
     """
 
-    async def flush(self, *, timeout: float | None = None) -> None:
+    async def flush(self, *, timeout: float | None = -1) -> None:
         """Wait until the writes to eventual maps are on a disk. See `EventualMap.flush`."""
         await self._node.arun(self._flush_gen(timeout))
 

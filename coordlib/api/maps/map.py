@@ -549,6 +549,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
 
         Raises:
             WaitTimeout: It did not come within `timeout` seconds. This is also a TimeoutError.
+            NoQuorum: The timeout is over, and the key could not be read.
         """
         return self._node.run(self._wait_for_gen(key, predicate, timeout))
 

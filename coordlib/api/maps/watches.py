@@ -12,25 +12,22 @@ from functools import lru_cache, partial
 from inspect import isawaitable, iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Self, TypeVar, cast
 
-from coordlib.api.core.base import ABSENT, Absent, Node, Revision, ask_gen
+from coordlib.api.core.base import ABSENT, Absent, Node, Revision, ask_gen, deadline_of, look_gen
 from coordlib.api.core.codec import Span, decode_key, encode_name
 from coordlib.api.core.feed import AsyncFeedIterator, Feed, FeedIterator, FeedIteratorBase
-from coordlib.config import milliseconds
 from coordlib.errors import (
     ClusterClosed,
     CoordError,
     FlavourError,
     ForkedError,
-    NoQuorum,
     RevisionCompacted,
     UsageError,
     ValueUnreadable,
     WaitTimeout,
 )
-from coordlib.machine import commands
 from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.machine.transactions import Transactions
-from coordlib.ops.request import FOREVER_MS, Do, OpGen, Request
+from coordlib.ops.request import Do, OpGen
 from coordlib.wire.messages import RequestKind
 
 if TYPE_CHECKING:
@@ -99,22 +96,22 @@ def wait_for_gen(
     """See `Map.wait_for`."""
     if predicate is not None and not isinstance(predicate, Absent):
         _check_callable(predicate, "predicate")
-    until_ms = FOREVER_MS if timeout is None else node.clock() + milliseconds(timeout, "timeout", low=0)
+    until_ms = deadline_of(node, timeout)
     question = Transactions.read.encode((), Maps.get.part(name, key))
     feed: Feed | None = None
     while True:
         found: list[bytes | None] = []
         try:
             if feed is None:
-                deadline_ms = min(until_ms, node.clock() + node.request_timeout_ms)
-                reply = yield Request(RequestKind.QUERY, question, deadline_ms)
-                _, revision, data = commands.decode_reply(reply)
+                _, revision, data = yield from look_gen(
+                    node, until_ms, partial(ask_gen, node, RequestKind.QUERY, question)
+                )
                 feed = feed_of(node, name, only(key), revision)
                 found = [data]
             else:
                 changes = yield from feed.fetch_gen(until_ms)
                 found = [None if record is None else record[VALUE_AT:] for *_, record, _ in changes]
-        except (NoQuorum, RevisionCompacted):
+        except RevisionCompacted:
             feed = None  # read the key again
         for data in found:
             if isinstance(predicate, Absent):

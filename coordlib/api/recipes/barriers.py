@@ -18,10 +18,10 @@ from functools import partial
 from inspect import isawaitable, iscoroutinefunction
 from typing import ClassVar, Final
 
-from coordlib.api.core.base import AsyncBlock, Node
+from coordlib.api.core.base import AsyncBlock, Node, deadline_of, look_gen
 from coordlib.api.core.codec import decode_value, encode_name, encode_value
 from coordlib.api.core.routing import shard_for
-from coordlib.api.recipes.prefixes import EphemeralKey, Items, KeyPrefix, WatchCache, deadline_of, unique_name
+from coordlib.api.recipes.prefixes import EphemeralKey, Items, KeyPrefix, WatchCache, unique_name
 from coordlib.config import plain_name
 from coordlib.errors import (
     CommitTimeout,
@@ -98,15 +98,23 @@ class _BarrierBase:
         return f"<coordlib.{type(self).__name__} {self.name!r} of {self.parties} parties>"
 
     def _wait_gen(self, party: str, timeout: float | None) -> OpGen[int]:
-        until_ms = deadline_of(self._node, self._timeout if timeout is None else timeout)
+        node = self._node
+        until_ms = deadline_of(node, self._timeout if timeout == -1 else timeout)
+        while True:
+            index = yield from look_gen(node, until_ms, partial(self._arrive_gen, party, until_ms))
+            if index is not None:
+                return index
+
+    def _arrive_gen(self, party: str, until_ms: int) -> OpGen[int | None]:
+        """Be a party. None: it has left with its session, and has time to arrive again."""
         cache = WatchCache(self._prefix)
-        yield from cache.load_gen(until_ms)
+        yield from cache.load_gen()
         self._check(cache.items, party)
         ephemeral = EphemeralKey(self._prefix, party, self._value)
         try:
             yield from ephemeral.write_gen()
             try:
-                return (yield from self._follow_gen(cache, party, until_ms))
+                index = yield from self._follow_gen(cache, party, until_ms)
             except (NoQuorum, Overloaded, QuotaExceeded, RevisionCompacted, SessionExpired) as error:
                 raise IndeterminateError(
                     f"this party has arrived at barrier {self.name!r}, and the others may have passed it: {error}"
@@ -114,6 +122,10 @@ class _BarrierBase:
         except BaseException:
             yield ephemeral.withdrawal()
             raise
+        view, now = ephemeral.request.view, self._node.clock()
+        if index is None and (view is None or view.is_valid(now) or now >= until_ms):
+            raise self._error(f"barrier {self.name!r} was reset, or this process has lost its session")
+        return index
 
     def _check(self, items: Items, party: str) -> None:
         if _BROKEN in items:
@@ -127,8 +139,8 @@ class _BarrierBase:
                     f"{self.parties}: give all of them the same number"
                 )
 
-    def _follow_gen(self, cache: WatchCache, party: str, until_ms: int) -> OpGen[int]:
-        """Watch the keys, revision by revision, until they show what has become of this party."""
+    def _follow_gen(self, cache: WatchCache, party: str, until_ms: int) -> OpGen[int | None]:
+        """Watch the keys, revision by revision, until they show what has become of this party. None: it was removed."""
         node, prefix = self._node, self._prefix
         give_up_ms = until_ms + node.request_timeout_ms
         items = cache.items
@@ -136,9 +148,7 @@ class _BarrierBase:
         while True:
             changes = yield from cache.step_gen(until_ms if party in items else give_up_ms)
             if party in changes and party not in items:
-                if _PASSED in changes:
-                    return sorted(_parties_of(changes)).index(party)
-                raise self._error(f"barrier {self.name!r} was reset, or this process has lost its session")
+                return sorted(_parties_of(changes)).index(party) if _PASSED in changes else None
             if party in items and (party in changes or _BROKEN in changes):
                 self._check(items, party)
             if cache.feed.found:
@@ -204,6 +214,7 @@ class Barrier(_BarrierBase):
     `threading.Barrier` for the threads of all processes: `cluster.barrier("loaded", 3)`. Thread-safe.
 
     A party that is interrupted stops counting, and so does one whose process dies, after `session_ttl`. The others wait on.
+    A party whose process only loses its session arrives again.
 
     The last party runs its `action` before all pass. If the action raises, the barrier breaks. Timeouts go on while it runs.
     If a party leaves meanwhile, the action runs again when the barrier is full again.
@@ -211,18 +222,17 @@ class Barrier(_BarrierBase):
     .. versionadded:: 0.1
     """
 
-    def wait(self, timeout: float | None = None) -> int:
+    def wait(self, timeout: float | None = -1) -> int:
         """
         Wait until `parties` parties wait. Returns a number from 0 to `parties - 1`, another one for each party.
 
         Args:
-            timeout: Seconds, by default those of the handle. Then the barrier breaks.
+            timeout: Seconds until the barrier breaks. None: without a limit. -1: that of the handle.
 
         Raises:
-            threading.BrokenBarrierError: The barrier is broken, or was reset, or the session of this process has ended. Nobody
-                has passed together with this party.
+            threading.BrokenBarrierError: The barrier is broken, or was reset. Nobody has passed together with this party.
             UsageError: Others wait with another number of parties.
-            NoQuorum: The cluster could not be asked; nothing happened.
+            NoQuorum: The timeout is over, and the cluster could not be asked; nothing happened.
             IndeterminateError: The cluster did not answer later on. The others may have passed.
         """
         return self._node.run(self._wait_gen(unique_name(), timeout))
@@ -257,7 +267,7 @@ class AsyncBarrier(_BarrierBase, AsyncBlock):
 
     _error = asyncio.BrokenBarrierError
 
-    async def wait(self, timeout: float | None = None) -> int:
+    async def wait(self, timeout: float | None = -1) -> int:
         """See `Barrier.wait`."""
         return await self._node.arun(self._wait_gen(unique_name(), timeout))
 
@@ -309,12 +319,12 @@ class _LatchBase:
     def _wait_gen(self, timeout: float | None) -> OpGen[bool]:
         until_ms = deadline_of(self._node, timeout)
         cache = WatchCache(self._prefix)
-        while True:
-            yield from cache.follow_gen(until_ms)
-            if len(cache.items) >= self.count:
-                return True
+        yield from look_gen(self._node, until_ms, cache.load_gen)
+        while len(cache.items) < self.count:
             if self._node.clock() >= until_ms and not cache.feed.found:
                 return False
+            yield from cache.follow_gen(until_ms)
+        return True
 
     def _reset_gen(self) -> OpGen[None]:
         _, items = yield from self._prefix.read_gen()
@@ -342,7 +352,12 @@ class Latch(_LatchBase):
         self._node.run(self._count_down_gen(unique_name() if part is None else part))
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait until the latch is open, like `threading.Event.wait`. False: it was not seen open within `timeout` seconds."""
+        """
+        Wait until the latch is open, like `threading.Event.wait`. False: it was not seen open within `timeout` seconds.
+
+        Raises:
+            NoQuorum: The timeout is over, and the cluster has never answered.
+        """
         return self._node.run(self._wait_gen(timeout))
 
     def remaining(self) -> int:

@@ -11,15 +11,15 @@ import os
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import decode_key, encode_key, encode_name, key_range
 from coordlib.api.core.feed import RETRY_SECONDS, AsyncFeedIterator, FeedIterator, FeedIteratorBase
 from coordlib.api.maps.watches import feed_of
-from coordlib.config import milliseconds, plain_name
+from coordlib.config import plain_name
 from coordlib.errors import NoQuorum, Overloaded, QuotaExceeded, RevisionCompacted
-from coordlib.machine.commands import Guard, Part, decode_reply
+from coordlib.machine.commands import Guard, Part
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.machine.transactions import Transactions, TxStatus
@@ -33,7 +33,6 @@ __all__ = [
     "KeyPrefix",
     "Observer",
     "WatchCache",
-    "deadline_of",
     "unique_name",
 ]
 
@@ -42,20 +41,10 @@ T = TypeVar("T")
 Items = dict[str, bytes]
 """The encoded values under a key prefix by name, oldest first."""
 
-READ_MS_MIN: Final = 1000
-"""Even a wait with `timeout=0` needs time for one read."""
-
 
 def unique_name() -> str:
     """A name that no other process chooses. Handles call this, because operations use no randomness."""
     return os.urandom(12).hex()
-
-
-def deadline_of(node: Node, timeout: float | None) -> int:
-    """When a wait ends that begins now. It is never shorter than `timeout`, although the clock rounds down."""
-    if timeout is None:
-        return FOREVER_MS
-    return node.clock() + milliseconds(timeout, "timeout", low=0, high=10**12) + 1
 
 
 class KeyPrefix:
@@ -83,17 +72,15 @@ class KeyPrefix:
         """A condition for `write_gen`. None: the item is not there."""
         return Maps.key_equals.part(*self.place(item), value)
 
-    def read_gen(self, until_ms: int = FOREVER_MS) -> OpGen[tuple[int, Items]]:
+    def read_gen(self) -> OpGen[tuple[int, Items]]:
         """A present revision of the cluster, and the items at it."""
         node, (start, stop) = self.node, self.span
         flat: list[bytes] = []
         revision, map_revision, is_more = 0, None, True
         while is_more:
             page = Maps.scan.part(self.map, start, stop, revision=map_revision, has_revisions=True)
-            now = node.clock()
-            deadline_ms = min(max(until_ms, now + READ_MS_MIN), now + node.request_timeout_ms)
-            reply = yield Request(RequestKind.QUERY, Transactions.read.encode((), page), deadline_ms)
-            _, index, map_revision, is_more, found = decode_reply(reply)
+            question = Transactions.read.encode((), page)
+            _, index, map_revision, is_more, found = yield from ask_gen(node, RequestKind.QUERY, question)
             revision = revision or index
             flat += found
             if found:
@@ -169,9 +156,9 @@ class WatchCache:
         self.items: Items = {}
         self.is_loaded = False
 
-    def load_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
+    def load_gen(self) -> OpGen[None]:
         """Read all keys."""
-        self.feed.since, self.items = yield from self._prefix.read_gen(until_ms)
+        self.feed.since, self.items = yield from self._prefix.read_gen()
         self.is_loaded = True
 
     def step_gen(self, until_ms: int = FOREVER_MS) -> OpGen[dict[str, bytes | None]]:
@@ -200,7 +187,7 @@ class WatchCache:
     def follow_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
         """Load, or make one step. For loops that may miss revisions, and that wait while the cluster does not answer."""
         try:
-            yield from self.step_gen(until_ms) if self.is_loaded else self.load_gen(until_ms)
+            yield from self.step_gen(until_ms) if self.is_loaded else self.load_gen()
         except RevisionCompacted:
             self.is_loaded = False
         except (NoQuorum, Overloaded):

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncGenerator, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import coordlib
+from coordlib.testing import Simulation
 from tests.clusters import Trio
 from tests.contract.locks.test_lock_kinds import KINDS, Make, every_kind
 from tests.contract.locks.test_locks import Background
@@ -133,3 +135,22 @@ def test_a_transaction_does_not_release_the_grant_of_another_handle(trio: Trio) 
         with pytest.raises(coordlib.NotHolder, match="another handle"), second.transaction() as tx:
             tx.release(theirs)
         assert len(first.lock("a").contenders()) == 2
+
+
+@every_kind
+def test_a_release_that_nobody_waits_for_is_repeated(make: Make) -> None:
+    """The connection stays, and only the messages of the holder are lost."""
+
+    def main(cluster: coordlib.Cluster) -> None:
+        lock = make(cluster)
+        lock.acquire()
+        sim.cut("holder", "n1", one_way=True)
+        lock.release(wait=False)
+        time.sleep(2)
+        sim.heal()
+        time.sleep(6)
+        assert not lock.contenders()
+
+    with Simulation(1, members=1, session_ttl=100) as sim:
+        application = sim.start("holder", main)
+        sim.run_until(lambda: application.is_done, seconds=30)

@@ -73,8 +73,9 @@ def test_waits_with_a_timeout_end_without_the_cluster() -> None:
         with pytest.raises(coordlib.IndeterminateError):
             cluster.barrier("b", 2).wait(20)
         began = time.monotonic()
-        assert not cluster.latch("l", 1).wait(2)
-        assert 2 <= time.monotonic() - began < 4  # in simulated time
+        with pytest.raises(coordlib.NoQuorum):
+            cluster.latch("l", 1).wait(2)
+        assert 10 <= time.monotonic() - began < 11  # the request timeout, in simulated time
 
     with Simulation(seed=1, members=1) as sim:
         app = sim.start("a", party)

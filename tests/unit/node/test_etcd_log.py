@@ -99,7 +99,7 @@ def eventual(process: Any) -> _Map:
 
 def flush(fleet: Fleet, client: ClientProcess, **values: int) -> None:
     eventual(client).update(values)
-    fleet.do(client, eventual(client)._flush_gen(None))
+    fleet.do(client, eventual(client)._flush_gen(-1))
 
 
 # -- members

@@ -121,7 +121,7 @@ class EventualMaps(Service):
             if not is_flushed:
                 return {}
             flushing, facts = dict(written), self._facts[worker].copy()
-            yield from map._flush_gen(None)
+            yield from map._flush_gen(-1)
             self._flushed_facts[worker] = facts
             return flushing
 

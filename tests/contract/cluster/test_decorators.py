@@ -1,0 +1,77 @@
+"""`@locked`, `@transactional` and `@leader_only` protect the body of a function, or refuse it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import io
+from collections.abc import AsyncIterator, Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import coordlib
+
+DECORATORS: dict[str, Callable[[Any], Any]] = {
+    "locked": lambda cluster: cluster.locked("a"),
+    "transactional": lambda cluster: cluster.transactional,
+    "leader_only": lambda cluster: cluster.leader_only("a"),
+}
+every_decorator = pytest.mark.parametrize("decorator", DECORATORS.values(), ids=list(DECORATORS))
+
+
+async def coroutine() -> None:
+    raise AssertionError("it has run")
+
+
+def generator() -> Iterator[None]:
+    yield
+
+
+async def async_generator() -> AsyncIterator[None]:
+    yield
+
+
+@every_decorator
+def test_a_function_that_returns_code_for_later_is_refused(cluster: coordlib.Cluster, decorator: Any) -> None:
+    """As if another decorator were below this one."""
+    managers = contextlib.contextmanager(generator), contextlib.asynccontextmanager(async_generator)
+    for function in (coroutine, generator, async_generator, *managers, contextlib.nullcontext):
+        with pytest.raises(coordlib.FlavourError, match="without protection"):
+            decorator(cluster)(lambda function=function: function())()
+    assert not cluster.lock("a").locked()
+
+
+@every_decorator
+def test_a_function_may_return_a_file_or_a_path(cluster: coordlib.Cluster, decorator: Any) -> None:
+    for result in (io.StringIO(), Path(), iter([1])):
+        assert decorator(cluster)(lambda result=result: result)() is result
+
+
+@every_decorator
+def test_a_hidden_coroutine_is_protected_or_refused(decorator: Any) -> None:
+    class Job:
+        async def __call__(self) -> bool:
+            return await cluster.lock("a").locked()
+
+    @functools.wraps(coroutine)
+    def in_a_task() -> asyncio.Task[None]:
+        return asyncio.create_task(coroutine())
+
+    async def main() -> None:
+        async with cluster:
+            assert await decorator(cluster)(Job())() == (decorator is DECORATORS["locked"])
+            with coordlib.local() as plain, pytest.raises(coordlib.FlavourError, match="an awaitable"):
+                decorator(plain)(in_a_task)()
+
+    cluster = coordlib.AsyncCluster.local()
+    asyncio.run(main())
+
+
+def test_locked_refuses_wrong_arguments_at_once() -> None:
+    wrong: list[dict[str, Any]] = [{"name": ""}, {"name": 5}, {"name": "a", "ttl": 1, "keep": True}]
+    for arguments in wrong:
+        with pytest.raises(coordlib.UsageError):
+            coordlib.local().locked(**arguments)

@@ -1,0 +1,103 @@
+"""Waiting means the same in every method that waits."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+import coordlib
+from coordlib.testing import Simulation
+
+Wait = Callable[[Any, float | None], Any]
+WAITS: dict[str, Wait] = {
+    "lock": lambda cluster, timeout: cluster.lock("a", timeout=1).acquire(timeout=timeout),
+    "kept": lambda cluster, timeout: cluster.lock("a", keep=True).acquire(timeout=timeout),
+    "rlock": lambda cluster, timeout: cluster.rlock("a").acquire(timeout=timeout),
+    "semaphore": lambda cluster, timeout: cluster.semaphore("a", 2).acquire(timeout=timeout),
+    "election": lambda cluster, timeout: cluster.election("a").campaign(timeout=timeout),
+    "latch": lambda cluster, timeout: cluster.latch("a", 0).wait(timeout),
+    "barrier": lambda cluster, timeout: cluster.barrier("a", 1, timeout=1).wait(timeout),
+    "wait_for": lambda cluster, timeout: cluster.map("m").wait_for("a", coordlib.ABSENT, timeout=timeout),
+    "consumers": lambda cluster, timeout: cluster.consumer_group("a", {"a": id}).wait(0, timeout=timeout),
+    "projection": lambda cluster, timeout: cluster.projection("a", {"a": id}).wait(0, timeout=timeout),
+}
+"""None of them has anything to wait for but the cluster."""
+
+every_wait = pytest.mark.parametrize("wait", WAITS.values(), ids=list(WAITS))
+
+
+def has_succeeded(result: object) -> bool:
+    return result is not None and result is not False
+
+
+@pytest.mark.parametrize("kind", [kind for kind in WAITS if kind not in ("consumers", "projection")])
+def test_a_timeout_of_0_looks_once(cluster: coordlib.Cluster, kind: str) -> None:
+    assert has_succeeded(WAITS[kind](cluster, 0))
+
+
+@pytest.mark.parametrize("timeout", [0, None])
+def test_a_wait_for_nothing_ends(cluster: coordlib.Cluster, timeout: float | None) -> None:
+    cluster.map("m", consistency="eventual").flush(timeout=timeout)
+    cluster.members.wait(timeout=timeout)
+    assert not cluster.lock("a").break_(timeout=timeout)
+
+
+@every_wait
+@pytest.mark.parametrize(
+    ("timeout", "outage", "succeeds"), [(0, 3, True), (None, 25, True), (60, 25, True), (1, 25, False)]
+)
+def test_a_wait_outlives_an_outage_until_its_timeout(
+    wait: Wait, timeout: float | None, outage: float, succeeds: bool
+) -> None:
+    """The cluster has the request timeout, 10 s, for each answer."""
+
+    def main(cluster: coordlib.Cluster) -> None:
+        sim.crash("n1")
+        sim.after(outage, lambda: sim.restart("n1"))
+        time.sleep(0.5)
+        if succeeds:
+            assert has_succeeded(wait(cluster, timeout))
+        else:
+            with pytest.raises((coordlib.NoQuorum, coordlib.IndeterminateError)):
+                wait(cluster, timeout)
+
+    with Simulation(1, members=1) as sim:
+        application = sim.start("waiter", main)
+        sim.run_until(lambda: application.is_done, seconds=100)
+
+
+@pytest.mark.parametrize("kind", ["lock", "kept", "rlock", "semaphore", "election", "barrier"])
+def test_a_waiter_outlives_its_session(kind: str) -> None:
+    def holder(cluster: coordlib.Cluster) -> None:
+        with cluster.lock("a"), cluster.election("a"):
+            time.sleep(30)
+        if kind == "barrier":
+            cluster.barrier("a", 2).wait()
+
+    async def waiter(cluster: coordlib.AsyncCluster) -> None:
+        await asyncio.sleep(3)
+        sim.after(1, lambda: sim.cut("waiter", "n1"))
+        sim.after(15, sim.heal)
+        wait = cluster.barrier("a", 2).wait() if kind == "barrier" else WAITS[kind](cluster, None)
+        assert has_succeeded(await wait)
+
+    with Simulation(1, members=1, session_ttl=3) as sim:
+        applications = [sim.start("holder", holder), sim.start("waiter", waiter)]
+        sim.run_until(lambda: all(each.is_done for each in applications), seconds=60)
+
+
+def test_a_waiter_that_has_lost_another_lock_is_told() -> None:
+    """Its block would go on without the outer lock."""
+
+    def main(cluster: coordlib.Cluster) -> None:
+        with pytest.raises(coordlib.SessionExpired), cluster.lock("a"):
+            sim.after(1, lambda: sim.cut("waiter", "n1"))
+            cluster.lock("a").acquire()
+
+    with Simulation(1, members=1, session_ttl=3) as sim:
+        application = sim.start("waiter", main)
+        sim.run_until(lambda: application.is_done, seconds=60)
