@@ -232,7 +232,8 @@ Reply: TypeAlias = tuple[Any, ...]
 KeyRange: TypeAlias = tuple[bytes, bytes | None]
 """Keys from the first one on, and before the second one. None: there is no end."""
 
-Topics: TypeAlias = dict[object, KeyRange | None]
+Keys: TypeAlias = KeyRange | frozenset[bytes] | None
+Topics: TypeAlias = dict[object, Keys]
 """What a caller waits for: topic -> which of its keys. None: any change."""
 
 

@@ -7,7 +7,7 @@ it may know of them is in its `Context`.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, ClassVar, Protocol
+from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
 from coordlib.machine.effects import Effect
 from coordlib.machine.history import History
@@ -15,10 +15,20 @@ from coordlib.machine.ledger import Ledger
 from coordlib.machine.limits import Limits, exceeded
 from coordlib.machine.table import Reclaimer, Space, Table
 
-__all__ = ["Contacts", "Context", "EventSource", "Kind"]
+__all__ = ["BEGINNING", "Contacts", "Context", "EventSource", "Kind", "Progress"]
 
 
 Contacts = Callable[[], dict[str, tuple[str, bool]]]
+
+
+class Progress(NamedTuple):
+    """How far a machine has come: its last log index, and the position of its newest event."""
+
+    revision: int
+    position: int
+
+
+BEGINNING: Final = Progress(0, 0)
 
 
 class EventSource(Protocol):
@@ -51,6 +61,7 @@ class Context(Space):
         leader_clock: What the leader would log as the time now. None on other members.
         news: What has changed since the node last looked: topic -> its keys that have changed, in any order. The topics are
             those of `Query.topics`. None: nobody waits for news.
+        quiet: The present query has waited, and had no news up to here. So it misses nothing that was dropped before.
         events: Those that earlier commands have appended. For queries only.
         contacts: Member -> where this member looks for it, and whether it answers. For queries only.
         scan_items_max, scans_max: For queries that read page by page. Each node may have its own. See `Tuning`.
@@ -84,6 +95,7 @@ class Context(Space):
         self.pending_bytes = 0
         self.leader_clock: Callable[[], int] | None = None
         self.news: dict[object, list[bytes]] | None = None
+        self.quiet = BEGINNING
         self.scan_items_max = 4096
         self.scans_max = 64
         self.is_readable = True

@@ -38,7 +38,7 @@ from coordlib.machine.commands import (
 from coordlib.machine.counters import Counters
 from coordlib.machine.effects import Applied
 from coordlib.machine.ids import IdWindows
-from coordlib.machine.kind import Contacts, Context, EventSource, Kind
+from coordlib.machine.kind import BEGINNING, Contacts, Context, EventSource, Kind, Progress
 from coordlib.machine.ledger import Ledger
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
@@ -276,15 +276,18 @@ class Machine:
 
     # --- reading ------------------------------------------------------------------------------------------
 
-    def query(self, query: bytes, leader_clock: Callable[[], int] | None = None) -> bytes:
+    def query(
+        self, query: bytes, leader_clock: Callable[[], int] | None = None, quiet: Progress = BEGINNING
+    ) -> bytes:
         """
         The reply to a query; errors are replies, too. Changes nothing that is replicated.
 
         Args:
             leader_clock: What the leader would log as the time now. See `Context`.
+            quiet: Of a query that has waited. See `Context`.
         """
         context = self._context
-        context.leader_clock = leader_clock
+        context.leader_clock, context.quiet = leader_clock, quiet
         try:
             declared, args = decode_query(query, self.limits)
             if declared.kind in self.refused_queries:
@@ -295,15 +298,20 @@ class Machine:
         except CoordError as error:
             return encode_error(error)
 
-    def wait_condition(self, query: bytes) -> bytes | None:
+    def wait_condition(self, query: bytes, quiet: Progress = BEGINNING) -> bytes | None:
         """The reply to a query that a caller waits for. None: the caller has to wait longer."""
+        self._context.quiet = quiet
         try:
             declared, args = decode_query(query, self.limits)
         except CoordError as error:
             return encode_error(error)
         if declared.is_pending is not None and declared.is_pending(self._context.kinds[declared.kind], *args):
             return self.query(query) if declared.kind in self.refused_queries else None
-        return self.query(query)
+        return self.query(query, None, quiet)
+
+    @property
+    def progress(self) -> Progress:
+        return Progress(self.applied_index, self.kind(Streams).next - 1)
 
     def topics(self, query: bytes) -> Topics:
         """Which `news` may end the wait for a query. `wait_condition` has returned None for it."""

@@ -7,9 +7,13 @@ A record is ``>QQQ`` (create revision, mod revision, version) and then the value
 """
 
 import struct
-from collections import OrderedDict
+from bisect import bisect_right
+from collections import OrderedDict, deque
 from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
 from heapq import merge, nsmallest
+from itertools import islice, repeat
+from operator import itemgetter
 from typing import Annotated, Any, TypeAlias
 
 from coordlib.cbor import MALFORMED, encode, read
@@ -34,7 +38,7 @@ from coordlib.machine.ledger import Ledger
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, Limits, exceeded
 from coordlib.machine.table import BytesTable, Table, View
 
-__all__ = ["VALUE_AT", "Maps"]
+__all__ = ["NAME_SEPARATOR", "VALUE_AT", "Maps", "split_page"]
 
 _REVISIONS = struct.Struct(">QQQ")
 VALUE_AT = _PREFIX = _REVISIONS.size  # where the value begins in a record
@@ -46,6 +50,9 @@ ENDED_MAX = 256  # keys in one `tidy`
 _LOOKBACK_MAX = 10_000  # changes that a condition looks through: in about 1 ms
 _CHANGE_BYTES = 32  # of a change in a reply, beside its key and records
 CURSORS_BYTES_MAX = 64 * 1024 * 1024  # held for all cursors together, because maps have changed
+NAME_SEPARATOR = b"\xff"  # no UTF-8 text has this byte
+_RECENT_MAX = 1024  # changes. Only a query that is further behind looks at each of its maps
+_TOPICS_MAX = 16  # a query of more maps waits for the one topic "maps"
 
 RESERVED_MAPS = frozenset(
     b"coordlib." + name
@@ -70,7 +77,19 @@ def _check_bound(value: Any, limits: Limits) -> None:
 
 
 Bound: TypeAlias = Annotated[bytes, _check_bound]  # of a range of keys
-Wants: TypeAlias = Annotated[Sequence[tuple[Name, Uint, Bound, Bound | None]], "maps_max"]
+Names: TypeAlias = Annotated[bytes, "entry_size_bytes_max"]  # of maps, joined by `NAME_SEPARATOR`
+
+
+@lru_cache(maxsize=32)
+def _split_names(names: bytes) -> frozenset[bytes]:
+    """A client asks for the same maps again and again, and there may be thousands."""
+    return frozenset(names.split(NAME_SEPARATOR))
+
+
+def split_page(rows: list[Any], up_to: int) -> tuple[list[Any], list[Any]]:
+    """Split the rows of `Maps.changes`: those of whole log entries, and those of an entry that goes on in the next page."""
+    end = bisect_right(rows, up_to, key=itemgetter(1))
+    return rows[:end], rows[end:]
 
 
 class _Cursor:
@@ -109,6 +128,7 @@ class Maps(Kind):
         self.forgotten = 0  # the last revision at which a map was changed that has no history any more
         self.cleared: dict[bytes, bytes] = {}  # map -> the key from which on it may have obsolete expiries
         self._cursors: OrderedDict[tuple[bytes, int], _Cursor] = OrderedDict()
+        self._recent: deque[tuple[int, bytes]] = deque(maxlen=_RECENT_MAX)  # revision, map; not replicated
 
     # --- commands -----------------------------------------------------------------------------------------
 
@@ -186,6 +206,7 @@ class Maps(Kind):
             self.history_bytes -= history.size_bytes
             self.histories[name] = History(index, history.changes_max, history.age_ms_max)
             self.context.reclaimer.add(history.parts())
+            self._announce(name, None)
         return count, index
 
     @command(40)
@@ -646,74 +667,114 @@ class Maps(Kind):
                 self._cursors.pop(key).close()
 
     @query(7)
-    def changes(self, wants: Wants, limit_bytes: Uint = 256 * 1024) -> Reply:
+    def changes(
+        self,
+        names: Names,
+        since: Uint,
+        start: Bound = b"",
+        stop: Bound | None = None,
+        skip: Uint = 0,
+        until: Uint | None = None,
+        limit_bytes: Uint = 256 * 1024,
+    ) -> Reply:
         """
-        What has changed in some maps, in the order of the log. All changes of a log entry come together.
+        One page of the changes of some maps after the revision `since`, with start <= key < stop, in the order of the log.
 
-        Reply: revision up to which nothing is missing, [[place in `wants`, revision, log_time in ms, key, new record or
-        None, old record or None], ...].
+        Reply: revision up to which nothing is missing, [[map, revision, log_time in ms, key, new record or None, old
+        record or None], ...].
 
-        A revision that this member has not applied yet is no error: there is nothing to tell.
+        A page may end within a log entry: see `split_page`. A revision that this member has not applied yet is no error:
+        there is nothing to tell.
 
         Args:
-            wants: (map, since, start, stop): changes after the revision `since`, of keys from `start` on and before `stop`.
-            limit_bytes: The first log entry comes even if it is larger.
+            skip: Leave out the first changes. The earlier pages have brought so many of the next entry.
+            until: Leave out later revisions, and do not wait for changes.
+            limit_bytes: The first change comes even if it is larger.
 
         Raises:
-            RevisionCompacted: Changes after `since` are no longer known. `oldest` is the first revision to ask for.
+            RevisionCompacted: Changes after `since` are no longer known, of the maps in `names`. `oldest` is the first
+                revision to ask for.
         """
         limit_bytes = min(limit_bytes, PAGE_BYTES_MAX)
-        up_to = self.context.index
-        found: list[tuple[int, int, int, bytes, bytes | None, bytes | None]] = []
+        up_to = self.context.index if until is None else min(until, self.context.index)
+        found: list[tuple[bytes, int, int, bytes, bytes | None, bytes | None]] = []
         size = 0
-        for revision, place, change in self._changes_of(wants):
-            if found and size >= limit_bytes and found[-1][1] != revision:
-                up_to = found[-1][1]
-                break
-            _, time_ms, key, new, old, _ = change
-            found.append((place, revision, time_ms, key, new, old))
-            size += _CHANGE_BYTES + len(key) + len(new or b"") + len(old or b"")
+        for name, change in islice(
+            self._changes_of(names, since, start, stop), min(skip, INT_RANGE[-1]), None
+        ):
+            revision, time_ms, key, new, old, _ = change
+            if revision > up_to or (found and size >= limit_bytes):
+                return min(up_to, revision - 1), found
+            found.append((name, revision, time_ms, key, new, old))
+            size += _CHANGE_BYTES + len(name) + len(key) + len(new or b"") + len(old or b"")
         return up_to, found
 
     @changes.waits_while
-    def _is_unchanged(self, wants: Wants, limit_bytes: int) -> bool:
+    def _is_unchanged(
+        self, names: bytes, since: int, start: bytes, stop: bytes | None, skip: int, until: int | None, _: int
+    ) -> bool:
         try:
-            return next(self._changes_of(wants), None) is None
+            return until is None and next(self._changes_of(names, since, start, stop), None) is None
         except RevisionCompacted:
             return False
 
     @changes.waits_for
-    def _topics(self, wants: Wants, limit_bytes: int) -> Topics:
-        """Single keys, or ranges of a map. See `_note`."""
+    def _topics(self, names: bytes, since: int, start: bytes, stop: bytes | None, *_: object) -> Topics:
+        """Single keys, ranges of a map, or many maps. See `_announce`."""
+        wanted = _split_names(names)
+        if len(wanted) > _TOPICS_MAX:
+            return {"maps": wanted}
         topics: Topics = {}
-        for name, _, start, stop in wants:
+        for name in sorted(wanted):
+            topics[name, None] = None
             if stop == start + b"\0":
                 topics[name, start] = None
             else:
-                topics[name] = None if name in topics else (start, stop)
+                topics[name] = start, stop
         return topics
 
-    def _changes_of(self, wants: Wants) -> Iterator[tuple[int, int, Change]]:
-        """Yield revision, place in `wants`, change; in the order of the log."""
-        for name, since, _, _ in wants:
+    def _changes_of(
+        self, names: bytes, since: int, start: bytes, stop: bytes | None
+    ) -> Iterator[tuple[bytes, Change]]:
+        """Map and change, in the order of the log. Raises as `changes` does."""
+        since = max(since, self.context.quiet.revision)
+        found: list[Iterator[tuple[bytes, Change]]] = []
+        lost: dict[bytes, int] = {}
+        for name in sorted(self._changed_since(_split_names(names), since)):
             history = self.histories.get(name)
             oldest = self.forgotten if history is None else history.compacted
-            if since < oldest:
-                raise RevisionCompacted(
-                    f"the changes after revision {since} are no longer known, only those after {oldest}: read the map, "
-                    "and go on from there",
-                    revision=since,
-                    oldest=oldest,
-                )
-        return merge(*[self._changes_in(place, *want) for place, want in enumerate(wants)])
+            if since < oldest and not (stop == start + b"\0" and self._was_unchanged(name, start, since)):
+                lost[name] = oldest
+            elif history is not None:
+                found.append(zip(repeat(name), history.since(since, start, stop)))
+        if lost:
+            oldest = max(lost.values())
+            raise RevisionCompacted(
+                f"the changes after revision {since} are no longer known, only those after {oldest}: read the map, "
+                "and go on from there",
+                revision=since,
+                oldest=oldest,
+                names=NAME_SEPARATOR.join(lost),
+            )
+        return merge(*found, key=lambda each: each[1][0])
 
-    def _changes_in(
-        self, place: int, name: bytes, since: int, start: bytes, stop: bytes | None
-    ) -> Iterator[tuple[int, int, Change]]:
+    def _changed_since(self, names: frozenset[bytes], since: int) -> frozenset[bytes]:
+        """Those maps that may have changed after a revision. As a rule, the time does not grow with their number."""
+        if len(names) > 1 and self.forgotten <= since:
+            changed: set[bytes] = set()
+            for revision, name in reversed(self._recent):
+                if revision <= since:
+                    return names & changed
+                changed.add(name)
+        return names
+
+    def _was_unchanged(self, name: bytes, key: bytes, since: int) -> bool:
+        """Whether the record of a key proves that it has not changed from a revision until its history begins."""
         history = self.histories.get(name)
-        if history is not None:
-            for change in history.since(since, start, stop):
-                yield change[0], place, change
+        if history is None:
+            return False
+        _, _, record = next(history.versions(key, self._record(name, key), history.compacted))
+        return record is not None and _unpack_from(record)[1] <= since
 
     @query(8)
     def versions(self, name: Name, key: Key, at: Uint | None = None, limit: Uint = 1000) -> Reply:
@@ -771,9 +832,7 @@ class Maps(Kind):
     def _note(self, name: bytes, key: bytes, new: bytes | None, old: bytes | None) -> None:
         """Add a change to the history of a map, and drop old ones if there are too many."""
         context = self.context
-        if context.news is not None:
-            context.news.setdefault(name, []).append(key)
-            context.news[name, key] = []
+        self._announce(name, key)
         history = self.histories.get(name)
         if history is None:
             history = self._begin_history(name)
@@ -782,6 +841,16 @@ class Maps(Kind):
             self.history_bytes -= history.drop_due(context.now_ms)
         if self.history_bytes > context.limits.history_size_bytes_max:
             self._shrink_histories()
+
+    def _announce(self, name: bytes, key: bytes | None) -> None:
+        """Let the queries of `changes` find a change. None: all keys were removed, and the history does not have them."""
+        self._recent.append((self.context.index, name))
+        news = self.context.news
+        if news is not None:
+            news.setdefault("maps", []).append(name)
+            news[name, key] = []
+            if key is not None:
+                news.setdefault(name, []).append(key)
 
     def _begin_history(self, name: bytes) -> History:
         limits = self.context.limits

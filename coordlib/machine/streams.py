@@ -334,6 +334,7 @@ class Streams(Kind):
         Raises:
             RevisionCompacted: Events after this position were dropped.
         """
+        after = max(after, self.context.quiet.position)
         position = self._following(after)
         if position >= self.next:
             return after, []

@@ -38,6 +38,7 @@ __all__ = [
     "Interruption",
     "Join",
     "OpGen",
+    "OrderedQuery",
     "Outcome",
     "Pause",
     "PiggybackedCommand",
@@ -242,6 +243,12 @@ class Expiry(Withdrawal):
 
 class GrantWait(Request):
     """A WAIT for a lock. A notice of the leader ends it, too. So it is sent only if that notice is late."""
+
+    __slots__ = ()
+
+
+class OrderedQuery(Request):
+    """A QUERY whose reply shows no later command of this process: those are not sent until it has ended."""
 
     __slots__ = ()
 

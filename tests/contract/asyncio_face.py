@@ -26,7 +26,6 @@ import coordlib
 Job = tuple[Callable[[], Any], contextvars.Context, Future[Any]]
 DECORATORS = {"locked", "leader_only", "transactional"}
 AWAIT_THEIR_FUNCTIONS = {"before_commit", "on_commit", "on_abort", "barrier", "consumer_group"}
-BEGIN_WHEN_AWAITED = {"watch", "subscribe"}
 _MISSING = object()
 
 
@@ -174,8 +173,7 @@ class Proxy:
                 return functools.partial(face.decorate, found(*args, **kwargs))
             if name in AWAIT_THEIR_FUNCTIONS:
                 args = tuple(map(_as_async, args))
-            result = face.call(found, *args, **kwargs)
-            return result.__enter__() if name in BEGIN_WHEN_AWAITED else result
+            return face.call(found, *args, **kwargs)
 
         return method
 

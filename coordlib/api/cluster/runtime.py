@@ -42,7 +42,7 @@ from coordlib.ops.request import (
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
-    from coordlib.machine.maps import Maps
+    from coordlib.node.client.copies import CopiedMaps
 
 __all__ = ["ClusterNode"]
 
@@ -146,7 +146,6 @@ class ClusterNode:
         self._registrations: list[_Registration] = []
         self._lasting_parts: dict[object, Any] = {}
         self.background: dict[Background, None] = {}
-        self.sequential_maps: set[bytes] = set()
         self._runtime = _Runtime([])
         self._forked_runtimes = fork.PerProcess(self._make_forked_runtime)
 
@@ -198,7 +197,7 @@ class ClusterNode:
         return self._runtime.kept_locks
 
     @property
-    def maps(self) -> Maps:
+    def maps(self) -> CopiedMaps:
         return self.driver.maps
 
     @property
@@ -282,6 +281,7 @@ class ClusterNode:
 
             if runtime.loop is None or runtime.loop.is_closed():
                 runtime.loop = _get_running_loop()
+                runtime.paused.update({work: None for work in list(self.background) if work.was_cancelled})
             self._resume(runtime, has_loop=_get_running_loop() is not None)
 
     def _resume(self, runtime: _Runtime, *, has_loop: bool) -> None:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NewType, Protocol, TypeVar
 from coordlib.config import milliseconds
 from coordlib.errors import CoordError, FlavourError, NoQuorum, Overloaded
 from coordlib.machine import commands
-from coordlib.machine.maps import Maps
+from coordlib.node.client.copies import CopiedMaps
 from coordlib.node.common.effects import InboundCall
 from coordlib.ops.request import (
     FOREVER_MS,
@@ -111,11 +111,7 @@ class Node(Protocol):
     # -- sequential maps
 
     @property
-    def sequential_maps(self) -> set[bytes]:
-        """Names of the maps that it has opened with consistency="sequential"."""
-
-    @property
-    def maps(self) -> Maps:
+    def maps(self) -> CopiedMaps:
         """The maps as this process has them, for every thread: see `Maps.peek`."""
 
     @property
@@ -214,7 +210,7 @@ class NodeDriver(RequestDriver, Protocol):
     def stop(self, timeout_seconds: float) -> None: ...
 
     @property
-    def maps(self) -> Maps: ...
+    def maps(self) -> CopiedMaps: ...
 
     @property
     def fresh_ms(self) -> int | None: ...
@@ -248,6 +244,10 @@ class Background(Protocol):
     @property
     def needs_loop(self) -> bool:
         """Whether it runs in a task."""
+
+    @property
+    def was_cancelled(self) -> bool:
+        """Whether its task has ended with its event loop. It then goes on in the next loop that uses the handle."""
 
     def resume(self) -> None:
         """The handle has a new driver: go on there. Must not wait. With `needs_loop`, it is called in the event loop."""

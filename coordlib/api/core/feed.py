@@ -4,10 +4,19 @@ How a watch or a subscription resumes: it gets the changes of a map, or the even
 A `Feed` long-polls a member from its cursor: the last revision or position that it has seen (see `node.member.local_queries`).
 Any member can answer. So it resumes from its cursor after a reconnect, a change of leader or a restart. The history that the
 members keep anyway is the only buffer: a slow consumer costs no memory.
+
+Everything that follows changes keeps one contract:
+
+* The start is fixed by the call that makes it. For tasks, see `AsyncFeedIterator`.
+* Each reply moves the cursor on, also if nothing that is wanted has changed.
+* A member that is silent, behind or without a leader is left for another one (see `node.client.local_queries`).
+* If no member answers, or the history lacks changes, an iterator raises. What runs in the background logs a warning and goes
+  on, if need be from a new copy of the state.
 """
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
@@ -19,10 +28,13 @@ from coordlib.api.core.positions import latest, part_of, with_part
 from coordlib.api.core.routing import Router, count_gen
 from coordlib.errors import CoordError, NoQuorum, Overloaded
 from coordlib.machine import commands
+from coordlib.node.client.local_queries import POLL_MS_MIN
 from coordlib.ops.request import FOREVER_MS, Interruption, Join, OpGen, Pause, Request, wake_all
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncFeedIterator", "Feed", "FeedIterator", "FeedIteratorBase", "ShardsFeed"]
+
+log = logging.getLogger("coordlib")
 
 T = TypeVar("T")
 
@@ -50,6 +62,7 @@ class Feed:
     """
 
     index = others = 0
+    _has_warned = False
 
     def __init__(self, node: Node, question: Callable[[int], bytes], since: int) -> None:
         self._node = node
@@ -64,10 +77,21 @@ class Feed:
             node.driver.submit(Interruption(request))
 
     def fetch_gen(self, until_ms: int = FOREVER_MS) -> OpGen[list[Any]]:
-        """What comes next. Waits until there is something, but not for ever: then it returns nothing. Raises as `fill_gen`."""
-        yield from self.fill_gen(until_ms)
+        """What `poll_gen` finds. Raises as it does."""
+        yield from self.poll_gen(until_ms)
         found, self.found = self.found, deque()
         return list(found)
+
+    def poll_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
+        """`fill_gen` for callers that go on while no member answers: it logs that, and does not raise NoQuorum."""
+        try:
+            yield from self.fill_gen(until_ms)
+        except NoQuorum as error:
+            if not self._has_warned:
+                log.warning("changes do not arrive: %s", error, extra={"event": "feed.stalled"})
+            self._has_warned = True
+        else:
+            self._has_warned = False
 
     def fill_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
         """
@@ -75,25 +99,33 @@ class Feed:
 
         Raises:
             RevisionCompacted: Some of it is no longer kept.
+            NoQuorum: No member has answered within the request timeout. The next call goes on.
         """
-        node, since = self._node, self.since
-        deadline_ms = min(until_ms, node.clock() + node.request_timeout_ms)
-        self.request = Request(RequestKind.LOCAL_QUERY, self._question(since), deadline_ms)
+        body, deadline_ms = self._next_question(), self._deadline_ms()
+        self.request = Request(RequestKind.LOCAL_QUERY, body, min(until_ms, deadline_ms))
         try:
             reply = yield self.request
         except NoQuorum:
-            return  # no member could answer
+            if until_ms < deadline_ms:
+                return
+            raise
         except Overloaded:
             yield Pause(RETRY_SECONDS)
             return
         finally:
             self.request = None
-        if not reply:
-            return  # interrupted
-        up_to, rows = _answer(reply)
-        if self.since == since:  # otherwise another task has fetched the same
-            up_to, found = max(since, up_to), deque(rows)  # the member may be behind
-            self.since, self.found = up_to, found  # without a call between them, where Ctrl-C could come
+        if reply and body == self._next_question():  # not interrupted, and no other task has fetched the same
+            up_to, rows = _answer(reply)
+            self._accept(max(self.since, up_to), rows)  # the member may be behind
+
+    def _deadline_ms(self) -> int:
+        return self._node.clock() + max(self._node.request_timeout_ms, POLL_MS_MIN)
+
+    def _next_question(self) -> bytes:
+        return self._question(self.since)
+
+    def _accept(self, up_to: int, rows: list[Any]) -> None:
+        self.since, self.found = up_to, deque(rows)  # without a call between them, where Ctrl-C could come
 
 
 class ShardsFeed(Feed):
@@ -107,6 +139,7 @@ class ShardsFeed(Feed):
         super().__init__(node, question, since)
         self._router = Router(node, lambda: node)
         self._asked: dict[int, Request] = {}  # by shard, the oldest first
+        self._early: Request | None = None  # has the deadline of its caller, so its timeout is no error
         self._joins: deque[Request] = deque()
 
     def interrupt(self, node: Node) -> None:
@@ -115,33 +148,39 @@ class ShardsFeed(Feed):
             self._router.submit(Interruption(request))
 
     def fill_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
-        deadline_ms = min(until_ms, self._node.clock() + self._node.request_timeout_ms)
+        deadline_ms = self._deadline_ms()
+        end_ms = min(until_ms, deadline_ms)
         try:
-            count = yield from count_gen(self._node, Request(RequestKind.LOCAL_QUERY, b"", deadline_ms))
+            count = yield from count_gen(self._node, Request(RequestKind.LOCAL_QUERY, b"", end_ms))
             if count == 1:
                 yield from super().fill_gen(until_ms)
                 return
             for index in range(count):
-                self._ask(index, deadline_ms)
-            yield Join(self._add, deadline_ms)
+                self._ask(
+                    index, deadline_ms if index else end_ms, is_early=not index and end_ms < deadline_ms
+                )
+            yield Join(self._add, end_ms)
         except NoQuorum:
             self._asked = {}  # no node thread has ended them: for example, they are those of the parent process
-            return
+            if until_ms < deadline_ms:
+                return
+            raise
         index = self._answered()
         if index < 0 or self.found:
             return  # another task was first
         request = self._asked.pop(index)
         if isinstance(request.error, Overloaded):
             yield Pause(RETRY_SECONDS)
-        elif request.error is not None and not isinstance(request.error, NoQuorum):
-            raise request.error
-        elif request.error is None and request.reply:
+        elif request.error is not None:
+            if not (request is self._early and isinstance(request.error, NoQuorum)):
+                raise request.error
+        elif request.reply:
             up_to, rows = _answer(request.reply)
             since, found = latest(self.since, with_part(0, index, up_to)), deque(rows)
             self.index, self.others = index, with_part(since, index, 0)
             self.since, self.found = since, found
 
-    def _ask(self, index: int, deadline_ms: int) -> None:
+    def _ask(self, index: int, deadline_ms: int, *, is_early: bool) -> None:
         """Ask a shard, unless it has the same question. That of shard 0 ends the wait at its deadline."""
         before = self._asked.get(index)
         body = self._question(part_of(self.since, index))
@@ -154,6 +193,8 @@ class ShardsFeed(Feed):
         request.wake = self._wake
         self._router.submit(request)
         self._asked[index] = request
+        if is_early:
+            self._early = request
 
     def _answered(self) -> int:
         """The index of a shard whose question has ended, or -1."""
@@ -173,12 +214,12 @@ class ShardsFeed(Feed):
 
 
 class FeedIteratorBase(Generic[T]):
-    """What the iterators for threads and for tasks share. `since` is None: from now on."""
+    """What the iterators for threads and for tasks share. Unless it has begun, the feed follows from now on."""
 
-    def __init__(self, node: Node, question: Callable[[int], bytes], since: int | None) -> None:
+    def __init__(self, node: Node, feed: Feed, has_begun: bool) -> None:
         self._node = node
-        self._feed = Feed(node, question, since or 0)
-        self._has_begun = since is not None
+        self._feed = feed
+        self._has_begun = has_begun
         self._is_closed = False
 
     def close(self) -> None:
@@ -187,8 +228,8 @@ class FeedIteratorBase(Generic[T]):
         with suppress(CoordError):  # the node is closed, or the parent's: nothing waits any more
             self._feed.interrupt(self._node)
 
-    def _now_gen(self) -> OpGen[int]:
-        """The present place."""
+    def _now_gen(self, deadline_ms: int) -> OpGen[int]:
+        """The present place, by an `OrderedQuery`."""
         raise NotImplementedError
 
     @property
@@ -211,10 +252,12 @@ class FeedIteratorBase(Generic[T]):
         del found[0]  # without a call after it, where Ctrl-C could come
         return shown
 
-    def _begin_gen(self) -> OpGen[None]:
+    def _begin_gen(self, deadline_ms: int | None = None) -> OpGen[None]:
         if not self._has_begun:
-            since = yield from self._now_gen()
-            if not self._has_begun:  # by another task
+            since = yield from self._now_gen(
+                deadline_ms or self._node.clock() + self._node.request_timeout_ms
+            )
+            if not self._has_begun:  # by another task, or in the background
                 self._feed.since, self._has_begun = since, True
 
     def _wait_gen(self) -> OpGen[None]:
@@ -247,7 +290,20 @@ class FeedIterator(FeedIteratorBase[T], Iterator[T]):
 
 
 class AsyncFeedIterator(FeedIteratorBase[T], AsyncIterator[T], AsyncBlock):
-    """For tasks."""
+    """
+    For tasks.
+
+    The call that makes it cannot wait for the cluster. It sends the question for the start, and later writes of this process
+    are held back until the answer is there.
+    """
+
+    def _begin_soon(self) -> None:
+        def begin_gen() -> OpGen[None]:
+            with suppress(CoordError):  # the first wait asks again, and raises it
+                yield from self._begin_gen(FOREVER_MS)
+
+        if not self._has_begun:
+            self._node.run_in_background(begin_gen())
 
     async def __anext__(self) -> T:
         if self._found and not self._is_closed:

@@ -27,6 +27,7 @@ from coordlib.ops.request import (
     Interruption,
     Join,
     OpGen,
+    OrderedQuery,
     Request,
     RequestDriver,
     Step,
@@ -40,7 +41,7 @@ from coordlib.wire.messages import RequestKind
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
-    from coordlib.machine.maps import Maps
+    from coordlib.node.client.copies import CopiedMaps
 
 __all__ = [
     "Router",
@@ -74,7 +75,6 @@ class Shard:
         self.tag = tag
         self.apart = apart
         self.request_timeout_ms = root.request_timeout_ms
-        self.sequential_maps = root.sequential_maps
         self.background = root.background
         self.shard = root.shard
         self.enter_loop = root.enter_loop
@@ -108,7 +108,7 @@ class Shard:
         return self.root.cluster_uuid
 
     @property
-    def maps(self) -> Maps:
+    def maps(self) -> CopiedMaps:
         return self.driver.maps
 
     @property
@@ -212,7 +212,7 @@ def _send_to_all(node: Node, request: Request, to: AllShards) -> None:
         wake_all([request])
 
     for index in range(count):
-        copy = Request(request.kind, request.body, request.deadline_ms, is_detached=request.is_detached)
+        copy = type(request)(request.kind, request.body, request.deadline_ms, is_detached=request.is_detached)
         copy.wake = partial(take, index, copy)
         node.shard(index).send(copy)
 
@@ -285,6 +285,7 @@ def count_gen(node: Node, before: Request | None = None) -> OpGen[int]:
     if not node.shard_count:
         is_local = before is not None and before.kind in (RequestKind.LOCAL_QUERY, RequestKind.COPY_QUERY)
         deadline_ms = node.clock() + node.request_timeout_ms if before is None else before.deadline_ms
+        is_local |= isinstance(before, OrderedQuery)  # it must leave before the session opens
         kind = RequestKind.LOCAL_QUERY if is_local else RequestKind.QUERY
         yield Request(kind, Transactions.read.encode(), deadline_ms)
         if not node.shard_count:

@@ -13,8 +13,7 @@ from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import EVERYTHING, Span, decode_key, decode_value, encode_value
 from coordlib.api.core.guards import EncodedGuard, write_gen
 from coordlib.api.core.write_buffer import WriteBuffer, scan_gen
-from coordlib.errors import CommitTimeout, CoordError, KeyExists, UsageError
-from coordlib.machine.commands import Part
+from coordlib.errors import ClusterClosed, CommitTimeout, CoordError, KeyExists, UsageError
 from coordlib.machine.maps import Maps
 from coordlib.machine.transactions import Transactions
 from coordlib.ops.request import OpGen
@@ -109,7 +108,12 @@ class ReplicatedMap:
         return ask_gen(self._node, RequestKind.QUERY, body)
 
     def _command(self, body: bytes, guard: EncodedGuard = None) -> OpGen[list[Any]]:
-        return write_gen(self._node, body, guard)
+        reply = yield from write_gen(self._node, body, guard)
+        yield from self._reach_gen(reply[-1])
+        return reply
+
+    def _reach_gen(self, revision: int) -> OpGen[None]:
+        return reach_writes_gen(self._node, [self.name], revision)
 
     def get_gen(self, key: bytes) -> OpGen[bytes | None]:
         (value,) = yield from self._query(Maps.get.encode(self.name, key))
@@ -231,16 +235,14 @@ class LocalMap(ReplicatedMap):
         self.maps, self._asked_ms = node.maps, asked_ms or self._asked_ms
         return reply
 
-    def _command(self, body: bytes, guard: EncodedGuard = None) -> OpGen[list[Any]]:
-        reply = yield from super()._command(body, guard)
-        yield from reach_gen(self.node, self.name, int(reply[-1]))
-        return reply
+    def _reach_gen(self, revision: int) -> OpGen[None]:
+        return reach_gen(self.node, self.name, revision)
 
     def insert_gen(self, key: bytes, value: bytes, guard: EncodedGuard) -> OpGen[int]:
         try:
             return (yield from super().insert_gen(key, value, guard))
         except KeyExists as error:
-            yield from reach_gen(self.node, self.name, int(error.details["revision"]))
+            yield from self._reach_gen(int(error.details["revision"]))
             raise
 
 
@@ -264,16 +266,21 @@ def reach_gen(node: Node, name: bytes, revision: int) -> OpGen[None]:
         ) from error
 
 
-def reach_writes_gen(node: Node, writes: Iterable[Part], revision: int) -> OpGen[None]:
+def reach_writes_gen(node: Node, names: Iterable[bytes], revision: int) -> OpGen[None]:
     """
-    Wait until this process can read the writes of a transaction, if they are to its sequential maps.
+    Let the sequential reads of this process see its writes to these maps. It waits if the process has a copy of one.
 
     Raises:
         CommitTimeout: As `reach_gen`.
     """
-    names = node.sequential_maps.intersection([part[1] for part in writes])
-    if names:
-        yield from reach_gen(node, min(names), revision)
+    try:
+        maps = node.maps
+    except ClusterClosed:
+        return  # after a restart, the first read catches up with the cluster
+    if revision > maps.written:  # without a call before the assignment, where another thread could come
+        maps.written = revision
+    if copied := maps.wanted.intersection(names):
+        yield from reach_gen(node, min(copied), revision)
 
 
 class PastMapReads:

@@ -198,7 +198,7 @@ class _BatchBase:
         )
         status, reason, revision, _, failed = yield from ask_gen(self._node, RequestKind.COMMAND, body)
         if status == TxStatus.COMMITTED:
-            yield from reach_writes_gen(self._node, then + otherwise, revision)
+            yield from reach_writes_gen(self._node, [write[1] for write in then + otherwise], revision)
             return _result(failed, revision)
         if reason == "lock-lost":
             raise LockLost("a lock that guards the batch is no longer held; nothing was written")

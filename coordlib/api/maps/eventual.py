@@ -334,6 +334,9 @@ class _Following(_WatchBase[K, V]):
     def _found(self) -> deque[Any]:
         return self._watcher.taken
 
+    def _note_told(self, change: Change[K, V]) -> None:
+        """It has no history to lose."""
+
     def _wait_gen(self) -> OpGen[None]:
         node, replica, watcher = self._node, self._replica, self._watcher
 

@@ -490,7 +490,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
 
         Args:
             changes: At least so many are kept. 0 switches the history off. Then old revisions cannot be read, and watches of
-                this map fail with RevisionCompacted at its next change.
+                this map miss each change: see `Watch`.
             seconds: Older changes are dropped, even if there are few.
         """
         self._node.run(self._keep_history_gen(changes, seconds))
@@ -506,6 +506,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         prefix: str | bytes | None = None,
         since: int | None = None,
         on_change: Callable[[Change[K, V]], object] | None = None,
+        on_reload: Callable[[], object] | None = None,
     ) -> Watch[K, V]:
         """
         All changes of a key from now on, each once and in order. Without a key: of all keys.
@@ -527,12 +528,15 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
             since: Also the changes after this revision, as far as the map keeps them. A write that begins when this method
                 has returned is seen in any case.
             on_change: Call this with each change, on a daemon thread of its own. If it raises, the error is logged and the next
-                change comes. If the watch itself fails (see `Watch`), it ends with an error in the log.
+                change comes. While no member answers, the watch logs a warning and waits.
+            on_reload: If the history has lost changes, a watch with `on_change` logs a warning, calls this, and reloads.
+                `on_change` then gets each present key, and the removal of the keys that it was told of before. These changes
+                have no `previous`, and the time of the reload. Use it to forget keys that you have from elsewhere.
 
         Returns:
             The watch. It ends at its `close()`, or with its `with` block.
         """
-        return Watch(*self._watch_arguments(key, prefix, since))._begin(on_change)
+        return Watch(*self._watch_arguments(key, prefix, since))._begin(on_change, on_reload)
 
     def wait_for(
         self,
@@ -544,8 +548,8 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         """
         Wait until a key is there, and `predicate` is true of its value. Returns this value.
 
-        The predicate sees the present value and every later one. So nothing is missed that comes and goes quickly. To wait
-        until a key is gone, give `coordlib.ABSENT` instead.
+        The predicate sees the present value and every later one. So nothing is missed that comes and goes quickly, as long as
+        the history has it. To wait until a key is gone, give `coordlib.ABSENT` instead.
 
         Raises:
             WaitTimeout: It did not come within `timeout` seconds. This is also a TimeoutError.
@@ -662,7 +666,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         """
         Remove everything in one command.
 
-        If there are more than 4,096 keys, the history of the map begins anew: its watches raise RevisionCompacted.
+        If there are more than 4,096 keys, the history of the map begins anew: its watches raise RevisionCompacted, or reload.
         """
         self._node.run(self._clear_gen())
 
@@ -782,14 +786,14 @@ class AsyncMap(_AsyncMapReader[K, V]):
         prefix: str | bytes | None = None,
         since: int | None = None,
         on_change: Callable[[Change[K, V]], object] | None = None,
+        on_reload: Callable[[], object] | None = None,
     ) -> AsyncWatch[K, V]:
         """
         All changes of a key, each once and in order: `async for change in m.watch("eur")`. See `Map.watch`.
 
-        Without `since` the watch begins with `async for` or `async with`. `on_change` runs in a task, and may be a coroutine
-        function.
+        See `AsyncWatch` for its start. `on_change` and `on_reload` run in a task, and may be coroutine functions.
         """
-        return AsyncWatch(*self._watch_arguments(key, prefix, since))._begin(on_change)
+        return AsyncWatch(*self._watch_arguments(key, prefix, since))._begin(on_change, on_reload)
 
     async def wait_for(
         self,

@@ -65,7 +65,6 @@ class _SequentialBase(_MapBase[K, V]):
         node = shard_for(node, name)
         super().__init__(node, name, codec, value_type)
         self._local = self._replicated = LocalMap(node, self._replicated.name)
-        node.sequential_maps.add(self._local.name)
         self._decoded: dict[bytes, V] = {}  # by record
         self._packed: dict[bytes, bytes] = {}  # the same for containers: each caller gets its own copy
 
@@ -132,12 +131,13 @@ class SequentialMap(_SequentialBase[K, V], Map[K, V]):
     """
     The replicated map with fast reads of this process's own state. Made by `Cluster.map` with consistency="sequential".
 
-    Reads are in the order of all changes, never go back, and see this process's own writes. A transaction or a batch is seen
-    as a whole. But they may be older than what others have written: see `age`. They need no request and go on without a
-    quorum. Only the first read of a process waits until it has caught up with the cluster, at most for `request_timeout`.
+    Reads are in the order of all changes, never go back, and see all writes through the same `Cluster`. A transaction or a
+    batch is seen as a whole. But they may be older than what others have written: see `age`. They need no request and go on
+    without a quorum. Only the first read of a process waits until it has caught up, at most for `request_timeout`.
 
     Writes are those of every `Map`, and end when this process can read them. If that takes longer than `request_timeout`, they
-    raise CommitTimeout: the write has happened, and reads here do not show it yet.
+    raise CommitTimeout: the write has happened, and reads here do not show it yet. From the first sequential read on, this also
+    holds for writes through a linearizable handle of the map.
 
     Each process keeps a copy of the whole map in memory, from the first use until the handle of the cluster is closed. While it
     catches up after a long separation, there are two. If the map has no history, it is loaded anew after each change. There, a

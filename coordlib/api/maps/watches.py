@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from contextvars import Context
 from datetime import UTC, datetime
@@ -13,27 +14,31 @@ from inspect import isawaitable, iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Self, TypeVar, cast
 
 from coordlib.api.core.base import ABSENT, Absent, Node, Revision, ask_gen, deadline_of, look_gen
-from coordlib.api.core.codec import Span, decode_key, encode_name
-from coordlib.api.core.feed import AsyncFeedIterator, Feed, FeedIterator, FeedIteratorBase
+from coordlib.api.core.codec import Span, decode_key, encode_key, encode_name
+from coordlib.api.core.feed import RETRY_SECONDS, AsyncFeedIterator, Feed, FeedIterator, FeedIteratorBase
+from coordlib.api.core.write_buffer import scan_gen
 from coordlib.errors import (
     ClusterClosed,
     CoordError,
     FlavourError,
     ForkedError,
+    NoQuorum,
+    Overloaded,
     RevisionCompacted,
     UsageError,
     ValueUnreadable,
     WaitTimeout,
 )
-from coordlib.machine.maps import VALUE_AT, Maps
+from coordlib.machine import commands
+from coordlib.machine.maps import VALUE_AT, Maps, split_page
 from coordlib.machine.transactions import Transactions
-from coordlib.ops.request import Do, OpGen
+from coordlib.ops.request import Do, OpGen, OrderedQuery, Pause
 from coordlib.wire.messages import RequestKind
 
 if TYPE_CHECKING:
     from asyncio import Task
 
-__all__ = ["AsyncWatch", "Change", "Watch", "feed_of", "only", "revision_gen", "wait_for_gen"]
+__all__ = ["AsyncWatch", "Change", "MapFeed", "Watch", "only", "revision_gen", "wait_for_gen"]
 
 log = logging.getLogger("coordlib")
 
@@ -41,7 +46,6 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 FETCH_BYTES: Final = 256 * 1024
-RETRY_SECONDS: Final = 0.1
 
 
 class Change(NamedTuple, Generic[K, V]):
@@ -70,14 +74,29 @@ def revision_gen(node: Node) -> OpGen[Revision]:
 
 
 @lru_cache(maxsize=4)
-def _question(name: bytes, start: bytes, stop: bytes | None, since: int) -> bytes:
+def _question(name: bytes, start: bytes, stop: bytes | None, since: int, skip: int = 0) -> bytes:
     """Encode a question once for all watches of the same keys."""
-    return Maps.changes.encode([(name, since, start, stop)], FETCH_BYTES)
+    return Maps.changes.encode(name, since, start, stop, skip, None, FETCH_BYTES)
 
 
-def feed_of(node: Node, name: bytes, span: Span, since: int) -> Feed:
-    """The changes of some keys of a map after a revision, as `Maps.changes` returns them."""
-    return Feed(node, partial(_question, name, *span), since)
+class MapFeed(Feed):
+    """The changes of some keys of a map after a revision, as `Maps.changes` returns them. `found` has whole log entries."""
+
+    def __init__(self, node: Node, name: bytes, span: Span, since: int) -> None:
+        super().__init__(node, partial(_question, name, *span), since)
+        self.name, self.span = name, span
+        self._partial: list[Any] = []  # the first changes of the next entry, which needs several pages
+
+    def move_to(self, revision: int, found: Iterable[Any] = ()) -> None:
+        """Go on after another revision."""
+        self.since, self.found, self._partial = revision, deque(found), []
+
+    def _next_question(self) -> bytes:
+        return _question(self.name, *self.span, self.since, len(self._partial))
+
+    def _accept(self, up_to: int, rows: list[Any]) -> None:
+        whole, rest = split_page(self._partial + rows, up_to)
+        self.since, self.found, self._partial = up_to, deque(whole), rest
 
 
 def _check_callable(function: object, name: str) -> None:
@@ -106,12 +125,13 @@ def wait_for_gen(
                 _, revision, data = yield from look_gen(
                     node, until_ms, partial(ask_gen, node, RequestKind.QUERY, question)
                 )
-                feed = feed_of(node, name, only(key), revision)
+                feed = MapFeed(node, name, only(key), revision)
                 found = [data]
             else:
                 changes = yield from feed.fetch_gen(until_ms)
                 found = [None if record is None else record[VALUE_AT:] for *_, record, _ in changes]
-        except RevisionCompacted:
+        except RevisionCompacted as error:
+            log.warning("wait_for() may have missed a value: %s", error, extra={"event": "watch.reloaded"})
             feed = None  # read the key again
         for data in found:
             if isinstance(predicate, Absent):
@@ -131,7 +151,11 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     """What `Watch` and `AsyncWatch` share."""
 
     needs_loop: bool
+    _feed: MapFeed
     _on_change: Callable[[Change[K, V]], object]
+    _on_reload: Callable[[], object] | None = None
+    _told: set[K]  # keys whose removal the callback must hear of, even if the history has lost it
+    _gap = 0  # the revision before the last reload
     _unfinished: Change[K, V] | None = None  # its callback has not returned, so a forked child repeats it
 
     def __init__(
@@ -139,13 +163,17 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     ) -> None:
         if since is not None and (type(since) is not int or since < 0):
             raise UsageError(f"since is a revision, as `revision()` returns it; got {since!r}")
-        super().__init__(node, partial(_question, encode_name(name, "map"), *span), since)
+        super().__init__(node, MapFeed(node, encode_name(name, "map"), span, since or 0), since is not None)
         self._name = name
         self._decode = decode
 
     def close(self) -> None:
         self._node.background.pop(self, None)
         super().close()
+
+    @property
+    def was_cancelled(self) -> bool:
+        return False
 
     def resume(self) -> None:
         """Call back from now on, see `Background`."""
@@ -162,10 +190,15 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         It also rises while these keys do not change. The revision of the last change is no substitute: there may be more
         changes at it.
         """
-        return Revision(self._found[0][1] - 1 if self._found else self._feed.since)
+        try:
+            _, revision, time_ms, *_ = self._found[0]
+        except IndexError:
+            return Revision(self._feed.since)
+        return Revision(self._gap if time_ms is None else revision - 1)
 
-    def _now_gen(self) -> OpGen[int]:
-        return revision_gen(self._node)
+    def _now_gen(self, deadline_ms: int) -> OpGen[int]:
+        reply = yield OrderedQuery(RequestKind.QUERY, Transactions.read.encode(), deadline_ms)
+        return int(commands.decode_reply(reply)[1])
 
     def _show(self, found: Any) -> Change[K, V]:
         _, revision, time_ms, key_data, *records = found
@@ -173,42 +206,102 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         value, previous = [
             ABSENT if record is None else self._decode(key, record[VALUE_AT:]) for record in records
         ]
-        time = datetime.fromtimestamp(time_ms / 1000, UTC)
+        time = datetime.now(UTC) if time_ms is None else datetime.fromtimestamp(time_ms / 1000, UTC)
         return Change(Revision(revision), time, key, value, previous)
 
+    def _set_callbacks(
+        self, on_change: Callable[[Change[K, V]], object] | None, on_reload: Callable[[], object] | None
+    ) -> None:
+        if on_change is None:
+            if on_reload is not None:
+                raise UsageError("on_reload needs on_change: an iteration raises RevisionCompacted instead")
+            return
+        for name, function in (("on_change", on_change), ("on_reload", on_reload or on_change)):
+            _check_callable(function, name)
+            if iscoroutinefunction(function) and not self.needs_loop:
+                raise FlavourError(
+                    f"{name} is a coroutine function: watch an AsyncMap, or give a plain function"
+                )
+        self._on_change, self._on_reload, self._told = on_change, on_reload, set()
+
     def _call_back_gen(self) -> OpGen[None]:
-        """Call back for each change. An error of one call does not end the others."""
-        while True:
+        """Call back for each change, until the watch or the node ends."""
+        is_compacted, stalled_at = False, None
+        while not self._is_closed:
             try:
+                if is_compacted:
+                    yield from self._reload_gen()
+                    is_compacted = False
                 change = self._unfinished = self._unfinished or (yield from self._next_gen())
             except (ClusterClosed, ForkedError):
                 return
             except ValueUnreadable:
                 self._log("a change could not be read, and is left out")
-                continue
-            except CoordError as error:
+            except RevisionCompacted as error:
+                is_compacted = True
+                self._warn("watch.reloaded", "it has missed changes, and reports the present values", error)
+            except (NoQuorum, Overloaded) as error:
+                if stalled_at != self.revision:
+                    self._warn("watch.stalled", "it goes on when a member answers", error)
+                stalled_at = self.revision
+                yield Pause(RETRY_SECONDS)
+            except CoordError:
                 self._log("the watch has ended")
-                if isinstance(error, RevisionCompacted):  # a new runtime would not help
-                    self.close()
                 return
-            if change is None:
-                return
-            try:
-                yield Do(partial(self._on_change, change), partial(_call_in_task, self._on_change, change))
-            except Exception:
-                self._log("the callback failed")
-            self._unfinished = None
+            else:
+                if change is not None:
+                    self._note_told(change)
+                    yield from self._call_gen(partial(self._on_change, change))
+                self._unfinished = None
+
+    def _note_told(self, change: Change[K, V]) -> None:
+        (self._told.discard if change.value is ABSENT else self._told.add)(change.key)
+
+    def _reload_gen(self) -> OpGen[None]:
+        """Put the present state in the place of the changes that the history has lost. Such changes have no time."""
+        feed, (start, stop) = self._feed, self._feed.span
+        before = yield from revision_gen(self._node)
+        ask = partial(ask_gen, self._node, RequestKind.QUERY)
+        changed, flat = yield from scan_gen(ask, feed.name, feed.span, None, keys_only=False)
+        records: dict[bytes, bytes | None] = dict.fromkeys(
+            [start] if (start, stop) == only(start) else sorted(map(encode_key, self._told))
+        )
+        records.update(zip(flat[::2], [bytes(VALUE_AT) + value for value in flat[1::2]], strict=True))
+        if self._on_reload is not None and not self._is_closed:
+            yield from self._call_gen(self._on_reload)
+        self._gap, revision = feed.since, max(before, changed)
+        feed.move_to(revision, [(feed.name, revision, None, *item, None) for item in records.items()])
+
+    def _call_gen(self, callback: Callable[[], object]) -> OpGen[None]:
+        """Call the application. Its error does not end the watch."""
+        try:
+            yield Do(callback, partial(_call_in_task, callback))
+        except (Exception, SystemExit):  # on a thread, sys.exit() would end only the watch, without a word
+            self._log("the callback failed")
 
     def _log(self, text: str) -> None:
         log.exception(
             "watch of map %r: %s", self._name, text, extra={"event": "watch.failed", "map": self._name}
         )
 
+    def _warn(self, event: str, text: str, error: CoordError) -> None:
+        log.warning(
+            "watch of map %r: %s (%s)", self._name, text, error, extra={"event": event, "map": self._name}
+        )
 
-async def _call_in_task(on_change: Callable[[Change[K, V]], object], change: Change[K, V]) -> None:
-    result = on_change(change)
-    if isawaitable(result):
-        await result
+
+async def _call_in_task(callback: Callable[[], object]) -> None:
+    from asyncio import CancelledError, current_task
+
+    try:
+        result = callback()
+        if isawaitable(result):
+            await result
+    except CancelledError as error:
+        task = current_task()
+        if task is None or task.cancelling():
+            raise
+        raise RuntimeError("the callback has awaited something that was cancelled") from error
 
 
 class Watch(_WatchBase[K, V], FeedIterator[Change[K, V]]):
@@ -220,7 +313,7 @@ class Watch(_WatchBase[K, V], FeedIterator[Change[K, V]]):
     child, beside its parent; for an eventual map it gets a ForkedError.
 
     It raises RevisionCompacted if it was so slow that the map no longer keeps the next changes. Then read the map again, and
-    begin a new watch.
+    begin a new watch. It raises NoQuorum if no member has answered for `request_timeout`, at least 6 seconds.
 
     Python does not exit while a thread waits here, unless it is a daemon thread. `on_change=` makes one. Such a watch goes on
     by itself: in a forked child from the child's first use of the cluster, and after `start()` of a cluster that was closed.
@@ -231,16 +324,14 @@ class Watch(_WatchBase[K, V], FeedIterator[Change[K, V]]):
     needs_loop = False
     _thread: threading.Thread | None = None  # calls back
 
-    def _begin(self, on_change: Callable[[Change[K, V]], object] | None) -> Self:
-        if on_change is not None:
-            _check_callable(on_change, "on_change")
+    def _begin(
+        self,
+        on_change: Callable[[Change[K, V]], object] | None,
+        on_reload: Callable[[], object] | None = None,
+    ) -> Self:
+        self._set_callbacks(on_change, on_reload)
         self._node.run(self._begin_gen())
         if on_change is not None:
-            if iscoroutinefunction(on_change):
-                raise FlavourError(
-                    "on_change is a coroutine function: watch an AsyncMap, or give a plain function"
-                )
-            self._on_change = on_change
             self._node.background[self] = None
             self.resume()
         return self
@@ -262,7 +353,8 @@ class AsyncWatch(_WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
     """
     `Watch` for tasks, from `AsyncMap.watch`. A cancelled task loses no change: the next iteration returns it.
 
-    Without `since` it begins when it is first awaited, by `async for` or `async with`.
+    `watch()` sends the question for its start, and does not wait for the answer. Later writes through the same cluster wait
+    for it, so the watch sees them all. Before you tell another process to write, enter the watch with `async with`.
 
     .. versionadded:: 0.1
     """
@@ -270,14 +362,22 @@ class AsyncWatch(_WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
     needs_loop = True
     _task: Task[None] | None = None  # calls back
 
-    def _begin(self, on_change: Callable[[Change[K, V]], object] | None) -> Self:
+    def _begin(
+        self,
+        on_change: Callable[[Change[K, V]], object] | None,
+        on_reload: Callable[[], object] | None = None,
+    ) -> Self:
+        self._set_callbacks(on_change, on_reload)
+        self._begin_soon()
         if on_change is not None:
-            _check_callable(on_change, "on_change")
             self._node.driver  # noqa: B018  # starts the handle, which would resume the watch a second time
-            self._on_change = on_change
             self.resume()
             self._node.background[self] = None
         return self
+
+    @property
+    def was_cancelled(self) -> bool:
+        return self._task is not None and (self._task.cancelled() or self._task.get_loop().is_closed())
 
     def resume(self) -> None:
         from asyncio import get_running_loop, wait

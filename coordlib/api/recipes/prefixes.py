@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import decode_key, encode_key, encode_name, key_range
 from coordlib.api.core.feed import RETRY_SECONDS, AsyncFeedIterator, FeedIterator, FeedIteratorBase
-from coordlib.api.maps.watches import feed_of
+from coordlib.api.maps.watches import MapFeed
 from coordlib.config import plain_name
 from coordlib.errors import NoQuorum, Overloaded, QuotaExceeded, RevisionCompacted
 from coordlib.machine.commands import Guard, Part
@@ -152,13 +152,14 @@ class WatchCache:
 
     def __init__(self, prefix: KeyPrefix) -> None:
         self._prefix = prefix
-        self.feed = feed_of(prefix.node, prefix.map, prefix.span, 0)
+        self.feed = MapFeed(prefix.node, prefix.map, prefix.span, 0)
         self.items: Items = {}
         self.is_loaded = False
 
     def load_gen(self) -> OpGen[None]:
         """Read all keys."""
-        self.feed.since, self.items = yield from self._prefix.read_gen()
+        revision, self.items = yield from self._prefix.read_gen()
+        self.feed.move_to(revision)
         self.is_loaded = True
 
     def step_gen(self, until_ms: int = FOREVER_MS) -> OpGen[dict[str, bytes | None]]:
@@ -169,7 +170,7 @@ class WatchCache:
             RevisionCompacted: The cluster no longer knows the next changes.
         """
         if not self.feed.found:
-            yield from self.feed.fill_gen(until_ms)
+            yield from self.feed.poll_gen(until_ms)
         found = self.feed.found
         changes: dict[str, bytes | None] = {}
         revision = found[0][1] if found else 0
@@ -184,13 +185,26 @@ class WatchCache:
             del found[0]  # last: after Ctrl-C the next call applies it again
         return changes
 
-    def follow_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
-        """Load, or make one step. For loops that may miss revisions, and that wait while the cluster does not answer."""
+    def follow_gen(self, until_ms: int = FOREVER_MS, *, may_raise: bool = False) -> OpGen[None]:
+        """
+        Load, or make one step. For loops that may miss revisions.
+
+        Args:
+            may_raise: Raise NoQuorum if the cluster does not answer. Otherwise the caller's loop waits for it.
+        """
         try:
-            yield from self.step_gen(until_ms) if self.is_loaded else self.load_gen()
+            if not self.is_loaded:
+                yield from self.load_gen()
+                return
+            if not self.feed.found:
+                yield from self.feed.fill_gen(until_ms)
+            if self.feed.found:
+                yield from self.step_gen()
         except RevisionCompacted:
             self.is_loaded = False
-        except (NoQuorum, Overloaded):
+        except (NoQuorum, Overloaded) as error:
+            if may_raise and isinstance(error, NoQuorum):
+                raise
             yield Pause(RETRY_SECONDS)
 
 
@@ -198,9 +212,8 @@ class _ObserverBase(FeedIteratorBase[T]):
     """What `Observer` and `AsyncObserver` share. `show` makes the user's view of the items."""
 
     def __init__(self, node: Node, prefix: KeyPrefix, show: Callable[[Items], T]) -> None:
-        super().__init__(node, bytes, 0)
         self._cache = WatchCache(prefix)
-        self._feed = self._cache.feed  # `close` interrupts it
+        super().__init__(node, self._cache.feed, True)
         self._view_of = show
         self._last: list[T] = []
         self._next: deque[T] = deque()
@@ -215,7 +228,7 @@ class _ObserverBase(FeedIteratorBase[T]):
     def _wait_gen(self) -> OpGen[None]:
         cache = self._cache
         while not self._next and not self._is_closed:
-            yield from cache.follow_gen()
+            yield from cache.follow_gen(may_raise=True)
             if cache.is_loaded and not cache.feed.found:
                 present = [self._view_of(cache.items)]
                 if present != self._last:
@@ -226,8 +239,9 @@ class Observer(_ObserverBase[T], FeedIterator[T]):
     """
     The present state of a group or an election, and then each new one: `for state in observer`. For one thread at a time.
 
-    A slow loop skips states, but it gets the latest one, and never an older one. It waits while the cluster does not answer.
-    It ends at `close()`, which any thread may call, and raises ClusterClosed when the cluster is closed.
+    A slow loop skips states, but it gets the latest one, and never an older one. It raises NoQuorum as a `Watch` does, and
+    the next iteration goes on. It ends at `close()`, which any thread may call. It raises ClusterClosed when the cluster is
+    closed.
 
     .. versionadded:: 0.1
     """

@@ -7,18 +7,21 @@ from functools import lru_cache, partial
 from typing import Any, Final
 
 from coordlib.api.core.base import Node
-from coordlib.api.core.feed import AsyncFeedIterator, FeedIterator, FeedIteratorBase, ShardsFeed
-from coordlib.api.core.positions import with_part
-from coordlib.api.core.routing import root_of
-from coordlib.api.streams.backends import ReplicatedStreams, unpack
+from coordlib.api.core.feed import AsyncFeedIterator, Feed, FeedIterator, FeedIteratorBase, ShardsFeed
+from coordlib.api.core.positions import join, with_part
+from coordlib.api.core.routing import count_gen, root_of
+from coordlib.api.streams.backends import unpack
 from coordlib.api.streams.stream import Event, Readers, encode_category
 from coordlib.errors import UsageError
+from coordlib.machine.commands import decode_reply
 from coordlib.machine.streams import StoredEvent, Streams
-from coordlib.ops.request import FOREVER_MS, OpGen
+from coordlib.ops.request import FOREVER_MS, AllShards, OpGen, OrderedQuery
+from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncSubscription", "Subscription"]
 
 FETCH_BYTES: Final = 256 * 1024
+_NEWEST_OF_EACH: Final = AllShards(lambda spans: [newest for _, newest, *_ in spans])
 
 
 @lru_cache(maxsize=4)
@@ -35,9 +38,8 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
         self._readers = Readers(types)
         name = encode_category(category)
         node, question = root_of(node), partial(_question, name, tuple(self._readers.names))
-        super().__init__(node, question, after)
-        if node.shard_count != 1:
-            self._feed = ShardsFeed(node, question, after or 0)
+        kind = Feed if node.shard_count == 1 else ShardsFeed
+        super().__init__(node, kind(node, question, after or 0), after is not None)
 
     @property
     def position(self) -> int:
@@ -51,8 +53,11 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
             return feed.since
         return with_part(feed.since, feed.index, StoredEvent.unpack(feed.found[0]).position - 1)
 
-    def _now_gen(self) -> OpGen[int]:
-        return ReplicatedStreams(self._node).newest_gen()
+    def _now_gen(self, deadline_ms: int) -> OpGen[int]:
+        query = OrderedQuery(RequestKind.QUERY, Streams.span.encode(), deadline_ms, to=_NEWEST_OF_EACH)
+        if (yield from count_gen(self._node, query)) == 1:
+            return int(decode_reply((yield query))[1])
+        return join(decode_reply((yield query)))
 
     def _show(self, found: Any) -> Event:
         # With the parts of the other shards, so that the application can go on after it.
@@ -72,7 +77,8 @@ class Subscription(_SubscriptionBase, FeedIterator[Event]):
     closed, and ForkedError in a forked child. After Ctrl-C or another error, the next iteration goes on after the last event
     that was returned.
 
-    It raises RevisionCompacted if the next events were dropped, because it was slower than `Cluster.keep_events` allows.
+    It raises RevisionCompacted if the next events were dropped, because it was slower than `Cluster.keep_events` allows. It
+    raises NoQuorum if no member has answered for `request_timeout`, at least 6 seconds.
 
     .. versionadded:: 0.1
     """
@@ -82,7 +88,11 @@ class AsyncSubscription(_SubscriptionBase, AsyncFeedIterator[Event]):
     """
     `Subscription` for tasks, from `AsyncCluster.subscribe`. A cancelled task loses no event: the next iteration returns it.
 
-    Without `after` it begins when it is first awaited, by `async for` or `async with`.
+    Without `after` it begins as an `AsyncWatch` does.
 
     .. versionadded:: 0.1
     """
+
+    def __init__(self, node: Node, after: int | None, types: Sequence[Any], category: str | None) -> None:
+        super().__init__(node, after, types, category)
+        self._begin_soon()

@@ -582,7 +582,8 @@ class _TransactionBase:
                 coordinator.ended(record.gtid)
         late: CommitTimeout | None = None
         try:
-            yield from reach_writes_gen(buffer.shard, record.change.writes, self.revision)
+            names = [write[1] for write in record.change.writes]
+            yield from reach_writes_gen(buffer.shard, names, self.revision)
         except CommitTimeout as error:
             late = error
         yield from self._call_hooks_gen(record)

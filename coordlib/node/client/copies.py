@@ -2,39 +2,67 @@
 A client's copy of the sequential maps, which its application reads locally. Sans-I/O.
 
 The copy is a `Maps`, as in the members. Each map is loaded page by page, and published when it is complete. Then one long poll
-follows the log for all maps together, from the last revision that it has seen. Each reply is applied as a whole, so nobody
-reads half of a transaction.
+follows the log for all maps together, from the last revision that it has seen. Whole log entries are applied at once, so
+nobody reads half of a transaction.
+
+A map that was just loaded is at another revision than the others. The group of maps that is furthest behind asks for its
+changes up to the revision of the next group, and joins it.
 
 Other threads read the copy without a lock: see `Maps.peek`. Invariant: whoever looks something up, and *then* finds
 `Context.is_readable` true, has not read a part of a change. The interpreter runs one thread at a time. So the change that made
 the value had ended when the reader looked at the mark, and every later lookup finds all of it.
 
-If the members no longer know all changes since the last query, all maps are loaded anew. Until that has ended, the copy shows
-the old state.
+If the members no longer know all changes of a map, it is loaded anew. Until that has ended, the copy shows the old state of all
+maps. Such a reload is logged, and so is a time in which no member answers.
 """
 
 from __future__ import annotations
 
+import logging
 from typing import Any, Final
 
 from coordlib.errors import CoordError, NoQuorum, Overloaded, RevisionCompacted
 from coordlib.machine import Machine, commands
 from coordlib.machine.limits import exceeded
-from coordlib.machine.maps import Maps
+from coordlib.machine.machine import CURSOR_IDLE_MS_MAX
+from coordlib.machine.maps import NAME_SEPARATOR, Maps, split_page
 from coordlib.machine.table import BytesTable
 from coordlib.machine.transactions import Transactions
-from coordlib.node.client.local_queries import LocalClient
+from coordlib.node.client.local_queries import POLL_MS_MIN, LocalClient
 from coordlib.node.common.effects import Effects
 from coordlib.ops.request import Interruption, OpGen, Request, start
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["Copies"]
+__all__ = ["CopiedMaps", "Copies"]
 
 PAGE_BYTES: Final = 1024 * 1024
 AGAIN_MS: Final = 100
 """After an error, for example of an overloaded member, the next attempt comes after this time."""
 
+WARNING_MS: Final = 60_000
+"""Each kind of warning is logged at most once in this time."""
+
 _NEVER: Final = 1 << 62
+
+
+class CopiedMaps(Maps):
+    """
+    The copy, as the threads of the application share it with the node thread.
+
+    A writer first raises `written`, and then looks at `wanted`. The node thread first adds to `wanted`, and then loads the map
+    at `written` or later. So either the writer waits for the copy, or the copy begins with the write.
+
+    Attributes:
+        wanted: The maps that the application has asked for.
+        written: The highest revision of a write of the application to any map.
+    """
+
+    def __init__(self) -> None:
+        self.machine = Machine()  # answers queries
+        super().__init__(self.machine.kind(Maps).context)
+        self.context.kinds[Maps] = self
+        self.wanted: set[bytes] = set()
+        self.written = 0
 
 
 class Copies:
@@ -47,8 +75,8 @@ class Copies:
     """
 
     def __init__(self, out: Effects, local: LocalClient, pending_max: int) -> None:
-        self._machine = Machine()
-        self.maps = self._machine.kind(Maps)
+        self.maps = CopiedMaps()
+        self._machine = self.maps.machine
         self.next_ms = _NEVER
         self._out = out
         self._local = local
@@ -56,11 +84,17 @@ class Copies:
         self._now = 0
         self._waiting: list[tuple[bytes, Request]] = []  # queries of the application, with their maps
         self._shown: set[bytes] = set()
-        self._wanted: dict[bytes, None] = {}
-        self._loading: set[bytes] = set()
-        self._loaded: dict[bytes, tuple[BytesTable, int]] = {}  # with their revisions; not shown yet
-        self._since: dict[bytes, int] = {}  # loaded maps, and up to which revision their changes are known
+        self._missing: list[bytes] = []  # maps whose loading has yet to begin
+        self._reloading: set[bytes] = set()  # maps that are shown, and are in no group
+        self._loaded: list[
+            tuple[int, bytes]
+        ] = []  # revision and name of the maps that have yet to get a group
+        self._groups: dict[
+            int, list[bytes]
+        ] = {}  # revision -> the maps whose changes are known up to it, sorted
+        self._tables: dict[bytes, tuple[BytesTable, int]] = {}  # with their last changes; not shown yet
         self._changes: list[Any] = []  # known and not shown yet
+        self._warned_ms: dict[str, int] = {}
         self._is_following = False
         self.reloads = 0  # because changes were missed
         self._idle: Request | None = None  # the query of the chain that waits for news
@@ -77,13 +111,15 @@ class Copies:
                 )
             name = commands.decode_query(request.body, self._machine.limits)[1][0]
             maps_max = self._machine.limits.maps_max
-            if name not in self._wanted and len(self._wanted) >= maps_max:
+            if name not in self.maps.wanted and len(self.maps.wanted) >= maps_max:
                 raise exceeded("maps_max", maps_max, maps_max + 1)  # one query follows all of them
         except CoordError as error:
             request.error = error
             self._out.completed.append(request)
             return
-        self._wanted[name] = None
+        if name not in self.maps.wanted:
+            self.maps.wanted.add(name)
+            self._missing.append(name)
         self._waiting.append((name, request))
         self.next_ms = min(self.next_ms, request.deadline_ms)
         self._go_on()
@@ -93,6 +129,7 @@ class Copies:
 
     def settle(self, now: int) -> None:
         """Answer the queries that need not wait any more."""
+        self._now = self.maps.context.now_ms = now  # the cursors of scans age by the clock of this node
         waiting, self._waiting = self._waiting, []
         for name, request in waiting:
             if name in self._shown and request.sequence <= self.maps.context.index:
@@ -107,8 +144,9 @@ class Copies:
             self._out.completed.append(request)
 
     def status(self) -> dict[str, int]:
-        """For statistics: the number of maps, their size, and how often all were loaded anew."""
-        return {"maps": len(self._shown), "size_bytes": self.maps.context.size_bytes, "reloads": self.reloads}
+        """For statistics: the number of maps, their size, and how often some were loaded anew."""
+        size_bytes = sum(table.size_bytes for table in self.maps.maps.values())
+        return {"maps": len(self._shown), "size_bytes": size_bytes, "reloads": self.reloads}
 
     def fail_all(self, error: CoordError) -> None:
         """The node stops. Threads that read the maps themselves notice it, too."""
@@ -127,91 +165,121 @@ class Copies:
         self._local.submit(request, self._now)
 
     def tick(self, now: int) -> None:
-        self._now = now
         self.settle(now)
         self.next_ms = min([request.deadline_ms for _, request in self._waiting], default=_NEVER)
         self._go_on()
 
     def _go_on(self) -> None:
-        """Load the maps that are missing. Follow the log with the others, unless one of those that are shown is missing."""
-        for name in self._wanted:
-            if name not in self._since and name not in self._loading:
-                self._loading.add(name)
-                start(self, self._load_gen(name))
-        if not self._is_following and self._since and self._shown <= self._since.keys():
+        """Load the maps that are missing, and follow the log with the others."""
+        missing, self._missing = self._missing, []
+        for name in missing:
+            start(self, self._load_gen(name))
+        if not self._is_following and not self._reloading and (self._groups or self._loaded):
             self._is_following = True
             start(self, self._follow_gen())
 
+    def _ask(self, body: bytes, revision: int) -> Request:
+        return Request(RequestKind.LOCAL_QUERY, body, self._now + POLL_MS_MIN, sequence=revision)
+
+    def _try_again(self, error: CoordError) -> None:
+        self.next_ms = min(self.next_ms, self._now + AGAIN_MS)
+        if isinstance(error, NoQuorum | Overloaded):
+            self._warn("copy.stalled", f"sequential maps show old values until a member answers: {error}")
+
+    def _warn(self, event: str, text: str) -> None:
+        if self._now >= self._warned_ms.get(event, -WARNING_MS) + WARNING_MS:
+            self._warned_ms[event] = self._now
+            self._out.say(logging.WARNING, event, text)
+
     def _load_gen(self, name: bytes) -> OpGen[None]:
         table, since, start, revision = BytesTable(self.maps.context), 0, b"", None
+        floor = max(self.maps.context.index, self.maps.written, *self._groups)
         is_more = True
         while is_more:
             page = Maps.scan.part(name, start, None, None, PAGE_BYTES, revision, False, True)
-            body = Transactions.read.encode((), page)
             try:
-                reply = yield Request(RequestKind.LOCAL_QUERY, body, sequence=self.maps.context.index)
-            except RevisionCompacted:  # of the first pages: begin again
-                table, since, start, revision = BytesTable(self.maps.context), 0, b"", None
-                continue
-            except CoordError:
-                self._loading.discard(name)
-                self.next_ms = min(self.next_ms, self._now + AGAIN_MS)
+                reply = yield self._ask(Transactions.read.encode((), page), since or floor)
+            except CoordError as error:
+                self._missing.append(name)
+                self._try_again(error)
                 return
             _, index, revision, is_more, flat = commands.decode_reply(reply)
             since = since or index  # at the first page, the map was as all pages show it
             for key, record in zip(flat[::2], flat[1::2], strict=True):
                 table.put(key, record)
                 start = key + b"\0"
-        self._loading.discard(name)
-        self._loaded[name] = table, revision or 0
-        self._since[name] = since
+        self._tables[name] = table, revision or 0
+        self._loaded.append((since, name))
+        self._reloading.discard(name)
         if self._idle is not None:
             self._local.submit(Interruption(self._idle), self._now)  # to follow this map as well
         self._go_on()
 
     def _follow_gen(self) -> OpGen[None]:
+        """Ask for the changes of the group that is furthest behind, again and again."""
+        partial: list[Any] = []  # the first changes of that group's next log entry
         while True:
-            names = list(self._since)
-            query = ([(name, self._since[name], b"", None) for name in names], PAGE_BYTES)
-            shown = self.maps.context.index
-            # Maps that were just loaded may be ahead of the others.
-            awaited = max([*self._since.values(), *[request.sequence for _, request in self._waiting]])
-            is_urgent = awaited > shown or bool(self._loaded)
-            if is_urgent:
-                body = Transactions.read.encode((), Maps.changes.part(*query))
-            else:
-                body = Maps.changes.encode(*query)
-            request = Request(RequestKind.LOCAL_QUERY, body, sequence=awaited)
-            self._idle = None if is_urgent else request
+            if self._loaded:
+                partial = []
+                for revision, name in self._loaded:
+                    self._join(revision, [name])
+                self._loaded.clear()
+                self._show()
+            since, *ahead = sorted(self._groups)
+            # The log may have reached the revision that a query waits for without a change of these maps.
+            awaited = max([request.sequence for _, request in self._waiting], default=0)
+            until = ahead[0] if ahead else awaited if awaited > since else None
+            names = NAME_SEPARATOR.join(self._groups[since])
+            body = Maps.changes.encode(names, since, b"", None, len(partial), until, PAGE_BYTES)
+            request = self._ask(body, until or since)
+            self._idle = None if until else request
             try:
                 reply = yield request
             except CoordError as error:
                 if isinstance(error, RevisionCompacted):
-                    self.reloads += 1
-                    self._since.clear()
-                    self._loaded.clear()
-                    self._changes.clear()
+                    self._drop(since, set(error.details["names"].split(NAME_SEPARATOR)))
                 self._is_following = False
-                self.next_ms = min(self.next_ms, self._now + AGAIN_MS)
+                self._try_again(error)
                 return
             finally:
                 self._idle = None
-            if not reply:
-                continue  # it was interrupted
-            *_, up_to, changes = commands.decode_reply(reply)
-            self._changes += [(names[place], *change) for place, *change in changes]
-            self._since.update({name: max(self._since[name], up_to) for name in names})
-            if up_to >= shown and all(since == up_to for since in self._since.values()):
-                self._show(up_to)
+            if reply:  # otherwise it was interrupted
+                up_to, rows = commands.decode_reply(reply)
+                whole, partial = split_page(partial + rows, up_to)
+                self._changes += whole
+                if up_to in self._groups and up_to > since:
+                    partial = []  # the next question is for more maps
+                self._join(up_to, self._groups.pop(since))
+                self._show()
 
-    def _show(self, revision: int) -> None:
-        """Show everything that is known. All maps have reached this revision."""
-        maps = self.maps
+    def _join(self, revision: int, names: list[bytes]) -> None:
+        self._groups[revision] = sorted(self._groups.get(revision, []) + names)
+
+    def _drop(self, revision: int, lost: set[bytes]) -> None:
+        """Take maps out of a group, because their next changes are no longer known. They are loaded anew."""
+        if others := [name for name in self._groups.pop(revision) if name not in lost]:
+            self._join(revision, others)
+        self._changes = [change for change in self._changes if change[0] not in lost]
+        self._missing += sorted(lost)
+        self._reloading |= lost & self._shown
+        self.reloads += 1
+        self._warn(
+            "copy.reloaded",
+            f"the sequential map {min(lost).decode()!r} is loaded anew, because its history lacks the changes after "
+            f"revision {revision}. If this happens often, see Map.keep_history",
+        )
+
+    def _show(self) -> None:
+        """Show the group that is furthest behind, if all maps that are shown belong to it."""
+        maps, revision = self.maps, min(self._groups)
+        names = self._groups[revision]
+        if self._tables and not self._shown.issubset(names):
+            return
         maps.context.is_readable = False
-        for name, (table, at) in self._loaded.items():
-            maps.maps[name], maps.revisions[name] = table, at
-        for name, at, time_ms, key, record, _ in self._changes:
-            self._machine.log_time_ms = maps.context.now_ms = time_ms
+        loaded = [name for name in names if name in self._tables] if self._tables else []
+        for name in loaded:
+            maps.maps[name], maps.revisions[name] = self._tables.pop(name)
+        for name, at, _, key, record, _ in self._changes:
             if name not in maps.maps:
                 maps.maps[name] = BytesTable(maps.context)
             if record is None:
@@ -219,12 +287,13 @@ class Copies:
             else:
                 maps.maps[name].put(key, record)
             maps.revisions[name] = at
-        for name in self._since:
-            if name in maps.maps and not len(maps.maps[name]):
+        for name in {*loaded, *[change[0] for change in self._changes]}:
+            if not len(maps.maps[name]):
                 del maps.maps[name], maps.revisions[name]  # a map exists while it has a key
-        maps.context.index = revision
+        # The copy has no history. So a scan that has lost its cursor begins again, and does not mix two revisions.
+        maps.context.index = maps.forgotten = revision
         maps.context.is_readable = True
-        self._shown.update(self._since)
-        self._loaded.clear()
+        self._shown.update(loaded)
         self._changes.clear()
-        self._machine.free_slice()  # what scans of the application have left
+        maps.close_cursors(self._now - CURSOR_IDLE_MS_MAX)
+        maps.context.reclaimer.free(32)  # what scans of the application have left

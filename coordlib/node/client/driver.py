@@ -11,8 +11,7 @@ from typing import Any, Final
 from coordlib import cbor, system
 from coordlib.config import ClientSettings
 from coordlib.errors import ClusterClosed, ConfigError, CoordError, StartError
-from coordlib.machine import Machine
-from coordlib.machine.maps import Maps
+from coordlib.node.client.copies import CopiedMaps
 from coordlib.node.client.kernel import ClientKernel
 from coordlib.node.client.supervisor import Supervisor
 from coordlib.node.common.calls import CallHandler, check_answer
@@ -160,9 +159,9 @@ class ClientDriver(Driver[ClientKernel]):
         return b"" if self._kernel is None else self._kernel.cluster_uuid
 
     @property
-    def maps(self) -> Maps:
+    def maps(self) -> CopiedMaps:
         """The maps as this process has them, for every thread: see `Maps.peek`."""
-        return Machine().kind(Maps) if self._kernel is None else self._kernel.maps
+        return CopiedMaps() if self._kernel is None else self._kernel.maps
 
     @property
     def fresh_ms(self) -> int | None:

@@ -16,8 +16,7 @@ from coordlib import cbor
 from coordlib.config import Timing, Tuning
 from coordlib.errors import ClusterClosed, CoordError, FatalError
 from coordlib.eventual.replica import Replica
-from coordlib.machine.maps import Maps
-from coordlib.node.client.copies import Copies
+from coordlib.node.client.copies import CopiedMaps, Copies
 from coordlib.node.client.local_queries import LocalClient
 from coordlib.node.client.session import RESEND_MS, SessionClient
 from coordlib.node.common.calls import Calls
@@ -31,6 +30,7 @@ from coordlib.wire.messages import (
     GossipQuery,
     GossipReply,
     LeaderInfo,
+    LocalQuery,
     LocalReply,
     LogLine,
     Refusal,
@@ -125,7 +125,7 @@ class ClientKernel:
         self._cluster_of: dict[str, bytes] = {}  # by member
 
     @property
-    def maps(self) -> Maps:
+    def maps(self) -> CopiedMaps:
         """What this process's application reads without asking."""
         return self.copies.maps
 
@@ -424,8 +424,10 @@ class ClientKernel:
         if session.marks:
             session.caught_up(self.copies.maps.context.index)
         if self.local.outgoing and self.local.member is not None:
-            for query in self.local.outgoing:
-                out.send(self.local.member, query)
+            # A member that lacks what the leader had one keep-alive ago is stalled: it must not say that nothing has changed.
+            floor = session.leader_indexes[0] if session.leader_indexes else 0
+            for number, index, body in self.local.outgoing:
+                out.send(self.local.member, LocalQuery(number, max(index, floor), body))
             self.local.outgoing = []
         if session.completed:
             out.completed.extend(session.completed)

@@ -15,10 +15,13 @@ from coordlib.node.common.effects import Effects
 from coordlib.ops.request import Interruption, Request
 from coordlib.wire.messages import WAIT_MS, LocalQuery, LocalReply
 
-__all__ = ["LocalClient"]
+__all__ = ["POLL_MS_MIN", "LocalClient"]
 
 SILENCE_MS: Final = 3 * WAIT_MS
 """A member that has not answered for so long is stalled, or has lost the query: ask another one."""
+
+POLL_MS_MIN: Final = 2 * SILENCE_MS
+"""A long poll needs so much time to leave a silent member, and to get the answer of the next one."""
 
 _NEVER: Final = 1 << 62
 

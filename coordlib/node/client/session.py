@@ -41,6 +41,7 @@ from coordlib.ops.request import (
     Expiry,
     GrantWait,
     Interruption,
+    OrderedQuery,
     PiggybackedCommand,
     Request,
     SessionState,
@@ -102,6 +103,7 @@ class SessionClient:
         self._keep_alive_due = False
         self._expiries: list[Expiry] = []
         self._grant_waits: dict[int, Request] = {}  # by sequence
+        self._ordered: dict[int, None] = {}  # request ids of the pending `OrderedQuery`s, oldest first
         self._flush_at = _NEVER  # a piggybacked command is sent alone
         self._opening: Request | None = None
         self._open_error: CoordError | None = None
@@ -182,6 +184,8 @@ class SessionClient:
         if type(request) is GrantWait:
             self._await_notice(request, now)
             return
+        if type(request) is OrderedQuery:
+            self._ordered[request.request_id] = None
         request.is_queued = True
         self._queue.append(request)
         if type(request) is PiggybackedCommand:
@@ -210,7 +214,10 @@ class SessionClient:
     def _queue_again(self, request: Request) -> None:
         if not request.is_queued:
             request.is_queued = self.has_outgoing = True
-            self._queue.append(request)
+            if request.request_id in self._ordered:
+                self._queue.appendleft(request)  # before the commands that wait for it
+            else:
+                self._queue.append(request)
 
     @property
     def id(self) -> int:
@@ -243,7 +250,7 @@ class SessionClient:
         if not self._queue:
             self.has_outgoing = False
             return out
-        held: list[Request] = []  # commands that need a session, a leader, or a place in the window
+        held: list[Request] = []  # commands that need a session, a leader, a place in the window, or a reply
         size = 0
         queue, view, opening = self._queue, self.view, self._opening
         while queue and len(out) < FLUSH_MAX and size < FLUSH_SIZE_BYTES_MAX:
@@ -266,7 +273,9 @@ class SessionClient:
             session = sequence = 0
             if request.kind == RequestKind.COMMAND and request is not opening:
                 is_window_full = self._next_sequence - self._lowest >= self._unanswered_max
-                if view.session_id == 0 or (request.sequence == 0 and (is_window_full or is_leaderless)):
+                is_behind_query = bool(self._ordered) and next(iter(self._ordered)) < request.request_id
+                must_wait = is_window_full or is_leaderless or is_behind_query
+                if view.session_id == 0 or (request.sequence == 0 and must_wait):
                     request.is_queued = True
                     held.append(request)
                     if len(held) > FLUSH_MAX:
@@ -482,6 +491,8 @@ class SessionClient:
                 self._answered.add(sequence)
         elif self._grant_waits.get(request.sequence) is request:
             del self._grant_waits[request.sequence]
+        else:
+            self._ordered.pop(request.request_id, None)
 
     # -- time ----------------------------------------------------------------------------------------------
 

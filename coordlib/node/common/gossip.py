@@ -16,7 +16,8 @@ sender are safe. So the fastest disk ends the flush.
 A backlog in several pieces counts only with its last piece: a key that is overwritten moves to its end.
 
 **Silent members.** A member follows each reply with a query. If none comes, the client chooses another member, which reads all
-that the client has. The client keeps the latest query of the former member, and answers it if it returns.
+that the client has. The client keeps the latest query of the former member, and answers it if it returns. It also leaves a
+member that is cut off from the others: the time in its replies at which it was in sync with a majority does not rise.
 
 **Forgetting deletions.** Deletions are remembered for `eventual_memory_ms`. Whoever was away for longer may still have a
 deleted key. So each replica has a *horizon*, a time: a deletion that is older may have been forgotten somewhere.
@@ -62,6 +63,9 @@ LOST_MS: Final = 2000
 
 SILENT_MS: Final = 2000
 """A client leaves a member that owes it a query and sends nothing for so long."""
+
+CUT_OFF_MS: Final = 5000
+"""A client leaves a member that has not been in sync with a majority for so long. That is more than a lost round takes."""
 
 AVOID_MS: Final = 10_000
 """A client avoids a silent member until so long after its next sign of life."""
@@ -115,6 +119,7 @@ class _Peer:
         "safe",
         "serial",
         "since",
+        "synced",
         "told_awaited",
         "told_safe",
     )
@@ -134,6 +139,7 @@ class _Peer:
         self.run = 0
         self.serial = serial  # of its timer
         self.active_ms = 0  # when it was last heard, answered or chosen
+        self.synced = (-1, 0)  # `synced_ms` of its last reply, and when that has changed
         self.safe = _NOTHING  # up to which its changes are safe
         self.told_safe = _NOTHING  # in the last reply
         self.told_awaited = 0  # the number that the last complete reply has asked it to make safe
@@ -186,6 +192,7 @@ class Gossip:
         self._maps: tuple[bytes, ...] = ()  # of a client: the maps that it asks for
         self._read: tuple[bytes, ...] = ()  # those of which it has read everything once
         self._member = ""  # of a client: the one that it asks and answers
+        self._chosen_ms = 0  # when the client chose it
         self._avoided: dict[str, int] = {}  # silent members, in the order of their failures: until when
         self._from_clients = 0  # number of the latest change that came from a client
         self._flushes: list[tuple[int, Request]] = []  # (number that must be safe, request)
@@ -266,8 +273,8 @@ class Gossip:
         return not self.replica.log.last or (peer is not None and peer.has_read_all)
 
     def _ask_members(self, now: int) -> None:
-        """Ask all members, if there are maps. A client keeps to one of them."""
-        if not self.replica.maps:
+        """Ask all members, if anybody uses maps. A client keeps to one of them."""
+        if not self.replica.maps and not self._peers:
             return
         names = list(self._node.reachable_members())
         if not self._is_member and names:
@@ -294,7 +301,7 @@ class Gossip:
             self.link_down(self._member)
             self._peers[self._member].asked = 0  # its reply counts no more
             self._has.pop(self._member, None)  # if it hangs, it may never pass them on
-        self._member = name
+        self._member, self._chosen_ms = name, now
         self._peer(name, now).active_ms = now
         self._due[name] = None
 
@@ -334,7 +341,10 @@ class Gossip:
         if isinstance(message, GossipReply):
             self._replied(source, message, now)
             return
+        is_new_client = isinstance(source, bytes) and source not in self._peers
         peer = self._peer(source, now)
+        if is_new_client:
+            self._ask_members(now)  # also without maps: its clients must learn that it is in sync
         peer.query, peer.queried_ms, peer.run = message, now, message.run
         if not self._is_member:
             peer.round_ms = message.wait_ms  # the member knows how many clients it has
@@ -393,6 +403,10 @@ class Gossip:
         if reply.changes or reply.is_flushing:
             self._due.update(dict.fromkeys(self._peers))
         self._ask(source, now)
+        if reply.synced_ms != peer.synced[0]:
+            peer.synced = reply.synced_ms, now
+        elif source == self._member and now >= max(peer.synced[1] + CUT_OFF_MS, self._chosen_ms + SILENT_MS):
+            self._avoid_member(now)
 
     def _compare_clocks(self, name: str, time_ms: int, reply_ms_max: int) -> None:
         """

@@ -3,7 +3,8 @@ Local queries: one member answers them from its own state, whether it leads or n
 
 A local query names the log index that must be applied first. If it can wait (`Query.waits_while`), the answer comes when
 there is something new, and after `WAIT_MS` in any case: a long poll. So a watch is a chain of queries, each from the revision
-where the last one ended. A member keeps nothing of it but the present query.
+where the last one ended. A member keeps nothing of it but the present query. While that waits, its cursor moves
+on with the log (`Context.quiet`): a watch of a quiet key does not fall behind the history of a busy map.
 
 This is the member's side; `node.client.local_queries` is the other. Each coalesces equal queries: a thousand tasks that
 watch one key cost one query and one answer.
@@ -13,12 +14,14 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator
+from itertools import takewhile
 from typing import Final
 
 from coordlib.config import Tuning
 from coordlib.errors import Overloaded
 from coordlib.machine import Machine, commands
-from coordlib.machine.commands import KeyRange, Topics
+from coordlib.machine.commands import Keys, Topics
+from coordlib.machine.kind import BEGINNING, Progress
 from coordlib.node.common.ordered_log import OrderedLog
 from coordlib.wire.messages import WAIT_MS, LocalQuery, LocalReply
 
@@ -59,16 +62,18 @@ class LocalService:
         self._log = log
         self._machine = machine
         self._waiting: dict[tuple[int, bytes], _Waiting] = {}  # oldest first
-        self._by_topic: dict[object, dict[_Waiting, KeyRange | None]] = {}
+        self._by_topic: dict[object, dict[_Waiting, Keys]] = {}
+        self._settled = BEGINNING  # Invariant: no query that waits for its topics had news up to here
         self._askers_count = 0
         self._asked_until_ms = 0
 
     def ask(self, source: bytes, query: LocalQuery, now: int) -> None:
         """Take a query. It is answered now or later."""
-        question = query[1:]
+        # An index that is applied makes no difference any more, so more queries are equal without it.
+        question = (0 if self._has_applied(query.applied_index) else query.applied_index, query.body)
         waiting = self._waiting.get(question)
         if waiting is None:
-            reply = self._answer(question)
+            reply = self._answer(question, BEGINNING)
             if reply is None and self._askers_count >= self._waits_max:
                 reply = commands.encode_error(
                     Overloaded("too many local queries wait here; back off and retry")
@@ -88,10 +93,14 @@ class LocalService:
     def _has_applied(self, index: int) -> bool:
         return self._log.term > 0 and self._machine.applied_index >= index
 
-    def _answer(self, question: tuple[int, bytes]) -> bytes | None:
+    def _quiet(self, waiting: _Waiting) -> Progress:
+        """Up to where a query is known to have had no news."""
+        return BEGINNING if None in waiting.topics else self._settled
+
+    def _answer(self, question: tuple[int, bytes], quiet: Progress) -> bytes | None:
         """The reply; None if it has to wait."""
         index, body = question
-        return self._machine.wait_condition(body) if self._has_applied(index) else None
+        return self._machine.wait_condition(body, quiet) if self._has_applied(index) else None
 
     def _file(self, waiting: _Waiting) -> None:
         """Note which news the query waits for."""
@@ -119,12 +128,13 @@ class LocalService:
         else:
             concerned = list(dict.fromkeys(self._concerned({None: [], **(news or {})})))
         for waiting in concerned:
-            reply = self._answer(waiting.question)
+            reply = self._answer(waiting.question, self._quiet(waiting))
             if reply is not None:
                 self._end(waiting, reply)
             elif None in waiting.topics:
                 self._take_out(waiting)
                 self._file(waiting)
+        self._settled = self._machine.progress
 
     def _concerned(self, news: dict[object, list[bytes]]) -> Iterator[_Waiting]:
         """
@@ -139,20 +149,21 @@ class LocalService:
                 for each, keys in waiting.items():
                     if keys is None:
                         yield each
-                        continue
-                    start, stop = keys
-                    place = bisect_left(changed, start)
-                    if place < len(changed) and (stop is None or changed[place] < stop):
-                        yield each
+                    elif isinstance(keys, frozenset):
+                        if not keys.isdisjoint(changed):
+                            yield each
+                    else:
+                        start, stop = keys
+                        place = bisect_left(changed, start)
+                        if place < len(changed) and (stop is None or changed[place] < stop):
+                            yield each
 
     def tick(self, now: int) -> None:
         """Answer the queries that have waited long enough."""
-        for waiting in list(self._waiting.values()):
-            if waiting.until_ms > now:
-                break
+        for waiting in list(takewhile(lambda each: each.until_ms <= now, self._waiting.values())):
             index, body = waiting.question
             can_tell = self._log.leader and self._has_applied(index)
-            self._end(waiting, self._machine.query(body) if can_tell else b"")
+            self._end(waiting, self._machine.query(body, None, self._quiet(waiting)) if can_tell else b"")
         oldest = next(iter(self._waiting.values()), None)
         if oldest is not None:
             self.next_ms = oldest.until_ms

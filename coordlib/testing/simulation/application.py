@@ -22,7 +22,7 @@ from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.cluster.runtime import ClusterNode
 from coordlib.config import Timing
 from coordlib.errors import ClusterClosed, ConfigError, CoordError, UsageError
-from coordlib.machine.maps import Maps
+from coordlib.node.client.copies import CopiedMaps
 from coordlib.node.common.calls import CallHandler
 from coordlib.node.common.effects import InboundCall
 from coordlib.ops.request import Request, SessionListener, SessionView, wake_all
@@ -213,7 +213,7 @@ class SimulatedDriver:
         return self._process.shard_count
 
     @property
-    def maps(self) -> Maps:
+    def maps(self) -> CopiedMaps:
         return self._process.maps
 
     @property

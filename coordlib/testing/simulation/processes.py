@@ -24,6 +24,7 @@ from coordlib.errors import CoordError, NoQuorum
 from coordlib.eventual.clock import HybridClock
 from coordlib.eventual.replica import Replica
 from coordlib.machine.effects import Applied
+from coordlib.node.client.copies import CopiedMaps
 from coordlib.node.client.driver import ClientDriver, Learnt
 from coordlib.node.client.kernel import ClientKernel
 from coordlib.node.common.driver import Driver
@@ -244,6 +245,11 @@ class ImpatientNode(_OperationsOnly):
     request_timeout_ms: int
     cluster_uuid: bytes = b""
     shard_count: int = 1
+
+    @property
+    def maps(self) -> CopiedMaps:
+        """It has no sequential maps."""
+        return CopiedMaps()
 
 
 class Guest(Protocol):
@@ -765,7 +771,6 @@ class ClientProcess(SimulatedProcess, ClientDriver, _OperationsOnly):
         self.grant_ended = callbacks.ended
         self._listeners: list[SessionListener] = [callbacks.session_changed]
         self.operations: dict[Operation, None] = {}
-        self.sequential_maps: set[bytes] = set()
         self.request_timeout_ms = self.timing.request_timeout_ms
         self.guest: Guest | None = None  # the application's code, if there is any
 

@@ -104,6 +104,8 @@ def write_in_every_way(cluster: coordlib.Cluster, number: int) -> None:
     assert flags["a"] == number
     flags.delete("a")
     assert "a" not in flags
+    plain["a"] = number
+    assert flags["a"] == number
     plain["a"] = -number
     assert not flags.compare_and_set("a", number, 0)
     assert flags["a"] == -number
@@ -125,6 +127,14 @@ def test_a_process_reads_its_own_writes(cluster: coordlib.Cluster) -> None:
         write_in_every_way(cluster, number)
 
 
+def test_many_maps_are_followed_together(cluster: coordlib.Cluster) -> None:
+    maps = [cluster.map(f"tenant-{number}", consistency="sequential") for number in range(20)]
+    assert not any(len(each) for each in maps)
+    for each in maps:
+        cluster.map(each.name)["name"] = each.name
+        assert each["name"] == each.name
+
+
 def test_no_write_waits_for_a_heartbeat() -> None:
     """In simulated time: beside the leader, beside followers, and in a client."""
 
@@ -133,7 +143,7 @@ def test_no_write_waits_for_a_heartbeat() -> None:
         began = time.monotonic()
         for number in range(1, 21):
             write_in_every_way(cluster, number)
-        assert time.monotonic() - began < 20 * 11 * 0.02  # 11 writes each; a heartbeat comes every 0.05 s
+        assert time.monotonic() - began < 20 * 12 * 0.02  # 12 writes each; a heartbeat comes every 0.05 s
 
     with Simulation(1) as sim:
         for name in ("n1", "n2", "n3", "client"):

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from queue import SimpleQueue
 from typing import Any
 
 import pytest
 
 import coordlib
 from coordlib import ABSENT
+from coordlib.machine import Machine
 from coordlib.testing import Simulation
 from tests.interruption import Signal, interrupted
 
@@ -123,6 +127,150 @@ def test_a_watch_that_is_too_slow_learns_where_to_go_on(cluster: coordlib.Cluste
     assert next(m.watch(since=oldest)).revision > oldest
 
 
+def test_a_log_entry_may_be_larger_than_any_reply(cluster: coordlib.Cluster) -> None:
+    m, copy = cluster.map("m"), cluster.map("m", consistency="sequential")
+    for key in range(6):
+        m[key] = bytes(1_000_000)
+    assert len(copy) == 6
+    watch = m.watch()
+    m.clear()
+    assert [(key, value) for key, value, _ in take(watch, 6)] == [(key, ABSENT) for key in range(6)]
+    assert len(copy) == 0
+
+
+def test_a_callback_gets_the_present_state_after_lost_changes(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The watch says so, and goes on."""
+    m, calls = cluster.map("m"), SimpleQueue[Any]()
+    with m.watch(on_change=lambda change: calls.put(change[2:4]), on_reload=lambda: calls.put("reload")):
+        m["a"] = 1
+        assert calls.get(timeout=30) == ("a", 1)
+        m.keep_history(changes=0)
+        cluster.compare().then(coordlib.Delete(m, "a"), coordlib.Put(m, "b", 2)).commit()
+        assert [calls.get(timeout=30) for _ in range(3)] == ["reload", ("a", ABSENT), ("b", 2)]
+        m.keep_history()
+        m["c"] = 3
+        assert calls.get(timeout=30) == ("c", 3)
+    assert "has missed changes" in caplog.text
+
+
+@pytest.mark.threads_only("in a task, sys.exit() ends the event loop")
+def test_a_callback_that_exits_is_called_again(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    m, done = cluster.map("m"), threading.Event()
+    with m.watch(on_change=lambda change: done.set() if change.value else sys.exit()):
+        m.update(a=False, b=True)
+        assert done.wait(30)
+    assert "the callback failed" in caplog.text
+    caplog.clear()
+
+
+async def test_a_callback_that_awaits_something_cancelled_is_called_again(
+    cluster: coordlib.AsyncCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    m, done, cancelled = cluster.map("m"), asyncio.Event(), asyncio.Future[None]()
+    cancelled.cancel()
+    async with m.watch(on_change=lambda change: done.set() if change.value else cancelled):
+        await m.update(a=False, b=True)
+        await asyncio.wait_for(done.wait(), 30)
+    assert "the callback failed" in caplog.text
+    caplog.clear()
+
+
+def test_a_callback_goes_on_in_the_next_event_loop() -> None:
+    cluster, called = coordlib.AsyncCluster.local(), [asyncio.Event(), asyncio.Event()]
+    m = cluster.map("m")
+
+    async def write(number: int) -> None:
+        if not number:
+            m.watch(on_change=lambda change: called[change.value == 1].set())
+        await m.put("k", number)
+        await asyncio.wait_for(called[number].wait(), 30)
+
+    try:
+        for number in range(2):
+            asyncio.run(write(number))
+    finally:
+        asyncio.run(cluster.close())
+
+
+def test_a_task_sees_its_first_write_although_the_leader_changes() -> None:
+    """`watch()` and `subscribe()` do not wait for their start. The writes behind them do."""
+    began: list[bool] = []
+
+    async def main(cluster: coordlib.AsyncCluster) -> None:
+        m = cluster.map("m")
+        await m.put("k", "before")
+        began.append(True)
+        await asyncio.sleep(0.1)
+        watch, events = m.watch(), cluster.subscribe()
+        await asyncio.gather(m.put("k", "after"), cluster.stream("s").append(("Written", {})))
+        assert ((await anext(watch)).value, (await anext(events)).version) == ("after", 1)
+
+    with Simulation(1) as sim:
+        application = sim.start("c1", main)
+        sim.run_until(lambda: bool(began), seconds=10)
+        assert sim.leader is not None
+        sim.crash(sim.leader)
+        sim.run_until(lambda: application.is_done, seconds=10)
+
+
+def test_without_a_quorum_iterators_raise_and_callbacks_wait(caplog: pytest.LogCaptureFixture) -> None:
+    """All go on afterwards. A short request timeout alone is no reason to raise."""
+    failed: list[object] = []
+    found: list[object] = []
+
+    def follow(iterator: Any) -> None:
+        with pytest.raises(coordlib.NoQuorum):
+            next(iterator)
+        failed.append(iterator)
+        while True:
+            with suppress(coordlib.NoQuorum):
+                found.append(next(iterator))
+                return
+
+    def main(cluster: coordlib.Cluster) -> None:
+        rosters = cluster.group("g").watch()
+        next(rosters)
+        cluster.map("m").watch(on_change=found.append)
+        with ThreadPoolExecutor(3) as pool:
+            list(pool.map(follow, [cluster.map("m").watch(), cluster.subscribe(), rosters]))
+
+    def write(cluster: coordlib.Cluster) -> None:
+        cluster.map("m")["k"] = 1
+        cluster.stream("s").append([("Written", {})])
+        cluster.group("g").join()
+        time.sleep(10)
+
+    with Simulation(1, request_timeout=0.9) as sim:
+        sim.run(2)
+        sim.start("c1", main)
+        sim.run(7)
+        assert not failed
+        for name in ("n1", "n2"):
+            sim.crash(name)
+        sim.run_until(
+            lambda: len(failed) == 3 and "it goes on when a member answers" in caplog.text, seconds=10
+        )
+        sim.restart("n1")
+        sim.run(3)
+        sim.start("c2", write)
+        sim.run_until(lambda: len(found) == 4, seconds=10)
+
+
+def test_a_watch_leaves_a_member_that_has_a_leader_but_applies_nothing() -> None:
+    with Simulation(1) as sim:
+        sim.run(2)
+        application = sim.start("c1", lambda cluster: next(cluster.map("m").watch()))
+        sim.run(1)
+        client: Any = sim.world.processes["c1"]
+        sim.world.member(client.kernel.local.member).kernel.group.local._machine = Machine()
+        sim.start("c2", lambda cluster: cluster.map("m").put("k", 1))
+        sim.run_until(lambda: application.is_done, seconds=10)
+
+
 def test_wait_for_a_key_or_for_a_value(cluster: coordlib.Cluster) -> None:
     m = cluster.map("m")
 
@@ -160,6 +308,8 @@ def test_wrong_arguments_are_refused(cluster: coordlib.Cluster) -> None:
         coordlib.local().map("m").watch(on_change=on_change)
     with pytest.raises(coordlib.UsageError, match="on_change is a function"):
         m.watch(on_change="print")  # type: ignore[arg-type]
+    with pytest.raises(coordlib.UsageError, match="on_reload needs on_change"):
+        m.watch(on_reload=print)
     with pytest.raises(coordlib.UsageError, match="predicate is a function"):
         m.wait_for("a", 3)  # type: ignore[arg-type]
     with cluster.transaction():

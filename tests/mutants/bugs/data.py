@@ -36,8 +36,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.machine.maps:Maps._changes_of",
-                "            if since < oldest:\n",
-                "            if since < oldest and not _mutant_hit(True):\n",
+                "if since < oldest and",
+                "if since < oldest and not _mutant_hit(True) and",
             )
         ],
     ),
@@ -46,17 +46,7 @@ MUTANTS = (
         "a client changes to a slower member, and a read returns an older state than the one before it",
         unit_test("node/test_copies.py", "test_a_slower_member_does_not_take_the_copy_back"),
         [
-            Edit(
-                "coordlib.node.client.copies:Copies._load_gen",
-                "sequence=self.maps.context.index",
-                "sequence=_mutant_hit(0)",
-            ),
-            Edit(
-                "coordlib.node.client.copies:Copies._follow_gen",
-                "sequence=awaited",
-                "sequence=_mutant_hit(0)",
-            ),
-            Edit("coordlib.node.client.copies:Copies._follow_gen", "up_to >= shown and", ""),
+            Edit("coordlib.node.client.copies:Copies._ask", "sequence=revision", "sequence=_mutant_hit(0)"),
         ],
     ),
     Mutant(

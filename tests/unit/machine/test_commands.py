@@ -105,7 +105,7 @@ QUERIES: dict[commands.Query[...], bytes] = {
     Maps.size: Maps.size.encode(b"m"),
     Maps.scan: Maps.scan.encode(b"m", b"k", b"l", 10, 1000, 5),
     Maps.listing: Maps.listing.encode(),
-    Maps.changes: Maps.changes.encode([(b"m", 3, b"k", b"l"), (b"n", 0, b"", None)]),
+    Maps.changes: Maps.changes.encode(b"m\xffn", 3, b"k", b"l", 1, 9),
     Maps.past_size: Maps.past_size.encode(b"m", 5),
     Maps.versions: Maps.versions.encode(b"m", b"k", 5),
     Locks.info: Locks.info.encode(b"lock"),

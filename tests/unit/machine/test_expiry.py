@@ -52,7 +52,7 @@ def test_a_key_ends_when_its_time_is_over_and_not_before() -> None:
     assert tidy(driver) == 1
     assert keys(driver) == []
     assert driver.machine.counters["keys_ending"] == 0
-    _, found = driver.ask(Maps.changes.encode([(M, 3, b"", None)]))
+    _, found = driver.ask(Maps.changes.encode(M, 3))
     assert [(change[1], change[3], change[4]) for change in found] == [(driver.index, b"k", None)]
 
 

@@ -10,7 +10,7 @@ import pytest
 from coordlib.errors import QuotaExceeded, RevisionCompacted, UsageError
 from coordlib.machine import Limits, commands, history
 from coordlib.machine.history import CHANGE_OVERHEAD_BYTES, DROPS_MAX
-from coordlib.machine.maps import Maps
+from coordlib.machine.maps import NAME_SEPARATOR, Maps, split_page
 from coordlib.machine.table import CHUNK_BYTES
 from coordlib.machine.transactions import Transactions
 from tests.unit.machine.driver import Driver, restore, snapshot
@@ -27,7 +27,7 @@ def changes(
     driver: Driver, since: int, start: bytes = b"", stop: bytes | None = None, name: bytes = M, **how: int
 ) -> tuple[int, list[Any]]:
     """The reply of `Maps.changes` with values instead of records: up_to, [(revision, key, new, old), ...]."""
-    up_to, found = driver.ask(Maps.changes.encode([(name, since, start, stop)], **how))
+    up_to, found = driver.ask(Maps.changes.encode(name, since, start, stop, **how))
     return up_to, [(revision, key, value(new), value(old)) for _, revision, _, key, new, old in found]
 
 
@@ -47,8 +47,8 @@ def value(record: bytes | None) -> bytes | None:
     return None if record is None else record[24:]
 
 
-def is_waiting(driver: Driver, *wants: tuple[bytes, int, bytes, bytes | None]) -> bool:
-    return driver.machine.wait_condition(Maps.changes.encode(wants)) is None
+def is_waiting(driver: Driver, want: tuple[bytes, int, bytes, bytes | None]) -> bool:
+    return driver.machine.wait_condition(Maps.changes.encode(*want)) is None
 
 
 def test_each_change_is_told_with_the_records_before_and_after_it() -> None:
@@ -61,12 +61,12 @@ def test_each_change_is_told_with_the_records_before_and_after_it() -> None:
     first = bytes(7) + b"\2" + bytes(7) + b"\2" + bytes(7) + b"\1" + b"1"
     second = bytes(7) + b"\2" + bytes(7) + b"\3" + bytes(7) + b"\2" + b"2"
     expected = [
-        [0, 2, 1000, b"k", first, None],
-        [0, 3, 1005, b"k", second, first],
-        [0, 4, 1005, b"k", None, second],
+        [M, 2, 1000, b"k", first, None],
+        [M, 3, 1005, b"k", second, first],
+        [M, 4, 1005, b"k", None, second],
     ]
-    assert driver.ask(Maps.changes.encode([(M, 0, b"", None)])) == [4, expected]
-    assert driver.ask(Maps.changes.encode([(M, 3, b"", None)])) == [4, expected[2:]]
+    assert driver.ask(Maps.changes.encode(M, 0)) == [4, expected]
+    assert driver.ask(Maps.changes.encode(M, 3)) == [4, expected[2:]]
 
 
 def test_every_way_to_change_a_map_is_a_change() -> None:
@@ -115,23 +115,50 @@ def test_changes_of_a_range_of_keys_and_of_several_maps() -> None:
     assert [change[1] for change in changes(driver, 0, b"b", b"c")[1]] == [b"b", b"b\0"]
     assert [change[1] for change in changes(driver, 0, b"b", b"b\0")[1]] == [b"b"]
     assert [change[1] for change in changes(driver, 0, b"b")[1]] == [b"b", b"b\0", b"c"]
-    _, found = driver.ask(
-        Maps.changes.encode([(b"other", 4, b"b", None), (M, 0, b"", b"c"), (b"none", 0, b"", None)])
+    names = NAME_SEPARATOR.join([b"other", M, b"none"])
+    up_to, found = driver.ask(Maps.changes.encode(names, 2, b"", b"c", until=6))
+    assert (up_to, [tuple(change[:2]) for change in found]) == (
+        6,
+        [(b"other", 3), (M, 4), (b"other", 5), (M, 6)],
     )
-    assert [tuple(change[:2]) for change in found] == [(1, 2), (1, 4), (0, 5), (1, 6), (0, 7), (0, 9)]
 
 
-def test_a_page_has_whole_log_entries() -> None:
-    """The first entry comes whatever its size. The next page begins where the last one ended."""
+@pytest.mark.parametrize(
+    ("limit", "pages"),
+    [
+        (0, [1] * 10),
+        ((157 + len(M)) * 3, [3, 3, 3, 1]),
+        ((157 + len(M)) * 5, [5, 5]),
+        ((157 + len(M)) * 5 + 1, [6, 4]),
+        (1 << 40, [10]),
+    ],
+)
+def test_a_page_may_end_within_a_log_entry(limit: int, pages: list[int]) -> None:
+    """The first change comes whatever its size. The revision counts only whole entries, and `skip` the rest."""
     driver, session = ready()
-    for _ in range(3):
-        driver.run(session, Maps.update.encode(M, {b"%d" % number: b"v" * 100 for number in range(5)}))
-    for limit, pages in ((0, [5, 5, 5]), (785, [5, 5, 5]), (786, [10, 5]), (1 << 40, [15])):
-        since, found = 0, []
-        while since < driver.index:
-            since, page = changes(driver, since, limit_bytes=limit)
-            found.append(len(page))
-        assert found == pages
+    for first in (0, 5):
+        driver.run(session, Maps.update.encode(M, {b"%d" % (first + n): b"v" * 100 for n in range(5)}))
+    since, sizes, keys = 0, [], list[bytes]()
+    while since < driver.index:
+        since, page = changes(driver, since, skip=len(keys) % 5, limit_bytes=limit)
+        sizes.append(len(page))
+        keys += [key for _, key, _, _ in page]
+        assert since == 1 + len(keys) // 5
+    assert (sizes, keys) == (pages, [b"%d" % number for number in range(10)])
+
+
+def test_the_record_of_a_key_proves_that_no_change_was_dropped() -> None:
+    """So a watch of one key may pause while others change. That cannot be known of a missing key."""
+    driver, session = ready(history_changes_max=2)
+    since = driver.run(session, Maps.put.encode(M, b"k", b"1"))[0]
+    for _ in range(9):
+        driver.run(session, Maps.put.encode(M, b"other", b""))
+    assert changes(driver, since, b"k", b"k\0") == (driver.index, [])
+    driver.run(session, Maps.put.encode(M, b"k", b"2"))
+    assert changes(driver, since, b"k", b"k\0")[1] == [(driver.index, b"k", b"2", b"1")]
+    for key, revision in ((b"k", since - 1), (b"missing", since)):
+        with pytest.raises(RevisionCompacted):
+            changes(driver, revision, key, key + b"\0")
 
 
 def test_who_waits_is_answered_when_something_happens_to_what_he_wants() -> None:
@@ -142,7 +169,7 @@ def test_who_waits_is_answered_when_something_happens_to_what_he_wants() -> None
     assert all(is_waiting(driver, want) for want in (one, some, (b"none", 0, b"", None), (M, 100, b"", None)))
     driver.run(session, Maps.put.encode(M, b"other", b"1"))
     driver.run(session, Maps.put.encode(M, b"k2", b"1"))
-    assert is_waiting(driver, one) and not is_waiting(driver, some) and not is_waiting(driver, one, some)
+    assert is_waiting(driver, one) and not is_waiting(driver, some)
     driver.run(session, Maps.delete.encode(M, b"k"))
     assert not is_waiting(driver, one)
     assert changes(driver, 100) == (driver.index, [])
@@ -233,6 +260,7 @@ def test_changes_lead_from_every_revision_that_is_kept_to_the_present(
     names = [b"a", b"b", b"c"]
     past: dict[int, dict[bytes, dict[bytes, bytes]]] = {}
     refused = told = 0
+    joined, partial = NAME_SEPARATOR.join(names), list[Any]()
     for _ in range(300):
         name, key = rng.choice(names), b"%d" % rng.randrange(12)
         operation = rng.choice(
@@ -257,12 +285,13 @@ def test_changes_lead_from_every_revision_that_is_kept_to_the_present(
                     driver, name, since
                 )
             while since < driver.index:
-                wants = [(name, since, b"", None) for name in names]
-                since, found = driver.ask(Maps.changes.encode(wants, rng.randrange(3000)))
-                for place, _, _, key, new, old in found:
-                    assert state[names[place]].pop(key, None) == old
+                query = Maps.changes.encode(joined, since, skip=len(partial), limit_bytes=rng.randrange(3000))
+                since, page = driver.ask(query)
+                found, partial = split_page(partial + page, since)
+                for name, _, _, key, new, old in found:
+                    assert state[name].pop(key, None) == old
                     if new is not None:
-                        state[names[place]][key] = new
+                        state[name][key] = new
                 assert state == past[since]
                 told += len(found)
         except RevisionCompacted as error:
@@ -279,7 +308,7 @@ def test_a_change_that_was_told_is_not_told_again_by_a_new_query() -> None:
     driver.run(session, Maps.put.encode(M, b"k", b"1"))
     up_to, _ = changes(driver, 0)
     driver.run(session, Maps.put.encode(b"elsewhere", b"k", b"1"))
-    reply = commands.decode_reply(driver.machine.query(Maps.changes.encode([(M, up_to, b"", None)])))
+    reply = commands.decode_reply(driver.machine.query(Maps.changes.encode(M, up_to)))
     assert reply == [driver.index, []]
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from coordlib.errors import NoQuorum, Overloaded, QuotaExceeded
+from coordlib.errors import NoQuorum, Overloaded, QuotaExceeded, RevisionCompacted
 from coordlib.machine import Limits, commands
 from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.machine.table import BytesTable
@@ -209,6 +209,54 @@ def test_a_slower_member_does_not_take_the_copy_back() -> None:
     assert client.shown == {X: b"4", Y: b"4"}
 
 
+def test_only_the_map_that_has_lost_changes_is_loaded_anew() -> None:
+    """That is logged. It is shown although it has no history and never rests: the others come to its revision."""
+    member = Member()
+    member.write(b"1", X, Y)
+    client = following(member)
+    member.run(member.session, Maps.keep_history.encode(X, 0, None))
+    member.write(b"2", X, Y)
+    client.answer(member)
+    assert [event.name for event in client.out.events] == ["copy.reloaded"]
+    client.copies.tick(client.now + AGAIN_MS)
+    (load,) = client.asked
+    client.asked.clear()
+    client.end(load, member.machine.query(load.body))
+    member.write(b"3", X, Y)
+    client.answer(member)
+    assert client.shown == {X: b"2", Y: b"2"}
+
+
+def test_a_first_read_has_the_earlier_writes_of_its_process() -> None:
+    member = Member()
+    member.write(b"1", X)
+    slow, client = member.copy(), Client()
+    client.copies.maps.written = member.write(b"2", X)
+    request = client.ask(X)
+    client.answer(slow)
+    assert client.result(request) is None
+    client.answer(member)
+    assert client.result(request) == b"2"
+
+
+def test_a_scan_is_of_one_revision_or_fails() -> None:
+    """Its cursor outlives a change at a much later log_time. Without the cursor, the scan must begin again."""
+    member = Member()
+    member.run(member.session, Maps.update.encode(X, {b"a": b"1", b"k": b"1"}))
+    client = Client()
+    client.ask(X)
+    client.answer(member)
+    ask = client.copies.maps.machine.query
+    revision, *_ = commands.decode_reply(ask(Maps.scan.encode(X, limit_bytes=1)))
+    member.now_ms += 3_600_000
+    member.write(b"2", X)
+    client.answer(member)
+    second_page = Maps.scan.encode(X, b"b", revision=revision)
+    assert commands.decode_reply(ask(second_page)) == [revision, False, [b"k", b"1"]]
+    client.copies.maps.close_cursors()
+    assert isinstance(commands.error_reply(ask(second_page)), RevisionCompacted)
+
+
 def test_the_application_does_not_wait_for_ever() -> None:
     """An overloaded member is asked again. The application's read ends at its deadline, and too many are refused."""
     member = Member()
@@ -217,7 +265,7 @@ def test_the_application_does_not_wait_for_ever() -> None:
     (load,) = client.asked
     client.asked.clear()
     client.end(load, commands.encode_error(Overloaded("later")))
-    assert client.asked == []
+    assert (client.asked, [event.name for event in client.out.events]) == ([], ["copy.stalled"])
     client.now += AGAIN_MS
     client.copies.tick(client.now)
     assert len(client.asked) == 1

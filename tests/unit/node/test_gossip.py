@@ -10,7 +10,7 @@ import pytest
 from coordlib.config import Timing, Tuning
 from coordlib.errors import CommitTimeout
 from coordlib.eventual.strategies import LastWriterWins
-from coordlib.node.common.gossip import AVOID_MS, ROUND_MS, SAVE_MS, SILENT_MS
+from coordlib.node.common.gossip import AVOID_MS, CUT_OFF_MS, ROUND_MS, SAVE_MS, SILENT_MS
 from coordlib.ops.request import Request
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
 from coordlib.testing.simulation.surroundings import ClockProfile
@@ -382,6 +382,24 @@ def test_a_client_that_only_reads_leaves_a_silent_member(world: World) -> None:
     put(world.member("n1"), "a")
     world.run(SILENT_MS + 2 * ROUND_MS + SOON_MS)
     assert "a" in seen(client)
+
+
+@pytest.mark.parametrize("has_data", [True, False])
+def test_a_client_leaves_a_member_that_is_cut_off_from_the_others(world: World, has_data: bool) -> None:
+    """Also before the first write. It stays with a member that is in sync."""
+    client = world.start_client("c1")
+    seen(client)
+    if has_data:
+        put(client, "c1")
+    world.run(ROUND_MS)
+    own = client.kernel.gossip._member
+    world.run(2 * CUT_OFF_MS)
+    assert not client.kernel.gossip._avoided
+    others = [name for name in world.members if name != own]
+    world.cut_all([pair for other in others for pair in ((own, other), (other, own))])
+    put(world.member(others[0]), "news")
+    world.run(CUT_OFF_MS + 3 * ROUND_MS)
+    assert "news" in seen(client)
 
 
 def test_a_client_returns_to_its_preferred_member_after_a_restart(world: World) -> None:

@@ -5,14 +5,18 @@ from __future__ import annotations
 import pytest
 
 from coordlib.config import Tuning
-from coordlib.errors import ClusterClosed, CoordError, NoQuorum, Overloaded
-from coordlib.machine import commands
+from coordlib.errors import ClusterClosed, CoordError, NoQuorum, Overloaded, RevisionCompacted
+from coordlib.machine import Limits, commands
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
+from coordlib.machine.streams import ANY, Streams
 from coordlib.node.client.local_queries import SILENCE_MS, LocalClient
 from coordlib.node.common.effects import Effects
+from coordlib.node.member.local_queries import LocalService
 from coordlib.ops.request import Interruption, Request
 from coordlib.wire.messages import WAIT_MS, LocalQuery, LocalReply, RequestKind
+from tests.unit.machine.test_streams import Shop
+from tests.unit.node.scripted_log import Log
 from tests.unit.node.test_requests import ready_leader
 
 SIZE = Maps.size.encode(b"m")
@@ -114,12 +118,44 @@ def test_news_wake_only_those_who_wait_for_them(monkeypatch: pytest.MonkeyPatch)
     assert lock.member.machine.news is None  # nobody waits: nothing is noted
 
 
+def test_the_cursor_of_a_waiting_query_moves_on_with_the_log() -> None:
+    """So a history that other keys or other events have used up does not end it. A large clear does."""
+    driver = Shop(Limits(history_changes_max=2, update_pairs_max=3))
+    log = Log()
+    log.elect("n1")
+    local = LocalService(Tuning(), log, driver.machine)
+
+    def run(command: bytes) -> None:
+        driver.run(driver.session, command)
+        local.settle()
+
+    def append(type: str) -> None:
+        run(Streams.append.encode(b"s", ANY, driver.make(type=type)))
+
+    run(Streams.retain.encode(1, 0))
+    append("Other")
+    queries = [Maps.changes.encode(name, 0, b"k", b"k\0") for name in (b"m", b"large")]
+    for number, query in enumerate([*queries, Streams.feed.encode(1, None, ["Wanted"])]):
+        local.ask(b"c1", LocalQuery(number, 0, query), 0)
+    for number in range(20):
+        run(Maps.put.encode(b"m", b"other", b""))
+        run(Maps.put.encode(b"large", b"%d" % number, b""))
+        append("Other")
+    assert not local.replies
+    run(Maps.put.encode(b"m", b"k", b""))
+    run(Maps.clear.encode(b"large"))
+    append("Wanted")
+    changes, cleared, events = [reply.body for reply in local.replies[b"c1"]]
+    assert len(commands.decode_reply(changes)[1]) == len(commands.decode_reply(events)[1]) == 1
+    assert isinstance(commands.error_reply(cleared), RevisionCompacted)
+
+
 def test_only_so_many_wait() -> None:
     """A query beyond `local_waits_max` is refused with `Overloaded`, and an answer makes room."""
     lock = Lock(Tuning(local_waits_max=2))
     lock.ask(b"c1", 1)
     lock.ask(b"c1", 2, index=1)
-    lock.ask(b"c1", 3, index=2)
+    lock.ask(b"c1", 3, index=1000)
     ((number, reply),) = lock.replies().items()
     assert number == (b"c1", 3)
     assert isinstance(commands.error_reply(reply), Overloaded)

@@ -25,7 +25,15 @@ from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
 from coordlib.node.client import session as module
 from coordlib.node.client.session import SessionClient
-from coordlib.ops.request import FOREVER_MS, Expiry, Request, SessionState, SessionView, Withdrawal
+from coordlib.ops.request import (
+    FOREVER_MS,
+    Expiry,
+    OrderedQuery,
+    Request,
+    SessionState,
+    SessionView,
+    Withdrawal,
+)
 from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, Reply, ReplyStatus, RequestKind, WireRequest
 
 TIMING = Timing(session_ttl_ms=8000)
@@ -104,6 +112,17 @@ def test_commands_wait_for_the_session_and_queries_do_not() -> None:
     assert (request.session, request.sequence) == (77, 1)
     client.answer(request, body=ok())
     assert command.reply == ok()
+
+
+def test_later_commands_wait_for_the_answer_to_an_ordered_query(client: Client) -> None:
+    """Also at the next leader. Earlier commands do not."""
+    client.call()
+    client.session.submit(OrderedQuery(RequestKind.QUERY, b""), client.now)
+    later = client.call()
+    _, query = sent = client.flush()
+    assert (query.kind, client.lead("n2")) == (RequestKind.QUERY, sent)
+    client.answer(query)
+    assert [request.request_id for request in client.flush()] == [later.request_id]
 
 
 def test_a_retry_keeps_session_and_sequence(client: Client) -> None:

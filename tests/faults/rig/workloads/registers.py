@@ -83,9 +83,10 @@ class Work(base.Work):
                 with suppress(NoQuorum):
                     self._watch = self._unique.watch()
                     note(watch=name, since=self._watch.revision)
-            if self._watch is not None and not self._stopping.is_set():
-                for change in self._watch:
-                    note(watch=name, revision=change.revision, key=change.key)
+            while self._watch is not None and not self._stopping.is_set():
+                with suppress(NoQuorum):
+                    for change in self._watch:
+                        note(watch=name, revision=change.revision, key=change.key)
 
 
 class _Worker:

@@ -273,7 +273,7 @@ class EventStreams(Service):
         subscription = _subscribe(worker, 0, None)
         found: list[Event] = []
         while subscription.position < newest:
-            yield from subscription._feed.fill_gen()
+            yield from subscription._feed.poll_gen()
             while subscription._found:
                 found.append(subscription._take())
         self._final = found

@@ -17,7 +17,7 @@ from typing import Any, Final, NoReturn
 from uuid import UUID
 
 from coordlib.api.cluster.cluster import Cluster
-from coordlib.errors import DefiniteError, IndeterminateError, UsageError
+from coordlib.errors import DefiniteError, IndeterminateError, NoQuorum, UsageError
 from coordlib.testing.checkers import Verdict, check
 from coordlib.testing.history import HistoryWriter
 from coordlib.testing.simulation.processes import ClientProcess
@@ -122,7 +122,10 @@ class Shop:
         versions: Counter[str] = Counter()
         events = cluster.subscribe(after=0)
         while versions.total() != count:
-            event = next(events)
+            try:
+                event = next(events)
+            except NoQuorum:
+                continue
             versions[event.stream] += 1
             if event.version != versions[event.stream]:
                 self.broken("subscription", f"{event} came instead of version {versions[event.stream]}")

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from coordlib.api.core.codec import Span, encode_key, encode_name, key_range
 from coordlib.api.core.feed import Feed
-from coordlib.api.maps.watches import feed_of, only, revision_gen
+from coordlib.api.maps.watches import MapFeed, only, revision_gen
 from coordlib.errors import RevisionCompacted
 from coordlib.machine.maps import VALUE_AT
 from coordlib.ops.request import OpGen
@@ -59,7 +59,7 @@ class Watches(Service):
             begin = (yield from revision_gen(worker.process)) if since is None else since
             if since is None and begin < floor:
                 site.broken("watches", f"a watch begins at revision {begin}, but {floor} was there before it")
-            feed = feed_of(worker.process, encode_name(name, "map"), span, begin)
+            feed = MapFeed(worker.process, encode_name(name, "map"), span, begin)
             seen = begin
             while worker.process.clock() < until_ms and not site.is_stopped:
                 seen = yield from self._fetch_gen(worker, name, span, feed, seen, until_ms)
