@@ -280,6 +280,8 @@ def _take_apart(kind: Any, arguments: tuple[Any, ...], value: Any) -> Any:
         kinds = _fields(kind, arguments)
         parts = _expect(dict, value).items()
         return _convert_parts(parts, lambda name: kinds.get(name, Any), "[{!r:.50}]", is_stored=False)
+    if _field_names(kind) is None and not issubclass(kind, Enum):
+        raise Unfit(str(_unknown(kind)))  # another type of a union may fit
     if type(value) is not kind:  # an object of a subclass would not come back as one
         raise Unfit(f"it must be {kind.__name__}, and is {type(value).__name__}")
     if isinstance(value, Enum):

@@ -6,7 +6,7 @@ import enum
 import json
 import pickle
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
@@ -210,6 +210,7 @@ AnyLine: Any = Line
         (list[str], ["a", 1], r"value\[1\] cannot .* must be str, and is int"),
         (Refund | Gift, Gift("ann", []), "another type"),
         (timedelta, timedelta(1), "no way to store values of type .*timedelta"),
+        (Iterable[int], [1], "no way to store values of type .*Iterable"),
         ([int], [1], "no way to store values of type"),
     ],
 )
