@@ -95,6 +95,7 @@ nav:
   - Concepts:
       - how-it-works.md
       - sessions.md
+      - time.md
       - fencing.md
       - linearizability.md
       - consistency.md

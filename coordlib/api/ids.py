@@ -67,9 +67,6 @@ WINDOW_UNITS_MIN: Final = 8
 RETRY_MS: Final = 1000
 """How soon to ask again after a refused renewal, while ids are minted."""
 
-LAG_MS: Final = 60_000
-"""How far log time may fall behind the clocks when leaders change. Leases last longer then."""
-
 _ASKING: Final = "asking"
 
 
@@ -271,7 +268,7 @@ class _IdsBase:
         while True:
             lease = self._lease
             try:
-                if lease is None or self._has_lapsed():
+                if lease is None:
                     yield from self._lease_gen()
                 else:
                     yield from self._renew_gen(lease, min(2 * self._window_ms, self._window_ms_max))
@@ -281,11 +278,6 @@ class _IdsBase:
             except (SessionExpired, LeadershipLost):
                 # Leases outlive sessions. If the answer with a new lease was lost, its first window is lost, too.
                 pass
-
-    def _has_lapsed(self) -> bool:
-        """Whether the window ended long ago: the lease has surely ended, too, and a new one is needed."""
-        info = self._minter.info()
-        return info.now_unit >= info.until_unit + LAG_MS // self.layout.unit_ms
 
     def _lease_gen(self) -> OpGen[None]:
         layout = self.layout
@@ -324,7 +316,7 @@ class _IdsBase:
         self._leases += 1
         self._window_ms = window_ms
         info = self._minter.info()
-        # Id time never goes back, even if log time has fallen behind it because leaders changed.
+        # Id time never goes back, even if the date has.
         now_unit = max(now_unit, min(info.now_unit, info.until_unit))
         reached, self._reached_unit = self._reached_unit, max(self._reached_unit, until_unit)
         self._lease = lease
@@ -343,7 +335,10 @@ class _IdsBase:
         reached = lease.until_unit if reached_unit is None else reached_unit
         wanted_ms = window_ms
         for _ in range(2):
-            body = IdWindows.renew.encode(self._generator_name, lease.worker, lease.number, wanted_ms)
+            id_unit = max(0, self._minter.info().now_unit)
+            body = IdWindows.renew.encode(
+                self._generator_name, lease.worker, lease.number, wanted_ms, id_unit
+            )
             reply = yield Request(RequestKind.COMMAND, body, FOREVER_MS)
             until_unit, now_unit = commands.decode_reply(reply)
             self._renewals += 1
@@ -353,7 +348,7 @@ class _IdsBase:
             self._minter.extend(until_unit, now_unit)
             if until_unit > reached or until_unit >= self.layout.units_max:
                 return
-            # Log time is behind id time by a whole window, because leaders changed often. Ask for no more than is needed:
+            # The date is behind id time by a whole window, because it was corrected. Ask for no more than is needed:
             # a killed process blocks its worker number for so long.
             wanted_ms = min(window_ms + (reached - now_unit) * self.layout.unit_ms, WINDOW_MS_MAX)
         if now_unit == 0:
@@ -363,8 +358,8 @@ class _IdsBase:
                 name=self.name,
             )
         raise IdLeaseExpired(
-            f"ids {self.name!r} of this process are ahead of the cluster's time by more than {WINDOW_MS_MAX} ms, the longest "
-            "window; no id was minted. Wait, or mint elsewhere",
+            f"ids {self.name!r} of this process are ahead of the cluster's date by more than {WINDOW_MS_MAX} ms, the longest "
+            "window; no id was minted. Wait, or start this process again",
             name=self.name,
         )
 

@@ -114,8 +114,8 @@ def _skip(arguments: argparse.Namespace) -> int:
         )
     not_before_ms = 0 if arguments.not_before is None else time_ms(arguments.not_before)
     with Client(arguments) as client:
-        log_time_ms, ahead_ms = _latest_time(client)
-        newest_ms = max(wall_ms(), not_before_ms, log_time_ms)
+        date_ms, ahead_ms = _latest_time(client)
+        newest_ms = max(wall_ms(), not_before_ms, date_ms)
         floor_ms, is_raised = client.command(
             IdWindows.skip.encode(newest_ms + ahead_ms + WINDOW_MS_MAX + ROUNDING_MS)
         )

@@ -119,7 +119,7 @@ class _Survivor:
         lost = sorted(names - self.alive.keys() - {node})
         return (
             f"{len(lost)} of {len(names)} members are missing: {', '.join(lost)}. The log of {node} ends with "
-            f"entry {end.index} of term {end.term}, at {_time(self.machine.log_time_ms)}."
+            f"entry {end.index} of term {end.term}, at {_time(self.machine.date_ms)}."
         )
 
 

@@ -14,6 +14,7 @@ import json
 from collections import deque
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
+from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from coordlib import system
@@ -74,7 +75,6 @@ class _State(NamedTuple):
     reason: str
     revision: int
     is_initiator_alive: bool
-    log_time_ms: int
     pending: tuple[_Branch, ...]
     heuristics: tuple[_Heuristic, ...]
 
@@ -89,7 +89,7 @@ class _TxClient(Client):
         return cluster_tag(self.cluster._node.cluster_uuid)
 
     def state(self, gtid: bytes) -> _State:
-        status, reason, revision, is_alive, log_time_ms, pending, notes = self.query(
+        status, reason, revision, is_alive, _, pending, notes = self.query(
             Transactions.state.encode(gtid), to=ALL_OUTCOMES
         )
         return _State(
@@ -98,7 +98,6 @@ class _TxClient(Client):
             reason,
             revision,
             is_alive,
-            log_time_ms,
             tuple(_Branch(gtid, bqual, resource, node) for resource, node, bqual in pending),
             tuple(_Heuristic(gtid, *note) for note in notes),
         )
@@ -118,9 +117,14 @@ class _TxClient(Client):
         )
         return (_Heuristic(*row) for row in rows)
 
-    def log_time_ms(self) -> int:
-        log_time_ms, _, _ = self.query(Transactions.clock.encode(), to=ALL_HIGHEST)
-        return int(log_time_ms)
+    def now_ms(self) -> int:
+        now_ms, _, _ = self.query(Transactions.clock.encode(), to=ALL_HIGHEST)
+        return int(now_ms)
+
+    @cached_property
+    def date_offset_ms(self) -> int:
+        """Add it to a transaction time to get a date."""
+        return wall_ms() - self.now_ms()
 
     def parse_name(self, text: str) -> tuple[bytes, bytes | None]:
         """
@@ -176,7 +180,7 @@ def _list(arguments: argparse.Namespace, client: _TxClient) -> int:
     table = [
         {
             "transaction": text_of(gtid),
-            "begun": _time(mint_ms_of(gtid)),
+            "begun": _time(mint_ms_of(gtid) + client.date_offset_ms),
             "outcome": TxStatus(status).name.lower(),
             "reason": reason,
             "pending": len(pending),
@@ -202,7 +206,7 @@ def _newest(client: _TxClient, count: int, *, is_only_pending: bool) -> list[Any
     function asks for the rows of the last second, then for longer time spans until there are enough. If a span has far too
     many rows, it tries shorter ones.
     """
-    now_ms, most = client.log_time_ms(), max(READ_MAX, 2 * count)
+    now_ms, most = client.now_ms(), max(READ_MAX, 2 * count)
     too_short_ms, too_long_ms, window_ms = 0, 0, WINDOW_MS
     while True:
         since_ms = max(0, now_ms - window_ms)
@@ -229,11 +233,12 @@ def _newest(client: _TxClient, count: int, *, is_only_pending: bool) -> list[Any
 def _show(arguments: argparse.Namespace, client: _TxClient) -> int:
     gtid, bqual = client.parse_name(arguments.transaction)
     state = client.state(gtid)
+    begun_ms = mint_ms_of(gtid) + client.date_offset_ms
+    age_ms = max(0, wall_ms() - begun_ms)
     if arguments.json:
-        print(json.dumps(_state_json(state)))
+        print(json.dumps({"begun_ms": begun_ms, "age_ms": age_ms, **_state_json(state)}))
         return 0
-    age_ms = max(0, state.log_time_ms - mint_ms_of(gtid))
-    print(f"transaction {text_of(gtid)}, begun {_time(mint_ms_of(gtid))}, {format_duration(age_ms)} ago")
+    print(f"transaction {text_of(gtid)}, begun {_time(begun_ms)}, {format_duration(age_ms)} ago")
     print(f"outcome: {_outcome(state)}")
     for branch in state.pending:
         print(f"unfinished: {_describe(branch)}", *client.statements(branch, is_commit=True), sep="\n")
@@ -245,7 +250,7 @@ def _show(arguments: argparse.Namespace, client: _TxClient) -> int:
 
 
 def _in_doubt(arguments: argparse.Namespace, client: _TxClient) -> int:
-    now_ms = client.log_time_ms()
+    now_ms = client.now_ms()
     pending = [
         (max(0, now_ms - mint_ms_of(gtid)), _Branch(gtid, bqual, resource, node))
         for gtid, _status, _reason, _revision, branches in client.decisions(is_only_pending=True)
@@ -376,10 +381,12 @@ def _forget(arguments: argparse.Namespace, client: _TxClient) -> int:
 
 
 def _skip(arguments: argparse.Namespace, client: _TxClient) -> int:
-    log_time_ms, lifetime_ms, _ = client.query(Transactions.clock.encode(), to=ALL_HIGHEST)
+    now_ms, lifetime_ms, _ = client.query(Transactions.clock.encode(), to=ALL_HIGHEST)
     not_before_ms = 0 if arguments.not_before is None else time_ms(arguments.not_before)
     # The name of a transaction is at most its longest lifetime ahead of the decision.
-    wanted_ms = max(log_time_ms, wall_ms(), not_before_ms) + lifetime_ms
+    now_ms = max(now_ms, wall_ms())  # the original's time went on while this state was in the backup
+    wanted_ms = max(now_ms, not_before_ms) + lifetime_ms
+    client.command(Transactions.catch_up.encode(now_ms), to=ALL_HIGHEST)
     replies = [client.command(Transactions.skip.encode(wanted_ms), shard) for shard in client.shards]
     horizon_ms, is_raised = map(max, zip(*replies, strict=True))
     horizon = _time(horizon_ms)
@@ -442,8 +449,6 @@ def _outcome(state: _State) -> str:
 def _state_json(state: _State) -> dict[str, Any]:
     return {
         "transaction": text_of(state.gtid),
-        "begun_ms": mint_ms_of(state.gtid),
-        "log_time_ms": state.log_time_ms,
         "outcome": state.status.name.lower(),
         "reason": state.reason,
         "index": state.revision,

@@ -13,7 +13,7 @@ The machine decodes the bytes and calls the function. The annotations of the fun
 Disk: numbers and arguments never change. A command that needs other arguments gets a new number. If the log has
 an unknown number, the member stops before it applies that entry.
 
-Disk: a log entry's data is the header ``>BQQQQ`` (format version, log_time in ms, session, sequence, acknowledged: 33
+Disk: a log entry's data is the header ``>BQQQQ`` (format version, elapsed time in ms, session, sequence, acknowledged: 33
 bytes) and the command.
 """
 
@@ -460,14 +460,14 @@ _HEADER = struct.Struct(">BQQQQ")
 ENTRY_HEADER_SIZE = _HEADER.size
 
 
-def pack_entry(log_time_ms: int, session: int, sequence: int, acknowledged: int, command: bytes) -> bytes:
+def pack_entry(elapsed_ms: int, session: int, sequence: int, acknowledged: int, command: bytes) -> bytes:
     """Make the data of a log entry. All numbers are unsigned 64-bit."""
-    return _HEADER.pack(COMMAND_VERSION, log_time_ms, session, sequence, acknowledged) + command
+    return _HEADER.pack(COMMAND_VERSION, elapsed_ms, session, sequence, acknowledged) + command
 
 
 def unpack_entry(data: bytes) -> tuple[int, int, int, int, bytes]:
     """
-    Return (log_time_ms, session, sequence, acknowledged, command).
+    Return (elapsed_ms, session, sequence, acknowledged, command).
 
     Raises:
         UnknownCommand: The entry is of another format.
@@ -479,8 +479,8 @@ def unpack_entry(data: bytes) -> tuple[int, int, int, int, bytes]:
             "upgrade coordlib on this node",
             version=version,
         )
-    _, log_time_ms, session, sequence, acknowledged = _HEADER.unpack_from(data)
-    return log_time_ms, session, sequence, acknowledged, data[ENTRY_HEADER_SIZE:]
+    _, elapsed_ms, session, sequence, acknowledged = _HEADER.unpack_from(data)
+    return elapsed_ms, session, sequence, acknowledged, data[ENTRY_HEADER_SIZE:]
 
 
 # --- replies: [0, result, ...] or [code, text, details] ---------------------------------------------------

@@ -23,7 +23,7 @@ class KeyExpiry(NamedTuple):
     """When the value expires that a key got at `revision`. If the key has changed since, this is obsolete."""
 
     revision: int
-    deadline_ms: int  # in log_time; 0: none
+    deadline_ms: int  # in elapsed time; 0: none
     session: int  # 0: none
 
 

@@ -18,20 +18,23 @@ from coordlib.machine.table import CHUNK_BYTES, View
 
 __all__ = ["CHANGE_OVERHEAD_BYTES", "DROPS_MAX", "Change", "History", "HistoryView", "Rewind"]
 
-Change: TypeAlias = tuple[int, int, bytes, bytes | None, bytes | None, int]
-"""Revision, log_time in ms, key, new record, old record (None: the key was not there), number of the key's previous change."""
+Change: TypeAlias = tuple[int, int, bytes, bytes | None, bytes | None, int, int]
+"""
+Revision, date in ms, key, new record, old record (None: the key was not there), number of the key's previous change, elapsed
+time in ms.
+"""
 
 # What a change costs beside its key and the old record (measured).
 CHANGE_OVERHEAD_BYTES: Final = 2 * ENTRY_OVERHEAD_BYTES
 
-_DROPPED: Final[Change] = (0, 0, b"", None, None, -1)
+_DROPPED: Final[Change] = (0, 0, b"", None, None, -1, 0)
 LOOKAHEAD: Final = 1000  # changes: in about 0.05 ms
 REWOUND_MAX: Final = 4096  # changes in one step of a `Rewind`
 DROPS_MAX: Final = 512  # changes that one command drops: in about 0.2 ms
 _HEADER = struct.Struct(">QQQ")
-_CHANGE = struct.Struct(">QQ")
+_CHANGE = struct.Struct(">QQQ")
 _revision_of = itemgetter(0)
-_time_of = itemgetter(1)
+_elapsed_of = itemgetter(6)
 
 
 class History:
@@ -41,7 +44,7 @@ class History:
     Args:
         compacted: What was changed at this revision or before is not known, or known only in part.
         changes_max: How many changes are kept, at least. 0: none.
-        age_ms_max: For how long, in log_time.
+        age_ms_max: For how long, in elapsed time.
 
     Attributes:
         count: How many changes there are.
@@ -88,11 +91,13 @@ class History:
         """Of the last change, whether it is kept or not."""
         return self._changes[-1][0] if self.count else self.compacted
 
-    def add(self, revision: int, time_ms: int, key: bytes, new: bytes | None, old: bytes | None) -> int:
+    def add(
+        self, revision: int, date_ms: int, elapsed_ms: int, key: bytes, new: bytes | None, old: bytes | None
+    ) -> int:
         """Add a change. Returns its size in bytes."""
         changes, last = self._changes, self._last
         number = self._shift + len(changes)
-        changes.append((revision, time_ms, key, new, old, last.get(key, -1)))
+        changes.append((revision, date_ms, key, new, old, last.get(key, -1), elapsed_ms))
         last[key] = number
         self.count += 1
         if self._sorted_count >= 0:
@@ -108,7 +113,7 @@ class History:
         number = self._shift + position
         count = min(count, self.count)
         size = count * CHANGE_OVERHEAD_BYTES
-        for revision, _, key, _, old, _ in changes[position : position + count]:
+        for revision, _, key, _, old, _, _ in changes[position : position + count]:
             if last[key] == number:
                 del last[key]
             number += 1
@@ -174,7 +179,7 @@ class History:
         self, key: bytes, present: bytes | None, at: int | None = None
     ) -> Iterator[tuple[int | None, int | None, bytes | None]]:
         """
-        Yield revision, log_time in ms and record of each version of a key, newest first. None: it was not there.
+        Yield revision, date in ms and record of each version of a key, newest first. None: it was not there.
 
         The last one has no revision and no time: it is what the oldest change has replaced.
 
@@ -188,26 +193,26 @@ class History:
             begin = self.first_after(at) - self._shift
             for change in self._changes[begin : begin + LOOKAHEAD]:
                 if change[2] == key:
-                    present, number = change[4:]
+                    present, number = change[4:6]
                     break
         while number >= first:
-            revision, time_ms, _, new, present, number = self._changes[number - self._shift]
+            revision, date_ms, _, new, present, number, _ = self._changes[number - self._shift]
             if at is None or revision <= at:
-                yield revision, time_ms, new
+                yield revision, date_ms, new
         yield None, None, present
 
     def due_ms(self) -> int | None:
-        """The log_time at which old changes are to be dropped. 0: there are too many. None: there are none."""
+        """The elapsed time at which old changes are to be dropped. 0: there are too many. None: there are none."""
         if self.count >= self.count_due:
             return 0
         # A sixteenth later than necessary: so it is not done for each change.
-        return self._changes[self._dropped][1] + self.age_ms_max * 17 // 16 + 1 if self.count else None
+        return self._changes[self._dropped][6] + self.age_ms_max * 17 // 16 + 1 if self.count else None
 
     def drop_due(self, now_ms: int) -> int:
         """Drop changes that are too many or too old, at most `DROPS_MAX`. Returns their size in bytes."""
         first = self._dropped
         end = min(len(self._changes), first + DROPS_MAX)
-        old = bisect_left(self._changes, now_ms - self.age_ms_max, first, end, key=_time_of) - first
+        old = bisect_left(self._changes, now_ms - self.age_ms_max, first, end, key=_elapsed_of) - first
         return self.drop(min(DROPS_MAX, max(old, self.count - self.changes_max)))
 
     def count_after(self, revision: int) -> int:
@@ -231,13 +236,13 @@ class History:
 
     def load(self, key: bytes, record: bytes, present: bytes | None) -> None:
         """Take the next change of a view. `present` is the record that the map has for the key."""
-        revision, time_ms = _CHANGE.unpack_from(record)
+        revision, date_ms, elapsed_ms = _CHANGE.unpack_from(record)
         old = record[_CHANGE.size :] or None
         number = self._last.get(key)
         if number is not None:
             earlier = self._changes[number]
             self._changes[number] = (*earlier[:3], old, *earlier[4:])
-        self.add(revision, time_ms, key, present, old)
+        self.add(revision, date_ms, elapsed_ms, key, present, old)
 
     def check_invariants(self, table: dict[bytes, bytes]) -> None:
         """For tests. `table`: the map at present."""
@@ -246,7 +251,7 @@ class History:
         last: dict[bytes, int] = {}
         size = 0
         revision = self.compacted
-        for number, (at, _, key, new, old, before) in enumerate(changes, self._shift + self._dropped):
+        for number, (at, _, key, new, old, before, _) in enumerate(changes, self._shift + self._dropped):
             invariant(revision <= at, "a history is out of order")
             invariant(records.get(key, old) == old, "a gap in the history of %r before revision %d", key, at)
             invariant(key not in last or before == last[key], "the previous change of %r", key)
@@ -285,7 +290,7 @@ class Rewind:
                 return None
             self._next += len(changes)
             seen, table = self._seen, self.table
-            for _, _, key, _, old, _ in changes:
+            for _, _, key, _, old, _, _ in changes:
                 # The first change after the revision has replaced what the key had then.
                 if key not in seen:
                     seen.add(key)
@@ -309,8 +314,8 @@ class HistoryView:
         """Yield [key, record, key, record, ...], in lists that end with the first item to reach `CHUNK_BYTES`."""
         chunk = [b"", self._header]
         size = 0
-        for revision, time_ms, key, _, old, _ in self._changes:
-            record = _CHANGE.pack(revision, time_ms) + (old or b"")
+        for revision, date_ms, key, _, old, _, elapsed_ms in self._changes:
+            record = _CHANGE.pack(revision, date_ms, elapsed_ms) + (old or b"")
             chunk += (key, record)
             size += len(key) + len(record)
             if size >= CHUNK_BYTES:

@@ -5,11 +5,14 @@ A *generator* is a name with a layout, which its first use fixes for ever. Its t
 inside windows, each combination of time and sequence once.
 
 Invariant: any two windows that were ever granted for the same name and worker are disjoint. That alone makes ids unique,
-whatever clocks, pauses, partitions, forks and restarts do. Log_time only decides how soon a worker is given away again.
+whatever clocks, pauses, partitions, forks and restarts do. The date only decides how soon a worker is given away again.
 
 A lease outlives the session that asked for it: minting goes on without contact. It ends by time, by its return, or by a
-skip. Its clock is log_time plus an *offset*, if its window had to begin later than log_time. So a renewal gives its full
+skip. Its clock is the date plus an *offset*, if its window had to begin later than the date. So a renewal gives its full
 time also while ids run ahead, after a skip.
+
+If the date is corrected backwards, windows stay where they are. A worker whose window is then *stranded* far ahead stays
+with its holder, whose ids must go on rising. Other processes get it only if no other worker is left.
 """
 
 import struct
@@ -117,13 +120,13 @@ class _Worker(NamedTuple):
     """A worker that was used. Disk: the order of fields is part of the snapshot format."""
 
     lease: int
-    offset: int  # by how many units the lease's clock runs ahead of log_time
+    offset: int  # by how many units the lease's clock runs ahead of the date
     is_returned: bool
     windows: list[tuple[int, int, str]]  # (from, until, owner), HISTORY_MAX at most. The last is of the lease
 
     @property
     def free_at(self) -> int:
-        """The unit of log_time at which the worker is free."""
+        """The unit of the date at which the worker is free."""
         return self.windows[-1][1] - self.offset
 
 
@@ -187,9 +190,7 @@ class IdWindows(Kind):
         self.last_lease = 0
         self.fence = 0  # a skip has ended the leases up to this one
         self.floor_ms = 0  # no window begins before it
-        # Invariant: no lease's clock was ever further ahead of log_time, in any history that goes on from this state
-        # without another skip. So a restore from a backup knows how far ahead windows may have been granted.
-        self.ahead_ms = 0
+        self.ahead_ms = 0  # no lease has a larger offset
 
     # --- commands -----------------------------------------------------------------------------------------
 
@@ -222,7 +223,7 @@ class IdWindows(Kind):
                 present=str(generator.layout),
                 wanted=str(wanted),
             )
-        now = wanted.unit_at(self.context.now_ms)
+        now = wanted.unit_at(self.context.date_ms)
         worker = self._choose(name, generator, now)
         key = _key(name, worker)
         record = self.workers.get(key)
@@ -243,6 +244,7 @@ class IdWindows(Kind):
             self._generators[name] = generator
             self.layouts.put(name, encode(tuple(wanted)))
         self.last_lease += 1
+        self.ahead_ms = max(self.ahead_ms, (begin - now - 1) * wanted.unit_ms)  # 1: both are rounded
         window = (begin, until, self.context.owner_of(self.context.session))
         held = _Worker(self.last_lease, begin - now, False, [*windows[1 - HISTORY_MAX :], window])
         self._put(generator, key, worker, held)
@@ -250,15 +252,18 @@ class IdWindows(Kind):
 
     @lease.before_append
     def _check_lease(self, name: bytes, layout: Sequence[int], window_ms: int) -> None:
-        # Whether a worker is free is known only at the log_time of the command.
+        # Whether a worker is free is known only at the date of the command.
         count, maximum = len(self._generators), self.context.limits.id_generators_max
         if count >= maximum and name not in self._generators:
             raise exceeded("id_generators_max", maximum, count + 1)
 
     @command(49)
-    def renew(self, name: Name, worker: Uint, lease: Uint, window_ms: WindowMs) -> Reply:
+    def renew(self, name: Name, worker: Uint, lease: Uint, window_ms: WindowMs, id_unit: Uint = 0) -> Reply:
         """
         Extend the window of a lease, never shorten it. Reply: until unit, present unit of the lease's clock.
+
+        Args:
+            id_unit: The holder's id time. It is the clock of a stranded lease.
 
         Raises:
             NotHolder: The lease has ended, or the worker has another.
@@ -266,9 +271,11 @@ class IdWindows(Kind):
         generator, key, held = self._held(name, worker, lease)
         begin, until, owner = held.windows[-1]
         layout = generator.layout
-        now = layout.unit_at(self.context.now_ms) + held.offset
+        now = layout.unit_at(self.context.date_ms) + held.offset
         if held.is_returned or now >= until:
             raise _not_held(name, worker, lease)
+        if self._is_stranded(layout, until - now):
+            now = max(now, min(id_unit, layout.units))
         until = max(until, min(now + layout.window(window_ms), layout.units))
         held.windows[-1] = (begin, until, owner)
         self._put(generator, key, worker, held)
@@ -300,10 +307,10 @@ class IdWindows(Kind):
 
         A floor that is no later than the present one changes nothing. Reply: present floor in ms, was it raised.
         """
-        now_ms = self.context.now_ms
-        if floor_ms > now_ms + SKIP_MS_MAX:
+        now_ms = self.context.date_ms
+        if floor_ms > now_ms + self.lead_ms() + SKIP_MS_MAX:
             raise UsageError(
-                f"a floor of {floor_ms} ms is more than a year after log_time ({now_ms} ms): is the unit right?"
+                f"a floor of {floor_ms} ms is more than a year after the date ({now_ms} ms): is the unit right?"
             )
         is_raised = floor_ms > self.floor_ms
         if is_raised:
@@ -328,7 +335,7 @@ class IdWindows(Kind):
         if generator is None:
             return None, 0, 0, 0, 0, self.floor_ms
         layout = generator.layout
-        now = layout.unit_at(self.context.now_ms)
+        now = layout.unit_at(self.context.date_ms)
         leased = sum([1 for unit in generator.free_at.values() if unit > now])
         return tuple(layout), layout.workers, len(generator.free_at), leased, now, self.floor_ms
 
@@ -344,14 +351,14 @@ class IdWindows(Kind):
 
     @query(50)
     def listing(self, after: Name | None = None, limit: Uint = 1000) -> Reply:
-        """Reply: [[name, layout, workers ever used], ...] sorted by name, are there more, `ahead_ms`."""
+        """Reply: [[name, layout, workers ever used], ...] sorted by name, are there more, `lead_ms`."""
         limit = max(1, min(limit, _GENERATORS_SHOWN))
         names = sorted([name for name in self._generators if after is None or name > after])
         rows = [
             (name, tuple(self._generators[name].layout), len(self._generators[name].free_at))
             for name in names[:limit]
         ]
-        return rows, len(names) > limit, self.ahead_ms
+        return rows, len(names) > limit, self.lead_ms()
 
     # --- state --------------------------------------------------------------------------------------------
 
@@ -394,6 +401,24 @@ class IdWindows(Kind):
             invariant(due == set(seen[name]), "a worker of %r would never be found free", name)
         invariant(len(self.layouts) == len(self._generators), "a layout without a generator")
 
+    def lead_ms(self) -> int:
+        """
+        How far a lease's clock can be ahead of the date, in any history that goes on from this state.
+
+        That holds until the next skip, or the next correction of the date. A restore skips so much more.
+        """
+        lead_ms = max(0, self.floor_ms - self.context.date_ms - self.ahead_ms)
+        for generator in self._generators.values():
+            layout = generator.layout
+            units = max(generator.free_at.values(), default=0) - layout.unit_at(self.context.date_ms)
+            if self._is_stranded(layout, units):
+                lead_ms = max(lead_ms, units * layout.unit_ms)
+        return self.ahead_ms + lead_ms
+
+    def _is_stranded(self, layout: Layout, units_left: int) -> bool:
+        """Whether a lease has more time left than it can have got: the date has gone back."""
+        return units_left > layout.window(self.context.limits.ids_window_ms_max)
+
     def _choose(self, name: bytes, generator: _Generator, now: int) -> int:
         """A worker that was never used, else the free one whose window ended longest ago."""
         used, workers = len(generator.free_at), generator.layout.workers
@@ -403,6 +428,9 @@ class IdWindows(Kind):
         first = generator.first_free()
         if first is not None and first[0] <= now:
             return first[1]
+        last_at, last = max([(at, worker) for worker, at in generator.free_at.items()], default=(now, 0))
+        if self._is_stranded(generator.layout, last_at - now):
+            return last
         if has_unused:
             raise exceeded("id_workers_max", self.context.limits.id_workers_max, len(self.workers) + 1)
         assert first is not None  # there is at least one worker, and all were used

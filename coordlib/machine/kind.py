@@ -54,11 +54,12 @@ class Context(Space):
     Attributes:
         kinds: Every kind, by its class.
         index: Log index of the command that is applied, or was applied last.
-        now_ms: Its log_time. Never goes back.
+        now_ms: Its elapsed time, for durations. Never goes back, and never jumps.
+        date_offset_ms: The date minus the elapsed time.
         session, sequence: The request that the command belongs to. 0: it was sent outside of sessions.
         effects: What the command has made true, for the node.
         pending_bytes: Size of the commands that are in the log and not applied yet. 0 while a command is applied.
-        leader_clock: What the leader would log as the time now. None on other members.
+        leader_clock: What the leader would log as the elapsed time now. None on other members.
         news: What has changed since the node last looked: topic -> its keys that have changed, in any order. The topics are
             those of `Query.topics`. None: nobody waits for news.
         quiet: The present query has waited, and had no news up to here. So it misses nothing that was dropped before.
@@ -89,6 +90,7 @@ class Context(Space):
         self.kinds: dict[type[Kind], Kind] = {}
         self.index = 0
         self.now_ms = 0
+        self.date_offset_ms = 0
         self.session = 0
         self.sequence = 0
         self.effects: list[Effect] = []
@@ -99,6 +101,11 @@ class Context(Space):
         self.scan_items_max = 4096
         self.scans_max = 64
         self.is_readable = True
+
+    @property
+    def date_ms(self) -> int:
+        """The date of the command, in ms since 1970. It may be corrected, also backwards: never measure with it."""
+        return self.now_ms + self.date_offset_ms
 
     def check_room(self, growth_bytes: int) -> None:
         """
@@ -157,7 +164,7 @@ class Kind:
         getattr(self, table).put(key, record)
 
     def close_cursors(self, unused_since_ms: int | None = None) -> None:
-        """Give up iterations that were not continued since a log_time, or all. They are not replicated."""
+        """Give up iterations that were not continued since an elapsed time, or all. They are not replicated."""
 
     def counters(self) -> dict[str, int]:
         """What there is, for statistics. The names are stable."""

@@ -410,7 +410,7 @@ class Locks(Kind):
         return ()
 
     def due_ms(self) -> int | None:
-        """The log time from which `tidy` has something to do."""
+        """The elapsed time from which `tidy` has something to do."""
         return self._delayed[0][0] if self._delayed else None
 
     @command(9, is_internal=True)

@@ -102,7 +102,6 @@ class Machine:
 
     Attributes:
         applied_index: The last entry that was applied.
-        log_time_ms: Its log_time. Never goes back.
         applied_commands: Numbers of the commands that this process has executed. Not replicated.
         refused_queries: Kind -> why this member answers no query of it. Not replicated.
         lookup: See `Sessions.lookup`.
@@ -119,7 +118,6 @@ class Machine:
         contacts: Contacts = dict,
     ) -> None:
         self.applied_index = 0
-        self.log_time_ms = 0
         self.applied_commands: set[int] = set()
         self.refused_queries: dict[type[Kind], str] = {}
         self._reclaimer = Reclaimer()
@@ -151,6 +149,19 @@ class Machine:
         found = self._context.kinds[kind]
         assert isinstance(found, kind)
         return found
+
+    @property
+    def elapsed_ms(self) -> int:
+        """The elapsed time of the last command. See `Context` for it and the next two."""
+        return self._context.now_ms
+
+    @property
+    def date_offset_ms(self) -> int:
+        return self._context.date_offset_ms
+
+    @property
+    def date_ms(self) -> int:
+        return self._context.date_ms
 
     # --- before append ------------------------------------------------------------------------------------
 
@@ -233,8 +244,8 @@ class Machine:
         # Nothing has been changed above this line.
         context = self._context
         self.applied_index = context.index = index
-        if entry_ms > self.log_time_ms:
-            self.log_time_ms = context.now_ms = entry_ms
+        if entry_ms > context.now_ms:
+            context.now_ms = entry_ms
         context.session, context.sequence, context.pending_bytes = session, sequence, 0
         context.effects = []
         if session:
@@ -363,11 +374,11 @@ class Machine:
 
         Of a large table that was cleared, 32 leaves take a millisecond or two.
         """
-        self.close_cursors(self.log_time_ms - CURSOR_IDLE_MS_MAX)
+        self.close_cursors(self.elapsed_ms - CURSOR_IDLE_MS_MAX)
         return self._reclaimer.free(leaves)
 
     def close_cursors(self, unused_since_ms: int | None = None) -> None:
-        """Give up iterations that were not continued since a log_time, or all: after a loss of leadership, for example."""
+        """Give up iterations that were not continued since an elapsed time, or all: after a loss of leadership, for example."""
         for kind in self._context.kinds.values():
             kind.close_cursors(unused_since_ms)
 
@@ -379,7 +390,9 @@ class Machine:
 
         This is quick, however many keys there are. Several snapshots may be open. Close each of them.
         """
-        header = pack_block(Block.HEADER, self.applied_index, self.log_time_ms, list(self.limits))
+        header = pack_block(
+            Block.HEADER, self.applied_index, self.elapsed_ms, self.date_offset_ms, list(self.limits)
+        )
         kinds: list[KindView] = []
         for kind in self._context.kinds.values():
             fields = {name: getattr(kind, name) for name in kind.FIELDS}
@@ -410,7 +423,6 @@ class Machine:
                     if isinstance(table, Table):
                         table.clear()  # so that the reclaimer frees it, a little at a time
             self.applied_index = restore.context.index
-            self.log_time_ms = restore.context.now_ms
 
         return SnapshotSink(restore.load, finish, restore.events)
 
@@ -467,9 +479,9 @@ class _Restore:
         if (block is Block.HEADER) != (not context.kinds):
             raise RemoteProtocolError("a snapshot begins with its header, and has only one")
         if block is Block.HEADER:
-            index, now_ms, limits = fields
+            index, now_ms, date_offset_ms, limits = fields
             context = self.context = _new_state(Limits(*limits), self._reclaimer)
-            context.index, context.now_ms = index, now_ms
+            context.index, context.now_ms, context.date_offset_ms = index, now_ms, date_offset_ms
         elif block is Block.KIND:
             name, values = fields
             self._kind = {kind.__name__: found for kind, found in context.kinds.items()}.get(name)

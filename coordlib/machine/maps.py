@@ -14,7 +14,7 @@ from functools import lru_cache
 from heapq import merge, nsmallest
 from itertools import islice, repeat
 from operator import itemgetter
-from typing import Annotated, Any, TypeAlias
+from typing import Annotated, Any, NamedTuple, TypeAlias
 
 from coordlib.cbor import MALFORMED, encode, read
 from coordlib.errors import KeyExists, QuotaExceeded, RevisionCompacted, UsageError, invariant
@@ -64,7 +64,21 @@ Key: TypeAlias = Annotated[bytes, "key_size_bytes_max"]
 Value: TypeAlias = Annotated[bytes, "value_size_bytes_max"]
 Pairs: TypeAlias = Annotated[Mapping[Key, Value], "update_pairs_max"]
 
-Changes: TypeAlias = dict[bytes, Mapping[bytes, bytes | None]]
+
+class _Expiring(NamedTuple):
+    """A new value that expires: after a ttl, with a session, or with whatever comes first."""
+
+    value: bytes
+    ttl_ms: int | None
+    session: int = 0
+    keeps_expiry: bool = False  # a deadline or a session that the key has already counts instead
+
+
+def _with_ttl(value: bytes | None, ttl_ms: int | None) -> bytes | _Expiring | None:
+    return value if value is None or ttl_ms is None else _Expiring(value, ttl_ms)
+
+
+Changes: TypeAlias = dict[bytes, Mapping[bytes, bytes | _Expiring | None]]
 """The new values, by map and key. None: the key is removed."""
 
 
@@ -151,12 +165,12 @@ class Maps(Kind):
         return self._make({name: {key: value}})
 
     @command(34)
-    def setdefault(self, name: Name, key: Key, value: Value) -> Reply:
+    def setdefault(self, name: Name, key: Key, value: Value, ttl_ms: Uint | None = None) -> Reply:
         """Reply: present value, was it inserted, revision."""
         present = self._record(name, key)
         if present is not None:
             return present[_PREFIX:], False, self.context.index
-        return value, True, *self._make({name: {key: value}})
+        return value, True, *self._make({name: {key: _with_ttl(value, ttl_ms)}})
 
     @command(35)
     def delete(self, name: Name, key: Key) -> Reply:
@@ -178,9 +192,9 @@ class Maps(Kind):
         return key, self._remove(name, key), self.context.index
 
     @command(38)
-    def update(self, name: Name, pairs: Pairs) -> Reply:
+    def update(self, name: Name, pairs: Pairs, ttl_ms: Uint | None = None) -> Reply:
         """Set all of the keys or none. Reply: revision."""
-        return self._make({name: pairs})
+        return self._make({name: {key: _with_ttl(value, ttl_ms) for key, value in pairs.items()}})
 
     @command(39)
     def clear(self, name: Name) -> Reply:
@@ -210,7 +224,9 @@ class Maps(Kind):
         return count, index
 
     @command(40)
-    def compare_and_set(self, name: Name, key: Key, expected: Value | None, new: Value | None) -> Reply:
+    def compare_and_set(
+        self, name: Name, key: Key, expected: Value | None, new: Value | None, ttl_ms: Uint | None = None
+    ) -> Reply:
         """
         Set a key if it has the expected value. None stands for a key that is not there.
 
@@ -220,7 +236,7 @@ class Maps(Kind):
         current = None if record is None else record[_PREFIX:]
         if current != expected:
             return False, current, self.context.index
-        return True, None, *self._make({name: {key: new}})
+        return True, None, *self._make({name: {key: _with_ttl(new, ttl_ms)}})
 
     @command(41)
     def keep_history(self, name: Name, changes_max: Uint | None, age_ms_max: Uint | None) -> Reply:
@@ -262,7 +278,7 @@ class Maps(Kind):
         """
         Set a key that expires: after some time, with the session that sends this, or with whatever comes first.
 
-        Any other command that sets the key makes it last, except `add`. Reply: revision.
+        A command that sets the key without a ttl makes it last, except `add`. Reply: revision.
 
         Args:
             is_new: As `insert`, and not as `put`.
@@ -275,13 +291,9 @@ class Maps(Kind):
         if present is not None:
             raise _exists(present)
         self._check_put_expiring(name, key, value, ttl_ms, ends_with_session)
-        context = self.context
-        self.change({name: {key: value}})
-        if ttl_ms is not None or ends_with_session:
-            deadline_ms = 0 if ttl_ms is None else context.now_ms + ttl_ms
-            expiry = KeyExpiry(context.index, deadline_ms, context.session if ends_with_session else 0)
-            self.expiries.set(name, key, expiry)
-        return (context.index,)
+        session = self.context.session if ends_with_session else 0
+        self.change({name: {key: _Expiring(value, ttl_ms, session)}})
+        return (self.context.index,)
 
     @put_expiring.before_append
     def _check_put_expiring(
@@ -302,15 +314,15 @@ class Maps(Kind):
             maximum = context.limits.session_keys_max * (2 if name in RESERVED_MAPS else 1)
             if count > maximum:
                 raise exceeded("session_keys_max", maximum, count)
-        growth = self.growth({name: {key: value}})
-        if present is None and (growth or name not in RESERVED_MAPS):
-            growth += ENTRY_OVERHEAD_BYTES + len(name) + len(key) + EXPIRY_BYTES
-        context.check_room(growth)
+        session = context.session if ends_with_session else 0
+        context.check_room(self.growth({name: {key: _Expiring(value, ttl_ms, session)}}))
 
     @command(44)
-    def add(self, name: Name, key: Key, amount: Int) -> Reply:
+    def add(self, name: Name, key: Key, amount: Int, ttl_ms: Uint | None = None) -> Reply:
         """
-        Add to a value that is an integer in CBOR. A key that is not there counts as 0. It ends when it would have ended.
+        Add to a value that is an integer in CBOR. A key that is not there counts as 0.
+
+        The key ends when it would have ended. It gets `ttl_ms` only if it has no ttl.
 
         Reply: the new value, revision.
 
@@ -319,15 +331,11 @@ class Maps(Kind):
             QuotaExceeded: The new value has more than 64 bits.
         """
         value = self._sum(name, key, amount)
-        expiry = self._expiry(name, key)
-        result = self._make({name: {key: encode(value)}})
-        if expiry is not None:
-            self.expiries.set(name, key, expiry._replace(revision=self.context.index))
-        return value, *result
+        return value, *self._make({name: {key: _Expiring(encode(value), ttl_ms, keeps_expiry=True)}})
 
     @add.before_append
-    def _check_add(self, name: bytes, key: bytes, amount: int) -> None:
-        self._check_put(name, key, encode(self._sum(name, key, amount)))
+    def _check_add(self, name: bytes, key: bytes, amount: int, ttl_ms: int | None) -> None:
+        self._check_put(name, key, encode(self._sum(name, key, amount)), ttl_ms)
 
     def _sum(self, name: bytes, key: bytes, amount: int) -> int:
         record = self._record(name, key)
@@ -398,33 +406,34 @@ class Maps(Kind):
             self.cleared[name] = keys[-1] + b"\0"
 
     def due_ms(self) -> int | None:
-        """The log_time from which on there is something to `tidy`."""
+        """The elapsed time from which on there is something to `tidy`."""
         times = [self.expiries.first_ms(), *[history.due_ms() for history in self.histories.values()]]
         if self.cleared:
             times.append(self.context.now_ms)
         return min([time for time in times if time is not None], default=None)
 
     @put.before_append
-    def _check_put(self, name: bytes, key: bytes, value: bytes) -> None:
-        self.context.check_room(self.growth({name: {key: value}}))
+    def _check_put(self, name: bytes, key: bytes, value: bytes, ttl_ms: int | None = None) -> None:
+        self.context.check_room(self.growth({name: {key: _with_ttl(value, ttl_ms)}}))
 
     @insert.before_append
     @setdefault.before_append
-    def _check_insert(self, name: bytes, key: bytes, value: bytes) -> None:
+    def _check_insert(self, name: bytes, key: bytes, value: bytes, ttl_ms: int | None = None) -> None:
         if self._record(name, key) is None:
-            self._check_put(name, key, value)
+            self._check_put(name, key, value, ttl_ms)
 
     @update.before_append
-    def _check_update(self, name: bytes, pairs: Pairs) -> None:
-        self.context.check_room(self.growth({name: pairs}))
+    def _check_update(self, name: bytes, pairs: Pairs, ttl_ms: int | None) -> None:
+        values = {key: _with_ttl(value, ttl_ms) for key, value in pairs.items()}
+        self.context.check_room(self.growth({name: values}))
 
     @compare_and_set.before_append
     def _check_compare_and_set(
-        self, name: bytes, key: bytes, expected: bytes | None, new: bytes | None
+        self, name: bytes, key: bytes, expected: bytes | None, new: bytes | None, ttl_ms: int | None
     ) -> None:
         record = self._record(name, key)
         if new is not None and expected == (None if record is None else record[_PREFIX:]):
-            self._check_put(name, key, new)
+            self._check_put(name, key, new, ttl_ms)
 
     # --- in transactions ----------------------------------------------------------------------------------
 
@@ -455,8 +464,17 @@ class Maps(Kind):
         return (None if record is None else record[_PREFIX:]) == value
 
     @write(0)
-    def put_key(self, changes: dict[bytes, dict[bytes, Any]], name: Name, key: Key, value: Value) -> None:
-        changes.setdefault(name, {})[key] = value
+    def put_key(
+        self,
+        changes: dict[bytes, dict[bytes, Any]],
+        name: Name,
+        key: Key,
+        value: Value,
+        ttl_ms: Uint | None = None,
+        keeps_expiry: bool = False,
+    ) -> None:
+        """Set a key. The ttl begins at the commit. With `keeps_expiry` the key ends as after `add`."""
+        changes.setdefault(name, {})[key] = _Expiring(value, ttl_ms, keeps_expiry=keeps_expiry)
 
     @write(1)
     def delete_key(self, changes: dict[bytes, dict[bytes, Any]], name: Name, key: Key) -> None:
@@ -467,8 +485,12 @@ class Maps(Kind):
         size = maps = largest_bytes = 0
         for name, values in changes.items():
             table = self.maps.get(name)
-            keys, size_before = 0, size
+            keys, size_before, expiries_bytes = 0, size, 0
             for key, value in values.items():
+                if isinstance(value, _Expiring):
+                    if (value.ttl_ms is not None or value.session) and not self.expiries.get(name, key):
+                        expiries_bytes += ENTRY_OVERHEAD_BYTES + len(name) + len(key) + EXPIRY_BYTES
+                    value = value.value
                 old = None if table is None else table.get(key)
                 if old is not None:
                     keys -= 1
@@ -479,11 +501,12 @@ class Maps(Kind):
             if name in RESERVED_MAPS:
                 wanted = size - size_before + (0 if table is None else table.size_bytes)
                 if wanted <= self.context.limits.reserve_size_bytes:
-                    size = min(size, size_before)
+                    size, expiries_bytes = min(size, size_before), 0
             elif table is None:
                 maps += keys > 0
             elif keys < 0:
                 maps -= len(table) + keys == 0
+            size += expiries_bytes
             if table is not None and size > size_before:
                 largest_bytes = max(largest_bytes, table.size_bytes)
         if maps > 0 and (count := self.usage()["maps_max"] + maps) > self.context.limits.maps_max:
@@ -507,6 +530,9 @@ class Maps(Kind):
                 if value is None:
                     self._remove(name, key)
                     continue
+                expiry = None
+                if isinstance(value, _Expiring):
+                    expiry, value = self._new_expiry(name, key, value), value.value
                 table = self.maps.get(name)
                 if table is None:
                     table = self.maps[name] = BytesTable(self.context)
@@ -514,10 +540,20 @@ class Maps(Kind):
                 created, _, version = (index, 0, 0) if old is None else _unpack_from(old)
                 new = _pack(created, index, version + 1) + value
                 table.put(key, new)
-                if len(self.expiries):
+                if expiry is not None:
+                    self.expiries.set(name, key, expiry)
+                elif len(self.expiries):
                     self.expiries.discard(name, key)
                 self.revisions[name] = index
                 self._note(name, key, new, old)
+
+    def _new_expiry(self, name: bytes, key: bytes, new: _Expiring) -> KeyExpiry | None:
+        """When a key expires that gets this value now. None: it lasts."""
+        deadline_ms = 0 if new.ttl_ms is None else self.context.now_ms + new.ttl_ms
+        session = new.session
+        if new.keeps_expiry and (kept := self._expiry(name, key)) is not None:
+            deadline_ms, session = kept.deadline_ms or deadline_ms, kept.session
+        return KeyExpiry(self.context.index, deadline_ms, session) if deadline_ms or session else None
 
     # --- queries ------------------------------------------------------------------------------------------
 
@@ -680,7 +716,7 @@ class Maps(Kind):
         """
         One page of the changes of some maps after the revision `since`, with start <= key < stop, in the order of the log.
 
-        Reply: revision up to which nothing is missing, [[map, revision, log_time in ms, key, new record or None, old
+        Reply: revision up to which nothing is missing, [[map, revision, date in ms, key, new record or None, old
         record or None], ...].
 
         A page may end within a log entry: see `split_page`. A revision that this member has not applied yet is no error:
@@ -702,7 +738,7 @@ class Maps(Kind):
         for name, change in islice(
             self._changes_of(names, since, start, stop), min(skip, INT_RANGE[-1]), None
         ):
-            revision, time_ms, key, new, old, _ = change
+            revision, time_ms, key, new, old, _, _ = change
             if revision > up_to or (found and size >= limit_bytes):
                 return min(up_to, revision - 1), found
             found.append((name, revision, time_ms, key, new, old))
@@ -781,7 +817,7 @@ class Maps(Kind):
         """
         The values that a key had, newest first.
 
-        Reply: [[revision, log_time in ms or None, value or None], ...], are there more. No value: the key was removed. No
+        Reply: [[revision, date in ms or None, value or None], ...], are there more. No value: the key was removed. No
         time: the value is older than the history.
 
         Args:
@@ -836,7 +872,7 @@ class Maps(Kind):
         history = self.histories.get(name)
         if history is None:
             history = self._begin_history(name)
-        self.history_bytes += history.add(context.index, context.now_ms, key, new, old)
+        self.history_bytes += history.add(context.index, context.date_ms, context.now_ms, key, new, old)
         if history.count >= history.count_due:
             self.history_bytes -= history.drop_due(context.now_ms)
         if self.history_bytes > context.limits.history_size_bytes_max:

@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from coordlib.cbor import decode, encode
 from coordlib.errors import ConditionFailed
-from coordlib.machine.commands import Identity, Reply, Text, Word, command, query
+from coordlib.machine.commands import Identity, Int, Reply, Text, Word, command, query
 from coordlib.machine.effects import MembersChanged
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import exceeded
@@ -102,6 +102,12 @@ class Members(Kind):
             self._store(records.values(), version)
             self.context.effects.append(MembersChanged())
         return (is_new,)
+
+    @command(10, is_internal=True)
+    def log_time(self, date_offset_ms: Int) -> Reply:
+        """Set the date by the members' clocks. Like every entry, it also makes the elapsed time durable."""
+        self.context.date_offset_ms = date_offset_ms
+        return ()
 
     @command(8, is_internal=True)
     def record_disk(self, node: Text, disk_id: Identity) -> Reply:

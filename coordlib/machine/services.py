@@ -23,7 +23,7 @@ class Services(Kind):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.table = BytesTable(context)  # session (8) and service -> instance, log_time
+        self.table = BytesTable(context)  # session (8) and service -> instance, date
         # Both are derived from the table, and sorted before they are iterated.
         self._by_session: dict[int, dict[str, None]] = {}
         self._by_name: dict[str, dict[int, None]] = {}
@@ -41,7 +41,7 @@ class Services(Kind):
         key = _key(context.session, service)
         record = self.table.get(key)
         if record is None or decode(record)[0] != instance:
-            self.table.put(key, encode((instance, context.now_ms)))
+            self.table.put(key, encode((instance, context.date_ms)))
             self._note(context.session, service)
         return (record is None,)
 

@@ -34,7 +34,7 @@ KindView: TypeAlias = tuple[bytes, Sequence[tuple[Any, View | LedgerView | Histo
 
 
 class Block(IntEnum):
-    HEADER = 0  # applied index, log_time in ms, limits
+    HEADER = 0  # applied index, elapsed time and offset of the date in ms, limits
     KIND = 1  # name, fields; the tables that follow are of this kind
     TABLE = 2  # name, [key, record, ...] or the records of a ledger
     END = 3  # number of blocks before it

@@ -11,7 +11,7 @@ A trail is a backward skip list. It has the position of the last event; that of 
 multiple of 32; of 1024; and so on. Each stored event has the trail of the events before it. So any version is found with few
 reads, and nothing has to list all events.
 
-Disk: a stored event is ``>QQQ16sHHIB`` (position, version, log_time in ms, id, sizes of stream, type and metadata, length of
+Disk: a stored event is ``>QQQ16sHHIB`` (position, version, date in ms, id, sizes of stream, type and metadata, length of
 the trail), the trail (8 bytes each), stream, type, metadata, data. The end of a stream is ``>Q16s`` (version, id) and a trail.
 """
 
@@ -66,7 +66,7 @@ class StoredEvent(NamedTuple):
 
     position: int
     version: int
-    time_ms: int  # log_time
+    time_ms: int  # the date
     id: bytes
     stream: bytes
     type: str
@@ -236,7 +236,7 @@ class Streams(Kind):
         )
 
     def change(self, changes: Changes) -> None:
-        now_ms = self.context.now_ms
+        date_ms = self.context.date_ms
         self._note_time()
         for name, events in changes.items():
             (version, trail), _ = self._end(name)
@@ -246,7 +246,7 @@ class Streams(Kind):
                 version += 1
                 kind = type.encode()
                 head = _EVENT.pack(
-                    position, version, now_ms, id, len(name), len(kind), len(metadata), len(trail) // 8
+                    position, version, date_ms, id, len(name), len(kind), len(metadata), len(trail) // 8
                 )
                 stored.append(b"".join((head, trail, name, kind, metadata, data)))
                 levels = 1 if version % STRIDE else _levels(version)

@@ -1,13 +1,16 @@
 """The decisions of transactions: one outcome for each, for ever, given by the first command that decides.
 
-A transaction is known by its *gtid*: 16 bytes, mint time in ms (6; an estimate of log_time), the initiator's session (8),
-a counter (2). So the order of bytes is the order of minting. `decide` commits it if everything that it depends on still
-holds, and else aborts it. `resolve` aborts it if nothing was decided. A later command gets the outcome of the first.
+A transaction is known by its *gtid*: 16 bytes, mint time in ms (6; an estimate of transaction time), the initiator's
+session (8), a counter (2). So the order of bytes is the order of minting. `decide` commits it if everything that it depends
+on still holds, and else aborts it. `resolve` aborts it if nothing was decided. A later command gets the outcome of the first.
+
+*Transaction time* is elapsed time plus an offset that only grows. No wall clock moves it. The offset lets a shard catch up
+with the others, and a restored cluster pass its original.
 
 Invariants:
 
-- A gtid has one outcome. It is recorded, or follows from three times that never go back: log_time, the *horizon* and the
-  *close*.
+- A gtid has one outcome. It is recorded, or follows from three times that never go back: transaction time, the *horizon* and
+  the *close*.
 - Nothing is committed later than `tx_lifetime_ms` after it was minted. So a gtid without a record that is older, or was
   minted before the close, was never committed and never will be.
 - That holds for gtids minted at the horizon or later. Records of older commits have been dropped: nothing may be concluded
@@ -114,7 +117,7 @@ Writes: TypeAlias = Annotated[Sequence[WritePart], "tx_writes_max"]
 class Transactions(Kind):
     """All outcomes that are remembered, and the heuristics."""
 
-    FIELDS = ("close_ms", "horizon_ms")
+    FIELDS = ("close_ms", "horizon_ms", "offset_ms")
     TABLES = ("outcomes", "heuristics", "finished", "aborted")
 
     def __init__(self, context: Context) -> None:
@@ -122,11 +125,17 @@ class Transactions(Kind):
         self.outcomes = BytesTable(context)  # gtid -> _Outcome, with something pending
         self.finished = Ledger()  # committed, nothing pending
         self.aborted = Ledger()
-        self.heuristics = BytesTable(context)  # gtid and branch -> outcome, person, log_time, index
+        self.heuristics = BytesTable(context)  # gtid and branch -> outcome, person, date, index
+        self.offset_ms = 0  # transaction time minus elapsed time
         self.horizon_ms = 0  # records of commits that were minted before it may have been dropped
         self.close_ms = 0  # a gtid that was minted before it and has no record is not committed any more
         self._noted: dict[bytes, int] = {}  # derived: key of a heuristic -> log index
         self._pending: dict[bytes, None] = {}  # derived: gtids in `outcomes`
+
+    @property
+    def now_ms(self) -> int:
+        """The transaction time of the last command."""
+        return self.context.now_ms + self.offset_ms
 
     # --- commands -----------------------------------------------------------------------------------------
 
@@ -153,19 +162,19 @@ class Transactions(Kind):
         the reply of its request is remembered.
 
         Args:
-            deadline_ms: In log_time. A transaction has at most `tx_lifetime_ms` since it was minted, whatever it says.
+            deadline_ms: In transaction time. A transaction has at most `tx_lifetime_ms` since it was minted, whatever it says.
             participants: (resource, node, branch) of those that have prepared.
             guards: (lock, token): the lock's holder must have this token. A commit pins these locks, as `pin` does.
 
         Raises:
-            ConditionFailed: The gtid was minted too far ahead of log_time. Nothing was decided.
+            ConditionFailed: The gtid was minted too far ahead of transaction time. Nothing was decided.
         """
         if gtid:
             known = self._known(gtid)
             if known is not None:
                 return known.reply()
         _check_participants(gtid, participants)
-        if self.context.now_ms > deadline_ms:
+        if self.now_ms > deadline_ms:
             return self._abort(gtid, "deadline").reply()
         try:
             for lock, token in guards:
@@ -261,7 +270,7 @@ class Transactions(Kind):
             self.heuristics.delete(key)
             self._noted.pop(key, None)
             return (False,)
-        self.heuristics.put(key, encode((outcome, person, self.context.now_ms, self.context.index)))
+        self.heuristics.put(key, encode((outcome, person, self.context.date_ms, self.context.index)))
         self._noted[key] = self.context.index
         if len(self._noted) > HEURISTICS_MAX:
             _, oldest = min([(index, noted) for noted, index in self._noted.items()])
@@ -277,17 +286,23 @@ class Transactions(Kind):
         Records stay. Reply: present horizon in ms, was it raised.
 
         Raises:
-            UsageError: The horizon is so far ahead of log_time that no transaction could begin for long.
+            UsageError: The horizon is so far ahead of transaction time that no transaction could begin for long.
         """
-        now_ms, lifetime_ms = self.context.now_ms, self.context.limits.tx_lifetime_ms
+        now_ms, lifetime_ms = self.now_ms, self.context.limits.tx_lifetime_ms
         if horizon_ms > now_ms + 2 * lifetime_ms:
             raise UsageError(
-                f"a horizon of {horizon_ms} ms is more than {2 * lifetime_ms} ms after log_time "
+                f"a horizon of {horizon_ms} ms is more than {2 * lifetime_ms} ms after transaction time "
                 f"({now_ms} ms): no transaction could begin for long. Are the clocks of the members right?"
             )
         is_raised = horizon_ms > self.horizon_ms
         self.horizon_ms = max(self.horizon_ms, horizon_ms)
         return self.horizon_ms, is_raised
+
+    @command(70)
+    def catch_up(self, time_ms: Time) -> Reply:
+        """Move transaction time forward to this time, unless it is later already."""
+        self.offset_ms += max(0, time_ms - self.now_ms)
+        return ()
 
     # --- queries ------------------------------------------------------------------------------------------
 
@@ -308,22 +323,22 @@ class Transactions(Kind):
     @query(69)
     def clock(self) -> Reply:
         """
-        Reply: log_time in ms, longest life of a transaction in ms, horizon in ms.
+        Reply: transaction time in ms, longest life of a transaction in ms, horizon in ms.
 
-        The leader replies with the time that it would log now, any other member with the log_time of the last entry. Gtids
+        The leader replies with the time that it would log now, any other member with that of the last entry. Gtids
         are minted at the later of that and the horizon: nothing that is minted before the horizon is decided.
         """
         context = self.context
         now_ms = context.now_ms
         if context.leader_clock is not None:
             now_ms = max(now_ms, context.leader_clock())
-        return now_ms, context.limits.tx_lifetime_ms, self.horizon_ms
+        return now_ms + self.offset_ms, context.limits.tx_lifetime_ms, self.horizon_ms
 
     @query(64)
     def state(self, gtid: Identity) -> Reply:
         """
-        Reply: `TxStatus`, reason, revision, is the initiator's session alive, log_time in ms, pending participants as
-        [[resource, node, branch], ...], heuristics as [[branch, outcome, person, log_time in ms], ...].
+        Reply: `TxStatus`, reason, revision, is the initiator's session alive, transaction time in ms, pending participants as
+        [[resource, node, branch], ...], heuristics as [[branch, outcome, person, date in ms], ...].
         """
         outcome = self._remembered(gtid) or _Outcome(TxStatus.NONE.value, "", 0)
         notes = [
@@ -331,7 +346,7 @@ class Transactions(Kind):
             for key in sorted([key for key in self._noted if key[:GTID_BYTES] == gtid])
         ]
         is_alive = self.context.is_alive(int.from_bytes(gtid[6:14]))
-        return *outcome[:3], is_alive, self.context.now_ms, outcome.pending, notes
+        return *outcome[:3], is_alive, self.now_ms, outcome.pending, notes
 
     @query(65)
     def listing(
@@ -360,7 +375,7 @@ class Transactions(Kind):
 
     @query(66)
     def heuristics_listing(self, after: tuple[Identity, Branch] | None = None, limit: Uint = 1000) -> Reply:
-        """Reply: [[gtid, branch, outcome, person, log_time in ms], ...] sorted by gtid and branch, are there more."""
+        """Reply: [[gtid, branch, outcome, person, date in ms], ...] sorted by gtid and branch, are there more."""
         limit = max(1, min(limit, _ROWS_MAX))
         keys = sorted([key for key in self._noted if after is None or key > after[0] + after[1]])
         rows = [
@@ -385,7 +400,9 @@ class Transactions(Kind):
         return {
             "tx_committed": len(self.finished) + len(self._pending),
             "tx_pending": len(self._pending),
-            "tx_pending_since_ms": min(map(_mint_ms, self._pending), default=0),  # in log_time; 0: nothing is
+            "tx_pending_since_ms": min(
+                map(_mint_ms, self._pending), default=0
+            ),  # in transaction time; 0: nothing is
             "tx_aborted": len(self.aborted),
             "tx_heuristics": len(self.heuristics),
             "tx_horizon_ms": self.horizon_ms,
@@ -462,21 +479,21 @@ class Transactions(Kind):
         mint_ms = _mint_ms(gtid)
         if mint_ms < self.horizon_ms:
             return _Outcome(TxStatus.UNKNOWN.value, "horizon", 0)
-        if mint_ms < self.close_ms or self.context.now_ms > mint_ms + self.context.limits.tx_lifetime_ms:
+        if mint_ms < self.close_ms or self.now_ms > mint_ms + self.context.limits.tx_lifetime_ms:
             return _Outcome(TxStatus.ABORTED.value, "deadline", 0)
         return None
 
     def _known(self, gtid: bytes) -> _Outcome | None:
         """The same, but refused if nothing may be decided yet."""
         outcome = self._remembered(gtid)
-        now_ms = self.context.now_ms
+        now_ms = self.now_ms
         if outcome is None and _mint_ms(gtid) > now_ms + self.context.limits.tx_lifetime_ms:
             # A record of it would have to be kept until its time has come: any number of them, for any time.
             raise ConditionFailed(
-                f"transaction {gtid.hex()} was minted {_mint_ms(gtid) - now_ms} ms ahead of log_time: nothing is decided "
-                "yet. Gtids must be minted with the log_time of this cluster",
+                f"transaction {gtid.hex()} was minted {_mint_ms(gtid) - now_ms} ms ahead of the cluster: nothing is decided "
+                "yet. Gtids must be minted with the time of this cluster",
                 gtid=gtid,
-                log_time_ms=now_ms,
+                now_ms=now_ms,
             )
         return outcome
 
@@ -517,7 +534,7 @@ class Transactions(Kind):
 
     def _tidy(self) -> None:
         """Drop a few records that are no longer needed, or too many; the oldest first."""
-        limits, now_ms = self.context.limits, self.context.now_ms
+        limits, now_ms = self.context.limits, self.now_ms
         for _ in range(_DROPPED_MAX):
             gtid = self.aborted.first()
             if gtid is None:

@@ -28,6 +28,7 @@ from coordlib.monitoring.health import (
     problems_of,
 )
 from coordlib.monitoring.observer import Observer
+from coordlib.node.common.driver import wall_ms
 from coordlib.txn.gtid import mint_ms_of, text_of
 
 __all__ = ["Member", "Overview", "Table", "take_overview"]
@@ -216,7 +217,6 @@ class _Tables:
         self._observer = observer
         self._prefix = prefix
         self._may_be_stale = may_be_stale
-        self._now_ms: int = self._ask(Transactions.clock.encode())[0]
 
     def all(self, *, has_streams: bool) -> list[Table]:
         return [
@@ -239,17 +239,17 @@ class _Tables:
         rows = [row for row in self._ask(listing.encode(after, ROWS_MAX + 1))[0] if row[0].startswith(prefix)]
         return rows[:ROWS_MAX], len(rows) > ROWS_MAX
 
-    def _age(self, since_ms: int) -> str:
-        return format_duration(self._now_ms - since_ms) if since_ms else "-"
+    def _age(self, date_ms: int) -> str:
+        return format_duration(max(0, wall_ms() - date_ms))
 
     def _locks(self) -> Table:
         locks, has_more = self._named(Locks.listing)
         bodies = [Locks.contenders.encode(name) for name, *_ in locks]
         replies = self._observer.query(bodies, may_be_stale=self._may_be_stale)
         rows = []
-        for (name, _, oldest, token, since_ms, waiting), (found,) in zip(locks, replies, strict=True):
+        for (name, _, oldest, token, _, waiting), (found,) in zip(locks, replies, strict=True):
             if not found or found[0][2] != token:  # the lock may have passed on meanwhile
-                found = [(oldest, "holding")]
+                found = [(oldest, "holding", token, 0)]
             holders = [
                 who if state == "holding" else f"{who} ({state})"
                 for who, state, *_ in found
@@ -257,7 +257,7 @@ class _Tables:
             ]
             waiters = [who for who, state, *_ in found if state == "waiting"]
             owners = _owners(holders, len(holders)), _owners(waiters, waiting)
-            rows.append((_text(name), *owners, str(token), self._age(since_ms)))
+            rows.append((_text(name), *owners, str(token), format_duration(max(0, found[0][3]))))
         return Table(
             "Locks", ("Name", "Holder", "Waiters", ">Token", ">Held"), rows, "No lock is held.", has_more
         )
@@ -290,12 +290,13 @@ class _Tables:
 
     def _transactions(self) -> Table:
         pending, has_more = self._ask(Transactions.listing.encode(None, ROWS_MAX, True))
+        now_ms, _, _ = self._ask(Transactions.clock.encode())
         rows = [
             (
                 text_of(gtid),
                 TxStatus(status).name.lower(),
                 ", ".join(resource for resource, _, _ in branches),
-                self._age(mint_ms_of(gtid)),
+                format_duration(max(0, now_ms - mint_ms_of(gtid))),
             )
             for gtid, status, _, _, branches in pending
         ]

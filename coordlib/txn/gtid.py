@@ -5,7 +5,7 @@ A gtid has 16 bytes, big-endian. Gtids sort by the time at which they were minte
 ======  ====  ==========================================================
 offset  size  field
 ======  ====  ==========================================================
-0       6     mint time: estimated log time in milliseconds
+0       6     mint time: estimated transaction time in milliseconds
 6       8     session of the initiator
 14      2     counter
 ======  ====  ==========================================================
@@ -84,7 +84,7 @@ def join_gtid(mint_ms: int, session: int, counter: int) -> bytes:
 
 
 def mint_ms_of(gtid: bytes) -> int:
-    """Mint time in log time, as the initiator estimated it."""
+    """Mint time in transaction time, as the initiator estimated it."""
     return int.from_bytes(gtid[:6], "big")
 
 
@@ -107,15 +107,15 @@ class GtidMinter:
         self._mint_ms = 0
         self._counter = 0
 
-    def mint(self, log_time_ms: int, session: int) -> bytes:
-        """Return a gtid that is new for this session, even if the estimate of log time goes backwards."""
-        if log_time_ms > self._mint_ms:
-            self._mint_ms, self._counter = log_time_ms, 0
+    def mint(self, now_ms: int, session: int) -> bytes:
+        """Return a gtid that is new for this session, even if the estimate of transaction time goes backwards."""
+        if now_ms > self._mint_ms:
+            self._mint_ms, self._counter = now_ms, 0
         elif self._counter < _COUNTER_MAX:
             self._counter += 1
         else:
             self._mint_ms, self._counter = self._mint_ms + 1, 0
-        invariant(self._mint_ms <= _MINT_MAX, "log time %d has more than 48 bits", self._mint_ms)
+        invariant(self._mint_ms <= _MINT_MAX, "transaction time %d has more than 48 bits", self._mint_ms)
         return join_gtid(self._mint_ms, session, self._counter)
 
 

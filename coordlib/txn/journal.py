@@ -52,7 +52,7 @@ class JournalState:
 
 
 class Record(NamedTuple):
-    """A prepared or decided branch. Its transaction cannot commit after `deadline_ms`, in log time."""
+    """A prepared or decided branch. Its transaction cannot commit after `deadline_ms`, in transaction time."""
 
     service: str
     gtid: bytes
@@ -315,7 +315,7 @@ class JournalResource:
         ]
 
     def deadline_ms(self, gtid: bytes, bqual: bytes) -> int | None:
-        """Deadline of a prepared branch, in log time."""
+        """Deadline of a prepared branch, in transaction time."""
         record = self.journal.get(gtid, bqual)
         return None if record is None else record.deadline_ms
 

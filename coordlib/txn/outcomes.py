@@ -16,7 +16,7 @@ from typing import Any, Final
 from coordlib.machine.transactions import TxStatus
 from coordlib.ops.request import AllShards
 
-__all__ = ["ALL_HIGHEST", "ALL_JOINED", "ALL_LISTED", "ALL_OUTCOMES"]
+__all__ = ["ALL_CLOCKS", "ALL_HIGHEST", "ALL_JOINED", "ALL_LISTED", "ALL_OUTCOMES"]
 
 Replies = list[list[Any]]
 
@@ -39,6 +39,10 @@ def _highest(replies: Replies) -> list[Any]:
     return [max(values) for values in zip(*replies, strict=True)]
 
 
+def _clocks(replies: Replies) -> list[Any]:
+    return [*_highest(replies), min(now_ms for now_ms, _, _ in replies)]
+
+
 def _listing(replies: Replies) -> list[Any]:
     ends = [rows[-1][0] for rows, is_more in replies if is_more]  # the next page begins after the first one
     found = [row for rows, _ in replies for row in rows if not ends or row[0] <= min(ends)]
@@ -49,8 +53,11 @@ def _listing(replies: Replies) -> list[Any]:
 ALL_OUTCOMES: Final = AllShards(_outcome, is_final=lambda reply: reply[0] == TxStatus.COMMITTED)
 """For `Transactions.state` and `resolve`."""
 
+ALL_CLOCKS: Final = AllShards(_clocks)
+"""For `Transactions.clock`: as `ALL_HIGHEST`. With several shards, the time of the slowest one follows."""
+
 ALL_HIGHEST: Final = AllShards(_highest)
-"""For `Transactions.clock`, `forget` and `heuristic`."""
+"""For `Transactions.clock`, `catch_up`, `forget` and `heuristic`."""
 
 ALL_JOINED: Final = AllShards(lambda replies: [[row for (rows,) in replies for row in rows]])
 """For `Locks.pinning`."""

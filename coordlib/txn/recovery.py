@@ -22,11 +22,23 @@ from coordlib.txn.branches import DecidingResource, Finish, PreparedBranch, Reso
 from coordlib.txn.commit import Unfinished
 from coordlib.txn.gtid import BranchName, mint_ms_of
 from coordlib.txn.journal import JournalResource
-from coordlib.txn.outcomes import ALL_HIGHEST, ALL_JOINED, ALL_LISTED, ALL_OUTCOMES
+from coordlib.txn.outcomes import ALL_CLOCKS, ALL_HIGHEST, ALL_JOINED, ALL_LISTED, ALL_OUTCOMES
 from coordlib.txn.participants import Participant, finish_all_gen
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["InDoubt", "Recovered", "Recovery", "complete_gen", "outcome_gen", "recover_gen", "sweep_gen"]
+__all__ = [
+    "InDoubt",
+    "Recovered",
+    "Recovery",
+    "complete_gen",
+    "outcome_gen",
+    "recover_gen",
+    "sweep_gen",
+    "time_gen",
+]
+
+SHARD_LAG_MS_MAX: Final = 1000
+"""A shard that is behind by less only allows a transaction a little more time."""
 
 TELL_MS: Final = 2000
 PAUSE_SECONDS: Final = 0.05
@@ -88,6 +100,21 @@ def _request_gen(kind: RequestKind, body: bytes, recovery: Recovery, to: AllShar
     return commands.decode_reply(reply)
 
 
+def time_gen(recovery: Recovery) -> OpGen[tuple[int, int, int]]:
+    """
+    The reply to `Transactions.clock`, valid for every shard.
+
+    Each shard counts its own time, and pauses on its own. A gtid must suit all, so those that are behind catch up first.
+    """
+    clocks = _request_gen(RequestKind.QUERY, Transactions.clock.encode(), recovery, to=ALL_CLOCKS)
+    now_ms, lifetime_ms, horizon_ms, *slowest = yield from clocks
+    if slowest and now_ms - slowest[0] > SHARD_LAG_MS_MAX:
+        yield from _request_gen(
+            RequestKind.COMMAND, Transactions.catch_up.encode(now_ms), recovery, to=ALL_HIGHEST
+        )
+    return now_ms, lifetime_ms, horizon_ms
+
+
 def outcome_gen(
     gtid: bytes, bqual: bytes, recovery: Recovery, *, deadline_ms: int | None = None
 ) -> OpGen[tuple[bool | None, str]]:
@@ -98,7 +125,7 @@ def outcome_gen(
 
     Args:
         bqual: Any branch of the transaction. Its name says whether the log or a last resource decides.
-        deadline_ms: The transaction's deadline in log time. None: the maximum lifetime counts instead. After it the
+        deadline_ms: The transaction's deadline in transaction time. None: the maximum lifetime counts instead. After it the
             initiator cannot commit any more, so the transaction may be aborted while its initiator lives.
 
     Raises:
@@ -114,7 +141,10 @@ def outcome_gen(
     )
     status, _, _, is_alive, _, _, notes = state
     if status == TxStatus.NONE:
-        if is_alive and (yield from _may_still_commit_gen(gtid, deadline_ms, recovery)):
+        # The time that a new entry would get. That of the last entry stands still while nothing is written.
+        now_ms, lifetime_ms, _ = yield from time_gen(recovery)
+        last_ms = mint_ms_of(gtid) + lifetime_ms
+        if is_alive and now_ms <= (last_ms if deadline_ms is None else min(deadline_ms, last_ms)):
             return None, "not decided yet, and its initiator is alive"
         recovery.count("resolved")
         status, _, _ = yield from _request_gen(
@@ -126,14 +156,6 @@ def outcome_gen(
     if status == TxStatus.UNKNOWN:
         return None, "too old: the log no longer keeps its outcome. Use `coordlib tx resolve`"
     return status == TxStatus.COMMITTED, ""
-
-
-def _may_still_commit_gen(gtid: bytes, deadline_ms: int | None, recovery: Recovery) -> OpGen[bool]:
-    # Ask for the time that a new entry would get. The last entry's time stands still while nothing is written.
-    clock = yield from _request_gen(RequestKind.QUERY, Transactions.clock.encode(), recovery, to=ALL_HIGHEST)
-    log_now_ms, lifetime_ms, _ = clock
-    last_ms = mint_ms_of(gtid) + lifetime_ms
-    return bool(log_now_ms <= (last_ms if deadline_ms is None else min(deadline_ms, last_ms)))
 
 
 def _ask_last_resource_gen(gtid: bytes, tag: bytes, recovery: Recovery) -> OpGen[tuple[bool | None, str]]:

@@ -92,7 +92,7 @@ class ServiceCall(NamedTuple):
     gtid: bytes = b""
     branch_number: int = 0
     seq: int = 0
-    deadline_ms: int = 0  # in log time
+    deadline_ms: int = 0  # in transaction time
     decider_tag: bytes = b""  # the last resource, if that decides
     operation: str = ""
     payload: bytes = b""

@@ -94,7 +94,7 @@ class Transaction:
 
     Attributes:
         gtid: The transaction's name.
-        deadline_ms: Last moment to commit, in log time as estimated at the beginning.
+        deadline_ms: Last moment to commit, in transaction time as estimated at the beginning.
         expires_ms: The same moment by this process's monotonic clock. No vote is waited for longer.
         change: Replicated changes and checks, set before commit.
         locks: The locks in and around it, set before commit.

@@ -210,7 +210,7 @@ class Refusal(NamedTuple):
 
 
 class MemberStatus(NamedTuple):
-    """Sent by each member to the leader about once a second, for status, lag and log_time."""
+    """Sent by each member to the leader about once a second, for status, lag and the date."""
 
     applied_index: int
     wall_ms: int

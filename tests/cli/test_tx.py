@@ -101,14 +101,14 @@ class FakeClient:
     """A cluster with transactions of these ages, in ms. Counts the rows that are read."""
 
     def __init__(self, *ages_ms: int) -> None:
-        self.now_ms = 1_800_000_000_000
+        self._now_ms = 1_800_000_000_000
         self.gtids = sorted(
-            join_gtid(self.now_ms - age_ms, number, 0) for number, age_ms in enumerate(ages_ms, start=1)
+            join_gtid(self._now_ms - age_ms, number, 0) for number, age_ms in enumerate(ages_ms, start=1)
         )
         self.read = 0
 
-    def log_time_ms(self) -> int:
-        return self.now_ms
+    def now_ms(self) -> int:
+        return self._now_ms
 
     def decisions(self, *, is_only_pending: bool, after: bytes) -> Iterator[Any]:
         for gtid in self.gtids[bisect_right(self.gtids, after) :]:
@@ -128,7 +128,7 @@ DAY_MS = 86_400_000
         (range(DAY_MS, DAY_MS + 60_000), 30_000),  # many old ones, and none since
         ((DAY_MS,) * 8_000, 200_000),  # all at the same moment
         ((*(DAY_MS,) * 8_000, 5), 200_000),
-        ((-5000, *range(0, DAY_MS, 1000)), 3_000),  # minted ahead of log time
+        ((-5000, *range(0, DAY_MS, 1000)), 3_000),  # minted ahead of transaction time
     ],
 )
 def test_only_the_newest_part_of_a_long_list_is_read(ages_ms: Sequence[int], read_max: int) -> None:

@@ -210,7 +210,7 @@ class ClusterBase:
 
         node: ClusterNode = ClusterNode(
             make_driver,
-            settings.timing.request_timeout_ms,
+            settings.timing,
             name=f"{settings.cluster!r}, client",
             observer_settings=settings,
             shard_count=0 if settings.group is None else 1,
@@ -383,7 +383,7 @@ def _member_node(
 
     node = ClusterNode(
         make_driver,
-        settings.timing.request_timeout_ms,
+        settings.timing,
         name=name,
         journal_directory=journal_directory,
         is_local=settings.local_socket is None and not settings.log,

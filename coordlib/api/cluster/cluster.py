@@ -314,7 +314,7 @@ class Cluster(ClusterBase):
         """
         True for one caller, and then False for all callers for so many seconds: `if cluster.once_per("report", 3600)`.
 
-        The cluster's clock counts. The period is used up even if the winner crashes, and perhaps after a CommitTimeout.
+        The period is a ttl: see `Map.put`. It is used up even if the winner crashes, and perhaps after a CommitTimeout.
         """
         with fork.importing:
             from coordlib.api.recipes.elections import once_per_gen

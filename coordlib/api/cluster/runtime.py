@@ -24,7 +24,7 @@ from coordlib.api.core.base import AnyPart, Background, LastingPart, Node, NodeD
 from coordlib.api.core.routing import Router, sender
 from coordlib.api.locks.grants import Grant, GrantCallbacks
 from coordlib.backoff import backoff
-from coordlib.config import ClientSettings, milliseconds
+from coordlib.config import ClientSettings, Timing, milliseconds
 from coordlib.errors import ClusterClosed, CoordError, ForkedError, NoQuorum, StorageFailed, UsageError
 from coordlib.node.client.driver import ClientDriver
 from coordlib.node.common.driver import monotonic_ms
@@ -112,7 +112,7 @@ class ClusterNode:
     def __init__(
         self,
         make_driver: Callable[[bool], NodeDriver],
-        request_timeout_ms: int,
+        timing: Timing,
         *,
         name: str = "",
         journal_directory: str | None = "",
@@ -138,7 +138,8 @@ class ClusterNode:
         self.name = name
         self.observer_settings = observer_settings
         self.instruments: dict[type, Instrument] = {}  # one of each class; forked children keep them
-        self.request_timeout_ms = request_timeout_ms
+        self.request_timeout_ms = timing.request_timeout_ms
+        self.drift_percent = timing.drift_percent
         self.journal_directory = journal_directory
         self.clock: Callable[[], int] = monotonic_ms
         self._make_driver = make_driver

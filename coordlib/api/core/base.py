@@ -97,6 +97,9 @@ class Node(Protocol):
     def request_timeout_ms(self) -> int: ...
 
     @property
+    def drift_percent(self) -> int: ...
+
+    @property
     def cluster_uuid(self) -> bytes:
         """
         The identity of its cluster.

@@ -75,6 +75,7 @@ class Shard:
         self.tag = tag
         self.apart = apart
         self.request_timeout_ms = root.request_timeout_ms
+        self.drift_percent = root.drift_percent
         self.background = root.background
         self.shard = root.shard
         self.enter_loop = root.enter_loop

@@ -220,6 +220,7 @@ class WriteBuffer:
         self._answers: dict[Part, tuple[list[Any], Part]] = {}
         self._writes: dict[Place, bytes | None] = {}
         self._parts: dict[Part, Part] = {}  # writes to anything but maps
+        self._expiries: dict[tuple[bytes, bytes], tuple[int | None, bool]] = {}  # of each write
         self._guards: dict[tuple[bytes, int], None] = {}
         self._process = fork.process()
 
@@ -369,12 +370,23 @@ class WriteBuffer:
     # -- writing
 
     def put(
-        self, name: bytes, key: bytes, value: bytes | None, guard: tuple[bytes, int] | None = None
+        self,
+        name: bytes,
+        key: bytes,
+        value: bytes | None,
+        guard: tuple[bytes, int] | None = None,
+        ttl_ms: int | None = None,
+        *,
+        keeps_expiry: bool = False,
     ) -> None:
-        """Set a key; None removes it."""
+        """Set a key; None removes it. For the expiry, see `Maps.put_key`."""
         self._check_write(guard)
+        if keeps_expiry and (name, key) in self._writes:  # what this transaction has made of it
+            kept_ms, keeps_expiry = self._expiries[name, key]
+            ttl_ms = kept_ms or ttl_ms
         self._writes.pop((name, key), None)  # so that it comes last
         self._writes[(name, key)] = value
+        self._expiries[name, key] = (None if value is None else ttl_ms), keeps_expiry
 
     def write(self, question: Part, part: Part, guard: tuple[bytes, int] | None = None) -> None:
         """Have the commit make a write to any kind of state. A later one for the same question replaces it."""
@@ -425,11 +437,11 @@ class WriteBuffer:
     # -- savepoints and the end
 
     def save(self) -> Any:
-        return dict(self._writes), dict(self._guards), dict(self._parts)
+        return dict(self._writes), dict(self._expiries), dict(self._guards), dict(self._parts)
 
     def restore(self, saved: Any) -> None:
         """Undo the writes since `save`. Reads stay, and stay conditions of the commit."""
-        self._writes, self._guards, self._parts = (dict(part) for part in saved)
+        self._writes, self._expiries, self._guards, self._parts = (dict(part) for part in saved)
 
     @property
     def is_used(self) -> bool:
@@ -479,7 +491,9 @@ class WriteBuffer:
         # Snapshot isolation: only what it writes must be unchanged.
         conditions = self._read_conditions(is_written=not self._is_serializable).values()
         writes = [
-            Maps.delete_key.part(name, key) if value is None else Maps.put_key.part(name, key, value)
+            Maps.delete_key.part(name, key)
+            if value is None
+            else Maps.put_key.part(name, key, value, *self._expiries[name, key])
             for (name, key), value in self._writes.items()
         ]
         writes += self._parts.values()

@@ -13,6 +13,7 @@ from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import EVERYTHING, Span, decode_key, decode_value, encode_value
 from coordlib.api.core.guards import EncodedGuard, write_gen
 from coordlib.api.core.write_buffer import WriteBuffer, scan_gen
+from coordlib.config import milliseconds
 from coordlib.errors import ClusterClosed, CommitTimeout, CoordError, KeyExists, UsageError
 from coordlib.machine.maps import Maps
 from coordlib.machine.transactions import Transactions
@@ -27,6 +28,7 @@ __all__ = [
     "PastMapReads",
     "ReplicatedMap",
     "TransactionMap",
+    "encode_ttl",
     "reach_gen",
     "reach_writes_gen",
 ]
@@ -39,6 +41,18 @@ class KeyExpiry(NamedTuple):
 
     ttl_ms: int | None
     with_session: bool
+
+
+def encode_ttl(node: Node, seconds: float | None) -> int | None:
+    """
+    A ttl in the cluster's elapsed time. It is longer by `drift_bound`, and by the rounding of clocks: so no key ends early.
+
+    Raises:
+        ConfigError: It is no positive duration.
+    """
+    if seconds is None:
+        return None
+    return milliseconds(seconds, "ttl", high=10**12) * (100 + node.drift_percent) // 100 + 2
 
 
 class MapReads(Protocol):
@@ -65,9 +79,13 @@ class MapBackend(MapReads, Protocol):
     def stored_gen(self, keys: Sequence[bytes]) -> OpGen[list[bytes | None]]:
         """The values that writes of these keys would replace. They never come from a local copy."""
 
-    def put_gen(self, key: bytes, value: bytes, guard: EncodedGuard) -> OpGen[int]: ...
+    def put_gen(
+        self, key: bytes, value: bytes, guard: EncodedGuard, ttl_ms: int | None = None
+    ) -> OpGen[int]: ...
 
-    def insert_gen(self, key: bytes, value: bytes, guard: EncodedGuard) -> OpGen[int]:
+    def insert_gen(
+        self, key: bytes, value: bytes, guard: EncodedGuard, ttl_ms: int | None = None
+    ) -> OpGen[int]:
         """
         Raises:
             KeyExists: The key is there already.
@@ -80,21 +98,23 @@ class MapBackend(MapReads, Protocol):
 
     def popitem_gen(self) -> OpGen[tuple[bytes, bytes] | None]: ...
 
-    def setdefault_gen(self, key: bytes, value: bytes) -> OpGen[bytes]:
+    def setdefault_gen(self, key: bytes, value: bytes, ttl_ms: int | None) -> OpGen[bytes]:
         """The value that is there afterwards."""
 
-    def update_gen(self, items: Mapping[bytes, bytes], guard: EncodedGuard) -> OpGen[int]: ...
+    def update_gen(
+        self, items: Mapping[bytes, bytes], guard: EncodedGuard, ttl_ms: int | None
+    ) -> OpGen[int]: ...
 
     def clear_gen(self) -> OpGen[int]:
         """The number of keys that were there."""
 
     def compare_and_set_gen(
-        self, key: bytes, expected: bytes | None, new: bytes | None, guard: EncodedGuard
+        self, key: bytes, expected: bytes | None, new: bytes | None, guard: EncodedGuard, ttl_ms: int | None
     ) -> OpGen[bool]:
         """Whether the value was the expected one. None is no value, on either side."""
 
-    def add_gen(self, key: bytes, amount: int, guard: EncodedGuard) -> OpGen[int]:
-        """The new value."""
+    def add_gen(self, key: bytes, amount: int, guard: EncodedGuard, ttl_ms: int | None) -> OpGen[int]:
+        """The new value. A key that has a ttl keeps it."""
 
 
 class ReplicatedMap:
@@ -147,11 +167,21 @@ class ReplicatedMap:
         _, flat = yield from scan_gen(self._query, self.name, span, limit, keys_only=False)
         return zip(flat[::2], flat[1::2], strict=True)
 
-    def put_gen(self, key: bytes, value: bytes, guard: EncodedGuard) -> OpGen[int]:
+    def put_gen(self, key: bytes, value: bytes, guard: EncodedGuard, ttl_ms: int | None = None) -> OpGen[int]:
+        if ttl_ms is not None:
+            return (
+                yield from self.put_expiring_gen(key, value, KeyExpiry(ttl_ms, False), guard, is_new=False)
+            )
         (revision,) = yield from self._command(Maps.put.encode_guarded(guard, self.name, key, value), guard)
         return int(revision)
 
-    def insert_gen(self, key: bytes, value: bytes, guard: EncodedGuard) -> OpGen[int]:
+    def insert_gen(
+        self, key: bytes, value: bytes, guard: EncodedGuard, ttl_ms: int | None = None
+    ) -> OpGen[int]:
+        if ttl_ms is not None:
+            return (
+                yield from self.put_expiring_gen(key, value, KeyExpiry(ttl_ms, False), guard, is_new=True)
+            )
         (revision,) = yield from self._command(
             Maps.insert.encode_guarded(guard, self.name, key, value), guard
         )
@@ -169,12 +199,14 @@ class ReplicatedMap:
         key, value, _ = yield from self._command(Maps.popitem.encode(self.name))
         return None if key is None else (key, value)
 
-    def setdefault_gen(self, key: bytes, value: bytes) -> OpGen[bytes]:
-        present, _, _ = yield from self._command(Maps.setdefault.encode(self.name, key, value))
+    def setdefault_gen(self, key: bytes, value: bytes, ttl_ms: int | None) -> OpGen[bytes]:
+        present, _, _ = yield from self._command(Maps.setdefault.encode(self.name, key, value, ttl_ms))
         return bytes(present)
 
-    def update_gen(self, items: Mapping[bytes, bytes], guard: EncodedGuard) -> OpGen[int]:
-        (revision,) = yield from self._command(Maps.update.encode_guarded(guard, self.name, items), guard)
+    def update_gen(self, items: Mapping[bytes, bytes], guard: EncodedGuard, ttl_ms: int | None) -> OpGen[int]:
+        (revision,) = yield from self._command(
+            Maps.update.encode_guarded(guard, self.name, items, ttl_ms), guard
+        )
         return int(revision)
 
     def clear_gen(self) -> OpGen[int]:
@@ -182,14 +214,16 @@ class ReplicatedMap:
         return int(count)
 
     def compare_and_set_gen(
-        self, key: bytes, expected: bytes | None, new: bytes | None, guard: EncodedGuard
+        self, key: bytes, expected: bytes | None, new: bytes | None, guard: EncodedGuard, ttl_ms: int | None
     ) -> OpGen[bool]:
-        body = Maps.compare_and_set.encode_guarded(guard, self.name, key, expected, new)
+        body = Maps.compare_and_set.encode_guarded(guard, self.name, key, expected, new, ttl_ms)
         was_expected, _, _ = yield from self._command(body, guard)
         return bool(was_expected)
 
-    def add_gen(self, key: bytes, amount: int, guard: EncodedGuard) -> OpGen[int]:
-        value, _ = yield from self._command(Maps.add.encode_guarded(guard, self.name, key, amount), guard)
+    def add_gen(self, key: bytes, amount: int, guard: EncodedGuard, ttl_ms: int | None) -> OpGen[int]:
+        value, _ = yield from self._command(
+            Maps.add.encode_guarded(guard, self.name, key, amount, ttl_ms), guard
+        )
         return int(value)
 
     def put_expiring_gen(
@@ -238,9 +272,11 @@ class LocalMap(ReplicatedMap):
     def _reach_gen(self, revision: int) -> OpGen[None]:
         return reach_gen(self.node, self.name, revision)
 
-    def insert_gen(self, key: bytes, value: bytes, guard: EncodedGuard) -> OpGen[int]:
+    def insert_gen(
+        self, key: bytes, value: bytes, guard: EncodedGuard, ttl_ms: int | None = None
+    ) -> OpGen[int]:
         try:
-            return (yield from super().insert_gen(key, value, guard))
+            return (yield from super().insert_gen(key, value, guard, ttl_ms))
         except KeyExists as error:
             yield from self._reach_gen(int(error.details["revision"]))
             raise
@@ -347,13 +383,15 @@ class TransactionMap:
     ) -> OpGen[Iterable[tuple[bytes, bytes]]]:
         return (yield from self._buffer.scan_gen(self._name, span, limit)).items()
 
-    def put_gen(self, key: bytes, value: bytes, guard: EncodedGuard) -> OpGen[int]:
-        return self.update_gen({key: value}, guard)
+    def put_gen(self, key: bytes, value: bytes, guard: EncodedGuard, ttl_ms: int | None = None) -> OpGen[int]:
+        return self.update_gen({key: value}, guard, ttl_ms)
 
-    def insert_gen(self, key: bytes, value: bytes, guard: EncodedGuard) -> OpGen[int]:
+    def insert_gen(
+        self, key: bytes, value: bytes, guard: EncodedGuard, ttl_ms: int | None = None
+    ) -> OpGen[int]:
         if (yield from self.get_gen(key)) is not None:
             raise KeyExists(f"key {decode_key(key)!r} is there already")
-        return (yield from self.update_gen({key: value}, guard))
+        return (yield from self.update_gen({key: value}, guard, ttl_ms))
 
     def delete_gen(self, key: bytes, guard: EncodedGuard) -> OpGen[bool]:
         return (yield from self.pop_gen(key, guard)) is not None
@@ -370,15 +408,15 @@ class TransactionMap:
             return key, value
         return None
 
-    def setdefault_gen(self, key: bytes, value: bytes) -> OpGen[bytes]:
+    def setdefault_gen(self, key: bytes, value: bytes, ttl_ms: int | None) -> OpGen[bytes]:
         present = yield from self.get_gen(key)
         if present is None:
-            self._buffer.put(self._name, key, value)
+            self._buffer.put(self._name, key, value, ttl_ms=ttl_ms)
         return value if present is None else present
 
-    def update_gen(self, items: Mapping[bytes, bytes], guard: EncodedGuard) -> OpGen[int]:
+    def update_gen(self, items: Mapping[bytes, bytes], guard: EncodedGuard, ttl_ms: int | None) -> OpGen[int]:
         for key, value in items.items():
-            self._buffer.put(self._name, key, value, guard)
+            self._buffer.put(self._name, key, value, guard, ttl_ms)
         return 0
         yield  # never reached: it makes this function a generator, like the others
 
@@ -389,17 +427,17 @@ class TransactionMap:
         return len(keys)
 
     def compare_and_set_gen(
-        self, key: bytes, expected: bytes | None, new: bytes | None, guard: EncodedGuard
+        self, key: bytes, expected: bytes | None, new: bytes | None, guard: EncodedGuard, ttl_ms: int | None
     ) -> OpGen[bool]:
         if (yield from self.get_gen(key)) != expected:
             return False
-        self._buffer.put(self._name, key, new, guard)
+        self._buffer.put(self._name, key, new, guard, ttl_ms)
         return True
 
-    def add_gen(self, key: bytes, amount: int, guard: EncodedGuard) -> OpGen[int]:
+    def add_gen(self, key: bytes, amount: int, guard: EncodedGuard, ttl_ms: int | None) -> OpGen[int]:
         data = yield from self.get_gen(key)
         value = 0 if data is None else decode_value(data)
         if type(value) is not int:
             raise UsageError("the value of this key is not an int, so nothing can be added to it")
-        self._buffer.put(self._name, key, encode_value(value + amount), guard)
+        self._buffer.put(self._name, key, encode_value(value + amount), guard, ttl_ms, keeps_expiry=True)
         return value + amount

@@ -23,7 +23,7 @@ from coordlib.api.core.codec import decode_key, encode_key
 from coordlib.api.core.guards import Guard, guard_of
 from coordlib.api.core.routing import root_of, together
 from coordlib.api.core.write_buffer import enclosing
-from coordlib.api.maps.backends import ReplicatedMap, reach_writes_gen
+from coordlib.api.maps.backends import ReplicatedMap, encode_ttl, reach_writes_gen
 from coordlib.api.maps.map import ABSENT, AsyncMap, Map
 from coordlib.errors import LockLost, QuotaExceeded, UsageError, invariant
 from coordlib.machine import commands
@@ -57,11 +57,12 @@ class Unchanged(NamedTuple):
 
 
 class Put(NamedTuple):
-    """A write: the key has this value afterwards."""
+    """A write: the key has this value afterwards. For `ttl`, see `Map.put`."""
 
     map: Map | AsyncMap
     key: Any
     value: Any
+    ttl: float | None = None
 
 
 class Delete(NamedTuple):
@@ -165,7 +166,9 @@ class _BatchBase:
         if isinstance(item, Delete) or (isinstance(item, Put) and item.value is ABSENT):
             return _Step(Maps.delete_key.part(*self._place(item)))
         if isinstance(item, Put):
-            part = Maps.put_key.part(*self._place(item), item.map._encode(item.value))
+            part = Maps.put_key.part(
+                *self._place(item), item.map._encode(item.value), encode_ttl(self._node, item.ttl)
+            )
             return _Step(part, item.map if item.map._has_classes else None)
         raise UsageError(f"a write is a Put or a Delete; got {item!r}")
 

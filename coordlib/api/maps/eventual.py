@@ -27,7 +27,7 @@ from coordlib.api.core.codec import (
 from coordlib.api.core.values import NOT_GIVEN, HasValues, K, V
 from coordlib.api.core.versions import merge_all
 from coordlib.api.core.write_buffer import enclosing
-from coordlib.api.maps.map import KeyRange, encode_range
+from coordlib.api.maps.map import KeyRange, encode_range, updated_items
 from coordlib.api.maps.watches import AsyncWatch, Change, Watch, _WatchBase, only
 from coordlib.config import milliseconds
 from coordlib.errors import CommitTimeout, ForkedError, NoQuorum, UsageError
@@ -204,6 +204,19 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         else:
             raise UsageError(f"{self._resolve} compares int, float and str; got {value!r:.50}")
         self._write(key, lambda state, stamp: strategy.put(state, values, stamp))
+
+    def setdefault(self, key: K, default: Any = None, *, ttl: float | None = None) -> V:
+        """Return the value. A missing key is set to `default` first, with the `ttl`: see `put`."""
+        try:
+            return self[key]
+        except KeyError:
+            self.put(key, default, ttl=ttl)
+            return cast(V, default)
+
+    def update(self, other: Any = NOT_GIVEN, /, *, ttl: float | None = NOT_GIVEN, **pairs: Any) -> None:
+        """`put` one key after the other. For the arguments, see `Map.update`."""
+        for key, value in updated_items(other, pairs, ttl):
+            self.put(key, value, ttl=None if ttl is NOT_GIVEN else ttl)
 
     def add(self, key: K, value: Any = 1) -> None:
         """Add an amount to a counter, or an element to a set."""

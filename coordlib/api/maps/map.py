@@ -22,7 +22,7 @@ from collections.abc import (
 from datetime import UTC, datetime
 from functools import partial
 from itertools import starmap
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypedDict, Unpack, cast
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypedDict, Unpack, cast
 
 from coordlib.api.core.base import ABSENT, Absent, Node, Revision, ask_gen
 from coordlib.api.core.codec import CANONICAL, Codec, Span, decode_key, encode_key, encode_name, key_range
@@ -37,6 +37,7 @@ from coordlib.api.maps.backends import (
     PastMapReads,
     ReplicatedMap,
     TransactionMap,
+    encode_ttl,
 )
 from coordlib.api.maps.watches import AsyncWatch, Change, Watch, only, revision_gen, wait_for_gen
 from coordlib.config import milliseconds
@@ -57,6 +58,7 @@ __all__ = [
     "VersionedValue",
     "encode_range",
     "is_sequential",
+    "updated_items",
 ]
 
 if TYPE_CHECKING:
@@ -121,13 +123,25 @@ def encode_range(
     return key_range(prefix, start, stop), limit
 
 
-_LASTS: Final = KeyExpiry(None, False)
+def updated_items(other: Any, pairs: dict[str, Any], ttl: object) -> list[tuple[Any, Any]]:
+    """
+    The items that these arguments of `update` stand for.
 
-
-def _expiry(ttl: float | None, ephemeral: bool) -> KeyExpiry:
-    if ttl is None and not ephemeral:
-        return _LASTS
-    return KeyExpiry(None if ttl is None else milliseconds(ttl, "ttl", high=10**12), bool(ephemeral))
+    Raises:
+        UsageError: `dict.update` would take `ttl` for a key, and the caller may have meant that.
+    """
+    if ttl is not NOT_GIVEN and (pairs or other is NOT_GIVEN):
+        raise UsageError(
+            "ttl= of update() could be meant as a key here; nothing was written. Give all keys in a mapping: "
+            "update({'a': 1}, ttl=60), or update({'ttl': 60})"
+        )
+    if other is NOT_GIVEN:
+        other = ()
+    elif isinstance(other, Mapping):
+        other = other.items()
+    elif hasattr(other, "keys"):
+        other = [(key, other[key]) for key in other.keys()]  # noqa: SIM118  # the protocol of dict.update
+    return [*other, *pairs.items()]
 
 
 class Version(NamedTuple, Generic[V]):
@@ -276,33 +290,44 @@ class _MapBase(HasValues[K, V]):
                 items[key] = self._merge(decode_key(key), old, data)
 
     def _put_gen(
-        self, key: K, value: V, guard: Guard | None, expiry: KeyExpiry = _LASTS, *, is_new: bool = False
+        self,
+        key: K,
+        value: V,
+        guard: Guard | None,
+        ttl: float | None = None,
+        ephemeral: bool = False,
+        *,
+        is_new: bool = False,
     ) -> OpGen[Revision]:
         items = {encode_key(key): self._encode(value)}
         if not is_new:
             yield from self._merge_gen(items)
         item = items.popitem()
-        encoded_guard = guard_of(guard, self._node)
-        if expiry != _LASTS:
-            self._check_outside("put() with ttl= or ephemeral=")
-            put = self._replicated.put_expiring_gen(*item, expiry, encoded_guard, is_new=is_new)
+        encoded_guard, ttl_ms = guard_of(guard, self._node), encode_ttl(self._node, ttl)
+        if ephemeral:
+            self._check_outside("ephemeral=True")
+            put = self._replicated.put_expiring_gen(
+                *item, KeyExpiry(ttl_ms, True), encoded_guard, is_new=is_new
+            )
         elif is_new:
-            put = self._backend.insert_gen(*item, encoded_guard)
+            put = self._backend.insert_gen(*item, encoded_guard, ttl_ms)
         else:
-            put = self._backend.put_gen(*item, encoded_guard)
+            put = self._backend.put_gen(*item, encoded_guard, ttl_ms)
         return Revision((yield from put))
 
     def _insert_gen(
-        self, key: K, value: V, guard: Guard | None, expiry: KeyExpiry = _LASTS
+        self, key: K, value: V, guard: Guard | None, ttl: float | None = None, ephemeral: bool = False
     ) -> OpGen[Revision]:
-        return self._put_gen(key, value, guard, expiry, is_new=True)
+        return self._put_gen(key, value, guard, ttl, ephemeral, is_new=True)
 
-    def _add_gen(self, key: K, amount: int, guard: Guard | None) -> OpGen[int]:
+    def _add_gen(self, key: K, amount: int, guard: Guard | None, ttl: float | None = None) -> OpGen[int]:
         if type(amount) is not int or amount not in INT_RANGE:
             raise UsageError(f"an amount is an int of 64 bits; got {amount!r:.50}")
         if self._codec is not CANONICAL and self._codec.encode(amount) != CANONICAL.encode(amount):
             raise UsageError("the map does not store int as such: use compare_and_set() or a transaction")
-        return self._backend.add_gen(encode_key(key), amount, guard_of(guard, self._node))
+        return self._backend.add_gen(
+            encode_key(key), amount, guard_of(guard, self._node), encode_ttl(self._node, ttl)
+        )
 
     def _delete_gen(self, key: K, guard: Guard | None) -> OpGen[bool]:
         return self._backend.delete_gen(encode_key(key), guard_of(guard, self._node))
@@ -317,22 +342,23 @@ class _MapBase(HasValues[K, V]):
             raise KeyMissing(f"map {self.name!r} is empty")
         return self._decode_item(*found)
 
-    def _setdefault_gen(self, key: K, default: V) -> OpGen[V]:
-        found = yield from self._backend.setdefault_gen(encode_key(key), self._encode(default))
+    def _setdefault_gen(self, key: K, default: V, ttl: float | None = None) -> OpGen[V]:
+        found = yield from self._backend.setdefault_gen(
+            encode_key(key), self._encode(default), encode_ttl(self._node, ttl)
+        )
         return self._decode(key, found)
 
-    def _update_gen(self, other: Any, pairs: dict[str, Any], guard: Guard = NOT_GIVEN) -> OpGen[None]:
+    def _update_gen(
+        self, other: Any, pairs: dict[str, Any], guard: Guard = NOT_GIVEN, ttl: float | None = NOT_GIVEN
+    ) -> OpGen[None]:
+        ttl_ms = None if ttl is NOT_GIVEN else encode_ttl(self._node, ttl)
         if guard is not NOT_GIVEN and not hasattr(guard, "token"):
             raise UsageError(
                 "guard= of update() is the grant of a lock, if there is one; to set the key 'guard', use "
                 f"update({{'guard': ...}}). Got {guard!r:.50}; nothing was written"
             )
-        if isinstance(other, Mapping):
-            other = other.items()
-        elif hasattr(other, "keys"):
-            other = [(key, other[key]) for key in other.keys()]  # noqa: SIM118  # the protocol of dict.update
         items = {}
-        for key, value in (*other, *pairs.items()):
+        for key, value in updated_items(other, pairs, ttl):
             try:
                 items[encode_key(key)] = self._encode(value)
             except UsageError as error:
@@ -340,23 +366,25 @@ class _MapBase(HasValues[K, V]):
         if items:
             yield from self._merge_gen(items)
             yield from self._backend.update_gen(
-                items, None if guard is NOT_GIVEN else guard_of(guard, self._node)
+                items, None if guard is NOT_GIVEN else guard_of(guard, self._node), ttl_ms
             )
 
     def _clear_gen(self) -> OpGen[int]:
         return self._backend.clear_gen()
 
     def _compare_and_set_gen(
-        self, key: K, expected: V | Absent, new: V | Absent, guard: Guard | None
+        self, key: K, expected: V | Absent, new: V | Absent, guard: Guard | None, ttl: float | None = None
     ) -> OpGen[bool]:
         old, data = (None if isinstance(value, Absent) else self._encode(value) for value in (expected, new))
-        key_data = encode_key(key)
+        key_data, ttl_ms = encode_key(key), encode_ttl(self._node, ttl)
         if self._is_typed and old is not None:
             (stored,) = yield from self._backend.stored_gen([key_data])
             if self._is_equal(stored, old):
                 old, data = stored, data and self._merge(key, stored, data)
         return (
-            yield from self._backend.compare_and_set_gen(key_data, old, data, guard_of(guard, self._node))
+            yield from self._backend.compare_and_set_gen(
+                key_data, old, data, guard_of(guard, self._node), ttl_ms
+            )
         )
 
 
@@ -586,12 +614,12 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
 
         A key with `ttl` or `ephemeral` is removed by the cluster. History and watches show this like any other removal. Any
         write without these arguments makes the key last, also one in a batch or a transaction. Only `add` leaves the end as it
-        is. A transaction cannot set keys with a ttl, or ephemeral keys.
+        is. A transaction cannot set ephemeral keys.
 
         Args:
             guard: A grant. The write is refused unless the lock is still held by it. The check is part of the write.
-            ttl: The key is gone so many seconds after this write, by the cluster's clock: never earlier, and as a rule within a
-                second. Without a leader it stays.
+            ttl: The key is gone so many seconds after this write or its transaction's commit, and never earlier. It stays
+                longer by `drift_bound`, by up to two seconds, and by the time without a quorum. Wall clocks do not matter.
             ephemeral: The key is gone when this process is: at once when it closes the cluster, and after `session_ttl` if it
                 crashes. This is also so if it has no contact with the cluster for that long: then it must set the key again. A
                 `watch` of the key says when. A process has at most 4,096 of them.
@@ -599,7 +627,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         Raises:
             LockLost: The guard did not hold; nothing was written.
         """
-        return self._node.run(self._put_gen(key, value, guard, _expiry(ttl, ephemeral)))
+        return self._node.run(self._put_gen(key, value, guard, ttl, ephemeral))
 
     def insert(
         self,
@@ -616,19 +644,22 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         Raises:
             KeyExists: It is there; nothing was changed.
         """
-        return self._node.run(self._insert_gen(key, value, guard, _expiry(ttl, ephemeral)))
+        return self._node.run(self._insert_gen(key, value, guard, ttl, ephemeral))
 
-    def add(self, key: K, amount: int = 1, *, guard: Guard | None = None) -> int:
+    def add(self, key: K, amount: int = 1, *, guard: Guard | None = None, ttl: float | None = None) -> int:
         """
         Add to an int, in one command. Returns the new value. A key that is not there counts as 0.
 
-        The key keeps its `ttl`, so a number per minute is `m.insert(minute, 0, ttl=60)` and then `m.add(minute)`. In a
-        transaction this is a read and a write. `cluster.counter()` has numbers that transactions can add to without conflicts.
+        In a transaction this is a read and a write. `cluster.counter()` has numbers that transactions can add to without
+        conflicts.
+
+        Args:
+            ttl: As for `put`, but a key that has a ttl keeps it. So `m.add(user, ttl=60)` counts in windows of a minute.
 
         Raises:
             UsageError: The value is not an int, or the map cannot store one as such. Nothing was changed.
         """
-        return self._node.run(self._add_gen(key, amount, guard))
+        return self._node.run(self._add_gen(key, amount, guard, ttl))
 
     def __delitem__(self, key: K) -> None:
         if not self._node.run(self._delete_gen(key, None)):
@@ -648,19 +679,28 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         """Remove some item and return it, in one command."""
         return self._node.run(self._popitem_gen())
 
-    def setdefault(self, key: K, default: V = _NONE) -> V:
-        """Return the value. A missing key is set to `default` first. One command."""
-        return self._node.run(self._setdefault_gen(key, default))
+    def setdefault(self, key: K, default: V = _NONE, *, ttl: float | None = None) -> V:
+        """Return the value. A missing key is set to `default` first, with the `ttl`: see `put`. One command."""
+        return self._node.run(self._setdefault_gen(key, default, ttl))
 
-    def update(self, other: Any = (), /, *, guard: Guard = NOT_GIVEN, **pairs: Any) -> None:
+    def update(
+        self,
+        other: Any = NOT_GIVEN,
+        /,
+        *,
+        guard: Guard = NOT_GIVEN,
+        ttl: float | None = NOT_GIVEN,
+        **pairs: Any,
+    ) -> None:
         """
         Set many keys in one command: all or none. Takes what `dict.update` takes.
 
         Args:
             guard: A grant, as for `put`. This keyword is never a key: anything but a grant is an error, also None. To set
                 the key "guard", use `update({"guard": ...})`.
+            ttl: For all these keys, as for `put`. It is never a key either, and is refused beside keys given as keywords.
         """
-        self._node.run(self._update_gen(other, pairs, guard))
+        self._node.run(self._update_gen(other, pairs, guard, ttl))
 
     def clear(self) -> None:
         """
@@ -671,16 +711,22 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         self._node.run(self._clear_gen())
 
     def compare_and_set(
-        self, key: K, expected: V | Absent, new: V | Absent, *, guard: Guard | None = None
+        self,
+        key: K,
+        expected: V | Absent,
+        new: V | Absent,
+        *,
+        guard: Guard | None = None,
+        ttl: float | None = None,
     ) -> bool:
         """
         Set `key` to `new` if its value is `expected`. Returns whether it was.
 
         Values are compared as encoded; with a `value_type`, as this process reads them. It also returns False if another
-        write changes the value during the call. `coordlib.ABSENT` stands for no value, on either side. A key with
-        `ttl` or `ephemeral` then lasts: see `put`.
+        write changes the value during the call. `coordlib.ABSENT` stands for no value, on either side. The key gets the
+        `ttl`, and lasts without one: see `put`.
         """
-        return self._node.run(self._compare_and_set_gen(key, expected, new, guard))
+        return self._node.run(self._compare_and_set_gen(key, expected, new, guard, ttl))
 
 
 class PastMap(_PastBase[K, V], _MapReader[K, V]):
@@ -819,7 +865,7 @@ class AsyncMap(_AsyncMapReader[K, V]):
         ephemeral: bool = False,
     ) -> Revision:
         """Set a key; returns the revision of the change. See `Map.put`."""
-        return await self._node.arun(self._put_gen(key, value, guard, _expiry(ttl, ephemeral)))
+        return await self._node.arun(self._put_gen(key, value, guard, ttl, ephemeral))
 
     async def insert(
         self,
@@ -831,11 +877,13 @@ class AsyncMap(_AsyncMapReader[K, V]):
         ephemeral: bool = False,
     ) -> Revision:
         """Set a key that is not there yet. See `Map.insert`."""
-        return await self._node.arun(self._insert_gen(key, value, guard, _expiry(ttl, ephemeral)))
+        return await self._node.arun(self._insert_gen(key, value, guard, ttl, ephemeral))
 
-    async def add(self, key: K, amount: int = 1, *, guard: Guard | None = None) -> int:
+    async def add(
+        self, key: K, amount: int = 1, *, guard: Guard | None = None, ttl: float | None = None
+    ) -> int:
         """Add to an int, in one command. Returns the new value. See `Map.add`."""
-        return await self._node.arun(self._add_gen(key, amount, guard))
+        return await self._node.arun(self._add_gen(key, amount, guard, ttl))
 
     async def delete(self, key: K, *, guard: Guard | None = None) -> bool:
         """Remove a key. Returns whether it was there."""
@@ -851,23 +899,37 @@ class AsyncMap(_AsyncMapReader[K, V]):
         """Remove some item and return it, in one command."""
         return await self._node.arun(self._popitem_gen())
 
-    async def setdefault(self, key: K, default: V = _NONE) -> V:
+    async def setdefault(self, key: K, default: V = _NONE, *, ttl: float | None = None) -> V:
         """Return the value. A missing key is set to `default` first. One command."""
-        return await self._node.arun(self._setdefault_gen(key, default))
+        return await self._node.arun(self._setdefault_gen(key, default, ttl))
 
-    async def update(self, other: Any = (), /, *, guard: Guard = NOT_GIVEN, **pairs: Any) -> None:
+    async def update(
+        self,
+        other: Any = NOT_GIVEN,
+        /,
+        *,
+        guard: Guard = NOT_GIVEN,
+        ttl: float | None = NOT_GIVEN,
+        **pairs: Any,
+    ) -> None:
         """Set many keys in one command: all or none. See `Map.update`."""
-        await self._node.arun(self._update_gen(other, pairs, guard))
+        await self._node.arun(self._update_gen(other, pairs, guard, ttl))
 
     async def clear(self) -> None:
         """Remove everything in one command."""
         await self._node.arun(self._clear_gen())
 
     async def compare_and_set(
-        self, key: K, expected: V | Absent, new: V | Absent, *, guard: Guard | None = None
+        self,
+        key: K,
+        expected: V | Absent,
+        new: V | Absent,
+        *,
+        guard: Guard | None = None,
+        ttl: float | None = None,
     ) -> bool:
         """Set `key` to `new` if its value is `expected`. See `Map.compare_and_set`."""
-        return await self._node.arun(self._compare_and_set_gen(key, expected, new, guard))
+        return await self._node.arun(self._compare_and_set_gen(key, expected, new, guard, ttl))
 
 
 class AsyncPastMap(_PastBase[K, V], _AsyncMapReader[K, V]):

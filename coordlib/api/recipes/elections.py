@@ -22,7 +22,7 @@ from coordlib.api.core.routing import shard_for
 from coordlib.api.locks.grants import Grant, GrantCallback, GrantState, cancel_task, check_callback
 from coordlib.api.locks.holds import Hold
 from coordlib.api.locks.lock import AsyncLock, Lock, _Attempt, _LockBase
-from coordlib.api.maps.backends import KeyExpiry, ReplicatedMap
+from coordlib.api.maps.backends import ReplicatedMap, encode_ttl
 from coordlib.api.recipes.prefixes import AsyncObserver, EphemeralKey, Items, KeyPrefix, Observer
 from coordlib.config import milliseconds, plain_name
 from coordlib.errors import (
@@ -370,12 +370,12 @@ class LeaderOnly:
 def once_per_gen(node: Node, name: str, seconds: float) -> OpGen[bool]:
     """See `Cluster.once_per`. The winner inserts a key, which the cluster removes when the period is over."""
     encode_name(name, "period")  # raises if it is no name
-    expiry = KeyExpiry(milliseconds(seconds, "seconds", high=10**12), with_session=False)
+    milliseconds(seconds, "seconds", high=10**12)  # None, too, is no period
     periods, key = ReplicatedMap(node, b"coordlib.once_per"), encode_key(name)
     if (yield from periods.contains_gen(key)):
         return False  # without a log entry
     try:
-        yield from periods.put_expiring_gen(key, encode_value(None), expiry, None, is_new=True)
+        yield from periods.insert_gen(key, encode_value(None), None, encode_ttl(node, seconds))
     except KeyExists:
         return False
     return True

@@ -19,7 +19,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, Final
 
-from coordlib.api.core.base import Node, ask_gen
+from coordlib.api.core.base import Node
 from coordlib.errors import (
     ClusterClosed,
     CoordError,
@@ -42,7 +42,7 @@ from coordlib.txn.commit import CommitContext, Counters, Unfinished
 from coordlib.txn.gtid import GtidMinter, mint_ms_of, text_of
 from coordlib.txn.journal import JournalResource
 from coordlib.txn.outcomes import ALL_HIGHEST
-from coordlib.txn.recovery import InDoubt, complete_gen, recover_gen, sweep_gen
+from coordlib.txn.recovery import InDoubt, complete_gen, recover_gen, sweep_gen, time_gen
 from coordlib.txn.service import ServiceCall, Status, Verb, decode_service_reply
 from coordlib.txn.service_branches import ServiceBranch, ServiceBranches
 from coordlib.wire.messages import RequestKind
@@ -96,8 +96,8 @@ class Coordinator:
         self.context = CommitContext(node.clock, self.finish_later, self.forget, self.counters)
         self._lock = threading.RLock()
         self._minter = GtidMinter()
-        self._log_time_ms = 0  # log time at `_log_time_at` of this clock
-        self._log_time_at = 0  # 0: log time is not known
+        self._time_offset_ms = 0  # transaction time minus this clock
+        self._timed_session = 0  # in which that was learnt; 0: it is not known
         self._horizon_ms = 0  # older transactions cannot be decided
         self._live: dict[bytes, int] = {}  # gtid -> references: the code that began it, the agent
         self.resources: dict[str, Resource] = {}
@@ -125,14 +125,15 @@ class Coordinator:
 
     def name_gen(self) -> OpGen[tuple[bytes, int]]:
         """
-        A new gtid, and an estimate of log time. Asks the cluster only the first time.
+        A new gtid, and an estimate of transaction time. Asks the cluster once in each session: the time pauses in an outage.
 
         Raises:
             NoQuorum: It does not answer in time, or the session has ended and no other could be opened.
         """
         session = yield from self._session_gen()
-        while not (estimate := self._estimate_ms()):
-            yield from self._learn_time_gen()
+        if self._timed_session != session:
+            yield from self._learn_time_gen(session)
+        estimate = self._estimate_ms()
         with self._lock:
             gtid = self._minter.mint(max(estimate, self._horizon_ms), session)
             self._live[gtid] = 1
@@ -156,20 +157,18 @@ class Coordinator:
     def _session(self) -> int:
         return self._node.driver.view.session_id
 
-    def _learn_time_gen(self) -> OpGen[None]:
-        ask = ask_gen(self._node, RequestKind.QUERY, Transactions.clock.encode(), to=ALL_HIGHEST)
-        log_time_ms, _, self._horizon_ms = yield from ask
+    def _learn_time_gen(self, session: int) -> OpGen[None]:
+        now_ms, _, self._horizon_ms = yield from time_gen(self)
         # The answer took time to arrive. So the estimate is a little late, and never early.
-        self._log_time_ms, self._log_time_at = log_time_ms, self.clock()
+        self._time_offset_ms, self._timed_session = now_ms - self.clock(), session
 
     def doubt_time(self) -> None:
-        """A transaction was wrongly refused as too late. Ask for log time again before the next one."""
-        self._log_time_at = 0
+        """A transaction was refused, perhaps for a wrong estimate of the time. Ask again before the next one."""
+        self._timed_session = 0
 
     def _estimate_ms(self) -> int:
-        """Estimated log time, or 0 if it is not known."""
-        learnt_at = self._log_time_at
-        return self._log_time_ms + self.clock() - learnt_at if learnt_at else 0
+        """Estimated transaction time, or 0 if it is not known."""
+        return self._time_offset_ms and self._time_offset_ms + self.clock()
 
     def ended(self, gtid: bytes) -> None:
         """Drop one reference to a live transaction."""
@@ -484,8 +483,8 @@ class Coordinator:
             # It is searched again later. The other resources go on.
             self._log_failed_search(resource, error)
             return False
-        if recovered.in_doubt and not self._log_time_at:
-            self._node.run(self._learn_time_gen())  # for their age
+        if recovered.in_doubt and not self._timed_session:
+            self._node.run(self._learn_time_gen(self._session))  # for their age
         self._in_doubt[resource.name] = recovered.in_doubt
         for in_doubt in recovered.in_doubt:
             log.warning(

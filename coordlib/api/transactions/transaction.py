@@ -43,6 +43,7 @@ from coordlib.api.transactions.services import AsyncService, Service, _ServiceBa
 from coordlib.config import milliseconds
 from coordlib.errors import (
     CommitTimeout,
+    ConditionFailed,
     CoordError,
     FlavourError,
     ForkedError,
@@ -415,7 +416,7 @@ class _TransactionBase:
         if not record.gtid:
             if self._turn is not None:
                 self._turn.may_wait = False  # a participant may lock rows
-            gtid, log_time_ms = yield from self._coordinator.name_gen()
+            gtid, now_ms = yield from self._coordinator.name_gen()
             with self._naming:
                 # Another task may have done the same meanwhile. Then use its gtid: participants may know it.
                 if record.gtid:
@@ -423,7 +424,7 @@ class _TransactionBase:
                 else:
                     record.node = self._coordinator.process_name
                     record.node_tag = node_tag(record.node)
-                    record.deadline_ms = log_time_ms + max(0, record.expires_ms - self._node.clock())
+                    record.deadline_ms = now_ms + max(0, record.expires_ms - self._node.clock())
                     record.gtid = gtid
         return record
 
@@ -608,7 +609,7 @@ class _TransactionBase:
             coordinator.doubt_time()
             raise
         except TransactionAborted as error:
-            if error.reason == "deadline" and self._node.clock() < record.expires_ms:
+            if error.reason in ("deadline", ConditionFailed.code) and self._node.clock() < record.expires_ms:
                 coordinator.doubt_time()
             raise
         finally:

@@ -39,6 +39,7 @@ class OrderedLog(Protocol):
         term: Number of the present leadership. 0: there has been no leader yet.
         leader: Name of the leading member; "" if it is not known.
         last_index: Of the newest entry here, committed or not.
+        received_ms: When the newest command or snapshot arrived here, by the monotonic clock. Never earlier than that.
         snapshot_index: The newest snapshot that was saved here stands for all entries up to this one.
         snapshot_size_bytes: Of that snapshot.
         is_saving_snapshot: `save_snapshot` is still at work, or the log wants no snapshot of this member now.
@@ -64,6 +65,7 @@ class OrderedLog(Protocol):
     @property
     def is_saving_snapshot(self) -> bool: ...
 
+    received_ms: int
     snapshot_index: int
     snapshot_size_bytes: int
     wants_commits: bool

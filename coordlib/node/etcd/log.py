@@ -120,7 +120,7 @@ class EtcdLog:
         self._peers = peers
         self._out = out
         self._begin_restore = begin_restore
-        self._now = self._warning_ms = now
+        self._now = self._warning_ms = self.received_ms = now
         self._piece_size_bytes = min(settings.tuning.chunk_size_bytes, PIECE_SIZE_BYTES)
         self._records = Records(keyring)
         self._state = Archive(STATE, keyring, self._piece_size_bytes)
@@ -379,8 +379,11 @@ class EtcdLog:
             self._watch = (self._send(watch), has_records)
 
     def _take_record(self, value: bytes) -> bool:
+        committed, count = self.committed, len(self.committed)
         if not self._records.take(value):
             return False
+        if any(committed[place].data for place in range(count, len(committed))):
+            self.received_ms = self._now
         self._unsaved_bytes += len(value)
         if self.is_leader and self._records.term == self.term:
             self._backlog.written()
@@ -650,6 +653,7 @@ class EtcdLog:
             (index, term, *position), sink = self._state.notes, self._begin_restore()
             if (yield from self._state.read_gen(sink.feed)):
                 self._records.restart(index, term, Position(*position))
+                self.received_ms = self._now
                 self.restored, self.snapshot_index, self.has_news = sink, index, True
                 self.counters["etcd_snapshots_loaded"] += 1
         self._must_load = False

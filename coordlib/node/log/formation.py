@@ -61,6 +61,7 @@ class Formation:
         self, peers: Peers, out: Effects, random_bytes: Callable[[int], bytes], *, wants_bootstrap: bool
     ) -> None:
         self.has_news = self.wants_commits = False
+        self.received_ms = 0
         self.committed: deque[Entry] = deque()
         self.confirmed: list[tuple[object, int]] = []
         self.failed: list[object] = []

@@ -31,6 +31,7 @@ from coordlib.raft.messages import (
     AppendReply,
     Configuration,
     Entry,
+    EntryKind,
     HardState,
     HeartbeatReply,
     SnapshotMeta,
@@ -124,6 +125,7 @@ class ReplicatedLog:
         self.confirmed: list[tuple[object, int]] = []
         self.failed: list[object] = []
         self.restored: SnapshotSink | None = None
+        self.received_ms = now
         self.snapshot_index = meta.index
         self.snapshot_size_bytes = 0
         self.is_saving_snapshot = False
@@ -246,6 +248,8 @@ class ReplicatedLog:
             self._senders.start(follower, now)
         last = ready.entries[-1] if ready.entries else ready.snapshot
         if last is not None:
+            if ready.snapshot is not None or any(entry.kind == EntryKind.COMMAND for entry in ready.entries):
+                self.received_ms = now
             end = (last.term, last.index)
             if end >= self._disk.reached:
                 self._disk.reached = end

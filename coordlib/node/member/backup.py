@@ -35,7 +35,7 @@ EVENTS_MAX: Final = 4096  # in one piece
 class Piece(IntEnum):
     """The first field of a piece. They come in this order."""
 
-    HEADER = 0  # cluster id, log index, log time in ms
+    HEADER = 0  # cluster id, log index, date in ms
     STATE = 1  # bytes of a snapshot
     EVENTS = 2  # position of the first one, events
     EVENTUAL = 3  # [[map, key, state], ...]; a later state of a key replaces an earlier one
@@ -87,7 +87,7 @@ class Backups:
         machine, streams = group.machine, group.machine.kind(Streams)
         position, end = streams.first, streams.next
         with closing(machine.begin_snapshot()) as state, group.keeping_events():
-            yield encode((Piece.HEADER.value, cluster_uuid, machine.applied_index, machine.log_time_ms))
+            yield encode((Piece.HEADER.value, cluster_uuid, machine.applied_index, machine.date_ms))
             while (data := state.next(self._size_bytes)) is not None:
                 yield encode((Piece.STATE.value, data))
             state.close()

@@ -27,6 +27,7 @@ from coordlib.eventual.replica import Replica
 from coordlib.machine import Machine, commands
 from coordlib.machine.limits import Limits
 from coordlib.machine.members import Members
+from coordlib.machine.transactions import Transactions
 from coordlib.node.common.calls import CallRouter
 from coordlib.node.common.effects import Effects, Source
 from coordlib.node.common.gossip import Gossip, SavedMaps
@@ -156,7 +157,8 @@ class MemberKernel:
         self._clients: dict[bytes, str] = {}  # route -> name
         self._log_readers: dict[bytes, None] = {}  # routes of the clients on this host, the oldest first
         self._now = self._next_status = now
-        self._wall_ms = self._late_ms = 0
+        self._wall_offset_ms: int | None = None  # wall clock minus monotonic clock, from the first tick on
+        self._late_ms = 0
         self._leader_seen = (0, "")  # term and leader
         self._members_seen = self.membership.revision
         self._has_warned = False  # of a member that the settings lack
@@ -559,7 +561,7 @@ class MemberKernel:
     def tick(self, now: int, wall_ms: int, late_ms: int = 0) -> None:
         """Let time pass. Call it after all input that is there; `now` was read after that."""
         self._now = now
-        self._wall_ms = wall_ms
+        self._wall_offset_ms = wall_ms - now
         if late_ms > 0:
             self._late_ms = max(self._late_ms, late_ms)
             self._leadership.was_late(late_ms, now)
@@ -599,14 +601,17 @@ class MemberKernel:
             self.out.send(self.log.leader, SessionsEnded(sessions))
 
     def _tell_status(self, now: int) -> None:
-        """Tell the leader this node's wall clock: log time needs those of a quorum. A leader also records new disks."""
+        """Tell the leader this node's wall clock: the date needs those of a quorum. A leader also records new disks."""
+        if self._wall_offset_ms is None:
+            return
+        wall_ms = now + self._wall_offset_ms
         self._next_status = now + STATUS_EVERY_MS
         log, service = self.log, self.group.service
         if log.is_leader:
-            service.observe_clock(self.node_id, self._wall_ms, now)
+            service.observe_clock(self.node_id, wall_ms, now)
             self._record_disks(now)
         elif log.leader:
-            status = MemberStatus(self.group.machine.applied_index, self._wall_ms, self._late_ms)
+            status = MemberStatus(self.group.machine.applied_index, wall_ms, self._late_ms)
             self.out.send(log.leader, status)
             self.profiles.tell(log.leader)
             self._late_ms = 0
@@ -735,7 +740,7 @@ class MemberKernel:
         return status
 
     def _transactions_status(self) -> dict[str, int]:
-        """What this member remembers of transactions. Ages are in log time."""
+        """What this member remembers of transactions."""
         machine = self.group.machine
         found = {
             name.removeprefix("tx_"): value
@@ -743,7 +748,7 @@ class MemberKernel:
             if name.startswith("tx_")
         }
         since_ms = found.pop("pending_since_ms")
-        found["pending_oldest_ms"] = max(0, machine.log_time_ms - since_ms) if since_ms else 0
+        found["pending_oldest_ms"] = max(0, machine.kind(Transactions).now_ms - since_ms) if since_ms else 0
         return found
 
 

@@ -1,79 +1,83 @@
-"""The leader's clock, which dates the entries of the log. Sans-I/O."""
+"""
+The leader's source of the cluster's two times. Sans-I/O. See docs/time.md.
+
+*Elapsed time* measures durations. Each entry carries it, and only monotonic clocks advance it. The *date* is elapsed time
+plus a replicated offset, which follows the wall clocks of a quorum.
+
+Invariant: between two entries, no more time elapses than a monotonic clock has measured between them. So nothing ends early.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Final
 
-__all__ = ["LogClock"]
+__all__ = ["LogClock", "logging_interval_ms"]
 
-SLEW_DIVISOR: Final = 10
-GAP_MS_MAX: Final = 60_000
-"""Clocks that differ by more than this do not agree."""
+BEHIND_MS_MAX: Final = 100
+AHEAD_MS_MAX: Final = 2000
+"""The date is corrected beyond these errors. They differ because a report that is delayed makes the date seem ahead."""
 
-UNSET_MS_MAX: Final = 946_684_800_000
-"""2000-01-01. An earlier log time was logged before a quorum's clocks were known."""
+INTERVAL_MS_MIN: Final = 500
+INTERVAL_MS_MAX: Final = 60_000
+
+
+def logging_interval_ms(left_ms: int) -> int:
+    """
+    How long the log may stay without an entry, if the next thing is due in `left_ms`.
+
+    A restart of all members loses the time since the last entry. This keeps the loss small beside the time that is left.
+    """
+    return max(INTERVAL_MS_MIN, min(left_ms // 1000, INTERVAL_MS_MAX))
 
 
 class LogClock:
-    """
-    log_time: the cluster's own time, which every entry carries. Each leadership begins with a new clock.
+    """Each leadership has a new one. `now_ms` is the leader's monotonic clock."""
 
-    The leader advances it by its monotonic clock, from the last time in the log. It slews it by at most 10 % toward the
-    median of the voters' wall clocks. Log time never goes back, whatever the clocks do. No safety rests on its being
-    right: it dates things.
+    __slots__ = ("_offset_ms", "_quorum", "_walls")
 
-    Source: slewing as in NTP clients (RFC 5905 §11.3), much simplified.
-    """
-
-    __slots__ = ("_last_ms", "_mono_ms", "_offsets", "_quorum")
-
-    def __init__(self, last_logged_ms: int, now_ms: int, quorum: int) -> None:
-        self._last_ms = last_logged_ms
-        self._mono_ms = now_ms
+    def __init__(self, quorum: int) -> None:
         self._quorum = quorum
-        self._offsets: dict[str, int] = {}  # voter -> its wall clock minus our monotonic clock
+        self._offset_ms = 0  # elapsed time minus the monotonic clock
+        self._walls: dict[str, int] = {}  # voter -> its wall clock minus the monotonic clock
 
-    def follow(self, logged_ms: int) -> None:
+    def start(self, logged_ms: int, received_ms: int) -> bool:
         """
-        Note a time that an earlier leader has logged: `read` returns none before it.
+        Go on from the newest command of the log. Returns False if there is none, and the date is not known yet.
 
-        A new leader may not have applied the whole log yet, and so have begun with an earlier time.
+        Elapsed time has no meaningful origin. It begins at the date of the first command.
+
+        Args:
+            logged_ms: The elapsed time of this command. 0: there is none.
+            received_ms: The monotonic clock when it arrived here, or later.
         """
-        self._last_ms = max(self._last_ms, logged_ms)
+        if logged_ms:
+            self._offset_ms = logged_ms - received_ms
+        elif len(self._walls) >= self._quorum:
+            self._offset_ms = sorted(self._walls.values())[-self._quorum]
+        else:
+            return False
+        return True
 
-    @property
-    def is_set(self) -> bool:
-        """Whether `read` returns a date. The first leader of all has none before a quorum's clocks are known."""
-        return self._last_ms >= UNSET_MS_MAX or len(self._offsets) >= self._quorum
+    def read(self, now_ms: int) -> int:
+        """The elapsed time."""
+        return now_ms + self._offset_ms
 
     def keep_voters(self, voters: Sequence[str]) -> None:
         """The voters have changed: only their clocks count from now on."""
         self._quorum = len(voters) // 2 + 1
-        self._offsets = {name: offset for name, offset in self._offsets.items() if name in voters}
+        self._walls = {name: offset for name, offset in self._walls.items() if name in voters}
 
     def observe(self, voter: str, wall_ms: int, now_ms: int) -> None:
         """Note what a voter's wall clock shows about now."""
-        self._offsets[voter] = wall_ms - now_ms
+        self._walls[voter] = wall_ms - now_ms
 
-    def read(self, now_ms: int) -> int:
-        """The log time now. It is not before any that was logged or read."""
-        elapsed = max(0, now_ms - self._mono_ms)
-        self._mono_ms = max(self._mono_ms, now_ms)
-        value = self._last_ms + elapsed
-        offsets = sorted(self._offsets.values())
-        if offsets:
-            median = offsets[(len(offsets) - 1) // 2]
-            gap = median + now_ms - value
-            is_unset = self._last_ms < UNSET_MS_MAX
-            if gap > GAP_MS_MAX or (is_unset and gap > 0):
-                # A jump, for example after the whole cluster was down for long. A quorum must agree on it. Only the
-                # first time of all needs no agreement: a cluster whose clocks differ would stay in 1970.
-                agreeing = offsets if is_unset else [o for o in offsets if abs(o - median) <= GAP_MS_MAX]
-                if len(agreeing) >= self._quorum:
-                    value += gap
-            elif gap:
-                slew = elapsed // SLEW_DIVISOR
-                value += max(-slew, min(slew, gap))
-        self._last_ms = max(self._last_ms, value)
-        return self._last_ms
+    def corrected(self, date_offset_ms: int) -> int:
+        """The date's offset from elapsed time. It moves only as far as a quorum of the wall clocks agrees."""
+        if len(self._walls) < self._quorum:
+            return date_offset_ms
+        offsets = sorted([wall - self._offset_ms for wall in self._walls.values()])
+        earliest, latest = offsets[-self._quorum], offsets[self._quorum - 1]
+        if date_offset_ms < earliest - BEHIND_MS_MAX:
+            return earliest
+        return latest if date_offset_ms > latest + AHEAD_MS_MAX else date_offset_ms

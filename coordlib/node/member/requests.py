@@ -30,10 +30,11 @@ from coordlib.machine.effects import (
 )
 from coordlib.machine.locks import Demand, Locks
 from coordlib.machine.maps import Maps
+from coordlib.machine.members import Members
 from coordlib.machine.sessions import Sessions
 from coordlib.node.common.effects import Asker
 from coordlib.node.common.ordered_log import OrderedLog
-from coordlib.node.member.log_clock import LogClock
+from coordlib.node.member.log_clock import LogClock, logging_interval_ms
 from coordlib.raft.messages import Entry
 from coordlib.wire.messages import NOTICE_ID, Reply, ReplyStatus, RequestKind, WireRequest
 
@@ -97,7 +98,7 @@ class RequestService:
             ("commands", "queries", "keep_alives", "waits", "refused", "expired"), 0
         )
         self.replies: dict[Asker, list[Reply]] = {}
-        self.log_clock = LogClock(0, 0, 1)
+        self.log_clock = LogClock(1)
         self.check_known: Callable[[bytes], None] = lambda command: None
         self._forget()
 
@@ -128,7 +129,7 @@ class RequestService:
         ] = {}  # session -> keep-alives that wait for the outcome of its expiry
         self._checkpointed: set[int] = set()  # their remaining time is in the log
         self.next_tidy = _NEVER
-        self._tidy_index = 0  # of the `tidy` that is in the log and not applied yet; 0: none
+        self._tidy_index = 0  # of the command of `tidy` that is in the log and not applied yet; 0: none
         # Session -> log index of the checkpoint that clears its remaining time, and the keep-alives that wait for it.
         self._clearing: dict[int, tuple[int, list[_Read]]] = {}
 
@@ -143,7 +144,7 @@ class RequestService:
         if log.is_leader:
             self.term = log.term
             self._ready_index = log.last_index
-            self.log_clock = LogClock(self._machine.log_time_ms, now, quorum)
+            self.log_clock = LogClock(quorum)
 
     def _hand_back(self, hint: bytes) -> None:
         """Tell everybody who waits to ask the next leader. What was proposed may still be committed there."""
@@ -164,16 +165,18 @@ class RequestService:
         """Note what a voter's wall clock shows about now."""
         if self.term:
             self.log_clock.observe(voter, wall_ms, now)
+            date_offset_ms = self._machine.date_offset_ms
             if not self.is_ready:
                 self._try_to_get_ready(now)
+            elif self.log_clock.corrected(date_offset_ms) != date_offset_ms:
+                self.next_tidy = now
 
     def _try_to_get_ready(self, now: int) -> None:
         """Become ready, if the log of earlier leaders is applied and the time is known."""
         machine, clock = self._machine, self.log_clock
         if machine.applied_index < self._ready_index:
             return
-        clock.follow(machine.log_time_ms)
-        if not clock.is_set:
+        if not clock.start(machine.elapsed_ms, self._log.received_ms):
             return  # entries, and ids with them, would be dated 1970
         self.is_ready = True
         # Each leader counts a session's TTL anew. But time that an earlier leader has logged as spent stays spent:
@@ -183,7 +186,8 @@ class RequestService:
             self._deadlines[session.session] = now + remaining
             if session.remaining_ms is not None:
                 self._checkpointed.add(session.session)
-        self.next_expiry = self.next_tidy = now
+        self.next_expiry = now
+        self.tidy(now)  # first: the date is behind if all members were down
         held, self._held = self._held, []
         for source, request in held:
             self.handle(source, (request,), now)
@@ -519,15 +523,11 @@ class RequestService:
     # -- what is due ---------------------------------------------------------------------------------------
 
     def tidy(self, now: int) -> None:
-        """Have the maps and the locks drop what is due: one small command after the other."""
+        """Log what is due, one small command after the other: the date, the end of keys and delays, or only the time."""
         self.next_tidy = _NEVER
         if not self.is_ready or self._tidy_index:
             return
-        kinds = (self._machine.kind(Maps), self._machine.kind(Locks))
-        due = [(due_ms, kind.tidy.encode()) for kind in kinds if (due_ms := kind.due_ms()) is not None]
-        if not due:
-            return
-        due_ms, command = min(due)
+        due_ms, command = self._next_due()
         left_ms = due_ms - self.log_clock.read(now)
         if left_ms > 0:
             self.next_tidy = now + left_ms
@@ -537,6 +537,23 @@ class RequestService:
             self.next_tidy = now + TIDY_EVERY_MS
         else:
             self._tidy_index = entry.index
+
+    def _next_due(self) -> tuple[int, bytes]:
+        """The next command of `tidy`, and the elapsed time at which it is due."""
+        machine = self._machine
+        date_offset_ms = self.log_clock.corrected(machine.date_offset_ms)
+        log_time = Members.log_time.encode(date_offset_ms)
+        if date_offset_ms != machine.date_offset_ms:
+            return 0, log_time
+        kinds = (machine.kind(Maps), machine.kind(Locks))
+        due = [(due_ms, kind.tidy.encode()) for kind in kinds if (due_ms := kind.due_ms()) is not None]
+        first = min(due, default=(_NEVER, b""))
+        logged_ms = machine.elapsed_ms
+        return (
+            min(first, (logged_ms + logging_interval_ms(first[0] - logged_ms), log_time))
+            if logged_ms
+            else first
+        )
 
     # -- replies -------------------------------------------------------------------------------------------
 

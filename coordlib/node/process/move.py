@@ -173,7 +173,7 @@ class StoredCluster:
     def _fill(self, note: bytes, original: bytes, machine: Machine, states: list[SavedState]) -> None:
         """Replace what an earlier attempt has written. Its further writes are refused. The last step lets members in."""
         keyring = self._keyring
-        keyring.read(keyring.first(successor_of(original, machine.log_time_ms, os.urandom(2))))
+        keyring.read(keyring.first(successor_of(original, machine.date_ms, os.urandom(2))))
         first = (Put(CLUSTER, keyring.value), Put(TAIL, Position().encode()))
         self._change([Equals(CLOSED, note)], Delete(RECORDS, TAIL), *first)
         machine.kind(Members).found([])
@@ -213,13 +213,13 @@ class StoredCluster:
         machine = self._load(found)
         blocks: list[bytes] = []
         self._read_archive(REPLICA, found, blocks.append)
-        check_clock(machine.log_time_ms, now_ms, not_before_ms)
+        check_clock(machine.date_ms, now_ms, not_before_ms)
 
         # Only a leader writes, and nobody becomes one while `closed` is there.
         unchanged = [Equals(key, found.get(key, b"")) for key in (CLOSED, REPLICA, TAIL)]
         self._change([*unchanged, Equals(LEADER, b"")], Put(CLOSED, note))
         pieces = chain(
-            [(Piece.HEADER.value, self._keyring.cluster_uuid, machine.applied_index, machine.log_time_ms)],
+            [(Piece.HEADER.value, self._keyring.cluster_uuid, machine.applied_index, machine.date_ms)],
             ((Piece.STATE.value, data) for data in _snapshot(machine)),
             ((Piece.EVENTUAL.value, rows_of(block)) for block in blocks),
         )
@@ -264,7 +264,7 @@ class StoredCluster:
 
 
 def _check_state(machine: Machine, now_ms: int, not_before_ms: int) -> None:
-    check_clock(machine.log_time_ms, now_ms, not_before_ms)
+    check_clock(machine.date_ms, now_ms, not_before_ms)
     if machine.kind(Streams).next > 1:
         raise UsageError("this cluster has event streams, which need members with disks. Nothing was changed")
 

@@ -117,7 +117,7 @@ def restore(
             with closing(EventualFile(paths[index])) as file:
                 file.load()
                 file.write(states, (), SavedMaps.first_notes())
-            identity = _alone(identity, successor_of(original, machine.log_time_ms, identity.disk_id))
+            identity = _alone(identity, successor_of(original, machine.date_ms, identity.disk_id))
             write_identity(PosixFileSystem(), paths[index], identity._replace(cluster_name=cluster))
     return machine
 
@@ -144,10 +144,10 @@ def repair(
     Raises:
         UsageError: The clock is wrong. Nothing was changed.
     """
-    check_clock(machine.log_time_ms, now_ms, not_before_ms)
+    check_clock(machine.date_ms, now_ms, not_before_ms)
     skip_ahead(machine, now_ms, not_before_ms)
     identity = found.identity
-    cluster_uuid = successor_of(identity.cluster_uuid, machine.log_time_ms, identity.disk_id)
+    cluster_uuid = successor_of(identity.cluster_uuid, machine.date_ms, identity.disk_id)
     # First: the old members must never get the new state, and this one must not lead alone with the old state.
     storage.set_identity(identity._replace(cluster_uuid=cluster_uuid))
     ((number, group),) = found.groups.items()
@@ -231,13 +231,13 @@ def needs_repair(found: Recovered, alive: Iterable[str]) -> bool:
     return vote_result(configuration, dict.fromkeys(alive, True)) is not VoteResult.WON
 
 
-def check_clock(log_time_ms: int, now_ms: int, not_before_ms: int) -> None:
-    if max(now_ms, not_before_ms) + SLACK_MS < max(log_time_ms, DEFAULT_EPOCH_MS):
+def check_clock(date_ms: int, now_ms: int, not_before_ms: int) -> None:
+    if max(now_ms, not_before_ms) + SLACK_MS < max(date_ms, DEFAULT_EPOCH_MS):
         raise UsageError(
             "the clock of this machine is behind the last write, so tokens and ids could repeat. Nothing was changed. Set "
             "the clock. If the clocks of the original were ahead, give their latest time as --not-before"
         )
-    if not_before_ms > max(now_ms, log_time_ms) + SKIP_MS_MAX // 2:
+    if not_before_ms > max(now_ms, date_ms) + SKIP_MS_MAX // 2:
         raise UsageError(
             "--not-before is more than half a year ahead. Nothing was changed. Is its unit right?"
         )
@@ -252,20 +252,25 @@ def skip_ahead(machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
         not_before_ms: The time of the original's newest id, if that may be later. If `now_ms` is before the last write,
             all numbers follow from this time.
     """
-    if now_ms < machine.log_time_ms:
+    if now_ms < machine.date_ms:
         now_ms = not_before_ms  # this clock does not tell when the original has stopped
-    now_ms = max(now_ms, machine.log_time_ms + 1)
+    now_ms = max(now_ms, machine.date_ms + 1)
     age_ms = now_ms - DEFAULT_EPOCH_MS
     expire = Sessions.expire.encode([live.session for live in machine.sessions.live()])
     index = max(machine.applied_index + 1, age_ms * ENTRIES_PER_MS)
-    machine.apply(index, commands.pack_entry(now_ms, 0, 0, 0, expire))
+    # Elapsed time has paused since the last write. The date and the original's transactions have gone on.
+    transactions = machine.kind(Transactions)
+    transaction_ms = max(now_ms, not_before_ms, transactions.now_ms + now_ms - machine.date_ms)
+    machine.apply(index, commands.pack_entry(machine.elapsed_ms or now_ms, 0, 0, 0, expire))
+    Members.log_time.function(machine.kind(Members), now_ms - machine.elapsed_ms)
+    Transactions.catch_up.function(transactions, transaction_ms)
 
     locks, ids, limits = machine.kind(Locks), machine.kind(IdWindows), machine.limits
     epoch, within_ms = divmod(age_ms, EPOCH_MS)
     locks.epoch, locks.grants = max((locks.epoch, locks.grants), (epoch, within_ms * GRANTS_PER_MS))
-    floor_ms = max(now_ms + ids.ahead_ms, not_before_ms) + limits.ids_window_ms_max + SLACK_MS
+    floor_ms = max(now_ms + ids.lead_ms(), not_before_ms) + limits.ids_window_ms_max + SLACK_MS
     IdWindows.skip.function(ids, floor_ms)
-    Transactions.skip.function(machine.kind(Transactions), now_ms + limits.tx_lifetime_ms)
+    Transactions.skip.function(transactions, transaction_ms + limits.tx_lifetime_ms)
 
 
 def _save_alone(storage: LogStorage, machine: Machine, identity: DiskIdentity, term: int, group: int) -> None:

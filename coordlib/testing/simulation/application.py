@@ -227,7 +227,7 @@ class SimulatedDriver:
         return {**next(map(_status, self._members()), {}), "client": own}
 
     def make_node(self, **more: Any) -> ClusterNode:
-        node = ClusterNode(lambda _: self, self._process.request_timeout_ms, journal_directory=None, **more)
+        node = ClusterNode(lambda _: self, self._process.timing, journal_directory=None, **more)
         node._runtime.forget_exit = lambda: None  # otherwise `atexit` would keep the whole world in memory
         return node
 

@@ -746,7 +746,7 @@ class FaultInjector:
         """Count the mark if the leader has learned of the jump of a wall clock."""
         leader = self.world.leader
         if leader is not None and leader.service.term and process.is_up:
-            measured = leader.service.log_clock._offsets.get(process.name)
+            measured = leader.service.log_clock._walls.get(process.name)
             shown = process.wall_clock() - leader.clock()
             if measured is not None and abs(measured - shown) < WALL_STEP_MS_MIN // 2:
                 self._hit("step_wall_told")

@@ -245,6 +245,7 @@ class ImpatientNode(_OperationsOnly):
     request_timeout_ms: int
     cluster_uuid: bytes = b""
     shard_count: int = 1
+    drift_percent: int = 1
 
     @property
     def maps(self) -> CopiedMaps:
@@ -772,6 +773,7 @@ class ClientProcess(SimulatedProcess, ClientDriver, _OperationsOnly):
         self._listeners: list[SessionListener] = [callbacks.session_changed]
         self.operations: dict[Operation, None] = {}
         self.request_timeout_ms = self.timing.request_timeout_ms
+        self.drift_percent = self.timing.drift_percent
         self.guest: Guest | None = None  # the application's code, if there is any
 
     def submit(self, request: Request) -> None:

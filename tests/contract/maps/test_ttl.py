@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 
 import pytest
 
 import coordlib
-from coordlib import ABSENT
+from coordlib import ABSENT, Put
 from tests.clusters import Trio
 
 
@@ -43,11 +44,52 @@ def test_add(cluster: coordlib.Cluster) -> None:
         hits.add("text")
 
 
-def test_a_transaction_sets_no_keys_that_end(cluster: coordlib.Cluster) -> None:
+def write_each_way(keys: coordlib.Map[str, int], ttl: float) -> None:
+    keys.put("put", 1, ttl=ttl)
+    keys.insert("insert", 1, ttl=ttl)
+    keys.add("add", ttl=ttl)
+    keys.setdefault("setdefault", 1, ttl=ttl)
+    keys.update({"update": 1}, ttl=ttl)
+    assert keys.compare_and_set("compare_and_set", ABSENT, 1, ttl=ttl)
+
+
+@pytest.mark.parametrize("is_in_transaction", [False, True])
+def test_every_write_can_give_a_ttl(cluster: coordlib.Cluster, is_in_transaction: bool) -> None:
+    keys = cluster.map("keys")
+    with cluster.transaction() if is_in_transaction else nullcontext():
+        write_each_way(keys, 0.05)
+    cluster.compare().then(Put(keys, "batch", 1, ttl=0.05)).commit()
+    keys.wait_for("batch", ABSENT, timeout=60)  # keys end in the order of their deadlines
+    assert keys.snapshot() == {}
+
+
+@pytest.mark.parametrize("is_in_transaction", [False, True])
+def test_add_gives_a_ttl_only_to_a_key_without_one(
+    cluster: coordlib.Cluster, is_in_transaction: bool
+) -> None:
+    hits = cluster.map("hits")
+    hits.update({"before": 0, "replaced": 0}, ttl=3600)
+    hits["lasting"] = 0
+    with cluster.transaction() if is_in_transaction else nullcontext():
+        hits.put("within", 0, ttl=3600)
+        hits["replaced"] = 0
+        hits.add("before")
+        for key in ("before", "within", "replaced", "lasting"):
+            hits.add(key, ttl=0.05)
+    for key in ("replaced", "lasting"):
+        hits.wait_for(key, ABSENT, timeout=60)
+    assert hits.snapshot() == {"before": 2, "within": 1}
+
+
+def test_wrong_uses_of_a_ttl_are_refused(cluster: coordlib.Cluster) -> None:
+    keys = cluster.map("keys")
     with cluster.transaction(), pytest.raises(coordlib.UsageError, match="does not work in a transaction"):
-        cluster.map("m").put("a", 1, ttl=1)
+        keys.put("a", 1, ephemeral=True)
     with pytest.raises(coordlib.UsageError, match="ttl"):
-        cluster.map("m").put("a", 1, ttl=0)
+        keys.put("a", 1, ttl=0)
+    with pytest.raises(coordlib.UsageError, match="meant as a key"):
+        keys.update(name="ada", ttl=60)
+    assert keys.snapshot() == {}
 
 
 def test_an_ephemeral_key_ends_with_its_process(make_trio: Callable[..., Trio]) -> None:

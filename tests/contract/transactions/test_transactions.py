@@ -11,6 +11,7 @@ import pytest
 
 import coordlib
 from coordlib import Put
+from coordlib.api.core.base import ask_gen
 from coordlib.errors import (
     FlavourError,
     ForkedError,
@@ -566,10 +567,10 @@ def stores(cluster: coordlib.Cluster) -> tuple[Store, Store]:
     return cluster.resource(Store("orders")), cluster.resource(Store("billing"))
 
 
-def test_a_wrong_estimate_of_log_time_fails_one_transaction(
+def test_a_wrong_estimate_of_the_time_fails_one_transaction(
     cluster: coordlib.Cluster, stores: tuple[Store, Store]
 ) -> None:
-    """Log time may run faster than this clock. After one failure, the cluster is asked again."""
+    """Transaction time may run faster than this clock. After one failure, the cluster is asked again."""
 
     def transaction() -> None:
         with cluster.transaction(timeout=30) as tx:
@@ -577,10 +578,24 @@ def test_a_wrong_estimate_of_log_time_fails_one_transaction(
                 tx.enlist(store).append("row")
 
     transaction()
-    cluster._coordinator._log_time_ms -= 60_000
+    cluster._coordinator._time_offset_ms -= 60_000
     with pytest.raises(TransactionAborted, match="deadline"):
         transaction()
     transaction()
+
+
+def test_a_transaction_commits_although_its_shard_is_hours_behind_another(
+    cluster: coordlib.Cluster, stores: tuple[Store, Store]
+) -> None:
+    """Shards pause on their own. Here only the first one is moved on."""
+    node = cluster._node
+    now_ms, _, _ = node.run(ask_gen(node, RequestKind.QUERY, Transactions.clock.encode()))
+    node.run(ask_gen(node, RequestKind.COMMAND, Transactions.catch_up.encode(now_ms + 7_200_000)))
+    for name in ("{a}", "{b}", "{c}", "{d}"):
+        with cluster.transaction(timeout=60) as tx:
+            tx.enlist(stores[0]).append(name)
+            cluster.map(name)["key"] = 1
+        assert cluster.map(name).snapshot() == {"key": 1}
 
 
 def test_databases_and_maps_are_committed_together(
@@ -794,8 +809,8 @@ def test_stats_count_branches_in_doubt(cluster: coordlib.Cluster) -> None:
     """With the age of the oldest."""
     store = Store("orders")
     cluster.resource(store)
-    log_time_ms, _, _ = commands.decode_reply(cluster._node.run(_ask(Transactions.clock.encode())))
-    gtid = join_gtid(log_time_ms - 3000, cluster._node.driver.view.session_id, 0)
+    now_ms, _, _ = commands.decode_reply(cluster._node.run(_ask(Transactions.clock.encode())))
+    gtid = join_gtid(now_ms - 3000, cluster._node.driver.view.session_id, 0)
     store.held[(gtid, BranchName(store.tag, b"nn", 1).pack())] = ["lost"]
     cluster._coordinator.recover()
     here = cluster.stats()["transactions_here"]

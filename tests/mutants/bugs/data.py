@@ -23,9 +23,9 @@ MUTANTS = (
         unit_test("machine/test_expiry.py", "test_a_key_ends_when_its_time_is_over_and_not_before"),
         [
             Edit(
-                "coordlib.machine.maps:Maps.put_expiring",
-                "context.now_ms + ttl_ms",
-                "context.now_ms + _mutant_hit(ttl_ms // 2)",
+                "coordlib.machine.maps:Maps._new_expiry",
+                "context.now_ms + new.ttl_ms",
+                "context.now_ms + _mutant_hit(new.ttl_ms // 2)",
             )
         ],
     ),

@@ -219,7 +219,8 @@ def draw_plan(seed: int) -> Plan:
         segment_size_bytes=chance.choice((8, 16, 64)) * 1024,
     )
     if seed % SHARDED_EVERY == SHARDED_EVERY // 2:
-        return _add_shards(Choices(seed).stream("shards"), plan)
+        plan = _add_shards(Choices(seed).stream("shards"), plan)
+        return _add_rare_faults(Choices(seed).stream("rare faults"), plan)
     plan = _keep_snapshots_open(Choices(seed).stream("open snapshots"), plan)
     plan = _add_rare_faults(Choices(seed).stream("rare faults"), plan)
     if seed in ETCD_SEEDS:
@@ -237,8 +238,7 @@ def _add_shards(chance: Stream, plan: Plan) -> Plan:
         session_ttl_ms=5000,
         request_timeout_ms=3000,
     )
-    # With "drift", the clients of one process would have different clocks. Transactions need wall clocks that roughly agree.
-    kinds = FAULT_KINDS.keys() - SPOILING_KINDS - {"mute_leaders", "drift", "step_wall"}
+    kinds = FAULT_KINDS.keys() - {"mute_leaders"}
     return replace(
         plan,
         shards=chance.choice((2, 2, 3, 4)),
@@ -247,7 +247,7 @@ def _add_shards(chance: Stream, plan: Plan) -> Plan:
         timings=(timing,),
         tunings=(Tuning(snapshot_entries=100, entries_retained=5),),
         limits=Limits(),
-        clock=ClockProfile(),
+        clock=plan.clock if plan.clock.is_bounded(timing.drift_percent) else ClockProfile(),
         faults=draw_faults(
             chance, members=3, clients=2, from_ms=FAULTS_FROM_MS, to_ms=SAFETY_MS, kinds=kinds
         ),

@@ -36,6 +36,7 @@ from tests.simulation.campaign.report import FAULTS_MIN, OPERATIONS_MIN, Report
 from tests.simulation.campaign.workload.sharded import Shop
 from tests.simulation.checks.invariants import Invariants
 from tests.simulation.checks.marks import Marks
+from tests.simulation.checks.ttls import Ttls
 
 __all__ = ["ShardedRun", "shard_worlds"]
 
@@ -74,11 +75,22 @@ def shard_worlds(seed: int, count: int, **settings: Any) -> list[World]:
     return worlds
 
 
-class _LaterClient(ClientProcess):
+class _Client(ClientProcess):
+    """The client of one shard. A change of its clock's rate applies to all clients of its process."""
+
+    together: list[_Client]
+
+    def set_rate(self, rate: int) -> None:
+        for client in self.together:
+            ClientProcess.set_rate(client, rate)
+
+
+class _LaterClient(_Client):
     """The client of another shard in the process of `first`. It has the same clock."""
 
-    def __init__(self, world: World, first: ClientProcess) -> None:
-        self._first = first
+    def __init__(self, world: World, first: _Client) -> None:
+        self._first, self.together = first, first.together
+        self.together.append(self)
         super().__init__(world, first.name, list(world.members.values()), world.group)
 
     def _begin(self, world: Network, name: str) -> None:
@@ -103,7 +115,8 @@ class ShardedRun:
         self._worlds = shard_worlds(plan.seed, plan.shards, **plan.world_settings())
         self.world = self._worlds[0]
         self._scheduler = Scheduler(self.world, stall_seconds=60)
-        self._shop = Shop(self.world, plan.load, history, self._marks)
+        self._ttls = [Ttls(world) for world in self._worlds]
+        self._shop = Shop(self.world, plan.load, history, self._marks, self._ttls)
         self._observers: list[Invariants] = []
         self._injectors: list[FaultInjector] = []
         for index, world in enumerate(self._worlds):
@@ -131,7 +144,8 @@ class ShardedRun:
                 injector.schedule()
             for number in range(plan.clients):
                 self._start(f"c{number + 1}", shop.work)
-            self.world.run(plan.safety_ms - self.world.now)
+            while self.world.now < plan.safety_ms:
+                self._step()
             self._add_faults()
             self._repair()
             self._await("liveness", lambda: shop.operations >= OPERATIONS_MIN, shop.describe)
@@ -160,7 +174,8 @@ class ShardedRun:
 
     def _start(self, name: str, main: Callable[[Cluster, ClientProcess], None]) -> None:
         """Start an application. Like every client, it has to learn the number of shards."""
-        first = ClientProcess(self.world, name, list(self.world.members.values()), None)
+        first = _Client(self.world, name, list(self.world.members.values()), None)
+        first.together = [first]
 
         def attach(process: ClientProcess) -> SimulatedDriver:
             process.world.processes[name] = process
@@ -197,10 +212,25 @@ class ShardedRun:
 
     def _repair(self) -> None:
         names = list(self.world.members)
+        for injector in self._injectors:
+            injector.heal()
+        # First: a member that has lost data does not vote, so it makes no majority with one other.
+        self._await("liveness", lambda: not self._behind(), lambda: f"{self._behind()} do not catch up")
         for gone in ([self.world.choices.stream("core").choice(names)], []):
             for injector in self._injectors:
                 injector.heal(keep_dead=gone)
             self._await_spread([name for name in names if name not in gone])
+
+    def _behind(self) -> list[tuple[int, str]]:
+        """Shard and name of the members that have lost data, and do not have it again."""
+        return [
+            (index, name)
+            for index, world in enumerate(self._worlds)
+            for name in world.members
+            if self._injectors[index].is_changed(name)
+            or self._observers[index].is_behind(name)
+            or ((raft := world.member(name).raft) is not None and raft.is_barred)
+        ]
 
     def _await_spread(self, names: Sequence[str]) -> None:
         """Invariant: if nothing more fails, the shares of these members differ by one shard at most."""
@@ -215,12 +245,16 @@ class ShardedRun:
             lambda: f"{', '.join(names)} lead {shares()} of {len(self._worlds)} shards",
         )
 
+    def _step(self) -> None:
+        self.world.run(CHECK_EVERY_MS)
+        for index, world in enumerate(self._worlds):
+            for name, error in world.fatal:
+                raise Violation("member stopped", f"{name} of shard {index}: {error!r}") from error
+            self._ttls[index].check()
+
     def _await(self, check: str, condition: Callable[[], bool], describe: Callable[[], str]) -> None:
         for _ in range(0, SETTLE_MS_MAX, CHECK_EVERY_MS):
-            self.world.run(CHECK_EVERY_MS)
-            for index, world in enumerate(self._worlds):
-                for name, error in world.fatal:
-                    raise Violation("member stopped", f"{name} of shard {index}: {error!r}") from error
+            self._step()
             if condition():
                 return
         raise Violation(check, f"after {SETTLE_MS_MAX} ms without faults, {describe()}")

@@ -1,7 +1,7 @@
 """A model of transactions: a second implementation of their rules, driven by the log. Each gtid has one outcome for ever.
 
 The model forgets nothing. It follows the first member that applies each command, and computes the expected decision from
-log_time, the held locks and the content of the maps (contents.py).
+the time, the held locks and the content of the maps (contents.py).
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Decisions:
     """
 
     __slots__ = (
-        "_horizons", "_last", "_limits", "_marks", "_seen", "_skipped_ms", "all", "contents", "log_time_ms",
+        "_horizons", "_last", "_limits", "_marks", "_offset_ms", "_seen", "_skipped_ms", "all", "contents", "now_ms",
     )  # fmt: skip
 
     def __init__(self, marks: Marks, limits: Limits) -> None:
@@ -64,7 +64,8 @@ class Decisions:
         self._limits = limits
         self._seen: set[tuple[int, int]] = set()  # commands, by session and sequence
         self.all: dict[bytes, Decision] = {}
-        self.log_time_ms = 0
+        self.now_ms = 0  # transaction time
+        self._offset_ms = 0  # from elapsed time
         self._skipped_ms = 0  # older transactions must not be presumed aborted
         self._last = b""  # the greatest decided gtid
         self.contents = Contents(marks)
@@ -77,8 +78,8 @@ class Decisions:
         Args:
             holders: lock -> session, sequence, token; before the command.
         """
-        log_time_ms, session, sequence, _, operation = commands.unpack_entry(entry.data)
-        self.log_time_ms = max(self.log_time_ms, log_time_ms)
+        elapsed_ms, session, sequence, _, operation = commands.unpack_entry(entry.data)
+        self.now_ms = max(self.now_ms, elapsed_ms + self._offset_ms)
         self.contents.revision = entry.index
         for effect in applied.effects:
             if isinstance(effect, SessionEnded):
@@ -87,6 +88,9 @@ class Decisions:
             return  # refused: it had no effect
         args = parts_of(operation)
         opcode, index = args[0], entry.index
+        if opcode == Transactions.catch_up.number and args[1] > self.now_ms:
+            self._offset_ms += args[1] - self.now_ms
+            self.now_ms = args[1]
         is_ephemeral = (
             opcode == Maps.put_expiring.number and args[4] is None
         )  # the model has no keys with a ttl
@@ -166,7 +170,7 @@ class Decisions:
             return True
         finished = [d.gtid for d in self.all.values() if d.is_committed and not d.pending]
         is_crowded = len(finished) > limits.tx_finished_max
-        due_ms = self.log_time_ms - limits.tx_lifetime_ms - limits.tx_retention_ms
+        due_ms = self.now_ms - limits.tx_lifetime_ms - limits.tx_retention_ms
         return any(
             mint_ms_of(other) >= mint_ms and (is_crowded or mint_ms_of(other) < due_ms) for other in finished
         )
@@ -199,14 +203,14 @@ class Decisions:
             return
         status, reason, revision, branch, failed = results
         what = f"entry {index} (DECIDE of {gtid.hex() or 'a batch'}) answers {results}"
-        is_late = self.log_time_ms > deadline_ms
-        is_over = bool(gtid) and self.log_time_ms > mint_ms_of(gtid) + self._limits.tx_lifetime_ms
+        is_late = self.now_ms > deadline_ms
+        is_over = bool(gtid) and self.now_ms > mint_ms_of(gtid) + self._limits.tx_lifetime_ms
         is_lost = any(lock not in holders or holders[lock][2] != token for lock, token in guards)
         place = self.contents.failed_condition(conditions, failed)
         if status == TxStatus.COMMITTED:
             wrong = ""
             if is_late or is_over:
-                wrong = f"it is too late: log_time is {self.log_time_ms}, and the deadline {deadline_ms}"
+                wrong = f"it is too late: the time is {self.now_ms}, and the deadline {deadline_ms}"
             elif is_lost:
                 wrong = f"a guard does not hold: {guards}; holders: {holders}"
             elif (branch, failed) != (place >= 0, place):
@@ -234,7 +238,7 @@ class Decisions:
             if not is_right:
                 raise Violation(
                     "decision",
-                    f"{what}: log_time is {self.log_time_ms}, the deadline {deadline_ms}, the first failed condition {place}",
+                    f"{what}: the time is {self.now_ms}, the deadline {deadline_ms}, the first failed condition {place}",
                 )
             self._marks.hit(f"tx_aborted_{reason}")
         else:

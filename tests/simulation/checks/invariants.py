@@ -201,6 +201,11 @@ class Invariants:
         self._model = LogModel(marks, limits)
         self.decisions = Decisions(marks, limits)
 
+    @property
+    def date_set_back_ms(self) -> int:
+        """By how much the date was corrected backwards, in all."""
+        return self._model.windows.set_back_ms
+
     def make_core(self, *arguments: Any, **settings: Any) -> RawNode:
         """Return the Raft core for a member. Its reads are checked."""
         return WatchedCore(self, *arguments, **settings)

@@ -16,6 +16,7 @@ from coordlib.machine.effects import Applied, LockGranted, SessionEnded, Session
 from coordlib.machine.ids import IdWindows
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks, Terms
+from coordlib.machine.members import Members
 from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions, TxStatus
@@ -90,7 +91,7 @@ class LogModel:
         self.services: dict[tuple[str, int], None] = {}  # name, session
         self.has_services_changed = False  # by the last command
         self._token = 0
-        self.windows = _Windows(limits.id_workers_max)
+        self.windows = _Windows(limits)
 
     @property
     def holders(self) -> dict[bytes, tuple[int, int, int]]:
@@ -100,8 +101,8 @@ class LogModel:
 
     def apply(self, entry: Entry, applied: Applied) -> set[int]:
         """Apply a command, and return the sessions that it expired."""
-        log_time_ms, session, sequence, _, operation = commands.unpack_entry(entry.data)
-        now_ms = self.windows.log_time_ms = max(self.windows.log_time_ms, log_time_ms)
+        elapsed_ms, session, sequence, _, operation = commands.unpack_entry(entry.data)
+        now_ms = self.windows.elapsed_ms = max(self.windows.elapsed_ms, elapsed_ms)
         self.released_locks = ()
         self.has_services_changed = False
         if session and not self._must_execute(entry.index, session, sequence, applied):
@@ -142,6 +143,9 @@ class LogModel:
             elif opcode == Locks.tidy.number:
                 self._marks.hit("lock_delay_ended")
                 self.locks.remove([each for each in self.locks.claims if 0 < each.until_ms <= now_ms])
+            elif opcode == Members.log_time.number:
+                self.windows.set_back_ms += max(0, self.windows.date_offset_ms - args[1])
+                self.windows.date_offset_ms = args[1]
             elif opcode == Services.register.number:
                 self.services[args[1], session] = None
                 self.has_services_changed = True
@@ -254,7 +258,7 @@ class _Lease:
         self.number = number
         self.begin = begin
         self.until = until
-        self.offset = offset  # units by which its window is ahead of log_time
+        self.offset = offset  # units by which its window is ahead of the date
         self.is_returned = False
         self.is_skipped = False
 
@@ -265,11 +269,21 @@ class _Lease:
 class _Windows:
     """The time windows in which each worker may mint ids."""
 
-    __slots__ = ("_floor_ms", "_layouts", "_leases", "_number", "_workers_max", "log_time_ms")
+    __slots__ = (
+        "_floor_ms",
+        "_layouts",
+        "_leases",
+        "_limits",
+        "_number",
+        "date_offset_ms",
+        "elapsed_ms",
+        "set_back_ms",
+    )
 
-    def __init__(self, workers_max: int) -> None:
-        self._workers_max = workers_max
-        self.log_time_ms = 0
+    def __init__(self, limits: Limits) -> None:
+        self._limits = limits
+        self.elapsed_ms = self.date_offset_ms = 0
+        self.set_back_ms = 0  # all corrections of the date backwards
         self._layouts: dict[
             bytes, tuple[int, ...]
         ] = {}  # time, sequence, worker bits; unit, epoch in ms; order
@@ -294,6 +308,15 @@ class _Windows:
                 for lease in leases.values():
                     lease.is_skipped = True
 
+    @property
+    def _date_ms(self) -> int:
+        return self.elapsed_ms + self.date_offset_ms
+
+    def _is_stranded(self, name: bytes, lease: _Lease) -> bool:
+        """Whether the date has gone back so far that the lease has more than the longest window left."""
+        left = lease.until - lease.offset - self._unit(name, self._date_ms)
+        return left > max(1, self._limits.ids_window_ms_max // self._layouts[name][3])
+
     def _unit(self, name: bytes, time_ms: int) -> int:
         """Return the first unit that begins at this time or later."""
         _, _, _, unit_ms, epoch_ms, _ = self._layouts[name]
@@ -306,12 +329,12 @@ class _Windows:
         layout = self._layouts.setdefault(name, (*fields[:4], epoch_ms, fields[5]))
         leases = self._leases.setdefault(name, {})
         last = leases.get(worker)
-        now, earliest = self._unit(name, self.log_time_ms), self._unit(name, self._floor_ms)
+        now, earliest = self._unit(name, self._date_ms), self._unit(name, self._floor_ms)
         wrong = ""
         if last is not None and begin < last.until:
             wrong = f"overlaps with a window up to {last.until}"
-        elif last is not None and not last.is_free(now):
-            wrong = f"has a worker that lease {last.number} holds until {last.until}, {last.offset} ahead of log_time"
+        elif last is not None and not last.is_free(now) and not self._is_stranded(name, last):
+            wrong = f"has a worker that lease {last.number} holds until {last.until}, {last.offset} ahead of the date"
         elif layout != (*fields[:4], epoch_ms, fields[5]) or fields[4] not in (0, epoch_ms):
             wrong = f"has another layout: {layout}"
         elif not 0 <= worker < 1 << layout[2] or not begin < until <= 1 << layout[0]:
@@ -331,9 +354,9 @@ class _Windows:
         leases[worker] = _Lease(number, begin, until, begin - now)
 
     def _check_exhausted(self, index: int, name: bytes) -> None:
-        leases, now = self._leases[name], self._unit(name, self.log_time_ms)
+        leases, now = self._leases[name], self._unit(name, self._date_ms)
         free = [worker for worker, lease in leases.items() if lease.is_free(now)]
-        is_full = sum(map(len, self._leases.values())) >= self._workers_max
+        is_full = sum(map(len, self._leases.values())) >= self._limits.id_workers_max
         if free or not (is_full or len(leases) == 1 << self._layouts[name][2]):
             raise Violation(
                 "id window",
@@ -344,7 +367,7 @@ class _Windows:
     def _check_holder_request(
         self, index: int, args: list[Any], error: CoordError | None, results: list[Any]
     ) -> None:
-        opcode, name, worker, number, wanted = args
+        opcode, name, worker, number, wanted, *id_unit = args
         request = f"entry {index} ({commands.COMMANDS[opcode].name}) of lease {number} of worker {worker} of {name!r}"
         lease = self._leases.get(name, {}).get(worker)
         is_holder = lease is not None and lease.number == number
@@ -352,7 +375,7 @@ class _Windows:
             if error is None:
                 raise Violation("id window", f"{request} is accepted, but another process holds the lease")
             return
-        now = self._unit(name, self.log_time_ms) + lease.offset
+        now = self._unit(name, self._date_ms) + lease.offset
         if opcode == IdWindows.renew.number:
             is_due = not (lease.is_returned or lease.is_skipped) and now < lease.until
             if error is None:
@@ -361,6 +384,8 @@ class _Windows:
                     raise Violation(
                         "id window", f"{request} is accepted at {now}, but the lease ended at {lease.until}"
                     )
+                if self._is_stranded(name, lease):
+                    now = max(now, *id_unit)
                 most = now + max(1, wanted // self._layouts[name][3])
                 if not lease.until <= until <= max(lease.until, most):
                     raise Violation(
@@ -385,7 +410,7 @@ class _Windows:
     def check(self, member: str, machine: Machine) -> None:
         """Compare a member's tables with the model: the same windows, and the same workers in use."""
         for name, leases in self._leases.items():
-            now = self._unit(name, self.log_time_ms)
+            now = self._unit(name, self._date_ms)
             taken = sum(not lease.is_free(now) for lease in leases.values())
             _, _, used, leased, _, _ = commands.decode_reply(machine.query(IdWindows.info.encode(name)))
             if (used, leased) != (len(leases), taken):

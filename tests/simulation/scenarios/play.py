@@ -527,7 +527,7 @@ class Play(Claims):
             self._serial += 1
             # The disk of an unknown member: the machine refuses it, and each entry is different.
             body = Members.record_disk.encode(f"none-{self._serial}", bytes(int(options.get("size", 16))))
-            entry = raft.propose(commands.pack_entry(leader.machine.log_time_ms, 0, 0, 0, body))
+            entry = raft.propose(commands.pack_entry(leader.machine.elapsed_ms, 0, 0, 0, body))
         if name:
             self.operations[name] = (entry.term, entry.index)
         if not options.get("later"):

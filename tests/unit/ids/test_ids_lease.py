@@ -11,7 +11,6 @@ import coordlib
 from coordlib.api.ids import AHEAD_MS, FIRST_WINDOW_MS, WINDOW_MS_MAX, _IdsBase
 from coordlib.cbor import decode, encode
 from coordlib.ids.layout import DEFAULT, Layout
-from coordlib.ids.minter import NeedsWindow
 from coordlib.machine.ids import IdWindows
 from coordlib.ops.request import FOREVER_MS, OpGen, Request
 from coordlib.testing.simulation.processes import ImpatientNode
@@ -138,29 +137,14 @@ def test_a_lease_outlives_its_session(desk: Desk, error: coordlib.CoordError) ->
     assert desk.body()[:4] == [IdWindows.renew.number, NAME, 5, 77]
 
 
-def test_a_lapsed_window_is_not_extended(desk: Desk) -> None:
-    """A minute after its end, a new lease is requested."""
-    desk.lease(5, 77, START, START + 10_000)
-    desk.now_ms += 10_000 + 59_000
-    with pytest.raises(NeedsWindow):
-        desk.mint()
-    desk._ask()
-    assert desk.body()[0] == IdWindows.renew.number
-    desk.operation = None
-    desk._asking.clear()
-    desk.now_ms += 2000
-    desk._ask()
-    assert desk.body()[0] == IdWindows.lease.number
-
-
 def test_a_new_window_before_the_last_id_is_extended(desk: Desk) -> None:
-    """Log time fell behind when leaders changed. Ids still rise, with the new worker."""
+    """The date was corrected backwards. Ids still rise, with the new worker."""
     desk.lease(5, 77, START, START + 10_000)
     desk.now_ms += 9000
     last = desk.mint()[0]
     desk.refuse(coordlib.NotHolder("it has ended"))
     desk.answer(9, 78, START - 60_000, START - 50_000, START - 60_000, DEFAULT.epoch)
-    assert desk.body() == [IdWindows.renew.number, NAME, 9, 78, FIRST_WINDOW_MS]
+    assert desk.body()[:5] == [IdWindows.renew.number, NAME, 9, 78, FIRST_WINDOW_MS]
     desk.answer(START - 49_900, START - 59_900)
     wanted = desk.body()[4]
     # Beyond the last window by the length of a first one, and no more: a restore skips all granted time.

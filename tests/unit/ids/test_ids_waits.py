@@ -11,6 +11,7 @@ from coordlib.cbor import decode, encode
 from coordlib.errors import Overloaded
 from coordlib.ids.layout import DEFAULT
 from coordlib.ids.minter import NeedsWait
+from coordlib.machine.ids import IdWindows
 from coordlib.ops.request import OpGen, Pause, Request
 from coordlib.testing.simulation.processes import ImpatientNode
 
@@ -41,7 +42,7 @@ def test_a_mint_ends_at_its_deadline_if_the_clock_goes_back() -> None:
 
 
 def test_a_window_ends_just_after_the_last_id() -> None:
-    """A renewal that ends before the last id is repeated, longer by the lag of log time."""
+    """A renewal that ends before the last id is repeated, longer by the lag of the date."""
     began: list[OpGen[None]] = []
     ids = _IdsBase(
         ImpatientNode(lambda: 0, 2000), "orders", DEFAULT, 10_000, clock_ns=lambda: 0, begin=began.append
@@ -50,10 +51,11 @@ def test_a_window_ends_just_after_the_last_id() -> None:
     (operation,) = began
     step = next(operation)
     asked = []
-    # Granted at 50,000. Then log time is 45,000: a window of 10,000 would end before the present one.
+    # Granted at 50,000. Then the date is 45,000: a window of 10,000 would end before the present one.
     for reply in ((0, 3, 1, 50_000, 60_000, 50_000, 1), (0, 60_000, 45_000), (0, 70_000, 45_000)):
         assert isinstance(step, Request)
-        asked.append(decode(step.body)[-1])
+        number, *arguments = decode(step.body)
+        asked.append(arguments[2 if number == IdWindows.lease.number else 3])
         try:
             step = operation.send(encode(reply))
         except StopIteration:

@@ -41,6 +41,7 @@ COMMANDS: dict[commands.Command[...], bytes] = {
     Sessions.checkpoint: Sessions.checkpoint.encode([(3, 500), (4, -1)]),
     Members.request: Members.request.encode([("c", "tcp://c:1", True)], ["a"], [("b", "")], ["c"]),
     Members.settle: Members.settle.encode(["a", "b"], []),
+    Members.log_time: Members.log_time.encode(-5),
     Members.record_disk: Members.record_disk.encode("a", NONCE),
     Locks.begin_epoch: Locks.begin_epoch.encode(7),
     Locks.acquire: Locks.acquire.encode(b"lock"),
@@ -88,6 +89,7 @@ COMMANDS: dict[commands.Command[...], bytes] = {
     Transactions.resolve: Transactions.resolve.encode(NONCE),
     Transactions.forget: Transactions.forget.encode([(NONCE, b"branch")]),
     Transactions.heuristic: Transactions.heuristic.encode(NONCE, b"branch", "rolled back", "a"),
+    Transactions.catch_up: Transactions.catch_up.encode(2000),
     Transactions.skip: Transactions.skip.encode(1000),
     Services.register: Services.register.encode("inventory", "a:1"),
     Services.unregister: Services.unregister.encode("inventory"),
@@ -204,6 +206,7 @@ def test_only_the_leaders_own_commands_are_internal() -> None:
     assert {
         Sessions.expire,
         Sessions.checkpoint,
+        Members.log_time,
         Members.record_disk,
         Members.settle,
         Locks.begin_epoch,

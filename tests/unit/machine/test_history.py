@@ -52,7 +52,7 @@ def is_waiting(driver: Driver, want: tuple[bytes, int, bytes, bytes | None]) -> 
 
 
 def test_each_change_is_told_with_the_records_before_and_after_it() -> None:
-    """Records are those of the map: revisions of the key, then the value. The time is the log_time."""
+    """Records are those of the map: revisions of the key, then the value. The time is the date."""
     driver, session = ready()
     driver.run(session, Maps.put.encode(M, b"k", b"1"))
     driver.now_ms += 5
@@ -396,7 +396,7 @@ def test_reading_an_old_revision_fails_if_its_history_is_dropped_between_two_ste
 def test_a_history_keeps_no_room_for_dropped_changes_and_is_saved_in_chunks() -> None:
     kept = history.History(0, 0, 0)
     for revision in range(1, 101):
-        kept.add(revision, 0, b"k", None, bytes(CHUNK_BYTES))
+        kept.add(revision, 0, 0, b"k", None, bytes(CHUNK_BYTES))
     kept.drop(97)
     assert sum(map(len, kept.parts())) == 3
     assert [len(chunk) for chunk in kept.view().chunks()] == [4, 2, 2]
@@ -480,7 +480,7 @@ def test_many_ranges_are_checked_as_one_is() -> None:
     """The first check looks through the changes, and later ones use an index."""
     chance, changes = random.Random(1), history.History(0, 1000, 1000)
     for revision in range(1, 200):
-        changes.add(revision, 0, b"%02d" % chance.randrange(50), b"", None)
+        changes.add(revision, 0, 0, b"%02d" % chance.randrange(50), b"", None)
         if revision % 7 == 0:
             changes.drop(3)
         for _ in range(chance.randrange(8)):

@@ -12,6 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from coordlib.errors import ConditionFailed, IdOverflow, NotHolder, QuotaExceeded, UsageError
 from coordlib.machine import Limits, Machine
 from coordlib.machine.ids import DEFAULT_EPOCH_MS, HISTORY_MAX, SKIP_MS_MAX, IdWindows
+from coordlib.machine.members import Members
 from coordlib.machine.sessions import Sessions
 from tests.situations import Situations, run_model
 from tests.unit.machine.driver import Driver, restore, snapshot
@@ -37,7 +38,28 @@ def lease(
 # --- granting ---------------------------------------------------------------------------------------------
 
 
-def test_a_window_begins_at_log_time_and_lasts_as_long_as_was_asked() -> None:
+def test_a_stranded_worker_is_given_away_last_and_its_windows_never_go_back() -> None:
+    """The date was a day ahead. A restore knows how far ahead such a worker may get."""
+    day_ms = 86_400_000
+    driver, session = ready()
+    driver.run(0, Members.log_time.encode(day_ms))
+    stranded, number, _, until, _, _ = lease(driver, session, layout=FEW)
+    driver.run(0, Members.log_time.encode(0))
+    assert driver.machine.kind(IdWindows).lead_ms() >= day_ms
+    assert driver.run(session, IdWindows.renew.encode(NAME, stranded, number, 100, until)) == [
+        until + 100,
+        until,
+    ]
+    worker, _, begin, *_ = lease(driver, session, layout=FEW)
+    assert (worker, begin) == (1 - stranded, 1000)
+    driver.now_ms += 100
+    assert lease(driver, session, layout=FEW)[0] == worker
+    worker, _, begin, *_ = lease(driver, session, layout=FEW)
+    assert (worker, begin) == (stranded, until + 100)
+    assert driver.machine.kind(IdWindows).lead_ms() >= day_ms
+
+
+def test_a_window_begins_at_the_date_and_lasts_as_long_as_was_asked() -> None:
     """The first lease of a generator is of worker 0."""
     driver, session = ready()
     assert lease(driver, session) == [0, 1, 1000, 1100, 1000, 1]
@@ -296,7 +318,7 @@ def test_after_a_skip_no_window_begins_before_the_floor() -> None:
 
 def test_a_lease_that_runs_ahead_is_renewed_by_its_own_clock() -> None:
     """
-    Windows keep their length and workers are not used up faster while `log_time` is still behind the floor.
+    Windows keep their length and workers are not used up faster while the date is still behind the floor.
     """
     driver, session = ready()
     driver.run(session, IdWindows.skip.encode(5001))
@@ -524,7 +546,7 @@ class Model(RuleBasedStateMachine):
             self.situations.note("a lease that has run out is renewed", held[0] == lease and not held[4])
             self.situations.note("a lease that was returned is renewed", held[0] == lease and held[4])
             return
-        self.situations.note("a lease that is ahead of log_time is renewed", held[1] > 0)
+        self.situations.note("a lease that is ahead of the date is renewed", held[1] > 0)
         until = max(held[3], clock + max(1, window_ms // LAYOUTS[name][3]))
         assert [until, clock] == self.run(operation)
         self.take(name, worker, range(held[3], until))
@@ -619,7 +641,7 @@ def test_no_unit_of_time_is_granted_twice() -> None:
         "a lease that was followed by another is renewed",
         "a lease that has run out is renewed",
         "a lease that was returned is renewed",
-        "a lease that is ahead of log_time is renewed",
+        "a lease that is ahead of the date is renewed",
         "a lease that was followed by another is returned",
         "a lease is returned twice",
         "a history is lost",

@@ -413,11 +413,11 @@ def test_an_unknown_command_stops_before_anything_is_changed(number: int) -> Non
     """The leader refuses an unknown command before it is appended."""
     driver = Driver()
     session = driver.open()
-    before = (driver.machine.digest(), driver.machine.applied_index, driver.machine.log_time_ms)
+    before = (driver.machine.digest(), driver.machine.applied_index, driver.machine.elapsed_ms)
     driver.now_ms += 1000
     with pytest.raises(UnknownCommand):
         driver.apply(session, encode([number, b"x"]))
-    assert before == (driver.machine.digest(), driver.machine.applied_index, driver.machine.log_time_ms)
+    assert before == (driver.machine.digest(), driver.machine.applied_index, driver.machine.elapsed_ms)
     with pytest.raises(RemoteProtocolError):
         driver.machine.check(session, 1, 0, encode([number, b"x"]))
 

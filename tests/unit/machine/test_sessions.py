@@ -255,11 +255,11 @@ def test_operations_are_refused_in_the_wrong_place() -> None:
             driver.run(where, operation)
 
 
-def test_log_time_never_goes_back() -> None:
-    """An entry with an earlier time leaves the log time as it is."""
+def test_elapsed_time_never_goes_back() -> None:
+    """An entry with an earlier time leaves the elapsed time as it is."""
     driver = Driver()
     session = driver.open()
     for now_ms, expected in ((5000, 5000), (100, 5000), (5001, 5001)):
         driver.now_ms = now_ms
         driver.run(session, PUT)
-        assert expected == driver.machine.log_time_ms
+        assert expected == driver.machine.elapsed_ms

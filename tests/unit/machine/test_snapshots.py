@@ -128,7 +128,7 @@ def test_a_restored_machine_is_the_machine() -> None:
     )
     for name in names:
         assert driver.machine.counters[name] == other.counters[name]
-    assert (driver.machine.log_time_ms, 2) == (other.log_time_ms, other.kind(Locks).epoch)
+    assert (driver.machine.elapsed_ms, 2) == (other.elapsed_ms, other.kind(Locks).epoch)
 
 
 def test_the_bytes_do_not_depend_on_how_they_are_asked_for() -> None:
@@ -232,7 +232,7 @@ def test_a_snapshot_of_a_newer_format_is_refused_with_the_remedy() -> None:
     with pytest.raises(UnknownSnapshot) as caught:
         Machine().begin_restore().feed(b"CLSN\x00\x04")
     assert ("upgrade" in str(caught.value), 4) == (True, caught.value.version)
-    blocks = pack_block(Block.HEADER, 1, 2, []) + pack_block(Block.KIND, "Tapes", {})
+    blocks = pack_block(Block.HEADER, 1, 2, 0, []) + pack_block(Block.KIND, "Tapes", {})
     with pytest.raises(UnknownSnapshot, match="upgrade"):
         Machine().begin_restore().feed(PREAMBLE + blocks)
 
@@ -242,7 +242,11 @@ def test_a_snapshot_of_a_newer_format_is_refused_with_the_remedy() -> None:
     [
         [pack_block(Block.KIND, "Locks", {})],
         [pack_block(Block.END, 0)],
-        [pack_block(Block.HEADER, 1, 2, []), pack_block(Block.TABLE, "table", []), pack_block(Block.END, 2)],
+        [
+            pack_block(Block.HEADER, 1, 2, 0, []),
+            pack_block(Block.TABLE, "table", []),
+            pack_block(Block.END, 2),
+        ],
         [snapshot(Machine())[len(PREAMBLE) :], pack_block(Block.END, 0)],
         [b"\xff\xff\xff\xff"],
         [b"\x00\x00\x00\x02" + encode([99])],

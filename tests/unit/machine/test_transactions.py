@@ -117,7 +117,7 @@ def test_an_abort_is_remembered_with_its_reason() -> None:
 
 @pytest.mark.parametrize("deadline_ms", [START_MS - 1, 0])
 def test_after_its_deadline_nothing_is_committed(deadline_ms: int) -> None:
-    """The log time of the entry itself is compared with the deadline."""
+    """The transaction time of the entry itself is compared with the deadline."""
     driver, session = ready()
     writes = [Maps.put_key.part(b"m", b"k", b"v")]
     assert decide(driver, session, minted(counter=1), START_MS, writes=writes)[0] == COMMITTED
@@ -138,8 +138,8 @@ def test_no_transaction_is_committed_beyond_the_longest_life_whatever_its_deadli
     assert driver.machine.counters["tx_aborted"] == 0
 
 
-def test_what_is_minted_far_ahead_of_log_time_is_not_decided_yet() -> None:
-    """A gtid far ahead of log time is decided as soon as log time is near enough."""
+def test_what_is_minted_far_ahead_of_the_cluster_is_not_decided_yet() -> None:
+    """A gtid far ahead of transaction time is decided as soon as transaction time is near enough."""
     driver, session = ready()
     gtid = minted(START_MS + LIFETIME_MS + 1)
     for operation in (Transactions.decide.encode(gtid), Transactions.resolve.encode(gtid)):
@@ -706,7 +706,7 @@ def test_only_the_newest_heuristics_are_kept() -> None:
 
 
 def test_whoever_is_in_doubt_learns_whether_the_initiator_lives() -> None:
-    """`state` returns whether the initiator's session is alive, and the log time for the deadline."""
+    """`state` returns whether the initiator's session is alive, and the transaction time for the deadline."""
     driver, session = ready()
     gtid = minted(session=session)
     assert state(driver, gtid) == [NONE, "", 0, True, START_MS, [], []]

@@ -14,6 +14,7 @@ class Log:
 
     snapshot_index = snapshot_size_bytes = 0
     is_saving_snapshot = is_handing_over = is_full = wants_commits = False
+    received_ms = 0
     restored: SnapshotSink | None = None
 
     def __init__(self) -> None:

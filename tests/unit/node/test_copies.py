@@ -240,7 +240,7 @@ def test_a_first_read_has_the_earlier_writes_of_its_process() -> None:
 
 
 def test_a_scan_is_of_one_revision_or_fails() -> None:
-    """Its cursor outlives a change at a much later log_time. Without the cursor, the scan must begin again."""
+    """Its cursor outlives a change at a much later date. Without the cursor, the scan must begin again."""
     member = Member()
     member.run(member.session, Maps.update.encode(X, {b"a": b"1", b"k": b"1"}))
     client = Client()

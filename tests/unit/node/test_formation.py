@@ -381,7 +381,7 @@ def test_a_reconnect_does_not_make_a_member_look_as_if_its_disk_had_lost_somethi
 
 def test_the_first_commands_of_a_new_cluster_are_dated_right(world: World) -> None:
     """
-    A new leader opens sessions only after it has heard the clocks of a quorum, so their log time is right.
+    A new leader opens sessions only after it has heard the clocks of a quorum, so their date is right.
     """
     for name in world.members:
         world.start_member(name)
@@ -390,9 +390,9 @@ def test_the_first_commands_of_a_new_cluster_are_dated_right(world: World) -> No
 
     def opened(name: str, entry: Entry, applied: Applied) -> None:
         if entry.kind == EntryKind.COMMAND:
-            log_time_ms, _, _, _, operation = commands.unpack_entry(entry.data)
+            elapsed_ms, _, _, _, operation = commands.unpack_entry(entry.data)
             if decode(operation)[0] == Sessions.open.number:
-                dates.append(log_time_ms)
+                dates.append(elapsed_ms)
 
     world.on_applied = opened
     # Three members apply the opening of three sessions.

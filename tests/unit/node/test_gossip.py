@@ -243,9 +243,10 @@ def test_members_follow_the_median_of_their_clocks() -> None:
     with World(1, members=5, clock=clock) as world:
         world.start_all()
         world.run(2000)
-        for name in world.members:
-            put(world.member(name), name)
-        world.run(5 * ROUND_MS)  # each round corrects by the answers of the round before
+        for _ in range(5):  # each round corrects by the answers of the round before
+            for name in world.members:
+                put(world.member(name), name)  # an answer that has waited for news is less exact
+            world.run(ROUND_MS)
         times = [process.replica.clock.now_ms() for process in world.up_members]
         assert max(times) - min(times) < 1000
         put(world.member("n1"), "a", ttl_ms=10_000)

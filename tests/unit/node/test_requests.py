@@ -166,13 +166,13 @@ def test_a_leader_tells_what_time_it_would_log_now() -> None:
     """`clock` returns the time of the next entry, not that of the last one, which may be old."""
     leader = ready_leader()
     leader.open()
-    logged = leader.machine.log_time_ms
+    logged = leader.machine.elapsed_ms
     leader.pass_time(TTL_MS // 4)
     leader.apply()
     asked = leader.ask(RequestKind.QUERY, Transactions.clock.encode())
     leader.apply()
     assert commands.decode_reply(leader.replies()[asked].body)[0] == logged + TTL_MS // 4
-    assert leader.machine.log_time_ms == logged
+    assert leader.machine.elapsed_ms == logged
     assert commands.decode_reply(leader.machine.query(Transactions.clock.encode()))[0] == logged
 
 

@@ -379,13 +379,13 @@ class Stage:
 
         return list(self.cluster._node.run(ask()))
 
-    def log_time_ms(self) -> int:
-        def ask() -> OpGen[int]:
-            reply = yield Request(RequestKind.QUERY, Transactions.clock.encode(), monotonic_ms() + 10_000)
-            time_ms: int = commands.decode_reply(reply)[0]
-            return time_ms
-
-        return self.cluster._node.run(ask())
+    def date_ms(self) -> int:
+        """The date that a write gets."""
+        dates = self.cluster.map("dates")
+        dates["now"] = 0
+        (version,) = dates.history("now", limit=1)
+        assert version.time is not None
+        return round(version.time.timestamp() * 1000)
 
     def client(self) -> coordlib.Cluster:
         """Return a new client."""

@@ -332,7 +332,7 @@ def test_a_transaction_is_live_while_anyone_works_on_it(log: Log) -> None:
 
 
 def test_no_gtid_is_older_than_the_horizon(log: Log) -> None:
-    """After a restore from a backup, log time is behind the horizon. Older transactions could not be decided."""
+    """After a restore from a backup, transaction time is behind the horizon. Older transactions could not be decided."""
     horizon_ms = log.now_ms + 600_000
     ask(log.cluster, RequestKind.COMMAND, Transactions.skip.encode(horizon_ms))
     gtid, _ = log.cluster._node.run(log.cluster._coordinator.name_gen())

@@ -59,7 +59,7 @@ import pytest
 from coordlib.api.transactions import coordinator
 from coordlib.errors import CoordError, HeuristicOutcome, TransactionAborted
 from coordlib.machine.transactions import Transactions
-from coordlib.node.common.driver import monotonic_ms
+from coordlib.node.common.driver import monotonic_ms, wall_ms
 from coordlib.ops.request import OpGen, Request
 from coordlib.testing.databases import MariaDBServer, PostgreSQLServer
 from coordlib.txn import commit
@@ -543,12 +543,7 @@ def test_a_forked_child_is_not_in_the_transaction(stage: Stage) -> None:
 
 
 def test_clocks_jump(stage: Stage) -> None:
-    """
-    One wrong clock changes nothing. A quorum of wrong clocks moves log time, so a transaction is aborted too
-    early. It still ends the same way everywhere.
-
-    This is the last test: log time is an hour ahead from here on.
-    """
+    """No wall clock aborts a transaction: not one, and not a quorum of them, which moves the date."""
     initiator = stage.transfer("r21-one", pause="before-decide")
     assert initiator.said() == "waiting"
     stage.fleet.leader().do("jump", ms=3_600_000)
@@ -558,13 +553,12 @@ def test_clocks_jump(stage: Stage) -> None:
     stage.rest(initiator)
     initiator = stage.transfer("r21-all", pause="before-decide")
     assert initiator.said() == "waiting"
-    before = stage.log_time_ms()
     for member in stage.fleet.members.values():
         member.do("jump", ms=3_600_000)
-    stage.until(lambda: stage.log_time_ms() > before + 3_000_000, Bounds.answer)
+    stage.until(lambda: stage.date_ms() > wall_ms() + 3_000_000, Bounds.answer)
     initiator.go_on()
-    assert initiator.said() == "aborted deadline"
-    stage.await_end("r21-all", NOWHERE, Bounds.told)
+    assert initiator.said() == "committed"
+    stage.await_end("r21-all", EVERYWHERE, Bounds.told)
     for member in stage.fleet.members.values():
         member.do("jump", ms=-3_600_000)
     stage.rest(initiator)

@@ -25,7 +25,7 @@ BRANCHES = st.builds(
 @given(
     times=st.lists(st.integers(0, 1 << 40), min_size=1, max_size=50), session=st.integers(1, (1 << 63) - 1)
 )
-def test_gtids_rise_even_if_the_estimated_log_time_falls(times: list[int], session: int) -> None:
+def test_gtids_rise_even_if_the_estimated_time_falls(times: list[int], session: int) -> None:
     """They are unique, and their byte order is the order of minting."""
     minter = GtidMinter()
     minted = [minter.mint(time, session) for time in times]
@@ -42,7 +42,7 @@ def test_a_full_counter_carries_into_time() -> None:
     assert {5, 6} == {names.mint_ms_of(gtid) for gtid in minted}
 
 
-def test_a_log_time_beyond_the_layout_is_refused() -> None:
+def test_a_time_beyond_the_layout_is_refused() -> None:
     """48 bits of milliseconds end in the year 10889. Nothing wraps around."""
     minter = GtidMinter()
     assert minter.mint((1 << 48) - 1, 1)[:6] == b"\xff" * 6

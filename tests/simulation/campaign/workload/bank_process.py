@@ -192,7 +192,9 @@ class BankProcess:
         self._minter = GtidMinter()
         self.node = ledger.name.partition("/")[2]  # the machine: a journal survives the processes that use it
         self._node_tag = node_tag(self.node)
-        self._time: tuple[int, int, int] | None = None  # log_time, the clock at that time, the horizon
+        self._time: tuple[int, int, int] | None = (
+            None  # transaction time, the clock at that time, the horizon
+        )
         self._left: list[Unfinished] = []
         self._forgets: list[tuple[bytes, bytes]] = []
         self._is_forgetting = False
@@ -402,8 +404,8 @@ class BankProcess:
         bank = self.bank
         if self._time is None or bank.site.is_stopped or bank.operators.random() >= bank.skip_share:
             return
-        log_time_ms, at, _ = self._time
-        body = Transactions.skip.encode(log_time_ms + self.clock() - at)
+        now_ms, at, _ = self._time
+        body = Transactions.skip.encode(now_ms + self.clock() - at)
         self._start(self._ask_gen(RequestKind.COMMAND, body))
 
     def _sweep(self) -> None:
@@ -577,23 +579,21 @@ class BankProcess:
         return places
 
     def _estimate_gen(self) -> OpGen[tuple[int, int]]:
-        """Return an estimate of log_time, and the horizon."""
+        """Return an estimate of transaction time, and the horizon."""
         if self._time is None or self.clock() - self._time[1] > TIME_EVERY_MS:
             at = self.clock()
             reply = yield from self._ask_gen(RequestKind.QUERY, Transactions.clock.encode())
-            log_time_ms, _, horizon_ms = commands.decode_reply(reply)
-            self._time = (log_time_ms, at, horizon_ms)
-        log_time_ms, at, horizon_ms = self._time
-        return log_time_ms + self.clock() - at, horizon_ms
+            now_ms, _, horizon_ms = commands.decode_reply(reply)
+            self._time = (now_ms, at, horizon_ms)
+        now_ms, at, horizon_ms = self._time
+        return now_ms + self.clock() - at, horizon_ms
 
     def _begin_gen(self, timeout_ms: int) -> OpGen[Transaction]:
-        log_time_ms, horizon_ms = yield from self._estimate_gen()
+        now_ms, horizon_ms = yield from self._estimate_gen()
         if not self.session:
             raise NoQuorum("this process has no session")
-        gtid = self._minter.mint(max(log_time_ms, horizon_ms), self.session)
-        return Transaction(
-            gtid, self.node, self._node_tag, log_time_ms + timeout_ms, self.clock() + timeout_ms
-        )
+        gtid = self._minter.mint(max(now_ms, horizon_ms), self.session)
+        return Transaction(gtid, self.node, self._node_tag, now_ms + timeout_ms, self.clock() + timeout_ms)
 
     @property
     def deadline_ms(self) -> int:

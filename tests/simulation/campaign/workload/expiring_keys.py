@@ -8,8 +8,9 @@ from coordlib.api.core.base import ABSENT
 from coordlib.api.maps.backends import KeyExpiry
 from coordlib.ops.request import OpGen, Pause
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
+from tests.simulation.checks.ttls import Ttls
 
-__all__ = ["ExpiringKeys"]
+__all__ = ["TTLS_MS", "ExpiringKeys"]
 
 MAP: Final = "leases"
 TTLS_MS: Final = (100, 1000, 5000, 20_000)
@@ -24,9 +25,7 @@ class _Lease(NamedTuple):
 
 class ExpiringKeys(Service):
     """
-    Checked: no key ends before its time. In the end there is none whose time is over or whose process has ended.
-
-    The time between a write and the end of its key is that of the history of the key: the cluster's own.
+    Checked: keys end on time (`Ttls`). In the end there is none whose time is over or whose process has ended.
     """
 
     name = "expiring_keys"
@@ -36,6 +35,10 @@ class ExpiringKeys(Service):
         super().__init__(site)
         self._leases: list[_Lease] = []
         self._left: dict[str, _Lease] = {}
+        self._ttls = Ttls(site.world)
+
+    def check(self) -> None:
+        self._ttls.check()
 
     def begin(self, worker: Worker) -> None:
         stream = worker.stream(self.site, self.name)
@@ -46,22 +49,19 @@ class ExpiringKeys(Service):
         ttl_ms = stream.choice(TTLS_MS) if not is_ephemeral or stream.random() < 0.3 else None
         lease = _Lease(f"lease-{len(self._leases)}", worker, KeyExpiry(ttl_ms, is_ephemeral))
         self._leases.append(lease)
-        operation = self.site.map(MAP, worker, stream)._put_gen(lease.key, 1, None, lease.expiry)
+        if ttl_ms is not None and not is_ephemeral:
+            self._ttls.writing(MAP, lease.key, ttl_ms)
+        ttl = None if ttl_ms is None else ttl_ms / 1000
+        operation = self.site.map(MAP, worker, stream)._put_gen(lease.key, 1, None, ttl, is_ephemeral)
         self.site.begin(worker, self.name, f"put of {lease.key}", operation, lambda _: None)
 
     def _look(self, worker: Worker, lease: _Lease) -> None:
         def ended(task: Task) -> None:
             if task.outcome is not Outcome.DONE or len(task.result) != 2:
                 return
-            end, begin = task.result
-            if begin.time is None:
-                return  # the history does not have the write any more
             self.site.marks.hit("lease_over")
-            lasted_ms = (end.time - begin.time).total_seconds() * 1000
-            if end.value is not ABSENT or (not lease.expiry.with_session and lasted_ms < lease.expiry.ttl_ms):
-                self.site.broken(
-                    "expiring_keys", f"{lease.key} lasted {lasted_ms} ms, and it was {lease.expiry}"
-                )
+            if task.result[0].value is not ABSENT:
+                self.site.broken("expiring_keys", f"{lease.key} was written twice: {task.result}")
 
         operation = self.site.map(MAP, worker)._history_gen(lease.key, None)
         self.site.begin(worker, self.name, f"history of {lease.key}", operation, ended)

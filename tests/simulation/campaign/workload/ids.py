@@ -41,14 +41,14 @@ __all__ = ["Handle", "Ids", "Name"]
 
 EPOCH_MS: Final = 1_600_000_000_000
 UNSET_EPOCH_MS: Final = 1
-"""The epoch if wall clocks differ so much that log_time may stay in 1970."""
+"""The epoch if wall clocks differ much."""
 
 SANE_OFFSET_MS_MAX: Final = 3000
 AHEAD_MS_MAX: Final = 3000
 """Ids may be a second ahead if many are needed. The rest is for clocks and late replies."""
 
 BEHIND_MS_MAX: Final = 62_000
-"""log_time may be a minute behind the median of the wall clocks before it jumps."""
+"""The reports of wall clocks may be held back for a minute. Then the date follows them back."""
 
 CLOSE_MS: Final = 1000
 PAUSED_MS: Final = 50
@@ -403,7 +403,8 @@ class Ids(Service):
                     self._record_return(handle, args)
                 elif args[0] in (IdWindows.lease.number, IdWindows.renew.number):
                     self._count_operation(handle.worker)
-                    handle.generator.stretch_ms = max(handle.generator.stretch_ms, args[-1])
+                    window_ms = args[3 if args[0] == IdWindows.lease.number else 4]
+                    handle.generator.stretch_ms = max(handle.generator.stretch_ms, window_ms)
                 try:
                     reply = yield step
                 except GeneratorExit:
@@ -451,7 +452,7 @@ class Ids(Service):
         others.append(window)
 
     def _record_extension(self, handle: Handle, args: list[Any], results: list[Any]) -> None:
-        _, _, worker, number, _ = args
+        _, _, worker, number, *_ = args
         until, _ = results
         generator = handle.generator
         windows = generator.windows.get(worker, [])
@@ -590,7 +591,7 @@ class Ids(Service):
             try:
                 yield Request(RequestKind.COMMAND, body, worker.process.clock() + 3000)
             except UsageError:
-                return False  # log_time is in 1970, because no quorum of clocks has agreed yet
+                return False  # the date is more than a year behind
             return True
 
         def ended(task: Task) -> None:
@@ -610,7 +611,9 @@ class Ids(Service):
     def read_back(self, worker: Worker, client: str) -> OpGen[None]:
         """Check the generator with few workers: after all windows have ended, all workers are free, and there are no more."""
         generator = self._generators[1]
-        if not generator.windows or generator.stretch_ms > 5000:
+        observer = self.site.world.observer
+        set_back_ms = 0 if observer is None else observer.date_set_back_ms  # leases last so much longer
+        if not generator.windows or max(generator.stretch_ms, set_back_ms) > 5000:
             return  # the wait would be too long
         layout = generator.layout
         fields = (
@@ -623,7 +626,7 @@ class Ids(Service):
         )
         body = IdWindows.lease.encode(generator.name.encode(), fields, 30_000)
         process = worker.process
-        limit = process.clock() + 2 * generator.stretch_ms + 5000
+        limit = process.clock() + 2 * generator.stretch_ms + set_back_ms + 5000
         taken: dict[int, None] = {}
         while len(taken) < layout.workers:
             try:

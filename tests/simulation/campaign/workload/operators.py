@@ -6,7 +6,7 @@ from typing import Final
 
 from coordlib.api.admin.operating import pieces_gen, transfer_gen
 from coordlib.machine import Machine
-from coordlib.machine.ids import DEFAULT_EPOCH_MS, IdWindows
+from coordlib.machine.ids import DEFAULT_EPOCH_MS, SKIP_MS_MAX, IdWindows
 from coordlib.machine.locks import Locks
 from coordlib.machine.streams import StoredEvent, Streams
 from coordlib.machine.transactions import Transactions
@@ -81,12 +81,16 @@ class Operators(Service):
     def judge(self) -> None:
         site = self.site
         original: Machine = site.world.up_members[0].machine
-        if not site.are_clocks_bounded or original.log_time_ms < DEFAULT_EPOCH_MS:
+        if not site.are_clocks_bounded or original.date_ms < DEFAULT_EPOCH_MS:
             return  # a restore needs the time of day
-        now_ms = original.log_time_ms
-        # The lost cluster may have skipped ids. Then the operator has to say how far.
-        ahead_ms = original.kind(IdWindows).ahead_ms
-        ids_until_ms = now_ms + ahead_ms + original.limits.ids_window_ms_max
+        machines = [original, *self._states]
+        now_ms = max(machine.date_ms for machine in machines)
+        # The lost cluster may have skipped ids, or its date may have gone back. Then the operator has to say how far.
+        lead_ms = original.kind(IdWindows).lead_ms()
+        ahead_ms = max(lead_ms, *[each.kind(Transactions).now_ms - each.date_ms for each in machines])
+        if ahead_ms > SKIP_MS_MAX // 2:
+            return  # a restore would refuse it
+        ids_until_ms = original.date_ms + lead_ms + original.limits.ids_window_ms_max
         before = original
         for machine in reversed(
             self._states
@@ -100,7 +104,7 @@ class Operators(Service):
                 "revisions": machine.applied_index <= before.applied_index,
                 "tokens": _last_token(machine) < _last_token(before),
                 "ids": machine.kind(IdWindows).floor_ms < ids_until_ms,
-                "transactions": machine.kind(Transactions).horizon_ms <= before.log_time_ms,
+                "transactions": machine.kind(Transactions).horizon_ms <= before.kind(Transactions).now_ms,
             }.items():
                 if is_repeated:
                     site.broken("restores", f"a restored cluster may repeat {what} of the lost one")

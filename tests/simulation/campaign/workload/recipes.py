@@ -18,6 +18,7 @@ from coordlib.ops.request import OpGen, Pause
 from coordlib.testing.simulation.choices import Stream
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 from tests.simulation.checks.contents import Contents, Place
+from tests.simulation.checks.ttls import shortest_ms
 
 __all__ = ["Recipes"]
 
@@ -72,7 +73,7 @@ class Recipes(Service):
         self._failed_joins: dict[Place, Task] = {}
         self._parties: dict[str, int | None] = {}  # the result of each wait; None: broken
         self._parts: list[set[str]] = [set()]  # that were begun, for each latch
-        self._wins: list[tuple[int, int]] = []  # log_time before and after
+        self._wins: list[tuple[int, int]] = []  # the world's time before and after
         self._wrong = ""
 
     def worker_started(self, worker: Worker) -> None:
@@ -157,14 +158,12 @@ class Recipes(Service):
             self.site.broken("latch", f"{latch} is open after the parts {sorted(parts)}")
 
     def _period_gen(self, worker: Worker, stream: Stream) -> OpGen[None]:
-        observer = self.site.world.observer
-        if observer is None:
-            return
-        began_ms = observer.decisions.log_time_ms
+        world = self.site.world
+        began_ms = world.now
         if (yield from once_per_gen(worker.process, NAME, PERIOD_MS / 1000)):
-            now_ms = observer.decisions.log_time_ms
+            now_ms = world.now
             for other in self._wins:
-                if now_ms - min(began_ms, other[0]) < PERIOD_MS:
+                if now_ms - min(began_ms, other[0]) < shortest_ms(world, PERIOD_MS):
                     self.site.broken(
                         "once per", f"two callers have won, within {other} and {began_ms, now_ms}"
                     )

@@ -3,12 +3,14 @@
 * A name is on one shard, whoever asks, and also if that process has only just started.
 * Names with one tag work together: a lock guards a map, and a transaction writes a map and a stream.
 * A subscription returns the events of all shards once and in order, and another one goes on after any of them.
+* A key with a ttl ends on time.
 * An atomic step with two tags is refused.
 * A transaction has one outcome in its shard and in a database, although recovery does not know the shard.
 """
 
 from __future__ import annotations
 
+import itertools
 import threading
 import time
 from collections import Counter
@@ -18,15 +20,18 @@ from uuid import UUID
 
 from coordlib.api.cluster.cluster import Cluster
 from coordlib.errors import DefiniteError, IndeterminateError, NoQuorum, UsageError
+from coordlib.sharding import shard_of, tag_of
 from coordlib.testing.checkers import Verdict, check
 from coordlib.testing.history import HistoryWriter
 from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.testing.simulation.world import World
 from coordlib.txn.branches import Vote
 from tests.simulation.campaign.workload import STEPS_MAX
+from tests.simulation.campaign.workload.expiring_keys import TTLS_MS
 from tests.simulation.campaign.workload.load import Load
 from tests.simulation.campaign.workload.site import Marks, Site
 from tests.simulation.campaign.workload.stores import Book, BookBranch, Connection, LastBook, Part
+from tests.simulation.checks.ttls import Ttls
 
 __all__ = ["Shop"]
 
@@ -64,7 +69,10 @@ class _Branch(BookBranch):
 class Shop:
     """Run `work` in each application. At the end call `stop`, run `read_back` in one more, and call `judge`."""
 
-    def __init__(self, world: World, load: Load, history: HistoryWriter, marks: Marks) -> None:
+    def __init__(
+        self, world: World, load: Load, history: HistoryWriter, marks: Marks, ttls: list[Ttls]
+    ) -> None:
+        self._ttls = ttls  # of each shard
         self.operations = 0
         self.is_read = False
         self._site = Site(world, load, history=history, marks=marks)
@@ -73,6 +81,7 @@ class Shop:
         self._working: list[ClientProcess] = []  # once for each thread
         self._counts: Counter[str] = Counter()  # the highest acknowledged one, by tag
         self._told: dict[str, bool] = {}  # whether an order is committed, as its caller has heard
+        self._numbers = itertools.count()
         self._in_maps: list[Any] = []
         self._in_streams: list[str] = []
 
@@ -102,7 +111,17 @@ class Shop:
             self._order(cluster, tag, database)
 
         def repeat() -> None:
-            actions = (self._put, self._put, self._get, self._get, self._count, self._mix, order, order)
+            actions = (
+                self._put,
+                self._put,
+                self._get,
+                self._get,
+                self._count,
+                self._mix,
+                self._expire,
+                order,
+                order,
+            )
             while not self._site.is_stopped:
                 with suppress(IndeterminateError):
                     with suppress(DefiniteError):
@@ -143,6 +162,12 @@ class Shop:
             site.history.fail(token, site.time_ns())
             raise
         site.history.ok(token, None, site.time_ns())
+
+    def _expire(self, cluster: Cluster, tag: str) -> None:
+        name, key = f"{tag}-leases", f"lease-{next(self._numbers)}"
+        ttl_ms = self._chance.choice(TTLS_MS)
+        self._ttls[shard_of(tag_of(name), len(self._ttls))].writing(name, key, ttl_ms)
+        cluster.map(name).add(key, ttl=ttl_ms / 1000)
 
     def _get(self, cluster: Cluster, tag: str) -> None:
         site, begin_ns = self._site, self._site.time_ns()
