@@ -210,7 +210,15 @@ class _LockBase:
 
     @property
     def grant(self) -> Grant | None:
-        """The grant that this handle holds now, if any."""
+        """The caller's grant of this handle, even a lost one. If it has none: the handle's latest, unless that is released."""
+        own = [hold.grant for hold in self._holds.of(self._caller()) if hold.is_open]
+        return own[0] if own else self._latest_grant
+
+    def _caller(self) -> Owner | None:
+        return threading.current_thread()
+
+    @property
+    def _latest_grant(self) -> Grant | None:
         grant = self._grant
         return None if grant is None or grant._is_released else grant
 
@@ -678,6 +686,12 @@ class AsyncLock(_LockBase, AsyncBlock):
 
     .. versionadded:: 0.1
     """
+
+    def _caller(self) -> Owner | None:
+        try:
+            return _current_task()
+        except RuntimeError:  # no event loop runs here
+            return None
 
     async def acquire(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
         """See `Lock.acquire`."""

@@ -116,7 +116,7 @@ class _ElectionBase:
     @property
     def grant(self) -> Grant | None:
         """The grant of this candidate while it leads. It reads the clock, and does not ask the cluster."""
-        grant = self._lock.grant
+        grant = self._lock._latest_grant
         return None if grant is None or grant.lost else grant
 
     @property
@@ -136,7 +136,7 @@ class _ElectionBase:
 
     def _holds(self) -> list[Hold]:
         """What `resign` ends, in whichever thread or task it began: the latest leadership."""
-        grant = self._lock.grant
+        grant = self._lock._latest_grant
         return [] if grant is None else list(grant._holds)
 
     def _lost(self, grant: Grant) -> None:

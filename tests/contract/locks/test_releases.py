@@ -60,6 +60,16 @@ def test_a_thread_does_not_release_what_it_has_not_got(
     assert is_held(cluster, grant)
 
 
+@pytest.mark.threads_only("the proxy reads a property outside of its task")
+def test_a_shared_handle_shows_each_caller_its_own_grant(
+    cluster: coordlib.Cluster, other: ThreadPoolExecutor
+) -> None:
+    """Otherwise `tx.release(lock.grant)` would end the acquisition of another thread."""
+    permits = cluster.semaphore("a", 2)
+    own, theirs = permits.acquire(), other.submit(permits.acquire).result()
+    assert (permits.grant, other.submit(lambda: permits.grant).result()) == (own, theirs)
+
+
 @for_any_thread
 def test_a_lock_can_be_passed_to_another_thread(cluster: coordlib.Cluster, kind: str) -> None:
     """Its release means the oldest acquisition, and never that of a block."""
