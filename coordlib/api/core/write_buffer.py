@@ -408,9 +408,9 @@ class WriteBuffer:
         self.check_open()
         self._guards[guard] = None
 
-    def release(self, lock: bytes, sequence: int) -> None:
+    def release(self, lock: bytes, sequence: int, session: int) -> None:
         self.check_open()
-        part = Locks.give_back.part(lock, sequence)
+        part = Locks.give_back.part(lock, sequence, session)
         self._parts[part] = part
 
     def check_open(self) -> None:

@@ -599,8 +599,7 @@ class _TransactionBase:
         ]
         try:
             for grant in grants:
-                if not grant.lost:  # its sequence means another acquisition in the next session
-                    buffer.release(grant._lock_name, grant._sequence)
+                buffer.release(grant._lock_name, grant._sequence, grant._view.session_id)
             self._leave()  # what a signal handler writes from here on would be lost in it
             record.change = buffer.change(has_branches=bool(record.participants))
             commit = commit_gen(record, coordinator.context, until_applied=self._options.until_applied)

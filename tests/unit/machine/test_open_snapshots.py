@@ -102,6 +102,7 @@ SITUATIONS: dict[str, Situation] = {
     "a lock is demanded back": lambda s: (s.quiet, Locks.revoke.encode(b"desk")),
     "a multilock queues": lambda s: (s.quiet, Locks.claim.encode([b"door", b"free"])),
     "a kept lock is recalled": lambda s: (s.quiet, Locks.acquire.encode(b"kept", False)),
+    "a kept lock is only recalled": lambda s: (s.quiet, Locks.recall.encode(b"kept")),
     "a delay ends": lambda s: (0, Locks.tidy.encode()),
     "a key is put": lambda s: (s.quiet, Maps.put.encode(b"many", b"new", b"v")),
     "a key is put again": lambda s: (s.quiet, Maps.put.encode(b"many", b"0", b"new")),

@@ -635,7 +635,7 @@ class BankProcess:
         buffer.put(VAULTS, name, encode(grant._token), guard)
         transfer.is_releasing = stream.random() < 0.6
         if transfer.is_releasing:
-            buffer.release(grant._lock_name, grant._sequence)
+            buffer.release(grant._lock_name, grant._sequence, grant._view.session_id)
         if stream.random() < 0.15:
             # Continue without noticing that the lock has another holder.
             yield from self._release_gen(transfer)
