@@ -9,12 +9,13 @@
     ├─ DefiniteError              did not happen and will not
     │  ├─ NotLeader · NoQuorum · Overloaded · QuotaExceeded · StartError · WaitTimeout · UpgradeNeeded
     │  ├─ ConditionFailed > VersionConflict · KeyMissing · KeyExists · RevisionCompacted
-    │  ├─ LockTimeout · LockCancelled · LockLost · NotHolder · UpgradeConflict
+    │  ├─ LockTimeout · LockCancelled · StaleGrant · NotHolder · UpgradeConflict
     │  ├─ SessionExpired · IdLeaseExpired · IdOverflow
     │  └─ ServiceUnreachable · TransactionAborted > TransactionConflict
     ├─ IndeterminateError         may have happened, or may still happen
     │  ├─ CommitTimeout · LeadershipLost · CallTimeout · CallLost
     │  └─ TransactionOutcomeUnknown · HeuristicOutcome
+    ├─ LockLost                   a lock ended while it was in use; a StaleGrant is one, too
     ├─ ServiceError               a service raised: also a TransactionAborted in a transaction, else an IndeterminateError
     ├─ ValueUnreadable            a stored value does not fit the map's value_type
     ├─ ProtocolError              LocalProtocolError · RemoteProtocolError · AuthenticationError
@@ -66,6 +67,7 @@ __all__ = [
     "ServiceError",
     "ServiceUnreachable",
     "SessionExpired",
+    "StaleGrant",
     "StartError",
     "StorageCorrupt",
     "StorageFailed",
@@ -276,10 +278,20 @@ class UpgradeConflict(DefiniteError):
     code = "upgrade-conflict"
 
 
-class LockLost(DefiniteError):
-    """The grant no longer holds the lock. Every command guarded by it was refused."""
+class LockLost(CoordError):
+    """
+    The lock was lost, and another process may have held it since.
+
+    A release and the end of a block raise this class itself. It is not definite: what was done under the lock stays done.
+    """
 
     code = "lock-lost"
+
+
+class StaleGrant(LockLost, DefiniteError):
+    """The call needs a lock that is no longer held, for example as the guard of a write. The call did nothing."""
+
+    code = "stale-grant"
 
 
 class NotHolder(DefiniteError, RuntimeError, ValueError):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from contextvars import Context
 from functools import partial
 from typing import Any
 
@@ -33,7 +34,7 @@ class Mutex(CacheMutex):
         grant = None
         try:
             self._lock = self._new_lock()  # any thread may release a handle that it has not used
-            grant = self._lock.acquire(wait)
+            grant = Context().run(self._lock.acquire, wait)  # no part of the caller's transaction
         finally:
             if grant is None:
                 self._creator.release()
@@ -42,7 +43,7 @@ class Mutex(CacheMutex):
     def release(self) -> None:
         try:
             with suppress(LockLost):  # at worst the value was created twice
-                self._lock.release()
+                Context().run(self._lock.release)
         finally:
             self._creator.release()
 

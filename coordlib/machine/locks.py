@@ -25,7 +25,7 @@ from itertools import islice
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
 from coordlib.cbor import decode, encode
-from coordlib.errors import LockLost, UpgradeConflict, UsageError, invariant
+from coordlib.errors import StaleGrant, UpgradeConflict, UsageError, invariant
 from coordlib.machine.commands import (
     UINT_MAX,
     Name,
@@ -276,7 +276,7 @@ class Locks(Kind):
         if beside:
             base = self._find(locks[0], self.context.session, beside)
             if base is None or not base.token or base.until_ms or base.demand == Demand.BREAK:
-                raise LockLost("the grant to upgrade or downgrade has ended", lock=locks[0])
+                raise StaleGrant("the grant to upgrade or downgrade has ended", lock=locks[0])
             if {permits, base.terms.permits} != {1, SHARED}:
                 raise UsageError("only a reader can be upgraded, and only the writer can be downgraded")
             first = self._lock(locks[0]).waiter
@@ -441,13 +441,13 @@ class Locks(Kind):
         Refuse a command whose guard does not hold. Returns the holder.
 
         Raises:
-            LockLost: The lock has another holder, or none.
+            StaleGrant: The lock has another holder, or none.
         """
         held = self.table.get(lock)
         holder = None if held is None else held.holders.get(token) or held.holder
         if holder is None or holder.until_ms or not 0 <= token - holder.token < holder.terms.tokens:
             present = 0 if holder is None or holder.until_ms else holder.token
-            raise LockLost(
+            raise StaleGrant(
                 f"token {token} is not that of the lock's holder ({present or 'nobody'}): refused",
                 lock=lock,
                 token=token,

@@ -243,7 +243,7 @@ class Transactions(Kind):
         It is for locks that `decide` cannot have as guards: another shard or a database decides, or a service holds them.
 
         Raises:
-            LockLost: A guard does not hold. Nothing was changed.
+            StaleGrant: A guard does not hold. Nothing was changed.
         """
         _check_participants(gtid, participants)
         for lock, token in guards:

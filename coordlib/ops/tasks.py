@@ -173,7 +173,8 @@ async def _perform_together(driver: RequestDriver, steps: Sequence[Request | Do]
         BaseException: What interrupted this task, or one of the steps. All of them have ended then: the next step may
             use the same connections.
     """
-    tasks = [asyncio.ensure_future(_begin(driver, step)) for step in steps]
+    loop = asyncio.get_running_loop()  # first: the block of a destroyed task ends without one
+    tasks = [asyncio.ensure_future(_begin(driver, step), loop=loop) for step in steps]
     interrupt: BaseException | None = None
     pending = set(tasks)
     while pending:

@@ -11,13 +11,13 @@ something else, and branches have prepared  by `pin_gen`, and then by the clock 
 something else, and nothing has prepared    by the holder's clock               never: no branch is left to wait for
 ==========================================  ==================================  =================================
 
-`machine.locks` explains pins. What must not live here: which locks a transaction has (`api.locks.transactions`).
+`machine.locks` explains pins. What must not live here: which locks a transaction has (`api.transactions.locks`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from coordlib.errors import CoordError
 from coordlib.machine.transactions import Transactions
@@ -26,7 +26,7 @@ from coordlib.txn.outcomes import ALL_HIGHEST
 from coordlib.txn.participants import BranchKey
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["HeldLock", "loss_of", "pin_gen", "unpin_gen"]
+__all__ = ["HeldLock", "ServiceLocks", "loss_of", "pin_gen", "unpin_gen"]
 
 
 class HeldLock(NamedTuple):
@@ -42,6 +42,15 @@ class HeldLock(NamedTuple):
     ensure_held: Callable[[], None]
     guard: tuple[bytes, int] | None
     shard: int | None
+
+
+class ServiceLocks(Protocol):
+    """The locks that a service has taken in another application's transaction."""
+
+    def held(self) -> list[HeldLock]: ...
+
+    def abandon(self) -> None:
+        """Release them. Neither blocks nor raises."""
 
 
 def loss_of(locks: Sequence[HeldLock]) -> CoordError | None:

@@ -29,6 +29,7 @@ from coordlib.errors import CoordError, UsageError, invariant
 from coordlib.ops.request import Do, OpGen, Outcome, Together
 from coordlib.txn.branches import Branch, Finish
 from coordlib.txn.gtid import BranchName
+from coordlib.txn.locks import ServiceLocks, loss_of, pin_gen, unpin_gen
 from coordlib.txn.participants import LocalParticipant, finish_all_gen
 from coordlib.txn.recovery import Recovery, heuristic_gen, outcome_gen
 from coordlib.txn.service import ServiceCall, ServiceReply, Status, Verb, text_of_error
@@ -45,6 +46,7 @@ ASK_AFTER_MS: Final = 1000
 """Time from a vote to the first question for the outcome. The time doubles with each question."""
 
 ASK_EVERY_MS_MAX: Final = 5000
+UNPIN_MS: Final = 500
 
 Key = tuple[bytes, int]
 
@@ -62,7 +64,9 @@ class ServiceBranch:
         is_busy: A call of this branch is running.
         doomed: Why the branch will vote NO, or "".
         has_conflict: It is doomed by a conflict with another transaction.
+        has_pins: Its locks may wait for its prepared branches.
         expires_ms: By this process's clock. An ACTIVE branch rolls back then.
+        locks: Those that its handlers have taken. They are held until it ends.
         notes: Data that handlers keep for the transaction.
         decision: Whether to commit, once that is known.
     """
@@ -76,9 +80,11 @@ class ServiceBranch:
         "expires_ms",
         "gtid",
         "has_conflict",
+        "has_pins",
         "is_abort_requested",
         "is_busy",
         "key",
+        "locks",
         "next_question_ms",
         "node",
         "node_tag",
@@ -107,10 +113,11 @@ class ServiceBranch:
         self.is_busy = False
         self.is_abort_requested = False
         self.doomed = ""
-        self.has_conflict = False
+        self.has_conflict = self.has_pins = False
         self.decision: bool | None = None
         self.next_question_ms = 0
         self.questions = 0
+        self.locks: ServiceLocks | None = None
         self.notes: dict[Any, Any] = {}
         self._branch_count = 0
 
@@ -288,6 +295,8 @@ class ServiceBranches:
         with self._lock:
             invariant(self.live.pop(branch.key, None) is branch, "a service branch ended twice")
             self._remember(branch.key, _Ended(is_committed, branch.seq, reply))
+        if branch.locks is not None:
+            branch.locks.abandon()
         return reply
 
     # -- phases
@@ -317,6 +326,12 @@ class ServiceBranches:
             for participant, outcome in zip(branch.participants, outcomes, strict=True)
         ]
         failed = next((vote.error for vote in votes if vote.error is not None), None)
+        prepared = [key for participant in branch.participants for key in participant.prepared]
+        locks = [] if branch.locks is None else branch.locks.held()
+        if failed is None and prepared and locks:
+            branch.has_pins = True
+            failed = yield from pin_gen(branch.gtid, prepared, locks, branch.expires_ms)
+        failed = failed or loss_of(locks)
         if failed is not None:
             # If a branch stays prepared because its rollback fails, recovery finds it in its resource.
             yield from self._tell_gen(branch, False)
@@ -324,13 +339,14 @@ class ServiceBranches:
         branch.participants = [participant for participant in branch.participants if participant.prepared]
         if not branch.participants:
             return self._end(branch, True, ServiceReply(Status.READ_ONLY))
-        prepared = [list(key) for participant in branch.participants for key in participant.prepared]
         with self._lock:
             branch.state = BranchState.PREPARED
             branch.next_question_ms = self._recovery.clock() + ASK_AFTER_MS
-        return ServiceReply(Status.VOTED, prepared)
+        return ServiceReply(Status.VOTED, [list(key) for key in prepared])
 
     def _one_phase_gen(self, branch: ServiceBranch) -> OpGen[ServiceReply]:
+        if branch.locks is not None and (loss := loss_of(branch.locks.held())) is not None:
+            branch.doomed = branch.doomed or str(loss)
         if branch.doomed or branch.is_abort_requested or len(branch.participants) != 1:
             return (yield from self._prepare_gen(branch))
         (participant,) = branch.participants
@@ -362,7 +378,12 @@ class ServiceBranches:
     def _tell_gen(
         self, branch: ServiceBranch, commit: bool
     ) -> OpGen[tuple[list[LocalParticipant], list[bytes], list[tuple[bytes, Finish]]]]:
-        return finish_all_gen(branch.participants, commit, self._recovery.clock() + ASK_EVERY_MS_MAX)
+        deadline_ms = self._recovery.clock() + ASK_EVERY_MS_MAX
+        waiting, finished, heuristics = yield from finish_all_gen(branch.participants, commit, deadline_ms)
+        if branch.has_pins and finished:
+            branches = [(branch.gtid, bqual) for bqual in finished]
+            yield from unpin_gen(branches, self._recovery.clock() + UNPIN_MS, self._recovery.forget)
+        return waiting, finished, heuristics
 
     # -- without a call
 

@@ -13,7 +13,7 @@ from coordlib.api.locks.grants import Grant, GrantCallbacks, cancel_task
 from coordlib.api.locks.holds import LOST_HOLDS_MAX, Hold
 from coordlib.api.locks.lock import AsyncLock, Lock
 from coordlib.cbor import encode
-from coordlib.errors import CommitTimeout, ForkedError, LockLost, NoQuorum, NotHolder, SessionExpired
+from coordlib.errors import CommitTimeout, ForkedError, LockLost, NoQuorum, SessionExpired, UsageError
 from coordlib.machine.locks import Demand, Locks
 from coordlib.ops.request import FOREVER_MS, Expiry, OpGen, Pause, Request, SessionState, SessionView
 
@@ -316,7 +316,7 @@ def test_a_stranger_cannot_end_one_of_several_blocks() -> None:
     lock = Node(*[GRANTED] * 2, ("held",)).lock
     with lock:
         lock._acquire(None, lock._holds.for_block(threading.Thread()))
-        with pytest.raises(NotHolder):
+        with pytest.raises(UsageError):
             lock._holds.to_leave(threading.Thread(), None)
 
 

@@ -137,6 +137,9 @@ class Cluster(ClusterBase):
         """
         The lock `name`, for a `with` block, which returns the grant. This alone sends nothing.
 
+        A lock that is released inside a transaction stays held until that has ended, and the transaction can take it again.
+        Taking a lock there raises TransactionConflict if the wait may be a deadlock, or a database has taken its snapshot.
+
         Args:
             timeout: Seconds to wait for the lock: in a `with` block, and in `acquire()`. None: without a limit.
             ttl: Seconds after which a grant ends, unless `grant.extend()` is called: for a holder that hangs while its process
@@ -515,6 +518,9 @@ class Cluster(ClusterBase):
 
         It reads maps at one revision, and writes them when it commits. Databases keep their own isolation: the whole is
         atomic, but not isolated.
+
+        It commits only while the locks in and around it are held, and they pass on only when every database has finished.
+        The decision checks a lock if the lock's shard makes it. Otherwise the holder's clock is read just before the commit.
 
         Args:
             options: timeout, isolation, ack, read_only, propagation: see

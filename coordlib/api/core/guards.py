@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.routing import root_of, together
-from coordlib.errors import ClusterClosed, LockLost, UsageError
+from coordlib.errors import ClusterClosed, StaleGrant, UsageError
 from coordlib.ops.request import OpGen
 from coordlib.wire.messages import RequestKind
 
@@ -34,7 +34,7 @@ def guard_of(guard: Guard | None, node: Node) -> EncodedGuard:
 
     Raises:
         UsageError: It is no grant, or one of another cluster, whose locks may have the same names and tokens.
-        LockLost: Its handle was closed.
+        StaleGrant: Its handle was closed.
         NoQuorum: It is a grant of another handle, and this one does not know its cluster yet.
     """
     if guard is None:
@@ -49,7 +49,7 @@ def guard_of(guard: Guard | None, node: Node) -> EncodedGuard:
             theirs = other.cluster_uuid
         except ClusterClosed as error:
             message = "the handle that held the lock was closed, which released it"
-            raise LockLost(message, token=guard.token) from error
+            raise StaleGrant(message, token=guard.token) from error
         if theirs != node.cluster_uuid:
             raise UsageError("guard is a grant of another cluster: its lock protects nothing here")
     together(node, other)  # raises if the lock may be on another shard

@@ -195,6 +195,8 @@ class WriteBuffer:
         why_read_only: The error text for a write, if writes are refused.
     """
 
+    locks: Any  # those of its transaction, which sets this: see `api.transactions.locks`
+
     def __init__(
         self,
         node: Node,
@@ -213,6 +215,7 @@ class WriteBuffer:
         self._why_read_only = why_read_only
         self._is_serializable = is_serializable
         self._pin: int | None = None
+        self._has_older_reads = False  # than the last lock that it took
         self._reads: dict[Place, tuple[bytes | None, int]] = {}  # value and revision
         # Map, range, limit -> what was found, and the condition that it is still there.
         self._scans: dict[tuple[bytes, Span, int | None], tuple[dict[bytes, bytes], Part]] = {}
@@ -234,6 +237,12 @@ class WriteBuffer:
         if not self.has_ended:
             self.shard = together(self.shard, node)
 
+    def lock_taken(self) -> None:
+        """A value that is read again under the lock must be the present one, whatever the isolation is."""
+        self._has_older_reads = self._pin is not None
+        if self.turn is not None:
+            self.turn.may_wait = False  # the holder of the turn may need the lock
+
     # -- reading
 
     def get_gen(self, name: bytes, key: bytes) -> OpGen[bytes | None]:
@@ -245,6 +254,8 @@ class WriteBuffer:
         place = (name, key)
         if place in self._writes:
             return self._writes[place]
+        if self._has_older_reads and (place in self._reads or (name, EVERYTHING, None) in self._scans):
+            yield from self._pin_gen()
         if (name, EVERYTHING, None) in self._scans:
             return self._scans[name, EVERYTHING, None][0].get(key)
         if place not in self._reads:
@@ -265,6 +276,8 @@ class WriteBuffer:
         if question not in self._answers:
             results = yield from self._pin_gen(question)
             self._answers[question] = results, condition(*results)
+        elif self._has_older_reads:
+            yield from self._pin_gen()
         return self._answers[question][0]
 
     def _pin_gen(self, question: Part | None = None, *more: Part) -> OpGen[list[Any]]:
@@ -279,7 +292,7 @@ class WriteBuffer:
             failed, index, *results = yield from self._read_gen([*reads.values(), *more], question)
             if failed >= 0:
                 raise self._conflict(index, [*reads, *more][failed])
-        self._pin = index
+        self._pin, self._has_older_reads = index, False
         return results
 
     def _read_gen(self, conditions: list[Part], question: Part | None) -> OpGen[list[Any]]:
@@ -330,6 +343,8 @@ class WriteBuffer:
         wanted = None if limit is None else limit + len(own)
         if (name, span, wanted) not in self._scans:
             self._scans[name, span, wanted] = yield from self._read_range_gen(name, span, wanted)
+        elif self._has_older_reads:
+            yield from self._pin_gen()
         found = dict(self._scans[name, span, wanted][0])
         for key, value in own.items():
             if value is None:

@@ -12,18 +12,18 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from coordlib.api.core.base import Node, Token
 from coordlib.api.core.guards import EncodedGuard
-from coordlib.errors import FlavourError, LockLost, UsageError, invariant
+from coordlib.errors import FlavourError, StaleGrant, UsageError, invariant
 from coordlib.machine import commands
-from coordlib.machine.locks import AcquisitionState, Demand, Locks
+from coordlib.machine.locks import AcquisitionState, Demand, Locks, Terms
 from coordlib.ops.pool import WorkerPool
-from coordlib.ops.request import FOREVER_MS, PiggybackedCommand, Request, SessionState, SessionView
+from coordlib.ops.request import FOREVER_MS, OpGen, PiggybackedCommand, Request, SessionState, SessionView
 
 if TYPE_CHECKING:
     from asyncio import Task
@@ -47,11 +47,16 @@ class _Handle(Protocol):
 
     name: str
     _lock_name: bytes
+    _names: list[bytes]
+    _terms: Terms
+    _holds: Any
     _on_lost: GrantCallback | None
     _on_suspended: GrantCallback | None
 
     @property
     def _node(self) -> Node: ...
+
+    def _release_gen(self, grant: Grant) -> OpGen[bool]: ...
 
 
 class GrantState:
@@ -72,6 +77,7 @@ class Grant:
 
     _owner: Owner | None = None
     _limit: _Limit | None = None  # only with a ttl
+    _parts: Sequence[Grant] = ()  # see `Hold.parts`: it is lost with any of them
     _until_ms = FOREVER_MS
     _is_released = False
     _is_lost = False
@@ -103,6 +109,16 @@ class Grant:
         return self._lock._node
 
     @property
+    def _uses(self) -> list[Any]:
+        """The application's holds, oldest first. The others are those of transactions."""
+        return [hold for hold in list(self._holds) if hold.owner is not None]
+
+    @property
+    def _is_left(self) -> bool:
+        """Whether the application has released it. A transaction may still hold it."""
+        return self._is_released or (bool(self._holds) and not self._uses)
+
+    @property
     def state(self) -> str:
         """One of GrantState."""
         if self._is_released:
@@ -120,11 +136,12 @@ class Grant:
 
     def _has_ended(self) -> bool:
         now = self._lock._node.clock()
-        return self._is_lost or now >= self._until_ms or not self._view.is_valid(now)
+        has_ended = self._is_lost or now >= self._until_ms or not self._view.is_valid(now)
+        return has_ended or (bool(self._parts) and any(part.lost for part in self._parts))
 
     def remaining(self) -> float:
         """For how many seconds the lock is held at least, without any contact to the cluster."""
-        if self._is_released or self._is_lost or self._view.state >= SessionState.LOST:
+        if self._is_released or self._has_ended():
             return 0.0
         return max(0, min(self._until_ms, self._view.valid_until_ms) - self._lock._node.clock()) / 1000
 
@@ -133,7 +150,7 @@ class Grant:
         Begin the `ttl` of the lock again, from now on. Any thread may call it.
 
         Raises:
-            LockLost: The grant has ended.
+            StaleGrant: The grant has ended.
             UsageError: The lock has no `ttl`: it is held until it is released.
         """
         if self._limit is None:
@@ -149,28 +166,28 @@ class Grant:
         Return if the lock is held at this moment, by the holder's own pessimistic clock.
 
         Raises:
-            LockLost: It is not, or not for certain. Stop the work that it protected.
+            StaleGrant: It is not, or not for certain. Stop the work that it protected.
         """
         state = self.state
         if state == GrantState.RELEASED:
-            raise LockLost(f"lock {self.name!r} was released", token=self._token)
+            raise StaleGrant(f"lock {self.name!r} was released", token=self._token)
         if self._view.state is SessionState.INHERITED:
-            raise LockLost(self._whose(), token=self._token)
+            raise StaleGrant(self._whose(), token=self._token)
         if self._view.state is SessionState.CLOSED:
-            raise LockLost(
+            raise StaleGrant(
                 f"the handle that held lock {self.name!r} was closed, which released it", token=self._token
             )
         if state == GrantState.LOST:
             if self._is_broken:
                 text = f"lock {self.name!r} (token {self._token}) was broken, and another process may hold it now"
-                raise LockLost(text, token=self._token)
+                raise StaleGrant(text, token=self._token)
             if self._limit is not None and self._lock._node.clock() >= self._until_ms:
-                raise LockLost(
+                raise StaleGrant(
                     f"lock {self.name!r} (token {self._token}) was lost: it was neither released nor extended within its ttl "
                     f"of {self._limit.ttl_ms / 1000:g} s, and another process may hold it now",
                     token=self._token,
                 )
-            raise LockLost(
+            raise StaleGrant(
                 f"lock {self.name!r} (token {self._token}) was lost: this process could not reach the cluster in time, "
                 "and another process may hold it now",
                 token=self._token,
@@ -190,6 +207,13 @@ class Grant:
         """Release it, without waiting for the cluster. It may be repeated."""
         self._released()
         self._send_release()
+
+    def _end_uses(self) -> None:
+        """Release it without waiting, or leave that to the transaction that holds it."""
+        for hold in self._uses:
+            hold.end()
+        if not self._holds:
+            self._give_back()
 
     def _send_release(self) -> None:
         if self._view.state < SessionState.LOST:

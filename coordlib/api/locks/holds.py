@@ -2,7 +2,7 @@
 Holds: which `with` block or call of `acquire` a release ends.
 
 A `Grant` is what the cluster has given. A `Hold` is one use of it by the application. The grant is released when its last
-hold ends. Only a reentrant lock has several holds of one grant.
+hold ends. A reentrant lock has several holds of one grant. A transaction has one, too: see `transactions.locks`.
 
 Invariant: a hold ends once, and by its own block, its own thread or task, or a caller that stands in for them: see `Holds`.
 
@@ -14,24 +14,60 @@ from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Sequence
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from coordlib.errors import NotHolder
+from coordlib.errors import NotHolder, UsageError
 
 if TYPE_CHECKING:
     from coordlib.api.locks.grants import Grant, Owner
 
-__all__ = ["Hold", "Holds"]
+__all__ = ["Hold", "Holds", "open_holds"]
 
 LOST_HOLDS_MAX: Final = 100
 """A handle remembers so many lost acquisitions that nobody has released."""
 
 
+_PRUNE_AFTER: Final = 16
+
+
+class _Begun(NamedTuple):
+    """A linked list of the holds that a context has begun, newest first. Copies of the context share it."""
+
+    hold: weakref.ref[Hold]
+    older: _Begun | None
+    room: int  # how many more may be added before those that have ended are dropped
+
+
+_begun: ContextVar[_Begun | None] = ContextVar("coordlib_holds", default=None)
+
+
+def open_holds() -> list[Hold]:
+    """The holds that the caller is inside of: its own, and those that were open when its context was copied."""
+    found, link = [], _begun.get()
+    while link is not None:
+        if (hold := link.hold()) is not None and hold.is_open:
+            found.append(hold)
+        link = link.older
+    return found
+
+
+def _note(hold: Hold) -> None:
+    """Add a hold to this context, in constant time on average. Its end needs no step here: it may be in another context."""
+    link = _begun.get()
+    if link is not None and not link.room:
+        link, holds = None, open_holds()
+        for each in reversed(holds):
+            link = _Begun(weakref.ref(each), link, len(holds) + _PRUNE_AFTER)
+    _begun.set(_Begun(weakref.ref(hold), link, _PRUNE_AFTER if link is None else link.room - 1))
+
+
 class Hold:
-    """One `with` block, or one successful call of `acquire`."""
+    """One `with` block, or one successful call of `acquire`. That of a transaction has no owner."""
 
     grant: Grant | None = None
+    parts: Sequence[Hold] = ()  # of further grants, if a transaction had some names of a multilock already
 
     def __init__(self, holds: Holds, owner: Owner | None, *, is_block: bool) -> None:
         self.holds = holds
@@ -46,13 +82,22 @@ class Hold:
         return grant is not None and self in grant._holds and not grant._is_released
 
     def begin(self, grant: Grant) -> None:
+        """Begin it for the application: a release finds it, and so does a commit in this context."""
+        _note(self)
         self.grant, self._all = grant, self.holds.table()
         grant._holds[self] = self._all[self] = None
+
+    def attach(self, grant: Grant) -> None:
+        """Begin it for a caller that ends it itself."""
+        self.grant = grant
+        grant._holds[self] = None
 
     def end(self) -> bool:
         """Returns whether this call has ended it. Then the caller must release the grant, unless that has other holds."""
         if not self.is_block:
             self._all.pop(self, None)
+        for part in self.parts:
+            part.abandon()
         grant = self.grant
         return grant is not None and grant._holds.pop(self, False) is None and not grant._is_released
 
@@ -85,7 +130,7 @@ class Holds:
 
     def __init__(self, name: str, *, counts: bool) -> None:
         self.name = name
-        self._counts = counts
+        self.counts = counts
         self._table: dict[Hold, None] = {}
         self._callers: weakref.WeakSet[Owner] = weakref.WeakSet()
 
@@ -120,7 +165,7 @@ class Holds:
         self._callers.add(owner)
         self._forget_ended()
         for hold in self.of(owner):
-            is_replaced = not self._counts and hold.grant is not None and hold.grant.lost
+            is_replaced = not self.counts and hold.grant is not None and hold.grant.lost
             if hold.is_block and (is_replaced or not hold.is_open):
                 return hold
         return Hold(self, owner, is_block=False)
@@ -134,7 +179,7 @@ class Holds:
     def to_release(self, owner: Owner) -> list[Hold]:
         """The holds that a `release` of this caller may end, in the order in which it does."""
         own = [hold for hold in self.of(owner) if hold.is_open]
-        if self._counts:
+        if self.counts:
             own.sort(key=lambda hold: hold.is_block)  # a block releases its hold itself
         elif own:
             return own
@@ -170,7 +215,7 @@ class Holds:
         own = [each for each in blocks if each.owner is owner]
         # Another thread may have entered it, for example in a fixture.
         if not own and len({each.owner for each in blocks}) != 1:
-            raise NotHolder(
+            raise UsageError(
                 f"lock {self.name!r}: this thread or task is in no `with` block of this handle, and it is not clear "
                 "which block ends. Give each block its own handle: cluster.lock(...)"
             )

@@ -4,6 +4,7 @@
 and `cache` build on these three. `grants` has what a holder gets, and `holds` says what a release ends.
 
 To follow an acquisition, read `Lock._acquire`, `_acquire_gen`, `_try_gen`, `_claim_gen` and `_wait_gen`.
+In a transaction, `transactions.locks` decides when these steps run, and keeps the grant.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypedDict, cast
 from coordlib.api.core.base import LOOK_AGAIN_SECONDS, AsyncBlock, Node, ask_gen
 from coordlib.api.core.blocks import watched_exit
 from coordlib.api.core.codec import encode_name
-from coordlib.api.core.routing import shard_for, together
+from coordlib.api.core.routing import root_of, shard_for, together
+from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, current_transaction, innermost
 from coordlib.api.locks.grants import Grant, GrantCallback, _Limit, cancel_task, check_callback
 from coordlib.api.locks.holds import Hold, Holds
 from coordlib.api.locks.recall import RECALL_MS, is_taken_gen
@@ -34,8 +36,8 @@ from coordlib.errors import (
     LockLost,
     LockTimeout,
     NoQuorum,
-    Overloaded,
     SessionExpired,
+    StaleGrant,
     UsageError,
 )
 from coordlib.machine import commands
@@ -94,7 +96,8 @@ class Contender(NamedTuple):
     Attributes:
         owner: The name of its process. Empty if the process has died.
         state: "holding", "waiting", "keeping" (with `keep=True`: its process may not use it now), "broken" (it has
-            not confirmed that yet), or "delayed" (it has died, see `delay=`).
+            not confirmed that yet), "delayed" (it has died, see `delay=`), or "finishing" (it has left, but a database has
+            not finished its transaction).
         token, held_seconds: 0 for a waiter.
     """
 
@@ -205,6 +208,33 @@ class _LockBase:
         self._base = base
         return self
 
+    def _for_part(self, names: list[bytes], reader: Grant | None) -> _LockBase:
+        """A plain handle with the same options for some of the names. With a reader's grant, it upgrades that."""
+        part = _LockBase.__new__(_LockBase)
+        vars(part).update(vars(self), _names=names, _lock_name=names[0])
+        return part._permitting(self._terms.permits, reader)
+
+    def _transaction(self, found: Enclosing | None) -> WriteBuffer | None:
+        """Of these blocks, the innermost transaction of this lock's cluster handle, if it still takes locks."""
+        while found is not None and found.node is not root_of(self._node):
+            found = found.outer
+        if found is None or found.buffer.has_ended:
+            return None
+        return found.buffer if found.buffer.locks.is_open else None
+
+    def _acquire_in(
+        self, buffer: WriteBuffer, timeout: float | None, attempt: _Attempt, hold: Hold
+    ) -> OpGen[Grant]:
+        """The operation that acquires it in a transaction, and begins the hold."""
+        return cast(OpGen[Grant], buffer.locks.acquire_gen(self, timeout, attempt, hold, buffer))
+
+    def _end_hold(self, hold: Hold) -> Grant | None:
+        """End a hold. A transaction that the caller is in keeps its grant. Returns the grant, unless it had ended before."""
+        grant, buffer = hold.grant, self._transaction(current_transaction.get())
+        if buffer is not None and hold.is_open:
+            buffer.locks.keep(grant)
+        return grant if hold.end() else None
+
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
 
@@ -220,7 +250,7 @@ class _LockBase:
     @property
     def _latest_grant(self) -> Grant | None:
         grant = self._grant
-        return None if grant is None or grant._is_released else grant
+        return None if grant is None or grant._is_left else grant
 
     def cancel(self) -> None:
         """
@@ -301,7 +331,7 @@ class _LockBase:
                 attempt.limit.begin(grant)
             self._register(grant)
             if self._base is not None and self._terms.permits > 1:
-                self._base._give_back()  # a downgrade
+                self._base._end_uses()  # a downgrade
             return grant
         except BaseException:
             if attempt.limit is not None:
@@ -315,7 +345,7 @@ class _LockBase:
         _, demand = view.notices.get(grant._sequence, (0, Demand.NONE))
         if demand == Demand.BREAK or grant.lost:
             grant._give_back()
-            error = LockLost if demand == Demand.BREAK or grant._is_broken else SessionExpired
+            error = StaleGrant if demand == Demand.BREAK or grant._is_broken else SessionExpired
             raise error(f"lock {self.name!r} was granted, but lost before this process could use it")
         return demand
 
@@ -393,7 +423,7 @@ class _LockBase:
             raise
         state, token, _ = commands.decode_reply(reply)
         if state != AcquisitionState.HELD:
-            raise LockLost(f"the place in the queue of lock {self.name!r} was taken away", lock=self.name)
+            raise StaleGrant(f"the place in the queue of lock {self.name!r} was taken away", lock=self.name)
         return int(token)
 
     def _withdraw_gen(self, ask: Request, view: SessionView) -> OpGen[None]:
@@ -423,7 +453,7 @@ class _LockBase:
             reply = yield Request(RequestKind.COMMAND, body, deadline, view=view)
         except SessionExpired:
             return False
-        except (NoQuorum, Overloaded, IndeterminateError):
+        except (DefiniteError, IndeterminateError):
             if view.state >= SessionState.LOST:
                 return False
             # Sent again in the background until it is confirmed or the session ends. Both free the lock.
@@ -451,6 +481,8 @@ class _LockBase:
                 self._grant = None
             if wait is not False:
                 return False
+        elif not grant._uses:
+            grant._owner = None  # only a transaction holds it: `cancel_task` has no block to end
         was_lost = grant._has_ended()
         if was_lost and grant._view.state is SessionState.INHERITED:
             raise ForkedError(grant._whose())
@@ -568,7 +600,8 @@ class Lock(_LockBase):
             NoQuorum: The timeout is over, and the cluster could not be asked; nothing happened.
             CommitTimeout, LeadershipLost: The same, but it was asked; a grant that still comes is given back.
             SessionExpired: The session has ended, and with it another lock of this thread, or the timeout is over.
-            LockLost: It was broken as soon as it was granted.
+            StaleGrant: It was broken as soon as it was granted.
+            TransactionAborted: In a transaction, whose timeout is over or which has a conflict: see `Cluster.lock`.
         """
         within = self._timeout_of(blocking, timeout)
         try:
@@ -590,6 +623,8 @@ class Lock(_LockBase):
         attempt = _Attempt()
         attempt.owner = hold.owner
         try:
+            if (buffer := self._transaction(innermost())) is not None:
+                return self._node.run(self._acquire_in(buffer, timeout, attempt, hold))
             grant = self._take_at_once(attempt) or self._node.run(self._acquire_gen(timeout, attempt))
             hold.begin(grant)
             return grant
@@ -625,11 +660,10 @@ class Lock(_LockBase):
     def _end(self, hold: Hold, wait: bool | None = None) -> bool:
         """End a hold, and release its grant if it was the last one. False: it had ended before."""
         try:
-            grant = hold.grant
-            if grant is None or not hold.end():
+            if (grant := self._end_hold(hold)) is None:
                 return False
             if not self._release_at_once(grant, wait):
-                self._check_release(grant, self._node.run(self._release_gen(grant)))
+                self._check_release(grant, self._node.run(grant._lock._release_gen(grant)))
             return True
         except CoordError:
             raise
@@ -704,6 +738,8 @@ class AsyncLock(_LockBase, AsyncBlock):
     async def _acquire(self, timeout: float | None, hold: Hold) -> Grant:
         attempt = _Attempt()
         attempt.owner = hold.owner
+        if (buffer := self._transaction(innermost())) is not None:
+            return await self._node.arun(self._acquire_in(buffer, timeout, attempt, hold))
         grant = self._take_at_once(attempt) or await self._node.arun(self._acquire_gen(timeout, attempt))
         hold.begin(grant)
         return grant
@@ -716,11 +752,10 @@ class AsyncLock(_LockBase, AsyncBlock):
         raise self._holds.not_held()
 
     async def _end(self, hold: Hold, wait: bool | None = None) -> bool:
-        grant = hold.grant
-        if grant is None or not hold.end():
+        if (grant := self._end_hold(hold)) is None:
             return False
         if not self._release_at_once(grant, wait):
-            self._check_release(grant, await self._node.arun(self._release_gen(grant)))
+            self._check_release(grant, await self._node.arun(grant._lock._release_gen(grant)))
         return True
 
     async def __aenter__(self) -> Grant:

@@ -25,7 +25,7 @@ from coordlib.api.core.routing import root_of, together
 from coordlib.api.core.write_buffer import enclosing
 from coordlib.api.maps.backends import ReplicatedMap, encode_ttl, reach_writes_gen
 from coordlib.api.maps.map import ABSENT, AsyncMap, Map
-from coordlib.errors import LockLost, QuotaExceeded, UsageError, invariant
+from coordlib.errors import QuotaExceeded, StaleGrant, UsageError, invariant
 from coordlib.machine import commands
 from coordlib.machine.maps import Maps
 from coordlib.machine.transactions import Transactions, TxStatus
@@ -137,7 +137,7 @@ class _BatchBase:
         return self._with(_otherwise=otherwise, _node=self._shard_with(writes))
 
     def guard(self, grant: Guard) -> Self:
-        """Add a guard: the commit raises LockLost unless the grant is still valid."""
+        """Add a guard: the commit raises StaleGrant unless the grant is still valid."""
         guard = guard_of(grant, self._node)
         assert guard is not None
         return self._with(_guards=(*self._guards, guard), _node=together(self._node, grant._node))
@@ -204,7 +204,7 @@ class _BatchBase:
             yield from reach_writes_gen(self._node, [write[1] for write in then + otherwise], revision)
             return _result(failed, revision)
         if reason == "lock-lost":
-            raise LockLost("a lock that guards the batch is no longer held; nothing was written")
+            raise StaleGrant("a lock that guards the batch is no longer held; nothing was written")
         invariant(reason == "quota", "a batch was refused for %r", reason)
         raise QuotaExceeded("it would exceed a replicated limit; nothing was written")
 
@@ -241,7 +241,7 @@ class Batch(_BatchBase):
         Execute it: one log entry, or none if there is nothing to write. A batch can be committed several times.
 
         Raises:
-            LockLost: A guard did not hold; nothing was written.
+            StaleGrant: A guard did not hold; nothing was written.
             QuotaExceeded: A replicated limit would be exceeded; nothing was written.
             NoQuorum, Overloaded: Nothing happened.
             CommitTimeout, LeadershipLost: All of it may have happened, or still may. Or it has, and a sequential map of this

@@ -146,7 +146,7 @@ class Counter(_CounterBase):
             guard: A grant. The change is refused unless the lock is still held by it.
 
         Raises:
-            LockLost: The guard did not hold; nothing was changed.
+            StaleGrant: The guard did not hold; nothing was changed.
             QuotaExceeded: The value would have more than 64 bits, or there are too many counters; nothing was changed.
         """
         return self._node.run(self._add_gen(amount, guard))

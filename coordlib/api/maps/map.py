@@ -625,7 +625,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
                 `watch` of the key says when. A process has at most 4,096 of them.
 
         Raises:
-            LockLost: The guard did not hold; nothing was written.
+            StaleGrant: The guard did not hold; nothing was written.
         """
         return self._node.run(self._put_gen(key, value, guard, ttl, ephemeral))
 

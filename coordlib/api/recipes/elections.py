@@ -19,7 +19,7 @@ from coordlib.api.core.codec import decode_value, encode_key, encode_name, encod
 from coordlib.api.core.decorators import check_function, check_result
 from coordlib.api.core.guards import guard_of
 from coordlib.api.core.routing import shard_for
-from coordlib.api.locks.grants import Grant, GrantCallback, GrantState, cancel_task, check_callback
+from coordlib.api.locks.grants import Grant, GrantCallback, cancel_task, check_callback
 from coordlib.api.locks.holds import Hold
 from coordlib.api.locks.lock import AsyncLock, Lock, _Attempt, _LockBase
 from coordlib.api.maps.backends import ReplicatedMap, encode_ttl
@@ -137,7 +137,7 @@ class _ElectionBase:
     def _holds(self) -> list[Hold]:
         """What `resign` ends, in whichever thread or task it began: the latest leadership."""
         grant = self._lock._latest_grant
-        return [] if grant is None else list(grant._holds)
+        return [] if grant is None else grant._uses
 
     def _lost(self, grant: Grant) -> None:
         self._retract()  # the session lives on if the lock was broken
@@ -147,7 +147,7 @@ class _ElectionBase:
     def _retract(self) -> None:
         """Withdraw the announcements of grants that have ended."""
         for grant, ephemeral in self._announcements.copy().items():
-            if grant.state in (GrantState.RELEASED, GrantState.LOST):
+            if grant.lost or grant._is_left:
                 self._announcements.pop(grant, None)
                 with suppress(CoordError):  # the cluster was closed, which has removed it
                     self._node.driver.submit(ephemeral.withdrawal())

@@ -383,7 +383,7 @@ class Stream(_StreamBase):
 
         Raises:
             VersionConflict: The stream has another version, which the error names. Nothing was appended.
-            LockLost: The guard did not hold; nothing was appended.
+            StaleGrant: The guard did not hold; nothing was appended.
         """
         return self._node.run(self._append_gen(events, expected, id, metadata, guard))
 

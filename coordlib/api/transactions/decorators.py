@@ -11,6 +11,7 @@ from coordlib.api.core.decorators import check_function, check_result
 from coordlib.api.core.turns import Turn
 from coordlib.api.core.write_buffer import innermost
 from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.api.transactions.locks import Wanted
 from coordlib.api.transactions.transaction import AsyncTransaction, Options, Transaction, _TransactionBase
 from coordlib.backoff import backoff
 from coordlib.errors import (
@@ -73,6 +74,7 @@ class _Call:
         self._expires_ms = 0
         self._conflict: Exception | None = None  # of the last run that had one
         self._retries = self._pauses = 0
+        self._wanted: Wanted = {}
         self._turn: Turn | None = None
         if innermost() is None:  # an outer transaction may have the turn, or what its holder needs
             self._turn = Turn(node, function.options.timeout_ms, function.unwritten)
@@ -86,6 +88,17 @@ class _Call:
         self._transaction = transaction = kind(self._node, options)
         transaction._turn = self._turn
         return transaction
+
+    def first_steps(self) -> list[tuple[Node, OpGen[None]]]:
+        """For a run that has begun: the operations that take the locks of earlier runs, in order, and their nodes."""
+        assert self._transaction is not None
+        buffer = self._transaction._buffer
+        if buffer is None:
+            return []  # it has joined an outer one
+        locks = buffer.locks
+        locks.wanted, locks.may_run_again = self._wanted, self._retries != self._function.limit
+        wanted = [self._wanted[key] for key in sorted(self._wanted)]
+        return [(lock._node, locks.take_first_gen(lock, timeout, buffer)) for lock, timeout in wanted]
 
     def may_run_again(self, error: Exception) -> bool:
         """
@@ -125,6 +138,8 @@ class _Call:
         assert self._transaction is not None and self._conflict is not None
         buffer, record = self._transaction._buffer, self._transaction._record
         assert buffer is not None and record is not None
+        if buffer.locks.has_conflict:
+            return  # it waits for its locks instead
         subject = buffer.subject_of_conflict(record.failed_condition) or self._function.subject
         if self._turn is None or not (yield from self._turn.take_gen(buffer.shard, subject)):
             # The other writer takes no turns. Do not load the cluster with runs in vain.
@@ -165,6 +180,8 @@ def transactional(function: Callable[P, T], retries: Retries, options: Options) 
             while True:
                 try:
                     with call.next_run(Transaction):
+                        for node, step in call.first_steps():
+                            node.run(step)
                         result = check_result(function, function(*args, **kwargs))
                     call.end()  # an interrupt may hit this one or the one below, but not both
                     return result
@@ -190,6 +207,8 @@ def atransactional(function: Callable[P, T], retries: Retries, options: Options)
             while True:
                 try:
                     async with call.next_run(AsyncTransaction):
+                        for node, step in call.first_steps():
+                            await node.arun(step)
                         return check_result(function, await cast(Awaitable[Any], function(*args, **kwargs)))
                 except Exception as error:
                     if not call.may_run_again(error):

@@ -33,6 +33,7 @@ from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import decode_value, encode_value
 from coordlib.api.core.write_buffer import Enclosing, WriteBuffer
 from coordlib.api.transactions.coordinator import Coordinator, decider_service
+from coordlib.api.transactions.locks import TransactionLocks
 from coordlib.api.transactions.transaction import Options, Transaction
 from coordlib.errors import (
     ConfigError,
@@ -393,6 +394,7 @@ class Host:
             branch.enlist(JournalBranch(hosted.resource, branch.gtid, bqual, branch.deadline_ms, joined))
         # Changes of maps would have to be sent back to the caller. So they are refused.
         buffer = WriteBuffer(self._node, is_read_only=True, is_serializable=True, why_read_only=_NO_CHANGES)
+        buffer.locks = branch.locks = branch.locks or TransactionLocks(self._node, joined._active)
         joined._enclosing = Enclosing(self._node, buffer, joined, None)
         joined._enclosing.enter()
         try:

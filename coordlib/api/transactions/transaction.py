@@ -39,6 +39,7 @@ from coordlib.api.maps.counters import AsyncCounter, Counter, _CounterBase
 from coordlib.api.maps.map import AsyncMap, Map, _MapBase
 from coordlib.api.streams.stream import AsyncStream, Stream, _StreamBase
 from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.api.transactions.locks import TransactionLocks
 from coordlib.api.transactions.services import AsyncService, Service, _ServiceBase
 from coordlib.config import milliseconds
 from coordlib.errors import (
@@ -274,7 +275,12 @@ class _TransactionBase:
         record.doomed = record.doomed or f"an inner block raised {type(error).__name__}"
 
     def guard(self, grant: Guard) -> None:
-        """Commit only if this grant is still valid then. (`guard=` of a write does this, too.)"""
+        """
+        Let the decision check this grant, in one step with the commit. (`guard=` of a write does this, too.)
+
+        Every lock in or around the transaction is checked without this, but some only by the clock: see `Cluster.transaction`.
+        A guard makes the log decide. So it needs the shard of the maps, and resources that can prepare.
+        """
         guard = guard_of(grant, self._node)
         assert guard is not None
         self._open_buffer.use(grant._node)
@@ -295,9 +301,10 @@ class _TransactionBase:
             raise NotHolder(
                 f"another handle holds lock {grant.name!r}: release it there, and use guard() here"
             )
-        holds = [hold for hold in list(grant._holds) if hold.is_open]
+        holds = [hold for hold in grant._uses if hold.is_open]
         if not holds:
             raise NotHolder(f"lock {grant.name!r} (token {grant.token}) was released before")
+        self._open_buffer.locks.keep(grant)
         self._outermost._holds.append(holds[-1])
 
     @property
@@ -404,7 +411,9 @@ class _TransactionBase:
             buffer.turn, self._turn.may_wait = self._turn, True
         self._driver = sender(self._node, lambda: buffer.shard)
         buffer.expires_ms = self._node.clock() + options.timeout_ms
-        self._record, self._buffer = Record(b"", "", b"\0\0", NO_DEADLINE, buffer.expires_ms), buffer
+        record = Record(b"", "", b"\0\0", NO_DEADLINE, buffer.expires_ms)
+        buffer.locks = TransactionLocks(self._node, record)
+        self._record, self._buffer = record, buffer
         self._enclosing = Enclosing(self._node, buffer, self, innermost() if is_implicit else None)
         if is_implicit:
             self._enclosing.enter()
@@ -462,6 +471,8 @@ class _TransactionBase:
         if self._enclosing is not None and not self._has_nothing_to_end(error):
             self._leave()
             end(self._end_gen(error))
+        else:
+            self._abandon_locks()
 
     def _finalize(self) -> None:
         """The application has dropped it without ending it."""
@@ -533,6 +544,11 @@ class _TransactionBase:
                 raise
         finally:
             self._leave()
+            self._abandon_locks()
+
+    def _abandon_locks(self) -> None:
+        if self._buffer is not None and self._process is fork.process():
+            self._buffer.locks.abandon()
 
     def _before_commit_gen(self) -> OpGen[None]:
         """Run the application's last code in the transaction: hooks, and the flushes of an ORM. Each may cause more."""
@@ -576,7 +592,7 @@ class _TransactionBase:
                     record, coordinator.context
                 )  # interrupted before all participants were told
             if not isinstance(error, GeneratorExit):
-                yield from self._call_hooks_gen(record)
+                yield from self._after_end_gen(record)
             raise
         finally:
             if record.gtid and not is_finishing:
@@ -587,7 +603,7 @@ class _TransactionBase:
             yield from reach_writes_gen(buffer.shard, names, self.revision)
         except CommitTimeout as error:
             late = error
-        yield from self._call_hooks_gen(record)
+        yield from self._after_end_gen(record)
         if late is not None:
             raise late
 
@@ -595,13 +611,17 @@ class _TransactionBase:
         buffer, coordinator = self._buffer, self._coordinator
         assert buffer is not None
         grants = [
-            grant for hold in self._holds if (grant := hold.grant) and grant._holds.keys() <= {*self._holds}
+            grant
+            for hold in self._holds
+            if (grant := hold.grant) and buffer.locks.is_last_holder(grant, self._holds)
         ]
         try:
             for grant in grants:
                 buffer.release(grant._lock_name, grant._sequence, grant._view.session_id)
             self._leave()  # what a signal handler writes from here on would be lost in it
             record.change = buffer.change(has_branches=bool(record.participants))
+            buffer.locks.keep_open_ones()
+            record.locks = buffer.locks.held(buffer.shard)
             commit = commit_gen(record, coordinator.context, until_applied=self._options.until_applied)
             self._result = yield from once_routable(buffer.shard, commit)
         except TransactionOutcomeUnknown:
@@ -642,15 +662,27 @@ class _TransactionBase:
         finally:
             if record.gtid:
                 coordinator.ended(record.gtid)
-        yield from self._call_hooks_gen(record)
+        yield from self._after_end_gen(record)
 
     def _finish_later(self, finish: OpGen[None]) -> bool:
         """Run it in the background. False: too many wait already."""
         return self._coordinator.later(finish)
 
+    def _after_end_gen(self, record: Record) -> OpGen[None]:
+        """Release the locks, and then call the hooks, which may need them."""
+        assert self._buffer is not None
+        self._leave()
+        try:
+            yield from self._buffer.locks.release_gen(is_finished=record.state is State.ENDED)
+        except BaseException as error:
+            self._abandon_locks()
+            if not isinstance(error, GeneratorExit):
+                yield from self._call_hooks_gen(record)
+            raise
+        yield from self._call_hooks_gen(record)
+
     def _call_hooks_gen(self, record: Record) -> OpGen[None]:
         """Call the hooks for the outcome; none if it is not known. They are no longer in the transaction."""
-        self._leave()
         if record.outcome is None:
             return
         when = "on_commit" if record.outcome is State.COMMITTED else "on_abort"

@@ -418,9 +418,9 @@ def test_a_kept_lock_is_lent_again_only_after_its_guarded_writes() -> None:
             assert second.token == first.token + 1
             with pytest.raises(coordlib.LockLost):
                 data.put("k", 2, guard=first)
-        with pytest.raises(coordlib.TransactionAborted), cluster.transaction():
+        with pytest.raises(coordlib.TransactionAborted), cluster.transaction(implicit=False) as tx:
             with lock as third:
-                data.put("k", 3, guard=third)
+                tx.map("m").put("k", 3, guard=third)
             assert lock.acquire()
         assert data["k"] == 1
 

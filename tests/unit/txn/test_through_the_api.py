@@ -199,6 +199,65 @@ def test_sqlite_decides_for_databases_but_not_for_maps(
     assert (counters["last_resource"], counters.get("log_entries", 0)) == (1, 0)
 
 
+def count_under_a_lock(cluster: coordlib.Cluster, resource: Any, before: list[str], rival: Any) -> int:
+    """Run these statements. Then a rival inserts a row, and this takes a lock and counts the rows."""
+    with cluster.transaction() as tx:
+        cursor = tx.enlist(resource).cursor()
+        for statement in before:
+            cursor.execute(statement)
+        rival()
+        with cluster.lock("rows"):
+            cursor.execute("SELECT count(*) FROM api_row")
+            return int(cursor.fetchone()[0])
+
+
+READ = "SELECT * FROM api_row"
+REPEATABLE = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"
+
+
+@pytest.mark.parametrize(
+    ("name", "before", "runs"),
+    [
+        ("orders", [READ], 1),
+        ("orders", [REPEATABLE], 1),
+        ("orders", [REPEATABLE, READ], 2),
+        ("bills", ["SAVEPOINT a"], 1),
+        ("bills", [READ], 2),
+    ],
+)
+def test_a_lock_protects_no_read_from_an_older_snapshot(
+    cluster: coordlib.Cluster, request: pytest.FixtureRequest, name: str, before: list[str], runs: int
+) -> None:
+    """The function runs again if the database has taken its snapshot, and only then."""
+    resource = request.getfixturevalue(name)
+    calls: list[None] = []
+
+    def rival() -> None:
+        calls.append(None)
+        if len(calls) == 1:
+            with cluster.transaction(propagation="requires_new", timeout=60) as tx, cluster.lock("rows"):
+                insert(tx.enlist(resource), "a")
+
+    assert cluster.transactional(timeout=60)(count_under_a_lock)(cluster, resource, before, rival) == 1
+    assert len(calls) == runs
+
+
+def test_a_lock_asks_an_asynchronous_connection_for_its_snapshot(conninfo: str) -> None:
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            with contextlib.closing(PostgreSQL("orders", conninfo, is_durable=False)) as orders:
+                await cluster.resource(orders)
+                async with cluster.transaction(timeout=60) as tx:
+                    connection = await tx.enlist(orders)
+                    await connection.execute(REPEATABLE)
+                    async with cluster.lock("a"):
+                        await connection.execute(READ)
+                    await cluster.lock("b").acquire()
+
+    with pytest.raises(coordlib.TransactionConflict, match="took lock 'b' after 'orders'"):
+        asyncio.run(main())
+
+
 @pytest.mark.parametrize("kind", ["postgresql", "mariadb"])
 def test_sqlalchemy_sessions_and_connections(
     cluster: coordlib.Cluster, kind: str, request: pytest.FixtureRequest

@@ -1,0 +1,449 @@
+"""Locks in and around transactions: how long they are held, and what a commit does without them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import itertools
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import coordlib
+from coordlib.errors import DefiniteError, LockLost, NotHolder, TransactionAborted, TransactionConflict
+from coordlib.testing import Simulation
+from coordlib.txn.branches import PreparedBranch
+from tests.contract.locks.test_locks import run_simulated
+from tests.contract.transactions.test_transactions import LastStore, Store, StoreBranch
+from tests.programs import until
+
+Make = Callable[[coordlib.Cluster], Any]
+KINDS: dict[str, Make] = {
+    "lock": lambda cluster: cluster.lock("a"),
+    "kept": lambda cluster: cluster.lock("a", keep=True),
+    "rlock": lambda cluster: cluster.rlock("a"),
+    "reader": lambda cluster: cluster.rwlock("a").read(),
+    "semaphore": lambda cluster: cluster.semaphore("a", 1),
+    "multilock": lambda cluster: cluster.multilock(["b", "a"]),
+}
+every_kind = pytest.mark.parametrize("make", KINDS.values(), ids=list(KINDS))
+
+
+def outside(function: Callable[[], Any]) -> Any:
+    """Call it as another thread would: in no transaction and in no block."""
+    return contextvars.Context().run(function)
+
+
+def is_free(cluster: coordlib.Cluster, name: str = "a") -> bool:
+    def look() -> bool:
+        lock = cluster.lock(name)
+        if lock.acquire(False) is None:
+            return False
+        lock.release()
+        return True
+
+    return bool(outside(look))
+
+
+def states(cluster: coordlib.Cluster, name: str = "a") -> list[str]:
+    return [contender.state for contender in cluster.lock(name).contenders()]
+
+
+def write(tx: Any, *stores: Store) -> None:
+    for store in stores:
+        tx.enlist(store).append("row")
+
+
+# --- how long a lock is held ------------------------------------------------------------------------------
+
+
+@every_kind
+@pytest.mark.parametrize("commits", [True, False])
+def test_a_lock_is_held_until_its_transaction_has_ended(
+    cluster: coordlib.Cluster, make: Make, commits: bool
+) -> None:
+    """The transaction can take it again, with the same token. Hooks find it free."""
+    seen = []
+    with suppress(TransactionAborted), cluster.transaction(timeout=60) as tx:
+        lock = make(cluster)
+        with lock as first:
+            pass
+        assert (is_free(cluster), lock.grant) == (False, None)
+        with pytest.raises(NotHolder):
+            lock.release()
+        with make(cluster) as second:
+            assert second.token == first.token
+        tx.on_commit(lambda: seen.append(is_free(cluster)))
+        tx.on_abort(lambda: seen.append(is_free(cluster)))
+        if not commits:
+            tx.doom()
+    assert (seen, first.state) == ([True], "released")
+
+
+@every_kind
+def test_a_release_inside_waits_for_the_end_and_a_lock_may_outlive_it(
+    cluster: coordlib.Cluster, make: Make
+) -> None:
+    lock = make(cluster)
+    assert lock.acquire()
+    with cluster.transaction(timeout=60):
+        lock.release()
+        assert not is_free(cluster)
+        assert lock.acquire()
+    assert not is_free(cluster)
+    lock.release()
+    assert is_free(cluster)
+
+
+def test_a_transaction_gets_locks_that_overlap_with_its_own(cluster: coordlib.Cluster) -> None:
+    """A nested block, a writer after a reader, and a multilock of which it has a part."""
+    shared, last = cluster.rwlock("a"), cluster.multilock(["b", "c"])
+    with cluster.transaction(timeout=60):
+        with shared.read():
+            pass
+        with shared.write(), cluster.lock("a"):
+            assert cluster.lock("a").acquire(False) is None
+            assert outside(shared.read().locked)
+        with cluster.multilock(["a", "b"]):
+            pass
+        assert last.acquire()
+    assert [is_free(cluster, name) for name in "bc"] == [False, False]
+    last.release()
+    until(lambda: all(is_free(cluster, name) for name in "abc"))
+
+
+def test_a_multilock_is_lost_with_a_name_that_its_transaction_had_before(cluster: coordlib.Cluster) -> None:
+    with pytest.raises(LockLost), cluster.transaction(timeout=60):
+        with cluster.lock("a"):
+            pass
+        with cluster.multilock(["a", "b"]) as grant:
+            cluster.lock("a").break_()
+            assert grant.lost
+
+
+def test_a_downgrade_lets_no_reader_in_before_the_commit(cluster: coordlib.Cluster) -> None:
+    shared = cluster.rwlock("a")
+    with shared.write() as grant, ExitStack() as after:
+        with cluster.transaction(timeout=60):
+            after.enter_context(shared.downgrade(grant))
+            assert outside(shared.read().locked)
+        assert not shared.read().locked()
+
+
+async def test_tasks_of_one_transaction_exclude_each_other(cluster: coordlib.AsyncCluster) -> None:
+    inside = []
+
+    async def work(lock: Any) -> None:
+        async with lock:
+            inside.append(+1)
+            await cluster.lock("other").locked()
+            inside.append(-1)
+
+    for lock in cluster.lock("a"), cluster.semaphore("b", 1):
+        async with cluster.transaction(timeout=60):
+            await asyncio.gather(*[work(lock) for _ in range(3)])
+    assert inside == [+1, -1] * 6
+
+
+@pytest.mark.threads_only("the operation is a plain function")
+def test_a_service_holds_its_lock_until_its_part_has_ended(cluster: coordlib.Cluster) -> None:
+    """And it votes NO if it has lost the lock."""
+    store = cluster.resource(Store("orders"))
+
+    def place() -> None:
+        with cluster.lock("a"), cluster.transaction() as tx:
+            write(tx, store)
+
+    cluster.participant("orders")(SimpleNamespace(place=place))
+    for has_map in (False, True):
+        with cluster.transaction(timeout=60):
+            cluster.service("orders").place()
+            cluster.service("orders").place()
+            assert not is_free(cluster)
+            if has_map:
+                cluster.map("m")["k"] = 1
+        until(lambda: is_free(cluster))
+        with pytest.raises(TransactionAborted, match="vote-no"), cluster.transaction(timeout=60):
+            cluster.service("orders").place()
+            cluster.lock("a").break_()
+            if has_map:
+                cluster.map("m")["k"] = 1
+    assert len(store.rows) == 4
+
+
+# --- when it passes on ------------------------------------------------------------------------------------
+
+
+class SlowStore(Store):
+    """Its prepared branches commit only when `may_commit` is set."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        self.may_commit = threading.Event()
+
+    def finish(self, branch: PreparedBranch, commit: bool) -> Any:
+        self.may_commit.wait()
+        return super().finish(branch, commit)
+
+
+@pytest.mark.parametrize(
+    ("way", "decider"),
+    [
+        *itertools.product(["around", "kept", "acquired", "inside"], ["log", "last resource"]),
+        ("released", "log"),
+    ],
+)
+def test_a_lock_passes_on_only_when_every_branch_has_finished(
+    cluster: coordlib.Cluster, way: str, decider: str
+) -> None:
+    """With ack="decided", the block ends before that."""
+    first = cluster.resource(Store("first") if decider == "log" else LastStore("first"))
+    slow, lock = cluster.resource(SlowStore("slow")), cluster.lock("a", keep=way == "kept")
+    try:
+        with ExitStack() as around:
+            if way in ("around", "kept"):
+                around.enter_context(lock)
+            elif way != "inside":
+                lock.acquire()
+            with cluster.transaction(ack="decided", timeout=60) as tx, ExitStack() as inside:
+                if way == "inside":
+                    inside.enter_context(lock)
+                elif way == "released":
+                    assert lock.grant
+                    tx.release(lock.grant)
+                write(tx, first, slow)
+            if way == "acquired":
+                lock.release()
+        until(lambda: states(cluster) == ["finishing"])
+        assert lock.acquire(False) is None
+    finally:
+        slow.may_commit.set()
+    with lock:
+        assert slow.rows == ["row"]
+
+
+@pytest.mark.parametrize("names", [["{x}", "{x}-map"], ["{x}", "{y}-map"], ["{x}", "{z}-map"]], ids=" ".join)
+def test_a_lock_on_any_shard_waits_for_the_branches(names: list[str]) -> None:
+    with coordlib.local(shards=4) as cluster:
+        slow = cluster.resource(SlowStore("slow"))
+        try:
+            with cluster.lock(names[0]), cluster.transaction(ack="decided", timeout=60) as tx:
+                cluster.map(names[1])["k"] = 1
+                write(tx, slow)
+            assert states(cluster, names[0]) == ["finishing"]
+        finally:
+            slow.may_commit.set()
+        with cluster.lock(names[0]):
+            assert slow.rows == ["row"]
+
+
+@pytest.mark.parametrize("decider", ["log", "last resource"])
+@pytest.mark.parametrize("has_committed", [False, True])
+def test_the_lock_of_a_killed_holder_waits_for_recovery(decider: str, has_committed: bool) -> None:
+    """The holder dies after the decision: before its last branch commits, or before it can report that."""
+    first, slow = LastStore("first"), SlowStore("slow")
+
+    def holder(cluster: coordlib.Cluster) -> None:
+        cluster.resource(first), cluster.resource(slow)
+        slow.may_commit = threading.Event()
+        with cluster.lock("a"), cluster.transaction() as tx:
+            if decider == "log":
+                cluster.map("m")["k"] = 1
+            else:
+                write(tx, first)
+            write(tx, slow)
+
+    def successor(cluster: coordlib.Cluster) -> list[str]:
+        assert cluster.lock("a").acquire(timeout=30) is None
+        slow.may_commit = SimpleNamespace(wait=lambda: None)  # type: ignore[assignment]
+        if has_committed:
+            slow.finish(slow.prepared()[0], True)
+        cluster.resource(first), cluster.resource(slow)
+        with cluster.lock("a"):
+            return list(slow.rows)
+
+    with Simulation(1, members=1) as sim:
+        sim.start("holder", holder)
+        sim.run_until(lambda: "commit" in slow.log, seconds=30)
+        sim.kill("holder")
+        application = sim.start("successor", successor)
+        sim.run_until(lambda: application.is_done, seconds=100)
+    assert application.result == ["row"]
+
+
+# --- lost locks -------------------------------------------------------------------------------------------
+
+WORKS: dict[str, list[type[Store]]] = {
+    "maps": [],
+    "one phase": [Store],
+    "two phases": [Store, Store],
+    "last resource": [LastStore, Store],
+}
+
+
+@pytest.mark.parametrize("work", WORKS)
+@pytest.mark.parametrize("is_around", [True, False])
+def test_a_transaction_commits_only_while_its_locks_are_held(
+    cluster: coordlib.Cluster, work: str, is_around: bool
+) -> None:
+    """The locks add no log entry to a commit in one phase, and do not make a last resource impossible."""
+    stores = [cluster.resource(kind(f"store-{number}")) for number, kind in enumerate(WORKS[work])]
+    payments = cluster.map("payments")
+
+    def pay(is_broken: bool) -> None:
+        with ExitStack() as around:
+            if is_around:
+                around.enter_context(cluster.lock("a"))
+            with cluster.transaction(timeout=60) as tx:
+                if not is_around:
+                    with cluster.lock("a"):
+                        pass
+                write(tx, *stores)
+                if not stores:
+                    payments.add("ada", 1)
+                if is_broken:
+                    cluster.lock("a").break_()
+
+    pay(False)
+    with pytest.raises(TransactionAborted) as caught:
+        pay(True)
+    assert caught.value.reason == "lock-lost"
+    assert {len(store.rows) for store in stores} == {1} if stores else payments["ada"] == 1
+    assert not any(store.held for store in stores)
+    assert work != "one phase" or stores[0].log == ["one-phase", "rollback"]
+
+
+def test_the_decision_checks_a_lock_whose_holder_has_not_heard_of_the_loss(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        with pytest.raises(TransactionAborted, match="lock-lost"), cluster.lock("a"), cluster.transaction():
+            cluster.map("m")["k"] = 1
+            monkeypatch.setattr(coordlib.Grant, "ensure_held", lambda grant: None)
+            cluster.lock("a").break_(force=True)
+
+    run_simulated(main)
+
+
+def test_other_locks_do_not_concern_a_transaction(cluster: coordlib.Cluster) -> None:
+    """Those of blocks that have ended or belong to others, and one from `acquire` that was lost before."""
+    with ExitStack() as others, suppress(LockLost):
+        with cluster.lock("a"):
+            pass
+        outside(lambda: others.enter_context(cluster.lock("b")))
+        assert cluster.lock("c").acquire()
+        cluster.lock("b").break_()
+        cluster.lock("c").break_()
+        with cluster.transaction():
+            cluster.map("m")["k"] = 1
+        others.pop_all()
+    assert cluster.map("m")["k"] == 1
+
+
+@every_kind
+def test_the_loss_of_a_lock_does_not_say_that_nothing_happened(cluster: coordlib.Cluster, make: Make) -> None:
+    """A write that its guard has refused does."""
+    with pytest.raises(LockLost) as at_the_end, make(cluster) as grant:
+        cluster.map("m")["k"] = 1
+        cluster.lock("a").break_()
+        with pytest.raises(LockLost) as refused:
+            cluster.map("m").put("k", 2, guard=grant)
+    assert isinstance(refused.value, DefiniteError)
+    assert not isinstance(at_the_end.value, DefiniteError)
+
+
+# --- stale reads and deadlocks ----------------------------------------------------------------------------
+
+
+def test_a_value_that_was_read_before_a_lock_is_checked_when_it_is_read_under_it(
+    cluster: coordlib.Cluster,
+) -> None:
+    stock = cluster.map("stock")
+    stock["a"] = 1
+    with pytest.raises(TransactionConflict), cluster.transaction(isolation="snapshot", timeout=60):
+        assert stock["a"] == 1
+        outside(lambda: stock.put("a", 2))
+        with cluster.lock("a"):
+            stock["b"] = stock["a"]
+
+
+@pytest.mark.parametrize("timeout", [None, 0])
+def test_a_lock_after_a_snapshot_is_taken_first_in_the_next_run(
+    monkeypatch: pytest.MonkeyPatch, timeout: float | None
+) -> None:
+    """A block cannot run again, and does not commit even if it ignores the conflict."""
+    monkeypatch.setattr(StoreBranch, "has_snapshot", lambda branch: True, raising=False)
+    with coordlib.local() as cluster:
+        store, seen = cluster.resource(Store("orders")), []
+
+        def work() -> None:
+            seen.append(is_free(cluster))
+            with cluster.transaction() as tx:
+                write(tx, store)
+                with cluster.lock("a", timeout=timeout):
+                    pass
+
+        cluster.transactional(timeout=60)(work)()
+        assert (seen, store.rows) == ([True, False], ["row"])
+        with pytest.raises(TransactionAborted), cluster.transaction(timeout=60) as tx:
+            write(tx, store)
+            with pytest.raises(TransactionConflict, match="snapshot"):
+                cluster.lock("a").acquire()
+        assert store.rows == ["row"]
+
+
+@pytest.mark.parametrize("way", ["decorated", "one is outside", "blocks"])
+def test_opposite_orders_of_locks_end_in_a_conflict(way: str) -> None:
+    """A decorated function runs again. Of two blocks, one commits."""
+
+    def main(cluster: coordlib.Cluster) -> None:
+        have_one, runs = threading.Barrier(2), []
+
+        def work(first: str, second: str) -> None:
+            with cluster.lock(first):
+                runs.append(first)
+                if len(runs) <= 2:
+                    have_one.wait()
+            with cluster.lock(second):
+                cluster.map("m").add("k", 1)
+
+        def call(first: str, second: str) -> None:
+            if way == "blocks":
+                with cluster.transaction():
+                    work(first, second)
+            elif way == "one is outside" and first == "b":
+                cluster.locked(first)(cluster.transactional(work))("c", second)
+            else:
+                cluster.transactional(work)(first, second)
+
+        with ThreadPoolExecutor(2) as pool:
+            calls = [pool.submit(call, *names) for names in ("ab", "ba")]
+        errors = [type(each.exception()) for each in calls if each.exception()]
+        assert errors == [TransactionConflict] * (way == "blocks")
+        assert cluster.map("m")["k"] == 2 - len(errors)
+
+    run_simulated(main)
+
+
+def test_a_wait_for_a_lock_ends_with_its_own_timeout_or_that_of_the_transaction() -> None:
+    """Also in a run that takes its locks first."""
+
+    def main(cluster: coordlib.Cluster) -> None:
+        @cluster.transactional(timeout=30)
+        def work() -> None:
+            with cluster.lock("b"), cluster.lock("a", timeout=3):
+                pass
+
+        assert outside(cluster.lock("a").acquire)
+        with pytest.raises(coordlib.LockTimeout):
+            work()
+        with pytest.raises(TransactionAborted, match="deadline"), cluster.transaction(), cluster.lock("a"):
+            pass
+        assert is_free(cluster, "b")
+
+    run_simulated(main)
