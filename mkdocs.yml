@@ -87,6 +87,7 @@ nav:
           - consumers.md
           - eventsourcing.md
       - In your application:
+          - web-services.md
           - frameworks.md
           - adapters.md
           - asyncio.md

@@ -56,6 +56,7 @@ from coordlib.errors import (
     UsageError,
     ValueUnreadable,
     VersionConflict,
+    VoteMissing,
     WaitTimeout,
 )
 
@@ -94,6 +95,7 @@ if TYPE_CHECKING:
     from coordlib.api.streams.events import event
     from coordlib.api.streams.stream import ANY, EXISTS, NO_STREAM, Appended, AsyncStream, Event, Stream
     from coordlib.api.streams.subscriptions import AsyncSubscription, Subscription
+    from coordlib.api.transactions.exports import AsyncCalleeTransaction, CalleeTransaction, ExportedCall
     from coordlib.api.transactions.services import AsyncService, Service
     from coordlib.api.transactions.transaction import AsyncTransaction, Transaction
 
@@ -110,6 +112,7 @@ __all__ = [
     "AsyncAggregates",
     "AsyncBarrier",
     "AsyncBatch",
+    "AsyncCalleeTransaction",
     "AsyncCluster",
     "AsyncConsumerGroup",
     "AsyncCounter",
@@ -139,6 +142,7 @@ __all__ = [
     "BatchResult",
     "CallLost",
     "CallTimeout",
+    "CalleeTransaction",
     "Change",
     "Cluster",
     "ClusterClosed",
@@ -156,6 +160,7 @@ __all__ = [
     "Equals",
     "Event",
     "EventualMap",
+    "ExportedCall",
     "FatalError",
     "FlavourError",
     "ForkedError",
@@ -231,6 +236,7 @@ __all__ = [
     "Version",
     "VersionConflict",
     "VersionedValue",
+    "VoteMissing",
     "WaitTimeout",
     "Watch",
     "cancel_task",
@@ -267,6 +273,7 @@ _MODULES = {
     "streams.events": "event",
     "streams.stream": "ANY EXISTS NO_STREAM Appended AsyncStream Event Stream",
     "streams.subscriptions": "AsyncSubscription Subscription",
+    "transactions.exports": "AsyncCalleeTransaction CalleeTransaction ExportedCall",
     "transactions.services": "AsyncService Service",
     "transactions.transaction": "AsyncTransaction Transaction",
 }

@@ -14,7 +14,7 @@
     │  └─ ServiceUnreachable · TransactionAborted > TransactionConflict
     ├─ IndeterminateError         may have happened, or may still happen
     │  ├─ CommitTimeout · LeadershipLost · CallTimeout · CallLost
-    │  └─ TransactionOutcomeUnknown · HeuristicOutcome
+    │  └─ TransactionOutcomeUnknown · HeuristicOutcome · VoteMissing
     ├─ LockLost                   a lock ended while it was in use; a StaleGrant is one, too
     ├─ ServiceError               a service raised: also a TransactionAborted in a transaction, else an IndeterminateError
     ├─ ValueUnreadable            a stored value does not fit the map's value_type
@@ -82,6 +82,7 @@ __all__ = [
     "UsageError",
     "ValueUnreadable",
     "VersionConflict",
+    "VoteMissing",
     "WaitTimeout",
     "invariant",
 ]
@@ -379,6 +380,21 @@ class HeuristicOutcome(IndeterminateError):
     """A person ended a prepared branch against the decision. People must repair `branches` of `gtid`."""
 
     code = "heuristic"
+
+
+class VoteMissing(IndeterminateError):
+    """A callee answered without a vote. The transaction `gtid` aborts, but the callee may have committed by itself."""
+
+    code = "vote-missing"
+
+    @classmethod
+    def of(cls, why: str, gtid: bytes) -> VoteMissing:
+        """The error for this reason, with advice."""
+        return cls(
+            f"{why}. The transaction is aborted, but a callee without the middleware has committed its work by itself. Check "
+            "its data before you repeat the call, and give it the middleware and this cluster's secret",
+            gtid=gtid,
+        )
 
 
 class ServiceError(CoordError):

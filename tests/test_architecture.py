@@ -95,6 +95,7 @@ PURE = [
         for name in (
             "branches",
             "commit",
+            "exports",
             "gtid",
             "participants",
             "recovery",

@@ -338,7 +338,8 @@ def _record(arguments: argparse.Namespace, client: _TxClient, state: _State, bqu
     if not branches:
         print(f"nothing to do: transaction {name} is {_outcome(state)}, and has no unfinished branches")
         return 0
-    contradicts = {TxStatus.COMMITTED: False, TxStatus.ABORTED: True}.get(state.status) is arguments.is_commit
+    status = TxStatus.ABORTED if bqual is not None and _is_unlisted(bqual, state) else state.status
+    contradicts = {TxStatus.COMMITTED: False, TxStatus.ABORTED: True}.get(status) is arguments.is_commit
     verb = "committed" if arguments.is_commit else "rolled back"
     if not arguments.force:
         what = "\n".join(
@@ -404,6 +405,13 @@ def _skip(arguments: argparse.Namespace, client: _TxClient) -> int:
 # --- texts --------------------------------------------------------------------------------------------------
 
 
+def _is_unlisted(bqual: bytes, state: _State) -> bool:
+    """Whether it is a callee's branch that must not commit, although its transaction has."""
+    name = BranchName.unpack(bqual)
+    is_pending = any(branch.bqual == bqual for branch in state.pending)
+    return state.status is TxStatus.COMMITTED and name is not None and name.execution != 0 and not is_pending
+
+
 def _advice(bqual: bytes, state: _State) -> str:
     """Return what to do about a branch that a database still has prepared."""
     name = BranchName.unpack(bqual)
@@ -418,6 +426,8 @@ def _advice(bqual: bytes, state: _State) -> str:
         return (
             "compare this branch with the other databases of the transaction, then use `coordlib tx resolve`"
         )
+    if _is_unlisted(bqual, state):
+        return "the decision does not list this branch of a callee: if it is still prepared, recovery rolls it back"
     return "any process that has registered this database ends the branch within half a minute"
 
 

@@ -1,15 +1,21 @@
-"""Django: locks on the cluster that the setting `COORDLIB_HANDLE` names."""
+"""Django: locks, and transactions over HTTP, on the cluster that the setting `COORDLIB_HANDLE` names."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
+from asgiref.sync import async_to_sync, iscoroutinefunction, markcoroutinefunction, sync_to_async
 from django.conf import settings
+from django.core.handlers.exception import response_for_exception
+from django.http import HttpResponse
 
 from coordlib.api.locks.lock import Lock
 from coordlib.contrib.common import cluster_of
+from coordlib.contrib.web import ENVIRON_KEY, VOTE_HEADER, Answer, call_name, note_status
+from coordlib.errors import AuthenticationError, TransactionAborted
 
-__all__ = ["lock"]
+__all__ = ["TransactionMiddleware", "lock"]
 
 
 def lock(name: str, **options: Any) -> Lock:
@@ -22,3 +28,53 @@ def lock(name: str, **options: Any) -> Lock:
         ConfigError: The setting names no `Cluster`.
     """
     return cluster_of(getattr(settings, "COORDLIB_HANDLE", None)).lock(name, **options)
+
+
+class TransactionMiddleware:
+    """
+    Run each request that carries a transaction inside of it. Put it first in `MIDDLEWARE`, so that every response has a vote.
+
+    The view's part ends when it has returned its response. A streamed body is read after that, outside of it.
+
+    .. versionadded:: 0.1
+    """
+
+    sync_capable = async_capable = True
+
+    def __init__(self, get_response: Callable[[Any], Any]) -> None:
+        self._get_response = get_response
+        self._is_async = iscoroutinefunction(get_response)
+        if self._is_async:
+            markcoroutinefunction(self)
+        self._cluster = cluster_of(getattr(settings, "COORDLIB_HANDLE", None))
+        self._cluster.is_ready()  # starts it: branches of a dead worker must not wait for the next transaction
+
+    def __call__(self, request: Any) -> Any:
+        if ENVIRON_KEY not in request.META:
+            return self._get_response(request)
+        if self._is_async:
+            # Django's connections belong to the thread of the request, so the vote is made there.
+            return sync_to_async(self._serve)(request, async_to_sync(self._get_response))
+        return self._serve(request, self._get_response)
+
+    def _serve(self, request: Any, get_response: Callable[[Any], Any]) -> Any:
+        name = call_name(request.method, request.path, request.META.get("QUERY_STRING", ""))
+        try:
+            transaction = self._cluster.join_transaction(request.META[ENVIRON_KEY], name)
+        except (AuthenticationError, TransactionAborted) as error:
+            answer = Answer.refusal(error)
+            return HttpResponse(answer.text, status=answer.status, headers=answer.headers)
+        request._coordlib_transaction = transaction
+        try:
+            with transaction:
+                response = get_response(request)
+                note_status(transaction, response.status_code)
+        except Exception as error:
+            response = response_for_exception(request, error)
+        response[VOTE_HEADER] = transaction.vote
+        return response
+
+    def process_exception(self, request: Any, exception: Exception) -> None:
+        """Django turns the exception of a view into a response. The vote needs it, because it may be a conflict."""
+        if hasattr(request, "_coordlib_transaction"):
+            request._coordlib_transaction.fail(exception)

@@ -9,6 +9,8 @@
     all branches READ_ONLY                 nothing more                                           no log entry
     a last resource and other branches     PREPARE the others ─▶ it commits with a marker ─▶ COMMIT the others
 
+An exported transaction never commits in one phase, or by a last resource: see `exports`.
+
 Presumed abort: the log has no entry for the beginning of a transaction, and none for an abort while its initiator lives.
 
 `locks` says how each of these ways checks the locks of a transaction.
@@ -37,6 +39,7 @@ from coordlib.errors import (
     TransactionConflict,
     TransactionOutcomeUnknown,
     UsageError,
+    VoteMissing,
     invariant,
 )
 from coordlib.machine import commands
@@ -162,6 +165,7 @@ def commit_gen(tx: Transaction, context: CommitContext, *, until_applied: bool =
         TransactionConflict: As above: a value that it had read was changed. Retryable.
         TransactionOutcomeUnknown: It has committed or aborted, but no reply came in time.
         HeuristicOutcome: It is committed, but somebody had rolled back some of its branches by hand.
+        VoteMissing: It was aborted, but a callee may have committed by itself.
         TooManyLastResources, ResourceNotTwoPhase: It was aborted.
     """
     invariant(tx.state is State.ACTIVE, "cannot commit: transaction is %s", tx.state)
@@ -190,7 +194,7 @@ def commit_gen(tx: Transaction, context: CommitContext, *, until_applied: bool =
 def _count_failure(context: CommitContext, error: BaseException) -> None:
     if isinstance(error, TransactionAborted):
         context.count(f"aborted_{error.reason}")
-    elif isinstance(error, (TooManyLastResources, ResourceNotTwoPhase)):
+    elif isinstance(error, (TooManyLastResources, ResourceNotTwoPhase, VoteMissing)):
         context.count("aborted_refused")
     elif isinstance(error, TransactionOutcomeUnknown):
         context.count("unknown")
@@ -210,8 +214,8 @@ def _commit_gen(tx: Transaction, context: CommitContext, until_applied: bool) ->
     last = next((participant for participant in tx.participants if participant.is_last_resource), None)
     if last is not None and len(tx.participants) > 1:
         return (yield from _commit_by_last_resource_gen(tx, last, context, until_applied))
-    to_prepare = tx.participants
-    if not tx.change.is_needed:
+    to_prepare = list(tx.participants)
+    if not tx.change.is_needed and not tx.is_exported:
         writers = [participant for participant in tx.participants if not participant.expects_read_only]
         if len(tx.participants) == 1:
             context.count("one_phase")
@@ -228,6 +232,8 @@ def _commit_gen(tx: Transaction, context: CommitContext, until_applied: bool) ->
 
 
 def _refusal(tx: Transaction, context: CommitContext) -> CoordError | None:
+    if tx.missing_vote:
+        return VoteMissing.of(tx.missing_vote, tx.gtid)
     if tx.doomed:
         return _aborted(tx, "doomed", tx.doomed)
     if context.clock() >= tx.expires_ms:

@@ -10,8 +10,8 @@ offset  size  field
 14      2     counter
 ======  ====  ==========================================================
 
-A *bqual* names one branch within its transaction. It has 9 bytes, 5 more with the flag `LAST_RESOURCE`, and 1 to 16 more
-with the flag `EVIDENCE`:
+A *bqual* names one branch within its transaction. It has 9 bytes, 5 more with the flag `LAST_RESOURCE` or 14 more with
+`EXECUTION`, and 1 to 16 more with the flag `EVIDENCE`:
 
 ======  ====  ==========================================================
 offset  size  field
@@ -21,7 +21,9 @@ offset  size  field
 7       1     number of the branch within transaction and node
 8       1     flags
 9       5     resource tag of the last resource, if that decides
-9 or 14 1-16  evidence: helps the resource tell how the branch ended
+9       8     or: number of the execution, in a callee
+17      6     and the transaction's deadline in transaction time
+then    1-16  evidence: helps the resource tell how the branch ended
 ======  ====  ==========================================================
 
 Disk: databases keep these names. After a change of this format, prepared branches are not found any more.
@@ -73,6 +75,9 @@ LAST_RESOURCE: Final = 1
 EVIDENCE: Final = 2
 """Flag of a bqual: evidence follows. With it the resource can tell how a vanished branch ended."""
 EVIDENCE_SIZE_MAX: Final = 16
+
+EXECUTION: Final = 4
+"""Flag of a bqual: the initiator may never hear of this branch, so it commits only if the decision lists it."""
 
 _COUNTER_MAX = 0xFFFF
 _MINT_MAX = (1 << 48) - 1
@@ -146,22 +151,32 @@ class BranchName(NamedTuple):
     number: int
     decider_tag: bytes = b""  # the last resource, if that decides; else empty
     evidence: bytes = b""  # appended by `prepare`
+    execution: int = 0  # random, if the initiator has not named this branch; never with a last resource
+    deadline_ms: int = 0  # with an execution
 
     @property
     def flags(self) -> int:
-        return (LAST_RESOURCE if self.decider_tag else 0) | (EVIDENCE if self.evidence else 0)
+        kind = LAST_RESOURCE if self.decider_tag else EXECUTION if self.execution else 0
+        return kind | (EVIDENCE if self.evidence else 0)
 
     def pack(self) -> bytes:
         head = self.resource_tag + self.node_tag + bytes((self.number, self.flags))
+        if self.execution:
+            return head + self.execution.to_bytes(8) + self.deadline_ms.to_bytes(6) + self.evidence
         return head + self.decider_tag + self.evidence
 
     @classmethod
     def unpack(cls, bqual: bytes) -> BranchName | None:
         """Parse a bqual; None if it is not ours."""
-        if len(bqual) < 9 or bqual[8] & ~(LAST_RESOURCE | EVIDENCE):
+        if len(bqual) < 9:
             return None
-        end = 9 + TAG_SIZE * (bqual[8] & LAST_RESOURCE)
-        name = cls(bqual[:5], bqual[5:7], bqual[7], bqual[9:end], bqual[end:])
+        head = bqual[:5], bqual[5:7], bqual[7]
+        if bqual[8] & EXECUTION:
+            end = 23
+            name = cls(*head, b"", bqual[end:], int.from_bytes(bqual[9:17]), int.from_bytes(bqual[17:end]))
+        else:
+            end = 9 + TAG_SIZE * (bqual[8] & LAST_RESOURCE)
+            name = cls(*head, bqual[9:end], bqual[end:])
         if len(name.evidence) > EVIDENCE_SIZE_MAX or len(bqual) < end or name.flags != bqual[8]:
             return None
         return name
@@ -185,7 +200,7 @@ def gtrid_of(cluster: bytes, gtid: bytes) -> str:
 
 
 def bqual_text(bqual: bytes) -> str:
-    """XA's branch qualifier: 15 to 48 characters of [0-9A-V]."""
+    """XA's branch qualifier: 15 to 63 characters of [0-9A-V]."""
     return _text(bqual)
 
 

@@ -4,6 +4,8 @@ An in-doubt branch is never ended by guess. Recovery asks whatever decides the t
 whose tag is in the branch's name. If nothing is decided yet and the initiator lives, the branch waits. If the initiator is
 dead, or the deadline has passed, recovery sends RESOLVE: this aborts the transaction, and a later DECIDE fails.
 
+A callee's branch commits only if the decision lists it. The initiator never heard of any other.
+
 What must not live here: the schedule (an agent in `coordlib.api` has it), and any clock.
 """
 
@@ -20,6 +22,7 @@ from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.ops.request import AllShards, Do, OpGen, Pause, Request
 from coordlib.txn.branches import DecidingResource, Finish, PreparedBranch, Resource
 from coordlib.txn.commit import Unfinished
+from coordlib.txn.exports import Callee
 from coordlib.txn.gtid import BranchName, mint_ms_of
 from coordlib.txn.journal import JournalResource
 from coordlib.txn.outcomes import ALL_CLOCKS, ALL_HIGHEST, ALL_JOINED, ALL_LISTED, ALL_OUTCOMES
@@ -32,6 +35,7 @@ __all__ = [
     "Recovery",
     "complete_gen",
     "outcome_gen",
+    "pending_gen",
     "recover_gen",
     "sweep_gen",
     "time_gen",
@@ -158,6 +162,20 @@ def outcome_gen(
     return status == TxStatus.COMMITTED, ""
 
 
+def pending_gen(gtid: bytes, recovery: Recovery) -> OpGen[set[bytes] | None]:
+    """
+    Return the bquals that the decision lists and that are not finished. None: the log has no record of a commit.
+
+    A branch is forgotten only after it has finished. So one that is still prepared after this answer, and is not in it, was
+    never listed.
+    """
+    body = Transactions.state.encode(gtid)
+    status, _, _, _, _, pending, _ = yield from _request_gen(
+        RequestKind.QUERY, body, recovery, to=ALL_OUTCOMES
+    )
+    return {bqual for _, _, bqual in pending} if status == TxStatus.COMMITTED else None
+
+
 def _ask_last_resource_gen(gtid: bytes, tag: bytes, recovery: Recovery) -> OpGen[tuple[bool | None, str]]:
     decider = recovery.decider(tag)
     if decider is None:
@@ -187,7 +205,9 @@ def recover_gen(resource: Resource, recovery: Recovery) -> OpGen[Recovered]:
     for branch in sorted(found):
         if recovery.is_live(branch.gtid):
             continue
-        deadline_ms = None
+        name = BranchName.unpack(branch.bqual)
+        is_callee = name is not None and name.execution != 0
+        deadline_ms = name.deadline_ms if name is not None and is_callee else None
         if isinstance(resource, JournalResource):
             deadline_ms = yield Do(_deadline_in(resource, branch))
         is_committed, why = yield from outcome_gen(
@@ -196,9 +216,12 @@ def recover_gen(resource: Resource, recovery: Recovery) -> OpGen[Recovered]:
         if is_committed is None:
             in_doubt.append(InDoubt(branch, why))
             continue
+        if is_committed and is_callee:
+            pending = yield from pending_gen(branch.gtid, recovery)
+            is_committed = pending is None or branch.bqual in pending
         if not is_committed and branch not in (yield Do(resource.prepared)):
-            # Another process has finished the branch meanwhile. Then a last resource removes its marker, so its answer
-            # "not committed" says nothing.
+            # Another process has finished the branch meanwhile. Then a last resource removes its marker, and the log
+            # forgets the branch, so the answer "not committed" says nothing.
             continue
         try:
             finish = yield Do(_finishing(resource, branch, is_committed))
@@ -336,6 +359,8 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
                     participants = [participant for participant in participants if participant.prepared]
             if participants:
                 participants = yield from _tell_gen(gtid, participants, bool(is_committed), recovery)
+                # A callee asks by itself. If it has died, another of its processes finishes its branches.
+                participants = [each for each in participants if not isinstance(each, Callee)]
             if not participants:
                 if decider is not None and is_committed:
                     yield Do(lambda: decider.forget(gtid))

@@ -15,7 +15,8 @@ COMMIT_1P  commit in one phase: this is the only participant               ENDED
 OUTCOME    last resource only: has it committed `gtid`?                    ENDED (payload: bool), BUSY (not decided)
 =========  ==============================================================  =======================================
 
-(gtid, branch_number) names a service's part in a transaction. The number tells two services of one process apart.
+(gtid, branch_number) names a service's part in a transaction. The number tells two services of one process apart. The
+initiator counts from 0. A participant that calls a service gives a random number, from `EXECUTION_MIN` on.
 A repeated message has the same `seq`: it is not run again, and gets the same reply.
 In a transaction, CONFLICT replaces RAISED and NO if the transaction may succeed when it runs again.
 """
@@ -27,13 +28,14 @@ from typing import Any, Final, NamedTuple
 
 from coordlib.cbor import CBORError, decode, encode
 from coordlib.errors import CoordError, DefiniteError, RemoteProtocolError, TransactionConflict
-from coordlib.ops.request import Failure, Outcome, Request
+from coordlib.ops.request import Do, Failure, Outcome, Request
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.gtid import GTID_SIZE, TAG_SIZE
 from coordlib.txn.participants import BranchKey, FinishResult, PrepareResult
 from coordlib.wire.messages import RequestKind
 
 __all__ = [
+    "EXECUTION_MIN",
     "RemoteParticipant",
     "ServiceCall",
     "ServiceReply",
@@ -45,6 +47,7 @@ __all__ = [
 ]
 
 FORMAT: Final = 1
+EXECUTION_MIN: Final = 1 << 8
 _TEXT_MAX: Final = 255
 _INT_MAX: Final = 1 << 62
 _ERROR_SIZE_MAX: Final = 4000
@@ -82,6 +85,8 @@ class Status(IntEnum):
     PENDING = 9  # payload as for ENDED; the other branches are finished later
     READ = 10  # as RETURNED, and the branch has probably written nothing so far
     CONFLICT = 11  # payload: the reason, as text
+    UNSURE = 12  # payload: the reason, as text; a callee down the chain did not vote, and may have committed by itself
+    LATE = 13  # only in the vote of an exported call: as NO, because the transaction's time is over
 
 
 class ServiceCall(NamedTuple):
@@ -183,7 +188,7 @@ class RemoteParticipant:
         Args:
             is_first: The transaction has no other participant yet.
         """
-        self.service = service
+        self.label = f"service {service!r}"  # for errors
         self.target = target  # session of the replica
         self.prepared: tuple[BranchKey, ...] = ()
         self.expects_read_only = False
@@ -196,7 +201,7 @@ class RemoteParticipant:
         self._is_uncertain = False  # a reply was lost, or did not say whether the branch has ended
 
     def __repr__(self) -> str:
-        return f"<service {self.service!r} at session {self.target}>"
+        return f"<{self.label} at session {self.target}>"
 
     def _step(self, verb: Verb, deadline_ms: int, operation: str = "", payload: bytes = b"") -> Request:
         may_wait = self._is_first and verb is Verb.CALL and self._seq == 1
@@ -216,12 +221,12 @@ class RemoteParticipant:
 
     def conflict(self, reply: ServiceReply) -> TransactionConflict:
         """Return the error that a CONFLICT reply stands for."""
-        message = f"a conflict in service {self.service!r}: {reply.payload}. Run the transaction again"
+        message = f"a conflict in {self.label}: {reply.payload}. Run the transaction again"
         return TransactionConflict(message, reason="conflict", gtid=self._call.gtid)
 
     # -- phases, see `Participant`
 
-    def prepare(self, deadline_ms: int) -> Request:
+    def prepare(self, deadline_ms: int) -> Request | Do:
         self._was_asked_to_prepare = True
         self._seq += 1
         return self._step(Verb.PREPARE, deadline_ms)
@@ -258,10 +263,10 @@ class RemoteParticipant:
         has_rolled_back = reply.status == Status.NO
         # Any other reply leaves open whether it has committed, and no later failure to deliver settles that.
         self._is_uncertain = self._is_uncertain or not has_rolled_back
-        why = BranchFailed(f"service {self.service!r}: {reply.payload}")
+        why = BranchFailed(f"{self.label}: {reply.payload}")
         return PrepareResult(error=why, is_uncertain=not has_rolled_back)
 
-    def finish(self, commit: bool, deadline_ms: int) -> Request:
+    def finish(self, commit: bool, deadline_ms: int) -> Request | Do:
         return self._step(Verb.COMMIT if commit else Verb.ABORT, deadline_ms)
 
     def read_finish(self, commit: bool, outcome: Outcome) -> FinishResult:
@@ -269,7 +274,7 @@ class RemoteParticipant:
             reply = self._reply(outcome)
             if reply.status not in (Status.ENDED, Status.PENDING):
                 # The service was restarted, or is busy. It asks for the outcome by itself.
-                return FinishResult(False, BranchFailed(f"service {self.service!r}: {reply.payload}"))
+                return FinishResult(False, BranchFailed(f"{self.label}: {reply.payload}"))
             if type(reply.payload) is not list or len(reply.payload) != 2:
                 raise RemoteProtocolError("malformed reply of a service")
             finished, heuristic_rows = reply.payload

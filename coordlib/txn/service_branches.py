@@ -10,6 +10,9 @@ A *service branch* is one transaction's work in one hosted service, named by (gt
 A branch handles one call at a time; other calls get BUSY and are repeated. A prepared branch waits for its outcome without
 a time limit: it is told, or asks (`inquire_gen`). A branch that has not prepared rolls back at its timeout.
 
+The callee of an exported transaction has a branch, too. It has no service and one call, and votes at its end (`vote_gen`).
+A branch may call services and callees itself. They are among its participants, and its vote lists their branches.
+
 Invariant: an ended branch never begins again. The newest `ENDED_MAX` ended branches are remembered. If older ones were
 forgotten, no transaction that was minted before them may begin here. This needs no clock.
 
@@ -22,17 +25,27 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from enum import Enum
+from functools import partial
 from typing import Any, Final
 
 from coordlib.backoff import backoff
 from coordlib.errors import CoordError, UsageError, invariant
 from coordlib.ops.request import Do, OpGen, Outcome, Together
 from coordlib.txn.branches import Branch, Finish
+from coordlib.txn.exports import LISTENERS
 from coordlib.txn.gtid import BranchName
 from coordlib.txn.locks import ServiceLocks, loss_of, pin_gen, unpin_gen
-from coordlib.txn.participants import LocalParticipant, finish_all_gen
-from coordlib.txn.recovery import Recovery, heuristic_gen, outcome_gen
-from coordlib.txn.service import ServiceCall, ServiceReply, Status, Verb, text_of_error
+from coordlib.txn.participants import LocalParticipant, Participant, finish_all_gen
+from coordlib.txn.recovery import Recovery, heuristic_gen, outcome_gen, pending_gen
+from coordlib.txn.service import (
+    EXECUTION_MIN,
+    RemoteParticipant,
+    ServiceCall,
+    ServiceReply,
+    Status,
+    Verb,
+    text_of_error,
+)
 from coordlib.txn.service_errors import describe_error
 from coordlib.txn.transaction import BRANCHES_MAX
 
@@ -58,7 +71,7 @@ class BranchState(Enum):
 
 class ServiceBranch:
     """
-    One transaction's work in one hosted service. Its handlers add the participants: database branches of this process.
+    One transaction's work in one hosted service. Its handlers add the participants: databases, services, callees.
 
     Attributes:
         is_busy: A call of this branch is running.
@@ -69,6 +82,10 @@ class ServiceBranch:
         locks: Those that its handlers have taken. They are held until it ends.
         notes: Data that handlers keep for the transaction.
         decision: Whether to commit, once that is known.
+        execution: Its random number, if the initiator has not called it directly. Else 0. See `BranchName`.
+        is_exported, missing_vote: As in `Transaction`.
+        services: Those that it has called, by name.
+        on_outcome: Called when it has finished after a vote of YES, with whether it committed. None: that is not known.
     """
 
     __slots__ = (
@@ -77,23 +94,28 @@ class ServiceBranch:
         "decider_tag",
         "decision",
         "doomed",
+        "execution",
         "expires_ms",
         "gtid",
         "has_conflict",
         "has_pins",
         "is_abort_requested",
         "is_busy",
+        "is_exported",
         "key",
         "locks",
+        "missing_vote",
         "next_question_ms",
         "node",
         "node_tag",
         "notes",
+        "on_outcome",
         "participants",
         "questions",
         "replies",
         "seq",
         "service",
+        "services",
         "state",
     )
 
@@ -106,14 +128,17 @@ class ServiceBranch:
         self.node = node
         self.node_tag = node_tag
         self.expires_ms = expires_ms
-        self.participants: list[LocalParticipant] = []
+        self.execution = call.branch_number if call.branch_number >= EXECUTION_MIN else 0
+        self.participants: list[Participant] = []
+        self.services: dict[str, RemoteParticipant] = {}
+        self.on_outcome: Callable[[bool | None], None] | None = None
         self.state = BranchState.ACTIVE
         self.seq = 0  # of the last call that ran
         self.replies: dict[int, ServiceReply] = {}  # by seq; only the last one
         self.is_busy = False
         self.is_abort_requested = False
-        self.doomed = ""
-        self.has_conflict = self.has_pins = False
+        self.doomed = self.missing_vote = ""
+        self.has_conflict = self.has_pins = self.is_exported = False
         self.decision: bool | None = None
         self.next_question_ms = 0
         self.questions = 0
@@ -133,7 +158,8 @@ class ServiceBranch:
         # The initiator's own branches have numbers up to 64. Each service has eight numbers above.
         number = 64 + (self.key[1] * 8 + self._branch_count) % 192
         self._branch_count += 1
-        return BranchName(resource_tag, self.node_tag, number, self.decider_tag).pack()
+        name = BranchName(resource_tag, self.node_tag, number, self.decider_tag)
+        return name._replace(execution=self.execution, deadline_ms=self.deadline_ms).pack()
 
     def enlist(self, branch: Branch, *, expects_read_only: bool = False) -> None:
         invariant(self.state is BranchState.ACTIVE, "cannot add a branch after prepare")
@@ -151,6 +177,11 @@ class _Ended:
 
 _ENDED: Final = ServiceReply(Status.ENDED, [[], []])
 Execute = Callable[[ServiceBranch, str, bytes], Do]
+
+
+def _report_gen(branch: ServiceBranch, is_committed: bool | None) -> OpGen[None]:
+    if branch.on_outcome is not None:
+        yield Do(partial(branch.on_outcome, is_committed))
 
 
 class ServiceBranches:
@@ -233,6 +264,35 @@ class ServiceBranches:
             branch.is_busy = False
         return reply
 
+    def add(self, branch: ServiceBranch) -> None:
+        """Begin the branch of a callee. It is busy until `vote_gen` or `give_up`."""
+        branch.is_busy = True
+        with self._lock:
+            self.live[branch.key] = branch
+
+    def vote_gen(self, branch: ServiceBranch, failure: str) -> OpGen[ServiceReply]:
+        """Prepare the branch of a callee. With a `failure` of its request, it votes READ_ONLY or does not prepare for long."""
+        try:
+            is_late = self._recovery.clock() >= branch.expires_ms
+            if is_late or branch.has_conflict:
+                branch.doomed = branch.doomed or failure or "its time was over"
+            reply = yield from self._prepare_gen(branch)
+            if failure and reply.status == Status.VOTED:
+                # Only a vote tells for certain whether a database has written.
+                yield from self._tell_gen(branch, False)
+                reply = self._end(branch, False, ServiceReply(Status.NO))
+            if reply.status == Status.NO:
+                return ServiceReply(Status.LATE if is_late else Status.NO, failure or reply.payload)
+            return reply
+        finally:
+            self.give_up(branch)
+
+    def give_up(self, branch: ServiceBranch) -> None:
+        """The callee's request is done with its branch. If that has not voted, it is rolled back soon."""
+        if branch.state is BranchState.ACTIVE:
+            branch.expires_ms = 0
+        branch.is_busy = False
+
     def _begin(self, call: ServiceCall, budget_ms: int) -> ServiceBranch | ServiceReply:
         """Return the call's branch, marked as busy; or a reply, if there is nothing to run."""
         key = (call.gtid, call.branch_number)
@@ -307,24 +367,28 @@ class ServiceBranches:
         except Exception as error:
             # The operation may be half done. The transaction must abort even if the caller ignores this error.
             branch.doomed = f"{call.operation} raised {type(error).__name__}: {text_of_error(error)}"
+            if branch.missing_vote:
+                return ServiceReply(Status.UNSURE, branch.missing_vote)
             if self._is_conflict(error):
                 branch.has_conflict = True
                 return ServiceReply(Status.CONFLICT, branch.doomed)
             return ServiceReply(Status.RAISED, describe_error(error))
+        if branch.missing_vote:
+            return ServiceReply(Status.UNSURE, branch.missing_vote)
         is_reader = all(participant.expects_read_only for participant in branch.participants)
         return ServiceReply(Status.READ if is_reader else Status.RETURNED, result)
 
     def _prepare_gen(self, branch: ServiceBranch) -> OpGen[ServiceReply]:
+        if branch.missing_vote:
+            yield from self._tell_gen(branch, False)
+            return self._end(branch, False, ServiceReply(Status.UNSURE, branch.missing_vote))
         if branch.doomed or branch.is_abort_requested:
             yield from self._tell_gen(branch, False)
             status = Status.CONFLICT if branch.has_conflict else Status.NO
             return self._end(branch, False, ServiceReply(status, branch.doomed or "it was told to abort"))
-        request = Together([participant.prepare(branch.expires_ms) for participant in branch.participants])
-        outcomes: list[Outcome] = yield request
-        votes = [
-            participant.read_vote(outcome)
-            for participant, outcome in zip(branch.participants, outcomes, strict=True)
-        ]
+        voters = list(branch.participants)
+        outcomes: list[Outcome] = yield Together([voter.prepare(branch.expires_ms) for voter in voters])
+        votes = [voter.read_vote(outcome) for voter, outcome in zip(voters, outcomes, strict=True)]
         failed = next((vote.error for vote in votes if vote.error is not None), None)
         prepared = [key for participant in branch.participants for key in participant.prepared]
         locks = [] if branch.locks is None else branch.locks.held()
@@ -347,7 +411,8 @@ class ServiceBranches:
     def _one_phase_gen(self, branch: ServiceBranch) -> OpGen[ServiceReply]:
         if branch.locks is not None and (loss := loss_of(branch.locks.held())) is not None:
             branch.doomed = branch.doomed or str(loss)
-        if branch.doomed or branch.is_abort_requested or len(branch.participants) != 1:
+        is_alone = len(branch.participants) == 1 and not (branch.is_exported or branch.services)
+        if branch.doomed or branch.is_abort_requested or not is_alone:
             return (yield from self._prepare_gen(branch))
         (participant,) = branch.participants
         (outcome,) = yield Together([participant.commit_one_phase(branch.expires_ms)])
@@ -370,14 +435,36 @@ class ServiceBranches:
         branch.decision = commit
         waiting, finished, heuristics = yield from self._tell_gen(branch, commit)
         payload = [finished, [[bqual, finish.value] for bqual, finish in heuristics]]
+        if not commit:
+            waiting = [participant for participant in waiting if not participant.is_remote]  # they ask
         if waiting and branch.state is BranchState.PREPARED:
             branch.participants = waiting
             return ServiceReply(Status.PENDING, payload)
-        return self._end(branch, commit, ServiceReply(Status.ENDED, payload))
+        reply = self._end(branch, commit, ServiceReply(Status.ENDED, payload))
+        yield from _report_gen(branch, commit)
+        return reply
+
+    def _end_unlisted_gen(self, branch: ServiceBranch) -> OpGen[None]:
+        """
+        End a branch of a committed transaction that the log does not wait for.
+
+        Either the initiator never heard of it, or recovery in another process has committed it. A rollback is right in the
+        first case, and tells of the second. Services and callees down the chain find out by themselves.
+        """
+        branch.participants = [
+            each
+            for each in branch.participants
+            if isinstance(each, LocalParticipant) and each.branch.resource is not LISTENERS
+        ]
+        waiting, finished, heuristics = yield from self._tell_gen(branch, False)
+        if not waiting:
+            was_committed = any(finish is Finish.HEURISTIC_COMMIT for _, finish in heuristics)
+            self._end(branch, was_committed, _ENDED)
+            yield from _report_gen(branch, was_committed if was_committed or finished else None)
 
     def _tell_gen(
         self, branch: ServiceBranch, commit: bool
-    ) -> OpGen[tuple[list[LocalParticipant], list[bytes], list[tuple[bytes, Finish]]]]:
+    ) -> OpGen[tuple[list[Participant], list[bytes], list[tuple[bytes, Finish]]]]:
         deadline_ms = self._recovery.clock() + ASK_EVERY_MS_MAX
         waiting, finished, heuristics = yield from finish_all_gen(branch.participants, commit, deadline_ms)
         if branch.has_pins and finished:
@@ -414,17 +501,24 @@ class ServiceBranches:
             pause_ms = backoff(branch.questions, ASK_AFTER_MS, ASK_EVERY_MS_MAX)
             branch.next_question_ms = self._recovery.clock() + pause_ms
             if branch.decision is None:
-                bqual = branch.participants[0].branch.bqual
-                try:
-                    is_committed, _ = yield from outcome_gen(
-                        branch.gtid, bqual, self._recovery, deadline_ms=branch.deadline_ms
-                    )
-                except CoordError:
-                    return  # the cluster cannot be reached now
-                if is_committed is None:
-                    return
+                is_committed = yield from self._ask_gen(branch)
             else:
                 is_committed = branch.decision
+            if is_committed is None:
+                return
+            if is_committed and (branch.execution or any(each.is_remote for each in branch.participants)):
+                pending = yield from pending_gen(branch.gtid, self._recovery)
+                if pending is not None:
+                    listed = [
+                        each for each in branch.participants if pending & {key[2] for key in each.prepared}
+                    ]
+                    if not listed and branch.execution and branch.decision is None:
+                        yield from self._end_unlisted_gen(branch)
+                        return
+                    # The others have finished. Their process may be dead, and would never say so.
+                    branch.participants = [
+                        each for each in branch.participants if each in listed or not each.is_remote
+                    ]
             reply = yield from self._finish_gen(branch, is_committed)
             finished, heuristics = reply.payload
             self._forget_finished(branch, is_committed, finished)
@@ -432,6 +526,17 @@ class ServiceBranches:
                 yield from heuristic_gen(branch.gtid, bqual, Finish(name), self._recovery)
         finally:
             branch.is_busy = False
+
+    def _ask_gen(self, branch: ServiceBranch) -> OpGen[bool | None]:
+        """Whether the transaction is committed. None: that is not known now."""
+        _, _, bqual = branch.participants[0].prepared[0]
+        try:
+            is_committed, _ = yield from outcome_gen(
+                branch.gtid, bqual, self._recovery, deadline_ms=branch.deadline_ms
+            )
+        except CoordError:
+            return None  # the cluster cannot be reached now
+        return is_committed
 
     def _forget_finished(self, branch: ServiceBranch, is_committed: bool, bquals: Sequence[bytes]) -> None:
         if is_committed and not branch.decider_tag:

@@ -22,13 +22,13 @@ from __future__ import annotations
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
-from coordlib.errors import TooManyLastResources, UsageError, invariant
+from coordlib.errors import ResourceNotTwoPhase, TooManyLastResources, UsageError, invariant
 from coordlib.txn.branches import Branch
 from coordlib.txn.gtid import BranchName, text_of
 from coordlib.txn.locks import HeldLock
 from coordlib.txn.participants import LocalParticipant, Participant
 
-__all__ = ["BRANCHES_MAX", "CommitResult", "State", "StateChange", "Transaction"]
+__all__ = ["BRANCHES_MAX", "CommitResult", "State", "StateChange", "Transaction", "check_chain"]
 
 BRANCHES_MAX: Final = 64
 """Fits the replicated limit of branches, and the one byte for the branch's number in a bqual."""
@@ -88,6 +88,18 @@ class StateChange(NamedTuple):
         return bool(self.guards or self.writes or self.otherwise is not None)
 
 
+def check_chain(decider_tag: bytes) -> None:
+    """
+    Raises:
+        ResourceNotTwoPhase: A last resource decides. It keeps no list of branches, which callees and chains need.
+    """
+    if decider_tag:
+        raise ResourceNotTwoPhase(
+            "a transaction with a resource that cannot prepare, such as SQLite, cannot be exported, and its services cannot "
+            "call others: use that resource in a transaction of its own"
+        )
+
+
 class Transaction:
     """
     A transaction that this process began. Not thread-safe.
@@ -101,6 +113,8 @@ class Transaction:
         has_pins: Whether locks may wait for its branches.
         outcome: COMMITTED or ABORTED once that is certain, else None.
         doomed: Why the transaction must abort, or "".
+        is_exported: Callees may have branches that it has not heard of. So it never commits in one phase.
+        missing_vote: Which callee answered without a vote, or "".
         failed_condition: After a conflict, its place in `change.conditions`. Otherwise -1.
         decider_tag: Tag of the last resource if there is one, else empty.
     """
@@ -115,7 +129,9 @@ class Transaction:
         "failed_condition",
         "gtid",
         "has_pins",
+        "is_exported",
         "locks",
+        "missing_vote",
         "node",
         "node_tag",
         "outcome",
@@ -132,10 +148,10 @@ class Transaction:
         self.participants: list[Participant] = []
         self.change = StateChange()
         self.locks: list[HeldLock] = []
-        self.has_pins = False
+        self.has_pins = self.is_exported = False
         self.state = State.ACTIVE
         self.outcome: State | None = None
-        self.doomed = ""
+        self.doomed = self.missing_vote = ""
         self.failed_condition = -1
         self.decider_tag = b""
         self._branch_count = 0
@@ -174,6 +190,8 @@ class Transaction:
                 "this transaction has two resources that cannot prepare, such as SQLite; only one is possible: use the other "
                 "in a transaction of its own"
             )
+        if self.is_exported:
+            check_chain(resource_tag)
         if self._branch_count:
             raise UsageError(
                 "a resource that cannot prepare, such as SQLite, decides for all others: enlist it first, before other "

@@ -11,6 +11,7 @@ Wire: this is how keys follow from a secret. A changed label or parameter separa
     labels        "curve server", "curve client"     X25519 private keys
                   "handshake mac"                    Mac0 key of HELLO and WELCOME
                   "handshake psk"                    enters every session's keys
+                  "export mac"                       MAC key of exported transactions and their votes
                   "epoch id"                         first 4 bytes; public, names the secret
 
 `cryptography` is imported where it is used: a program that imports coordlib without a cluster does not need it.
@@ -108,7 +109,7 @@ class CurveKeys(NamedTuple):
 class EpochKeys:
     """All keys that follow from one secret. An *epoch* is the time during which this secret is in use."""
 
-    __slots__ = ("_curve_secrets", "_psk", "epoch_id", "handshake_mac")
+    __slots__ = ("_curve_secrets", "_psk", "epoch_id", "export_mac", "handshake_mac")
 
     def __init__(self, ikm: bytes, cluster: str) -> None:
         salt = hashlib.sha256(b"coordlib 1\0" + cluster.encode()).digest()
@@ -118,6 +119,7 @@ class EpochKeys:
 
         self.epoch_id: bytes = derive("epoch id")[:4]
         self.handshake_mac = MACKey(derive("handshake mac"))
+        self.export_mac = MACKey(derive("export mac"))
         self._psk = bytearray(derive("handshake psk"))
         self._curve_secrets = derive("curve server"), derive("curve client")
 
@@ -133,7 +135,7 @@ class EpochKeys:
 
     def wipe(self) -> None:
         self._psk[:] = bytes(len(self._psk))
-        self.handshake_mac = MACKey(b"")
+        self.handshake_mac = self.export_mac = MACKey(b"")
         self._curve_secrets = b"", b""
 
     def __repr__(self) -> str:

@@ -18,6 +18,7 @@ from coordlib.api.core.base import AsyncBlock
 from coordlib.api.core.codec import Codec
 from coordlib.api.core.routing import shard_for
 from coordlib.api.core.values import K, V
+from coordlib.api.core.write_buffer import enclosing
 from coordlib.api.ids import AsyncIds, Generators
 from coordlib.api.locks.cache import AsyncKeptLock
 from coordlib.api.locks.grants import GrantCallback
@@ -36,6 +37,7 @@ from coordlib.api.streams.aggregates import A, AsyncAggregates
 from coordlib.api.streams.stream import AsyncStream, Event, ReadingAll, keep_events_gen
 from coordlib.api.streams.subscriptions import AsyncSubscription
 from coordlib.api.transactions.decorators import Retries, atransactional
+from coordlib.api.transactions.exports import AsyncCalleeTransaction, ExportedCall, export_gen, join_gen
 from coordlib.api.transactions.services import AsyncService
 from coordlib.api.transactions.transaction import (
     AsyncTransaction,
@@ -346,6 +348,14 @@ class AsyncCluster(ClusterBase, AsyncBlock):
             FlavourError: One of prepare, restore, commit and abort is an `async def`.
         """
         return self._participant(name, directory, is_async=True)
+
+    async def export_transaction(self, name: str) -> ExportedCall:
+        """See `Cluster.export_transaction`."""
+        return await self._node.arun(export_gen(enclosing(self._node), name))
+
+    async def join_transaction(self, header: str, name: str) -> AsyncCalleeTransaction:
+        """See `Cluster.join_transaction`."""
+        return await self._node.arun(join_gen(AsyncCalleeTransaction, self._node, header, name))
 
     async def outcome(self, gtid: bytes) -> str:
         """See `Cluster.outcome`."""

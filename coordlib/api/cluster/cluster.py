@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from coordlib.api.streams.aggregates import A, Aggregates
     from coordlib.api.streams.stream import Event, Stream
     from coordlib.api.streams.subscriptions import Subscription
+    from coordlib.api.transactions.exports import CalleeTransaction, ExportedCall
     from coordlib.api.transactions.services import Service
     from coordlib.api.transactions.transaction import Transaction, TransactionOptions
     from coordlib.ids.layout import Layout
@@ -611,6 +612,38 @@ class Cluster(ClusterBase):
             ConfigError: The service needs a journal, and there is no directory.
         """
         return self._participant(name, directory, is_async=False)
+
+    def export_transaction(self, name: str) -> ExportedCall:
+        """
+        Let one request to another application take part in the current transaction. `coordlib.contrib` does this for HTTP.
+
+        Send `header` with the request, and give the vote of the response to `receive`. Without that, the transaction aborts.
+
+        Args:
+            name: Of the call, such as its method. The callee gives the same to `join_transaction`.
+
+        Raises:
+            UsageError: There is no transaction, or it has a resource that cannot prepare.
+        """
+        with fork.importing:
+            from coordlib.api.core.write_buffer import enclosing
+            from coordlib.api.transactions.exports import export_gen
+
+        return self._node.run(export_gen(enclosing(self._node), name))
+
+    def join_transaction(self, header: str, name: str) -> CalleeTransaction:
+        """
+        The transaction that a request carries. Serve the request in its `with` block, then send its `vote` with the response.
+
+        Raises:
+            AuthenticationError: The header was not made by this cluster for a call with this name. Refuse the request.
+            TransactionAborted: The header has expired, or the cluster cannot be reached. Refuse the request, and send the
+                `vote` of this error.
+        """
+        with fork.importing:
+            from coordlib.api.transactions.exports import CalleeTransaction, join_gen
+
+        return self._node.run(join_gen(CalleeTransaction, self._node, header, name))
 
     def outcome(self, gtid: bytes) -> str:
         """The outcome of a transaction: "committed", "aborted", "none" (not decided yet) or "unknown" (too old)."""

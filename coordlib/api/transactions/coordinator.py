@@ -130,7 +130,7 @@ class Coordinator:
         Raises:
             NoQuorum: It does not answer in time, or the session has ended and no other could be opened.
         """
-        session = yield from self._session_gen()
+        session = yield from self.session_gen()
         if self._timed_session != session:
             yield from self._learn_time_gen(session)
         estimate = self._estimate_ms()
@@ -139,7 +139,7 @@ class Coordinator:
             self._live[gtid] = 1
         return gtid, estimate
 
-    def _session_gen(self) -> OpGen[int]:
+    def session_gen(self) -> OpGen[int]:
         """
         The current session id. It is part of each gtid, and makes it unique.
 
@@ -161,6 +161,17 @@ class Coordinator:
         now_ms, _, self._horizon_ms = yield from time_gen(self)
         # The answer took time to arrive. So the estimate is a little late, and never early.
         self._time_offset_ms, self._timed_session = now_ms - self.clock(), session
+
+    def time_until_gen(self, session: int, deadline_ms: int, expected_ms: int) -> OpGen[int]:
+        """
+        Milliseconds until a deadline in transaction time. Asks the cluster again if the estimate leaves less than expected.
+
+        Raises:
+            NoQuorum: It does not answer in time.
+        """
+        if self._timed_session != session or deadline_ms - self._estimate_ms() < expected_ms * 0.9:
+            yield from self._learn_time_gen(session)
+        return deadline_ms - self._estimate_ms()
 
     def doubt_time(self) -> None:
         """A transaction was refused, perhaps for a wrong estimate of the time. Ask again before the next one."""

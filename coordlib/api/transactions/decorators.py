@@ -15,9 +15,11 @@ from coordlib.api.transactions.locks import Wanted
 from coordlib.api.transactions.transaction import AsyncTransaction, Options, Transaction, _TransactionBase
 from coordlib.backoff import backoff
 from coordlib.errors import (
+    DefiniteError,
     FlavourError,
     TransactionAborted,
     UsageError,
+    VoteMissing,
 )
 from coordlib.machine.commands import Part
 from coordlib.ops.request import OpGen, Pause, RequestDriver, run
@@ -110,6 +112,10 @@ class _Call:
         record = None if self._transaction is None else self._transaction._record
         if record is None:
             return False  # it has not begun; or it has joined an outer one, which must run again as a whole
+        if record.missing_vote:  # a second run could do the callee's work twice
+            if isinstance(error, DefiniteError):
+                raise VoteMissing.of(record.missing_vote, record.gtid) from error
+            return False
         if (
             self._conflict is not None
             and isinstance(error, TransactionAborted)

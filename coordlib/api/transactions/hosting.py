@@ -34,7 +34,7 @@ from coordlib.api.core.codec import decode_value, encode_value
 from coordlib.api.core.write_buffer import Enclosing, WriteBuffer
 from coordlib.api.transactions.coordinator import Coordinator, decider_service
 from coordlib.api.transactions.locks import TransactionLocks
-from coordlib.api.transactions.transaction import Options, Transaction
+from coordlib.api.transactions.transaction import Options, Transaction, _TransactionBase
 from coordlib.errors import (
     ConfigError,
     CoordError,
@@ -76,7 +76,7 @@ from coordlib.txn.service_errors import describe_error
 from coordlib.txn.transaction import Transaction as Record
 from coordlib.wire.messages import CallStatus, RequestKind
 
-__all__ = ["Host", "operations_of"]
+__all__ = ["Host", "RemoteTransaction", "operations_of"]
 
 log = logging.getLogger("coordlib")
 
@@ -93,14 +93,15 @@ _NO_CHANGES: Final = (
 _HANDLER_METHODS: Final = frozenset(("prepare", "restore", "commit", "abort"))
 
 
-class JoinedTransaction(Transaction):
-    """The transaction of another application, as the called service uses it."""
+class RemoteTransaction(_TransactionBase):
+    """The transaction of another application, while this process serves one of its calls."""
 
     is_remote = True
 
     def __init__(self, node: Node, branch: ServiceBranch) -> None:
         super().__init__(node, Options.of(read_only=True))
         self._service_branch = branch
+        self._services = branch.services
         self._has_returned = False
 
     @property
@@ -128,18 +129,19 @@ class JoinedTransaction(Transaction):
     def has_ended(self) -> bool:
         return self._has_returned
 
-    def _keep_hook(self, when: str, hook: Callable[[], Any]) -> None:
-        raise UsageError(
-            f"{when}() is for the application that began the transaction. A service can have the methods of "
-            "coordlib.txn.journal.Handler instead"
-        )
+    def _enter(self, outer: Enclosing | None) -> None:
+        """Make it the transaction of this context."""
+        branch = self._service_branch
+        # Changes of maps would have to be sent back to the caller. So they are refused.
+        buffer = WriteBuffer(self._node, is_read_only=True, is_serializable=True, why_read_only=_NO_CHANGES)
+        buffer.locks = branch.locks = branch.locks or TransactionLocks(self._node, self._active)
+        buffer.expires_ms = branch.expires_ms
+        self._buffer, self._enclosing = buffer, Enclosing(self._node, buffer, self, outer)
+        self._enclosing.enter()
 
-    @property
-    def _open_buffer(self) -> WriteBuffer:
-        raise UsageError(
-            "a service changes no replicated state in its caller's transaction: guards, releases of locks and savepoints are "
-            "for the application that began it"
-        )
+    def _leave(self) -> None:
+        self._has_returned = True
+        super()._leave()
 
     def _name_gen(self) -> OpGen[Record]:
         return self._active
@@ -152,6 +154,23 @@ class JoinedTransaction(Transaction):
                 "a resource that cannot prepare (SQLite) cannot take part in another application's transaction"
             )
         return record.name_branch(resource.tag)
+
+
+class JoinedTransaction(RemoteTransaction, Transaction):
+    """A `RemoteTransaction` as a hosted service uses it."""
+
+    def _keep_hook(self, when: str, hook: Callable[[], Any]) -> None:
+        raise UsageError(
+            f"{when}() is for the application that began the transaction. A service can have the methods of "
+            "coordlib.txn.journal.Handler instead"
+        )
+
+    @property
+    def _open_buffer(self) -> WriteBuffer:
+        raise UsageError(
+            "a service changes no replicated state in its caller's transaction: guards, releases of locks and savepoints are "
+            "for the application that began it"
+        )
 
 
 class _Hosted:
@@ -355,9 +374,10 @@ class Host:
         if call.verb == Verb.OUTCOME:
             return self._answer_as_decider(call).encode()
         hosted = self._hosted.get(call.service)
-        if hosted is None:
+        is_for_callee = not call.service and call.verb in (Verb.COMMIT, Verb.ABORT)
+        if hosted is None and not is_for_callee:
             return ServiceReply(Status.REFUSED, f"service {call.service!r} is not hosted here").encode()
-        if call.gtid:
+        if hosted is None or call.gtid:
             operation = self.service_branches.handle_gen(call, left_ms, self._execute)
             answer: ServiceReply = self._node.run(operation)
             return answer.encode()
@@ -392,18 +412,13 @@ class Host:
         if hosted.resource is not None and not branch.participants:
             bqual = branch.name_branch(hosted.resource.tag)
             branch.enlist(JournalBranch(hosted.resource, branch.gtid, bqual, branch.deadline_ms, joined))
-        # Changes of maps would have to be sent back to the caller. So they are refused.
-        buffer = WriteBuffer(self._node, is_read_only=True, is_serializable=True, why_read_only=_NO_CHANGES)
-        buffer.locks = branch.locks = branch.locks or TransactionLocks(self._node, joined._active)
-        joined._enclosing = Enclosing(self._node, buffer, joined, None)
-        joined._enclosing.enter()
+        joined._enter(None)
         try:
             result = self._run(hosted, operation, payload)
             while joined.remaining() and (flush := next_before_vote(branch.participants, "flush")):
                 flush()
             return result
         finally:
-            joined._has_returned = buffer.has_ended = True
             joined._leave()
 
     def _run(self, hosted: _Hosted, operation: str, payload: bytes) -> bytes:

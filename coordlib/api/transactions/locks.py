@@ -87,6 +87,10 @@ class TransactionLocks:
         """Whether it takes further locks. A task that outlives it, and a forked child, have theirs for themselves."""
         return not self._has_ended and self._process is fork.process()
 
+    @property
+    def is_holding(self) -> bool:
+        return bool(self._holds)
+
     def keep(self, grant: Grant) -> None:
         """Hold this lock until the transaction has ended."""
         self._holds.setdefault(grant, Hold(grant._lock._holds, None, is_block=False)).attach(grant)

@@ -12,6 +12,7 @@ Elsewhere: the protocol (`coordlib.txn.service`), and the transport of calls (`n
 from __future__ import annotations
 
 import itertools
+import os
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
@@ -29,10 +30,12 @@ from coordlib.errors import (
     ServiceUnreachable,
     TransactionAborted,
     UsageError,
+    VoteMissing,
 )
 from coordlib.machine.services import Services
 from coordlib.ops.request import OpGen, Pause, Request
 from coordlib.txn.service import (
+    EXECUTION_MIN,
     RemoteParticipant,
     ServiceCall,
     ServiceReply,
@@ -41,12 +44,13 @@ from coordlib.txn.service import (
     decode_service_reply,
 )
 from coordlib.txn.service_errors import service_error
-from coordlib.txn.transaction import BRANCHES_MAX
+from coordlib.txn.transaction import BRANCHES_MAX, check_chain
 from coordlib.txn.transaction import Transaction as Record
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["AsyncService", "Service", "check_service_name"]
+__all__ = ["AsyncService", "Service", "check_service_name", "new_execution"]
 
+TURN_SECONDS: Final = 0.002
 RETRY_SECONDS: Final = 0.02
 RETRY_SECONDS_MAX: Final = 0.2
 HOST_WAIT_SHARE: Final = 0.5
@@ -58,6 +62,11 @@ def check_service_name(name: str) -> str:
     if not isinstance(name, str) or not name or len(name) > 255:
         raise UsageError(f"the name of a service is a str of 1 to 255 characters; got {name!r}")
     return plain_name(name)
+
+
+def new_execution() -> int:
+    """A random number that tells one part of a transaction from all others, in whatever process they are named."""
+    return EXECUTION_MIN + (int.from_bytes(os.urandom(8)) >> 3)
 
 
 class _ServiceBase:
@@ -122,20 +131,16 @@ class _ServiceBase:
         )
 
     def _call_in_transaction_gen(self, outer: Any, operation: str, payload: bytes) -> OpGen[ServiceReply]:
-        if outer.is_remote:
-            raise UsageError(
-                "a service that takes part in a transaction cannot call others in it: let its caller do it"
-            )
-        if outer._is_calling:
-            raise UsageError(
-                "services are called one after the other in a transaction, which is for one thread or task at a time: wait "
-                "for the first call before the next"
-            )
-        outer._is_calling = True
+        """Parallel calls of one service take turns, because they share its connections."""
+        call = object()
         try:
+            while outer._calling.setdefault(self._name, call) is not call:
+                yield Pause(TURN_SECONDS)
+                outer._enclosing.buffer.check_open()
             return (yield from self._call_participant_gen(outer, operation, payload))
         finally:
-            outer._is_calling = False
+            if outer._calling.get(self._name) is call:
+                del outer._calling[self._name]
 
     def _call_participant_gen(self, outer: Any, operation: str, payload: bytes) -> OpGen[ServiceReply]:
         record = yield from outer._name_gen()
@@ -144,13 +149,22 @@ class _ServiceBase:
             return (yield from self._ask_gen(record, participant, operation, payload))
         if len(outer._services) >= BRANCHES_MAX // 4:
             raise UsageError("a transaction calls 16 services at most")
-        first_call_gen = partial(self._first_call_gen, outer._services, record, operation, payload)
+        if outer.is_remote:
+            check_chain(record.decider_tag)
+        with outer._naming:
+            number = (
+                new_execution()
+                if outer.is_remote
+                else outer._service_numbers.setdefault(self._name, len(outer._service_numbers))
+            )
+        first_call_gen = partial(self._first_call_gen, outer._services, record, number, operation, payload)
         return (yield from self._on_some_replica_gen(first_call_gen, record.expires_ms))
 
     def _first_call_gen(
         self,
         services: dict[str, RemoteParticipant],
         record: Record,
+        number: int,
         operation: str,
         payload: bytes,
         target: int,
@@ -160,10 +174,10 @@ class _ServiceBase:
             self._name,
             target,
             record.gtid,
-            len(services),
+            number,
             record.deadline_ms,
             record.decider_tag,
-            is_first=not record.participants,
+            is_first=not record.participants and number < EXECUTION_MIN,
         )
         record.participants.append(participant)
         try:
@@ -204,6 +218,9 @@ class _ServiceBase:
                 raise
             step = participant.call_again(operation, payload, record.expires_ms)
         participant.expects_read_only = answer.status == Status.READ
+        if answer.status == Status.UNSURE:
+            record.missing_vote = answer.payload
+            raise VoteMissing.of(answer.payload, record.gtid)
         if answer.status == Status.CONFLICT:
             raise participant.conflict(answer)
         return answer

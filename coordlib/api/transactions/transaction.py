@@ -192,12 +192,13 @@ class _TransactionBase:
         self._inner_blocks: set[Enclosing] = set()  # that have joined it, and have not ended
         self._is_block = False
         self._naming = threading.RLock()
-        self._is_calling = False  # a service
+        self._calling: dict[str, object] = {}  # by service: the call that runs
         self._process = fork.process()
         self._hooks: dict[str, list[Hook]] = {"before_commit": [], "on_commit": [], "on_abort": []}
         self._result: CommitResult | None = None
         self._holds: list[Hold] = []  # ended by the commit
         self._services: dict[str, RemoteParticipant] = {}
+        self._service_numbers: dict[str, int] = {}
         self._notes: dict[Any, Any] = {}
         vars(self)["_finalize"] = tuple  # see `__del__`
 
@@ -683,9 +684,10 @@ class _TransactionBase:
 
     def _call_hooks_gen(self, record: Record) -> OpGen[None]:
         """Call the hooks for the outcome; none if it is not known. They are no longer in the transaction."""
-        if record.outcome is None:
-            return
-        when = "on_commit" if record.outcome is State.COMMITTED else "on_abort"
+        if record.outcome is not None:
+            yield from self._run_hooks_gen("on_commit" if record.outcome is State.COMMITTED else "on_abort")
+
+    def _run_hooks_gen(self, when: str) -> OpGen[None]:
         for hook in self._hooks.get(when, ()):
             if self._turn is not None:
                 self._turn.end()  # a hook may be slow, or need the turn itself

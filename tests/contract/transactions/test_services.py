@@ -325,10 +325,10 @@ def test_every_exception_and_result_is_answered(cluster: coordlib.Cluster) -> No
     with (
         pytest.raises(TransactionAborted),
         cluster.transaction(),
-        pytest.raises(ServiceError, match="let its caller do it"),
+        pytest.raises(ServiceError, match="udcff"),
     ):
         odd.again()  # a service that calls itself
-    assert runs == [operation for operation in expected for _ in range(2)] + ["again"]
+    assert runs == [operation for operation in expected for _ in range(2)] + ["again", "stammer"]
     host = cluster._node.part(Host)
     assert all(thread.is_alive() for thread in host._hosted["odd"].pool._threads)
     assert odd.answer() == 42

@@ -69,30 +69,6 @@ async def test_missing_keys_read_at_the_same_time_have_one_revision(cluster: coo
     assert found == [0, 0, 0, 1]
 
 
-def test_services_are_called_one_after_another_in_a_transaction(cluster: coordlib.Cluster) -> None:
-    """Replies are matched by sequence numbers. Two calls at once could get each other's replies."""
-    outcomes: list[object] = []
-    is_in, may_go = threading.Event(), threading.Event()
-
-    @cluster.participant("slow")
-    class Slow:
-        def work(self) -> str:
-            is_in.set()
-            may_go.wait(30)
-            return "done"
-
-    with cluster.transaction(timeout=60):
-        context = contextvars.copy_context()
-        thread = threading.Thread(target=lambda: outcomes.append(context.run(cluster.service("slow").work)))
-        thread.start()
-        is_in.wait(30)
-        with pytest.raises(UsageError, match="one after the other"):
-            cluster.service("slow").work()
-        may_go.set()
-        thread.join()
-    assert outcomes == ["done"]
-
-
 async def test_an_abandoned_call_dooms_the_transaction(cluster: coordlib.AsyncCluster) -> None:
     """It is not known whether the operation has run."""
     is_in, may_go = asyncio.Event(), asyncio.Event()

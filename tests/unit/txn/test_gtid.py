@@ -19,6 +19,16 @@ BRANCHES = st.builds(
     st.integers(0, 255),
     st.just(b"") | TAGS,
     st.binary(max_size=names.EVIDENCE_SIZE_MAX),
+    st.just(0),
+    st.just(0),
+)
+BRANCHES |= st.builds(
+    lambda name, execution, deadline_ms: name._replace(
+        decider_tag=b"", execution=execution, deadline_ms=deadline_ms
+    ),
+    BRANCHES,
+    st.integers(1, 1 << 62),
+    st.integers(0, (1 << 48) - 1),
 )
 
 
@@ -59,7 +69,7 @@ def test_names_go_through_a_database_and_back(
     assert BranchName.unpack(bqual) == branch
     gtrid, text = names.gtrid_of(cluster, gtid), names.bqual_text(bqual)
     assert len(gtrid) == 34
-    assert 15 <= len(text) <= 48  # XA: at most 64
+    assert 15 <= len(text) <= 63  # XA: at most 64
     assert set(gtrid + text) <= set("0123456789ABCDEFGHIJKLMNOPQRSTUV")
     assert names.parse_gtrid(cluster, gtrid) == gtid
     assert names.parse_bqual(text) == bqual

@@ -1,0 +1,68 @@
+"""requests: an adapter that sends the current transaction with each request to the listed origins. See docs/web-services.md."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from coordlib import fork
+from coordlib.contrib.web import HEADER, VOTE_HEADER, Origins
+
+with fork.importing_extra("requests"):
+    import requests
+    from requests.adapters import HTTPAdapter
+
+__all__ = ["Adapter"]
+
+
+class Adapter(HTTPAdapter):
+    """
+    For `session.mount("http://", Adapter(["http://inventory:8000"]))`. It behaves like `coordlib.contrib.httpx.Transport`.
+
+    Args:
+        options: For `HTTPAdapter`.
+
+    .. versionadded:: 0.1
+    """
+
+    __attrs__ = [*HTTPAdapter.__attrs__, "_origins"]  # what pickle keeps
+
+    def __init__(self, origins: str | Iterable[str], **options: Any) -> None:
+        self._origins = Origins(origins)
+        super().__init__(**options)
+
+    def send(
+        self,
+        request: requests.PreparedRequest,
+        stream: bool = False,
+        timeout: Any = None,
+        *args: Any,
+        **options: Any,
+    ) -> requests.Response:
+        call = self._origins.export(request.method or "", request.url or "")
+        request = request.copy()  # requests makes a redirect from the original
+        request.headers.pop(HEADER, None)
+        if call is None:
+            return super().send(request, stream, timeout, *args, **options)
+        request.headers[HEADER] = call.header
+        with call:
+            response = super().send(request, stream, _at_most(timeout, call.timeout), *args, **options)
+        del request.headers[HEADER]  # the response refers to this request
+        try:
+            call.receive(response.headers.get(VOTE_HEADER))
+        except BaseException as error:
+            error.add_note(f"The response had status {response.status_code}.")
+            response.close()
+            raise
+        return response
+
+
+def _at_most(timeout: Any, seconds: float) -> Any:
+    """Limit a timeout of requests: None, a number, a pair of these, or a `urllib3.Timeout`."""
+    if hasattr(timeout, "clone"):
+        timeout = timeout.clone()
+        timeout.total = _at_most(timeout.total, seconds)
+        return timeout
+    if isinstance(timeout, tuple):
+        return tuple(_at_most(part, seconds) for part in timeout)
+    return seconds if timeout is None else min(timeout, seconds)

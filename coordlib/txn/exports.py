@@ -1,0 +1,175 @@
+"""A transaction that is exported with a request, such as one over HTTP: the header, the vote, and the caller's side.
+
+::
+
+    caller ──request with a header──▶ any process of the callee: runs its handler, prepares
+           ◀──response with a vote───
+           ──DECIDE──▶ the log
+           ──COMMIT or ABORT, as to a service──▶ the process that has voted
+
+A proxy may deliver a request twice, late, or without its response. So each *execution* of a request has a random number,
+which is in the names of its branches. Such a branch commits only if the decision lists it: see `recovery.pending_gen`.
+
+Wire: a header or a vote is ``base64url(CBOR array) "." base64url(MACs)``. There is one MAC for each secret of the sender, so
+the secret can be changed without a stop. A header's MAC also covers the name of its call. A vote's MAC also covers its header.
+"""
+
+from __future__ import annotations
+
+import base64
+import hmac
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from coordlib.cbor import decode, encode
+from coordlib.errors import AuthenticationError
+from coordlib.machine.transactions import Transactions
+from coordlib.ops.request import Do, Outcome, Request, Success
+from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
+from coordlib.txn.gtid import resource_tag
+from coordlib.txn.outcomes import ALL_OUTCOMES
+from coordlib.txn.participants import FinishResult, PrepareResult
+from coordlib.txn.service import RemoteParticipant, ServiceReply
+from coordlib.wire.cose import MACKey
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["LISTENERS", "Callee", "CalleeVote", "Header", "Listener", "seal", "unseal"]
+
+FORMAT: Final = 1
+MAC_SIZE: Final = 16
+
+
+class Header(NamedTuple):
+    """What a request carries."""
+
+    cluster_tag: bytes
+    gtid: bytes
+    deadline_ms: int  # in transaction time
+    remaining_ms: int  # when it was made
+    nonce: int  # tells equal calls of one transaction apart
+
+
+class CalleeVote(NamedTuple):
+    """What a response carries: a reply as to PREPARE, and where to send the outcome."""
+
+    status: int
+    payload: Any
+    session: int = 0
+    execution: int = 0
+
+
+def seal(keys: Sequence[MACKey], message: Header | CalleeVote, context: str) -> str:
+    """Encode and authenticate a message. `context` is the name of a header's call, or the header of a vote."""
+    body = encode(tuple(message))
+    macs = b"".join(_mac(key, type(message), context, body) for key in keys)
+    return ".".join(base64.urlsafe_b64encode(part).decode().rstrip("=") for part in (body, macs))
+
+
+def unseal(keys: Sequence[MACKey], kind: type, text: str, context: str) -> list[Any]:
+    """
+    Return the fields of a sealed message. Nothing is decoded before it is authenticated.
+
+    Raises:
+        AuthenticationError: It was not sealed for this context with one of the keys.
+    """
+    try:
+        body, macs = (
+            base64.b64decode(part + "=" * (-len(part) % 4), b"-_", True) for part in text.split(".")
+        )
+    except ValueError:
+        body = macs = b""
+    for expected in [_mac(key, kind, context, body) for key in keys]:
+        if any(
+            hmac.compare_digest(expected, macs[at : at + MAC_SIZE]) for at in range(0, len(macs), MAC_SIZE)
+        ):
+            return list(decode(body))
+    raise AuthenticationError(
+        "the transaction's header is not authentic, so nothing was done. Caller and callee need the same cluster and "
+        "secret, and a proxy must not change the method, the path or the query"
+    )
+
+
+def _mac(key: MACKey, kind: type, context: str, body: bytes) -> bytes:
+    return key.mac(encode((FORMAT, kind is Header, context.encode(errors="backslashreplace"), body)))[
+        :MAC_SIZE
+    ]
+
+
+async def _nothing() -> None:
+    pass
+
+
+_NOTHING: Final = Do(lambda: None, _nothing)
+
+
+class Callee(RemoteParticipant):
+    """One exported call, as a participant. It takes part from its export on, so a lost vote aborts the transaction."""
+
+    def __init__(self, name: str, gtid: bytes) -> None:
+        super().__init__("", 0, gtid, 0, 0)
+        self.label = f"the callee of {name.partition('?')[0]}"  # the query of a URL may have secrets
+        self.vote: PrepareResult | None = None
+        self._is_told = False  # by a message: the last step of `finish` has a reply to read
+
+    def __repr__(self) -> str:
+        return f"<{self.label}>"
+
+    def take(self, vote: CalleeVote) -> PrepareResult:
+        """Note its vote, and return it."""
+        self.target, self._call = vote.session, self._call._replace(branch_number=vote.execution)
+        self._was_asked_to_prepare = True
+        self.vote = super().read_vote(Success(ServiceReply(vote.status, vote.payload).encode()))
+        return self.vote
+
+    def prepare(self, deadline_ms: int) -> Do:
+        return _NOTHING
+
+    def read_vote(self, outcome: Outcome) -> PrepareResult:
+        return self.vote or PrepareResult(
+            error=BranchFailed(f"{self.label} has not answered"), is_uncertain=True
+        )
+
+    def finish(self, commit: bool, deadline_ms: int) -> Request | Do:
+        if self.vote is None:
+            # It may have prepared, and cannot be told. With the abort in the log it need not wait for the deadline.
+            body = Transactions.resolve.encode(self._call.gtid)
+            return Request(RequestKind.COMMAND, body, deadline_ms, to=ALL_OUTCOMES)
+        self._is_told = bool(self.prepared)
+        return super().finish(commit, deadline_ms) if self._is_told else _NOTHING
+
+    def read_finish(self, commit: bool, outcome: Outcome) -> FinishResult:
+        return super().read_finish(commit, outcome) if self._is_told else FinishResult(True)
+
+
+class _Listeners:
+    """The resource of all `Listener` branches. It keeps nothing, so a sweep forgets those of a dead process."""
+
+    name = "coordlib.listeners"
+    tag = resource_tag(name)
+
+    def prepared(self) -> list[PreparedBranch]:
+        return []
+
+    def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
+        return Finish.ALREADY
+
+
+LISTENERS: Final = _Listeners()
+
+
+class Listener:
+    """An empty branch that votes YES. With it, a callee that has hooks or locks hears the outcome even if it wrote nothing."""
+
+    resource = LISTENERS
+    is_last_resource = False
+
+    def __init__(self, bqual: bytes) -> None:
+        self.bqual = bqual
+
+    def prepare(self) -> Vote:
+        return Vote.YES
+
+    def commit(self) -> None:
+        """There is nothing to end."""
+
+    commit_one_phase = rollback = commit

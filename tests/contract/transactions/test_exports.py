@@ -1,0 +1,178 @@
+"""Export a transaction with a request, and join it: what all protocols share. HTTP itself is in tests/unit/txn/test_http.py."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+import coordlib
+from coordlib.errors import AuthenticationError, TransactionAborted, UsageError, VoteMissing
+from coordlib.txn.exports import Header, seal, unseal
+from coordlib.wire.cose import MACKey
+from tests.contract.transactions.test_transactions import Store
+from tests.programs import until
+
+LONG = 60.0
+
+
+class Undo(Exception):
+    """Rolls a transaction back."""
+
+
+@pytest.fixture
+def store(cluster: coordlib.Cluster) -> Store:
+    return cluster.resource(Store("stock"))
+
+
+def call(cluster: coordlib.Cluster, handler: Callable[[Any], object]) -> None:
+    """One request with its response."""
+    with cluster.export_transaction("call") as exported:
+        tx = cluster.join_transaction(exported.header, "call")
+        with contextlib.suppress(coordlib.CoordError), tx:
+            handler(tx)
+        exported.receive(tx.vote)
+
+
+def test_a_callee_commits_with_its_caller_and_then_runs_its_hooks(
+    cluster: coordlib.Cluster, store: Store
+) -> None:
+    orders, heard = cluster.map("orders"), []
+
+    def reserve(tx: Any) -> None:
+        tx.enlist(store).append("apple")
+        tx.on_commit(lambda: heard.append(list(store.rows)))
+        tx.on_abort(lambda: heard.append(["abort"]))
+
+    with pytest.raises(Undo), cluster.transaction(timeout=LONG):
+        call(cluster, reserve)
+        raise Undo
+    with cluster.transaction(timeout=LONG):
+        call(cluster, reserve)
+        orders["first"] = 1
+    until(lambda: len(heard) == 2)
+    assert (sorted(heard), store.held, orders["first"]) == ([["abort"], ["apple"]], {}, 1)
+
+
+def test_hooks_and_locks_of_a_callee_that_wrote_nothing_wait_for_the_outcome(
+    cluster: coordlib.Cluster,
+) -> None:
+    lock, heard = cluster.lock("stock"), []
+
+    def look(tx: Any) -> None:
+        with lock:
+            pass
+
+    with cluster.transaction(timeout=LONG):
+        call(cluster, look)
+        call(cluster, lambda tx: tx.on_commit(lambda: heard.append("commit")))
+        assert lock.locked()
+        assert not heard
+    until(lambda: heard == ["commit"] and not lock.locked())
+
+
+def test_a_callee_reads_maps_but_neither_writes_nor_guards(cluster: coordlib.Cluster) -> None:
+    stock, refused = cluster.map("{a}stock"), []
+    stock["apple"] = 1
+
+    def handler(tx: Any) -> None:
+        assert stock["apple"] == 1
+        with pytest.raises(UsageError, match="cannot change maps"):
+            stock["apple"] = 0
+        with cluster.lock("{a}lock") as grant, pytest.raises(UsageError, match="cannot add guards"):
+            tx.guard(grant)
+        refused.append(True)
+
+    with cluster.transaction(timeout=LONG):
+        call(cluster, handler)
+    assert refused
+
+
+def test_chains_go_through_callees_and_services_in_any_order(cluster: coordlib.Cluster, store: Store) -> None:
+    def step(path: str) -> None:
+        """Write a row, and go on: "c" is a callee, "s" a service, "!" fails, and "?" is a callee that does not vote."""
+        with cluster.transaction() as tx:
+            tx.enlist(store).append(path)
+            if path.startswith("c"):
+                call(cluster, lambda tx: step(path[1:]))
+            elif path.startswith("s"):
+                cluster.service("steps").go(path[1:])
+            elif path == "?":
+                cluster.export_transaction("call").receive(None)
+            elif path == "!":
+                raise UsageError("failed")
+
+    class Steps:
+        def go(self, path: str) -> None:
+            step(path)
+
+    cluster.participant("steps")(Steps())
+    for path, error in [("csc!", TransactionAborted), ("scs!", TransactionAborted), ("csc?", VoteMissing)]:
+        with pytest.raises(error), cluster.transaction(timeout=LONG), contextlib.suppress(error):
+            step(path)
+    with cluster.transaction(timeout=LONG):
+        step("cssc")
+    with cluster.transaction(timeout=LONG):
+        cluster.service("steps").go("c")  # the only participant, but not the only branch
+    until(lambda: not store.held)
+    assert sorted(store.rows) == ["", "", "c", "c", "cssc", "sc", "ssc"]
+
+
+async def test_services_can_be_called_in_parallel(cluster: coordlib.AsyncCluster) -> None:
+    both = asyncio.Barrier(2)
+
+    class Meeting:
+        async def meet(self, number: int) -> int:
+            await both.wait()
+            return number
+
+    for name in "ab":
+        cluster.participant(name)(Meeting())
+    async with cluster.transaction(timeout=LONG):
+        calls = [cluster.service(name).meet(number) for number, name in enumerate("aabb")]
+        assert await asyncio.gather(*calls) == [0, 1, 2, 3]
+
+
+def test_a_vote_counts_only_for_its_own_call(cluster: coordlib.Cluster) -> None:
+    with pytest.raises(VoteMissing), cluster.transaction(timeout=LONG):
+        first, second = cluster.export_transaction("call"), cluster.export_transaction("call")
+        with cluster.join_transaction(first.header, "call") as tx:
+            pass
+        for forged in (tx.vote, second.header, "é", ""):
+            with pytest.raises(VoteMissing):
+                second.receive(forged)
+        first.receive(tx.vote)
+        with pytest.raises(UsageError, match="has its vote"):
+            first.receive(tx.vote)
+
+
+def test_a_header_is_refused_if_it_was_changed_or_is_of_another_cluster(cluster: coordlib.Cluster) -> None:
+    with pytest.raises(UsageError, match="no transaction"):
+        cluster.export_transaction("call")
+    with pytest.raises(TransactionAborted, match="has not answered"), cluster.transaction(timeout=LONG):
+        header = cluster.export_transaction("call").header
+    for text, name in [(header, "other"), ("A" + header[1:], "call"), (header.split(".")[0] + ".", "call")]:
+        with pytest.raises(AuthenticationError):
+            cluster.join_transaction(text, name)
+    with pytest.raises(AuthenticationError):
+        coordlib.Cluster.local().join_transaction(header, "call")
+
+
+def test_an_expired_header_is_refused_with_a_vote(cluster: coordlib.Cluster) -> None:
+    with pytest.raises(TransactionAborted), cluster.transaction(timeout=LONG) as tx:
+        cluster.export_transaction("first")
+        tx._active.deadline_ms = 1  # as if the request had been on its way for long
+        exported = cluster.export_transaction("call")
+        with pytest.raises(TransactionAborted, match="expired") as caught:
+            cluster.join_transaction(exported.header, "call")
+        with pytest.raises(TransactionAborted, match="deadline"):
+            exported.receive(caught.value.vote)
+
+
+def test_one_common_secret_is_enough_while_the_secret_is_changed() -> None:
+    new, old, header = MACKey(b"new"), MACKey(b"old"), Header(b"", b"", 1, 2, 3)
+    for sender, receiver in [([new, old], [old]), ([old], [new, old]), ([new, old], [new])]:
+        assert header == Header(*unseal(receiver, Header, seal(sender, header, "call"), "call"))
