@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import heapq
 from collections import OrderedDict, deque
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, suppress
 from itertools import takewhile
 from types import MappingProxyType
@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 from coordlib.errors import RemoteProtocolError, UsageError
 from coordlib.eventual.clock import HybridClock, milliseconds_of, time_of
-from coordlib.eventual.log import Change, ChangeLog, Place
+from coordlib.eventual.log import Change, ChangeLog, Place, Row
 from coordlib.eventual.strategies import FOREVER_MS, STRATEGIES, Stamp, Strategy, strategy_number
 from coordlib.quotas import Quotas, exceeded
 
@@ -262,7 +262,7 @@ class Replica:
         since: int,
         size_bytes_max: int,
         *,
-        maps: Container[bytes] = (),
+        maps: Collection[bytes] = (),
         seen: Mapping[int, int] = MappingProxyType({}),
         coming: Mapping[int, int] = MappingProxyType({}),
     ) -> Changes:
@@ -279,7 +279,7 @@ class Replica:
         rows: list[Change] = []
         up_to = since
         with self._lock:
-            for looked, (number, id, key, source) in enumerate(self.log.after(since)):
+            for looked, (number, id, key, source) in enumerate(self._rows(since, maps)):
                 if looked == ROWS_MAX:
                     return Changes(rows, up_to, False)
                 is_known = source is not None and seen.get(source.run, -1) >= source.number
@@ -291,6 +291,15 @@ class Replica:
                     rows.append(Change(id, key, state))
                 up_to = number
             return Changes(rows, self.log.last, True)
+
+    def _rows(self, since: int, maps: Collection[bytes]) -> Iterable[Row]:
+        """The log after a number. The first reading of small maps does not look at the keys of all others."""
+        wanted = [] if since else [self.maps[id] for id in maps if id in self.maps]
+        if since or not maps or sum(len(contents.entries) for contents in wanted) > ROWS_MAX:
+            return self.log.after(since)
+        return sorted(
+            Row(number, each.id, key, None) for each in wanted for key, (_, number) in each.entries.items()
+        )
 
     def unsaved(
         self, since: int, size_bytes_max: int

@@ -112,6 +112,7 @@ class _Peer:
         "has_read_all",
         "is_reading",
         "latest",
+        "paused",
         "queried_ms",
         "query",
         "round_ms",
@@ -126,6 +127,8 @@ class _Peer:
 
     def __init__(self, since: Place, serial: int) -> None:
         self.since = since  # up to which this replica has its changes
+        # While a client reads new maps from it: how many maps it had before, and their `since`.
+        self.paused: tuple[int, Place] | None = None
         self.asked = 0  # number of the query that it has not answered
         self.asked_ms = 0
         self.query: GossipQuery | None = None  # of the peer, which waits here
@@ -373,9 +376,9 @@ class Gossip:
             seen += self._places.values()
         if self._new_start is not None:
             seen = []  # everything must come, also what is the same here
+        maps = self._maps if peer.paused is None else self._maps[peer.paused[0] :]
         self._out.send_to(
-            source,
-            GossipQuery(peer.asked, peer.round_ms, self.replica.run, peer.since, self._maps, tuple(seen)),
+            source, GossipQuery(peer.asked, peer.round_ms, self.replica.run, peer.since, maps, tuple(seen))
         )
 
     def _replied(self, source: Source, reply: GossipReply, now: int) -> None:
@@ -393,7 +396,7 @@ class Gossip:
                 else:
                     self.counters["new_starts"] += 1
                     self._new_start = _NewStart(source, self.replica.log.last, reply.horizon_ms)
-                    peer.since = _NOTHING
+                    peer.since, peer.paused = _NOTHING, None
                     self._ask(source, now)
                     return
         if reply.horizon_ms < self.replica.horizon_ms:
@@ -448,6 +451,14 @@ class Gossip:
         if (safe := replica.number_of(reply.safe)) > self._safe_at_peer:
             self._safe_at_peer = safe
             self._end_flushes()
+        if peer.paused is not None:  # the reply is of the new maps alone
+            count, since = peer.paused
+            earlier = replica.usage_without(self._maps[count:])  # they are here, and not elsewhere
+            replica.elsewhere = Usage(*[max(0, a - b) for a, b in zip(reply.elsewhere, earlier, strict=True)])
+            if reply.is_complete:
+                peer.since, peer.paused, self._read = since, None, self._maps
+                self._end_flushes()
+            return
         if reply.is_complete:
             if self._is_member:
                 self._synced[source] = reply.time_ms
@@ -492,10 +503,11 @@ class Gossip:
                 return
             coming = {other.run: peer.latest for name, other in self._peers.items() if isinstance(name, str)}
         changes = replica.changes(
-            peer.has, REPLY_SIZE_BYTES, maps=query.maps, seen=dict(query.seen), coming=coming
+            peer.has, REPLY_SIZE_BYTES, maps=frozenset(query.maps), seen=dict(query.seen), coming=coming
         )
-        is_first = isinstance(source, bytes) and query.since == _NOTHING  # the client waits for this answer
-        if not changes.rows and changes.is_complete and not is_over and not is_first:
+        # A client waits for the end of its first reading.
+        is_awaited = isinstance(source, bytes) and (query.since == _NOTHING or peer.is_reading)
+        if not changes.rows and changes.is_complete and not is_over and not is_awaited:
             peer.has = changes.up_to  # it has these, or does not want them
             return
         peer.query, peer.active_ms, peer.told_safe = None, now, peer.safe
@@ -639,10 +651,14 @@ class Gossip:
             self._is_saving, self._next_save = True, now + SAVE_MS
 
     def _ask_for_maps(self) -> None:
-        """This client uses another map: ask for all of them from the beginning."""
-        self._maps = tuple(self.replica.maps)
+        """This client uses another map: read that from the beginning, and then go on with all of them."""
+        before, self._maps = self._maps, tuple(self.replica.maps)
         self._places.clear()
-        for peer in self._peers.values():
+        for name, peer in self._peers.items():
+            if name != self._member or self._new_start is not None:
+                peer.paused = None  # it is asked for all maps from the beginning
+            elif before and self._read == before and peer.paused is None:
+                peer.paused = len(before), peer.since
             peer.since, peer.asked = _NOTHING, 0
 
     def _look_at(self, source: Source, now: int) -> None:

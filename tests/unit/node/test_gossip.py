@@ -161,6 +161,24 @@ def test_a_client_that_opens_another_map_goes_on_with_the_first(world: World) ->
     assert seen(world.member("n1"), "other") == {"b": ""}
 
 
+def test_a_client_reads_a_new_map_without_the_others(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also if the member looks through a long log for it, whose last piece has nothing of that map."""
+    monkeypatch.setattr("coordlib.eventual.replica.ROWS_MAX", 4)
+    client = world.start_client("c1")
+    sizes = {"large": 5, "small": 2, "last": 20}
+    for name, size in sizes.items():
+        for number in range(size):
+            put(world.member("n1"), str(number), name=name)
+    world.run(1000)
+    for name, size in sizes.items():
+        before = counters(client)["changes_received"]
+        seen(client, name)
+        request = flush(client, 10_000)
+        world.run(SOON_MS)
+        assert (request.reply, len(seen(client, name))) == (b"", size)
+        assert counters(client)["changes_received"] == before + size
+
+
 def test_a_large_state_arrives_in_pieces(world: World) -> None:
     for number in range(3000):
         put(world.member("n1"), f"key {number}", "x" * 300)
