@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable
 from enum import Enum
-from typing import NamedTuple, Protocol, runtime_checkable
+from typing import Generic, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 __all__ = [
     "AsyncBranch",
@@ -27,11 +27,15 @@ __all__ = [
     "BranchUnknown",
     "DecidingBranch",
     "DecidingResource",
+    "Enlistable",
     "Finish",
     "PreparedBranch",
     "Resource",
     "Vote",
 ]
+
+C = TypeVar("C")
+A = TypeVar("A")
 
 
 class Vote(Enum):
@@ -52,7 +56,14 @@ class Finish(Enum):
 
 
 class BranchFailed(Exception):
-    """A vote of NO: the branch is not committed. It has rolled back, or does so when its connection closes."""
+    """
+    A vote of NO: the branch is not committed. It has rolled back, or does so when its connection closes.
+
+    Attributes:
+        for_caller: An error of an ORM that the commit raises instead of TransactionAborted, as the ORM's own commit would.
+    """
+
+    for_caller: Exception | None = None
 
 
 class BranchUnknown(Exception):
@@ -73,6 +84,10 @@ class PreparedBranch(NamedTuple):
     gtid: bytes
     bqual: bytes  # made by `BranchName.pack`
     detail: str  # the database's own name for it, for people
+
+
+class Enlistable(Generic[C, A]):
+    """A base class that tells type checkers what `enlist` returns for a resource: to a thread, and to a task."""
 
 
 class Resource(Protocol):
@@ -145,8 +160,8 @@ class Branch(Protocol):
 
     A branch that runs code of the application before its vote, as an ORM does, has `needs_flush` and `flush()`, and
     `needs_seal` and `seal()`. The methods are called in the caller's context, inside of the transaction: `flush` whenever it
-    is needed, `seal` when no branch needs a flush. A service's branch is only flushed, after each call. They keep an error
-    for the vote.
+    is needed, `seal` when no branch needs a flush. A service's branch is only flushed, after each call. An error of
+    theirs aborts the transaction, and reaches the caller as it is.
 
     If its database can read from a snapshot, it must have `has_snapshot() -> bool`: whether later reads may miss what others
     have committed by now. A lock that is taken then is a conflict. After True the branch need not be able to commit.

@@ -6,7 +6,7 @@ Each phase is one request or one piece of I/O, and a method that reads its resul
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple, Protocol, TypeVar, cast
 
 from coordlib.ops.request import Do, Failure, OpGen, Outcome, Request, Together
@@ -93,14 +93,14 @@ class Participant(Protocol):
     def read_finish(self, commit: bool, outcome: Outcome) -> FinishResult: ...
 
 
-def next_before_vote(participants: Sequence[Participant], *steps: str) -> Callable[[], None] | None:
-    """The next method that a branch needs before its vote. `steps` are "flush" and "seal": see `Branch`."""
+def next_before_vote(participants: Sequence[Participant], *steps: str) -> Do | None:
+    """The next step that a branch needs before its vote. `steps` are "flush" and "seal": see `Branch`."""
     for step in steps:
         for participant in participants:
             if isinstance(participant, LocalParticipant) and getattr(
                 participant.branch, f"needs_{step}", False
             ):
-                return cast("Callable[[], None]", getattr(participant.branch, step))
+                return participant._do(step)
     return None
 
 

@@ -37,6 +37,7 @@ from coordlib.api.streams.aggregates import A, AsyncAggregates
 from coordlib.api.streams.stream import AsyncStream, Event, ReadingAll, keep_events_gen
 from coordlib.api.streams.subscriptions import AsyncSubscription
 from coordlib.api.transactions.decorators import Retries, atransactional
+from coordlib.api.transactions.enlisting import current_as
 from coordlib.api.transactions.exports import AsyncCalleeTransaction, ExportedCall, export_gen, join_gen
 from coordlib.api.transactions.services import AsyncService
 from coordlib.api.transactions.transaction import (
@@ -304,6 +305,10 @@ class AsyncCluster(ClusterBase, AsyncBlock):
     def transaction(self, **options: Unpack[TransactionOptions]) -> AsyncTransaction:
         """A transaction for `async with`. See `Cluster.transaction`."""
         return AsyncTransaction(self._node, Options.of(**options))
+
+    def current_transaction(self) -> AsyncTransaction:
+        """See `Cluster.current_transaction`."""
+        return current_as(AsyncTransaction, self._node)
 
     @overload
     def transactional(self, function: Callable[P, T], /) -> Callable[P, T]: ...

@@ -20,6 +20,7 @@ from typing import (
 from coordlib import fork, system
 from coordlib.api.cluster.runtime import ClusterNode
 from coordlib.api.core.base import NodeDriver
+from coordlib.api.core.write_buffer import innermost
 from coordlib.config import ClientSettings, MemberSettings, Timing, Tuning, check_secrets, plain_name
 from coordlib.errors import (
     ConfigError,
@@ -266,8 +267,18 @@ class ClusterBase:
             if isinstance(resource, DecidingResource):
                 self._node.part(Host).answer_for(resource)
 
+        if hasattr(resource, "attach"):
+            resource.attach(self._find_transaction)
         self._node.register(resource, register)
         return resource
+
+    def _find_transaction(self) -> object:
+        """The caller's transaction or None, for a resource that takes part by itself."""
+        if innermost() is None:
+            return None
+        from coordlib.api.transactions.enlisting import find_current
+
+        return find_current(self._node)
 
     def is_ready(self) -> bool:
         """

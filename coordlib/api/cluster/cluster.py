@@ -536,6 +536,19 @@ class Cluster(ClusterBase):
 
         return Transaction(self._node, Options.of(**options))
 
+    def current_transaction(self) -> Transaction:
+        """
+        The transaction that the caller is in: that of a block, of a decorated function, or of the request that it serves.
+
+        Raises:
+            UsageError: There is none of this handle, or it has ended.
+        """
+        with fork.importing:
+            from coordlib.api.transactions.enlisting import current_as
+            from coordlib.api.transactions.transaction import Transaction
+
+        return current_as(Transaction, self._node)
+
     @overload
     def transactional(self, function: Callable[P, T], /) -> Callable[P, T]: ...
 

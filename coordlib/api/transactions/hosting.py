@@ -416,7 +416,7 @@ class Host:
         try:
             result = self._run(hosted, operation, payload)
             while joined.remaining() and (flush := next_before_vote(branch.participants, "flush")):
-                flush()
+                flush.run()
             return result
         finally:
             joined._leave()

@@ -7,7 +7,8 @@
         connection.execute("insert ...")
         stock["sku-1"] -= 1                        # a replicated map: written by the log entry of the decision
 
-Elsewhere: the commit itself (`coordlib.txn`), runs after a conflict (`decorators`), and work in the background (`coordinator`).
+Elsewhere: the commit itself (`coordlib.txn`), new branches (`enlisting`), runs after a conflict (`decorators`), and work in the
+background (`coordinator`).
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final, NamedTuple, Self, TypedDict, TypeVar, cast
+from typing import Any, Final, NamedTuple, Self, TypedDict, TypeVar, cast, overload
 
 from coordlib import fork
 from coordlib.api.core.base import AsyncBlock, Node, Revision, ask_gen
@@ -38,6 +39,7 @@ from coordlib.api.maps.backends import reach_writes_gen
 from coordlib.api.maps.counters import AsyncCounter, Counter, _CounterBase
 from coordlib.api.maps.map import AsyncMap, Map, _MapBase
 from coordlib.api.streams.stream import AsyncStream, Stream, _StreamBase
+from coordlib.api.transactions import enlisting
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.locks import TransactionLocks
 from coordlib.api.transactions.services import AsyncService, Service, _ServiceBase
@@ -56,11 +58,11 @@ from coordlib.errors import (
 from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
 from coordlib.ops.request import Do, OpGen, RequestDriver, run
 from coordlib.ops.tasks import arun
-from coordlib.txn.branches import Branch
+from coordlib.txn.branches import BranchFailed, Enlistable
 from coordlib.txn.commit import abort_gen, commit_gen, finish_gen, leave_to_recovery
 from coordlib.txn.gtid import node_tag
 from coordlib.txn.outcomes import ALL_OUTCOMES
-from coordlib.txn.participants import LocalParticipant, next_before_vote
+from coordlib.txn.participants import next_before_vote
 from coordlib.txn.service import RemoteParticipant
 from coordlib.txn.transaction import CommitResult, State
 from coordlib.txn.transaction import Transaction as Record
@@ -76,6 +78,7 @@ __all__ = [
 ]
 
 H = TypeVar("H", bound=_MapBase[Any, Any] | _CounterBase | _ServiceBase | _StreamBase)
+C = TypeVar("C")
 Hook = Callable[[], Any]
 log = logging.getLogger("coordlib")
 ISOLATIONS: Final = ("serializable", "snapshot")
@@ -558,7 +561,7 @@ class _TransactionBase:
             if hooks:
                 yield from self._call_hook_gen(hooks.pop(0))
             elif step := next_before_vote(record.participants, "flush", "seal"):
-                yield Do(step)
+                yield step
             else:
                 break
             self._open_buffer.check_open()  # the timeout ends a cycle
@@ -631,6 +634,8 @@ class _TransactionBase:
         except TransactionAborted as error:
             if error.reason in ("deadline", ConditionFailed.code) and self._node.clock() < record.expires_ms:
                 coordinator.doubt_time()
+            if isinstance(error.__cause__, BranchFailed) and (own := error.__cause__.for_caller):
+                raise own from own.__cause__
             raise
         finally:
             if record.outcome is State.COMMITTED:
@@ -719,29 +724,9 @@ class _TransactionBase:
 
     # -- databases
 
-    def _find_enlisted(self, record: Record, resource: Any, using: Any, read_only: bool) -> Any:
-        """
-        What `enlist` returns if it needs no new branch: `resource` is a branch, or takes part already. Else None.
-        """
-        is_branch = not hasattr(resource, "begin")
-        if is_branch and not hasattr(resource, "is_last_resource"):
-            raise UsageError(
-                f"enlist() takes what was given to cluster.resource(...), or a branch; got {type(resource).__name__}. A "
-                "connection of yours goes into `using`"
-            )
-        for participant in record.participants:
-            if not isinstance(participant, LocalParticipant):
-                continue
-            if participant.branch is resource or participant.branch.resource is resource:
-                if using is not None and using is not _connection_of(participant.branch):
-                    raise UsageError(f"{resource!r} takes part already, on another connection")
-                if not read_only:
-                    participant.expects_read_only = False
-                return resource if is_branch else _connection_of(participant.branch)
-        if is_branch:
-            record.enlist(cast(Branch, resource), expects_read_only=read_only)
-            return resource
-        return None
+    def _connection_to(self, resource: Any, *, may_enlist: bool) -> Any:
+        """For a resource that takes part by itself, as Django does."""
+        return enlisting.connection_to(self, resource, may_enlist=may_enlist)
 
     def _new_branch(self, record: Record, resource: Any) -> bytes:
         """Name a new branch in this resource."""
@@ -749,34 +734,6 @@ class _TransactionBase:
         if hasattr(resource, "outcome"):  # a DecidingResource; isinstance() of a protocol is slow
             record.set_decider(resource.tag)
         return record.name_branch(resource.tag)
-
-    def _branch_maker(self, record: Record, resource: Any, using: Any, flavour: str) -> Callable[[], Any]:
-        """The function that begins a new branch: `begin` of the resource, or its `enlist` for the connection `using`."""
-        arguments = [record.gtid, self._outermost._new_branch(record, resource), self._seconds_left(record)]
-        if using is None:
-            return functools.partial(getattr(resource, f"{flavour}begin"), *arguments)
-        enlist = getattr(resource, f"{flavour}enlist", None)
-        if enlist is None:
-            raise UsageError(f"{resource!r} makes its connections itself: enlist it without using=...")
-        return functools.partial(enlist, using, *arguments)
-
-    def _seconds_left(self, record: Record) -> Callable[[], float]:
-        clock = self._node.clock
-        return lambda: max(0, record.expires_ms - clock()) / 1000
-
-    def _add_branch(self, record: Record, branch: Branch, read_only: bool) -> None:
-        """
-        Raises:
-            UsageError: The transaction has ended meanwhile, or has too many branches.
-        """
-        self._active  # noqa: B018  # raises if it has ended
-        record.enlist(branch, expects_read_only=read_only)
-
-
-def _connection_of(branch: Any) -> Any:
-    """The connection or session that the application works with."""
-    session = getattr(branch, "session", None)
-    return branch.connection if session is None else session
 
 
 _OUTSIDE: Final = (
@@ -878,7 +835,16 @@ class Transaction(_TransactionBase):
             self._check_mine_to_end("rollback")
             self.__exit__(UsageError, UsageError("rollback() was called"), None)
 
-    def enlist(self, resource: Any, *, using: Any = None, read_only: bool = False) -> Any:
+    @overload
+    def enlist(self, resource: object, *, using: C, read_only: bool = False) -> C: ...
+
+    @overload
+    def enlist(self, resource: Enlistable[C, Any], *, read_only: bool = False) -> C: ...
+
+    @overload
+    def enlist(self, resource: object, *, read_only: bool = False) -> Any: ...
+
+    def enlist(self, resource: Any, *, using: Any = ..., read_only: bool = False) -> Any:
         """
         Let a registered resource take part. Returns the connection to use until the transaction ends. For `SQLAlchemy`
         it is the session. A second call returns the same one.
@@ -894,17 +860,7 @@ class Transaction(_TransactionBase):
             NoQuorum: The cluster did not answer; nothing was begun.
             Exception: Raised by the database driver: it cannot connect.
         """
-        record = self._node.run(self._outermost._name_gen())
-        known = self._find_enlisted(record, resource, using, read_only)
-        if known is not None:
-            return known
-        branch = self._branch_maker(record, resource, using, "")()
-        try:
-            self._add_branch(record, branch, read_only)
-        except BaseException:
-            branch.rollback()
-            raise
-        return _connection_of(branch)
+        return enlisting.enlist(self, resource, using, read_only)
 
 
 class AsyncTransaction(_TransactionBase, AsyncBlock):
@@ -965,32 +921,15 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
         self._coordinator.keep_task(asyncio.ensure_future(arun(self._driver, finish)))
         return True
 
-    async def enlist(self, resource: Any, *, using: Any = None, read_only: bool = False) -> Any:
+    @overload
+    async def enlist(self, resource: object, *, using: C, read_only: bool = False) -> C: ...
+
+    @overload
+    async def enlist(self, resource: Enlistable[Any, C], *, read_only: bool = False) -> C: ...
+
+    @overload
+    async def enlist(self, resource: object, *, read_only: bool = False) -> Any: ...
+
+    async def enlist(self, resource: Any, *, using: Any = ..., read_only: bool = False) -> Any:
         """See `Transaction.enlist`. For a resource with an asynchronous driver, it returns the asynchronous connection."""
-        record = await self._node.arun(self._outermost._name_gen())
-        known = self._find_enlisted(record, resource, using, read_only)
-        if known is not None:
-            return known
-        if hasattr(resource, "abegin"):
-            branch = await self._branch_maker(record, resource, using, "a")()
-        else:
-            branch = await self._begin_in_thread(self._branch_maker(record, resource, using, ""))
-        try:
-            self._add_branch(record, branch, read_only)
-        except BaseException:
-            await (branch.arollback() if hasattr(branch, "arollback") else asyncio.to_thread(branch.rollback))
-            raise
-        return _connection_of(branch)
-
-    async def _begin_in_thread(self, begin: Callable[[], Any]) -> Any:
-        """If cancelled, roll the branch back in the background as soon as it has begun."""
-        future = asyncio.get_running_loop().run_in_executor(None, begin)
-        try:
-            return await asyncio.shield(future)
-        except asyncio.CancelledError:
-            future.add_done_callback(self._roll_back_late)
-            raise
-
-    def _roll_back_late(self, future: asyncio.Future[Any]) -> None:
-        if not future.cancelled() and future.exception() is None:
-            self._coordinator.roll_back(future.result())
+        return await enlisting.aenlist(self, resource, using, read_only)

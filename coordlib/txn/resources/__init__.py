@@ -6,6 +6,8 @@ Each needs the driver that the application uses anyway. A module is imported whe
     MariaDB      PyMySQL                                  coordlib[mariadb]
     SQLite       standard library; a last resource
     SQLAlchemy   two-phase sessions and connections       coordlib[sqlalchemy], and one of the drivers above
+    AsyncSQLAlchemy  AsyncSession, on psycopg or asyncpg  coordlib[sqlalchemy,postgresql]
+    Django       the ORM's own connections                coordlib[django], and one of the drivers above
 
 Each resource has `open(cluster)`, which checks the database's settings, and `begin` and `enlist`, which make branches. The
 rest is the contract in `coordlib.txn.branches`.
@@ -19,14 +21,17 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
+    from coordlib.txn.resources.django import Django
     from coordlib.txn.resources.mariadb import MariaDB
     from coordlib.txn.resources.postgresql import PostgreSQL
-    from coordlib.txn.resources.sqlalchemy import SQLAlchemy
+    from coordlib.txn.resources.sqlalchemy import AsyncSQLAlchemy, SQLAlchemy
     from coordlib.txn.resources.sqlite import SQLite
 
-__all__ = ["MariaDB", "PostgreSQL", "SQLAlchemy", "SQLite"]
+__all__ = ["AsyncSQLAlchemy", "Django", "MariaDB", "PostgreSQL", "SQLAlchemy", "SQLite"]
 
 _MODULES: Final = {
+    "AsyncSQLAlchemy": "sqlalchemy",
+    "Django": "django",
     "MariaDB": "mariadb",
     "PostgreSQL": "postgresql",
     "SQLAlchemy": "sqlalchemy",

@@ -6,22 +6,23 @@ method returned. `run` and `arun` run it.
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import logging
 import re
 import threading
 import time
+from asyncio import AbstractEventLoop
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
+from typing import Any, ClassVar, Final, Generic, TypeVar
 
 from coordlib import fork
 from coordlib.config import plain_name
 from coordlib.errors import FlavourError, UsageError, invariant
+from coordlib.ops.tasks import wait_in_loop
+from coordlib.txn.branches import Vote
 from coordlib.txn.gtid import BranchName, resource_tag, text_of
 from coordlib.txn.resources.watchdog import watchdog
-
-if TYPE_CHECKING:
-    from asyncio import AbstractEventLoop
 
 __all__ = [
     "ATTEMPT_PAUSE_S",
@@ -31,6 +32,7 @@ __all__ = [
     "Failures",
     "Flow",
     "IdleConnections",
+    "LoopBranch",
     "PooledResource",
     "ResourceBase",
     "ResourceBusy",
@@ -53,6 +55,9 @@ _OUTCOME_S: Final = 5.0
 
 _RECOVERY_S: Final = 10.0
 """Time for one search in a database, or for the end of one branch."""
+
+_LOOP_S: Final = 10.0
+"""Time for the event loop of an asynchronous branch to end it, after the transaction's timeout."""
 
 T = TypeVar("T")
 C = TypeVar("C")
@@ -255,6 +260,38 @@ class BranchBase(Generic[R, C]):
 
     def __repr__(self) -> str:
         return f"<branch of {text_of(self._gtid)} in {self.resource.name!r}, {self._state}>"
+
+
+class LoopBranch:
+    """
+    The blocking methods of a branch whose connection belongs to an event loop. Recovery finishes it if that is gone.
+
+    Other threads call them, and wait for the event loop: a service's branches end this way.
+    """
+
+    _loop: AbstractEventLoop
+    _remaining_s: Callable[[], float]
+
+    def has_snapshot(self) -> bool:
+        return bool(self._wait("ahas_snapshot"))
+
+    def prepare(self) -> Vote:
+        return Vote(self._wait("aprepare"))
+
+    def commit_one_phase(self) -> None:
+        self._wait("acommit_one_phase")
+
+    def commit(self) -> None:
+        self._wait("acommit")
+
+    def rollback(self) -> None:
+        self._wait("arollback")
+
+    def _wait(self, method: str) -> object:
+        if asyncio._get_running_loop() is not None:
+            raise FlavourError(f"the connection of {self!r} is asynchronous: await {method}()")
+        # With a limit, because a loop that does not run any more need not be closed.
+        return wait_in_loop(getattr(self, method)(), self._loop, self._remaining_s() + _LOOP_S)
 
 
 class IdleConnections(Generic[C]):

@@ -30,7 +30,15 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 from coordlib.errors import ConfigError, FlavourError, UsageError, invariant
-from coordlib.txn.branches import BranchFailed, BranchHeuristic, BranchUnknown, Finish, PreparedBranch, Vote
+from coordlib.txn.branches import (
+    BranchFailed,
+    BranchHeuristic,
+    BranchUnknown,
+    Enlistable,
+    Finish,
+    PreparedBranch,
+    Vote,
+)
 from coordlib.txn.gtid import (
     FORMAT_ID,
     bqual_text,
@@ -118,7 +126,7 @@ class _Timeouts(NamedTuple):
     idle_s: int
 
 
-class MariaDB(PooledResource[_Connection, "MariaDBBranch"]):
+class MariaDB(PooledResource[_Connection, "MariaDBBranch"], Enlistable[_Connection, _Connection]):
     """
     A MariaDB database as a resource. It keeps idle connections of its own, also for recovery.
 

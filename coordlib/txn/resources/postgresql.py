@@ -24,13 +24,20 @@ import hashlib
 import os
 import struct
 import time
-from collections.abc import Callable, Coroutine
-from typing import Any, Final, NamedTuple, TypeVar
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from coordlib.errors import ConfigError, FlavourError, UsageError, invariant
-from coordlib.ops.tasks import wait_in_loop
-from coordlib.txn.branches import BranchFailed, BranchHeuristic, BranchUnknown, Finish, PreparedBranch, Vote
+from coordlib.txn.branches import (
+    BranchFailed,
+    BranchHeuristic,
+    BranchUnknown,
+    Enlistable,
+    Finish,
+    PreparedBranch,
+    Vote,
+)
 from coordlib.txn.gtid import FORMAT_ID, BranchName, parse_postgresql_gid, postgresql_gid, text_of
 from coordlib.txn.resources.common import (
     ATTEMPT_PAUSE_S,
@@ -38,6 +45,7 @@ from coordlib.txn.resources.common import (
     BranchBase,
     Flow,
     IdleConnections,
+    LoopBranch,
     PooledResource,
     ResourceBusy,
     arun,
@@ -63,12 +71,8 @@ from coordlib.txn.resources.watchdog import GRACE_SECONDS, watchdog
 __all__ = ["AsyncPostgreSQLBranch", "PostgreSQL", "PostgreSQLBranch"]
 
 _AnyConnection = psycopg.Connection[Any] | psycopg.AsyncConnection[Any]
-_T = TypeVar("_T")
 
 _VERSION_MIN: Final = 130000
-_LOOP_S: Final = 10.0
-"""Time for the event loop of an asynchronous branch to end it, after the transaction's timeout."""
-
 _TRANSACTION_TIMEOUT_VERSION: Final = 170000
 _SNAPSHOT_LEVELS: Final = (psycopg.IsolationLevel.REPEATABLE_READ, psycopg.IsolationLevel.SERIALIZABLE)
 _BRANCH_SETTING: Final = "coordlib.branch"
@@ -117,7 +121,10 @@ class _Evidence(NamedTuple):
         return _EVIDENCE.pack(*self)
 
 
-class PostgreSQL(PooledResource[psycopg.Connection[Any], "PostgreSQLBranch"]):
+class PostgreSQL(
+    PooledResource[psycopg.Connection[Any], "PostgreSQLBranch"],
+    Enlistable[psycopg.Connection[Any], psycopg.AsyncConnection[Any]],
+):
     """
     A PostgreSQL database as a resource. It keeps idle connections of its own, also for recovery.
 
@@ -165,9 +172,7 @@ class PostgreSQL(PooledResource[psycopg.Connection[Any], "PostgreSQLBranch"]):
         self._configure = configure
         self._is_durable = is_durable
         self._has_pooler = False  # between us and the server
-        self._idle: IdleConnections[psycopg.Connection[Any]] = IdleConnections(
-            idle_max, psycopg.Connection[Any].close
-        )
+        self._idle: IdleConnections[psycopg.Connection[Any]] = IdleConnections(idle_max, self._close)
         self._async_idle: IdleConnections[psycopg.AsyncConnection[Any]] = IdleConnections(
             idle_max, _close_at_once
         )
@@ -393,6 +398,9 @@ class PostgreSQL(PooledResource[psycopg.Connection[Any], "PostgreSQLBranch"]):
 
     def _file(self, connection: psycopg.Connection[Any]) -> int:
         return connection.fileno()
+
+    def _pause(self, seconds: float) -> None:
+        time.sleep(seconds)
 
 
 _PROBLEMS: Final[dict[int, str]] = {
@@ -644,6 +652,9 @@ class _Branch(BranchBase[PostgreSQL, Any]):
             if reconnected is not None:
                 self._unwatch()
                 yield reconnected.close()
+        self._end_as(finish, commit)
+
+    def _end_as(self, finish: Finish, commit: bool) -> None:
         self._end()
         if finish not in (Finish.DONE, Finish.ALREADY):
             outcome = "commit" if commit else "rollback"
@@ -695,6 +706,20 @@ class PostgreSQLBranch(_Branch):
     """A branch on a blocking connection."""
 
     connection: psycopg.Connection[Any]
+    _finish_elsewhere: Callable[[PreparedBranch, bool], Finish] | None = None
+
+    def detach(self, finish: Callable[[PreparedBranch, bool], Finish]) -> None:
+        """Leave the connection of a prepared branch to its owner. The branch will end by `finish`: see `PostgreSQL.finish`."""
+        invariant(self._state == "prepared", "cannot detach: branch is %s", self._state)
+        self._unwatch()
+        self._finish_elsewhere = finish
+
+    def _finish_gen(self, commit: bool) -> Flow[None]:
+        if self._finish_elsewhere is None:
+            yield from super()._finish_gen(commit)
+        else:
+            prepared = PreparedBranch(self._gtid, self.bqual, self._gid)
+            self._end_as(self._finish_elsewhere(prepared, commit), commit)
 
     def has_snapshot(self) -> bool:
         return run(self._has_snapshot_gen())
@@ -712,7 +737,7 @@ class PostgreSQLBranch(_Branch):
         run(self._rollback_gen())
 
     def _pause(self, seconds: float) -> None:
-        time.sleep(seconds)
+        self.resource._pause(seconds)
 
     def _reconnect(self) -> psycopg.Connection[Any]:
         return self.resource._connect()
@@ -721,33 +746,14 @@ class PostgreSQLBranch(_Branch):
         self.resource._give(self.connection)
 
 
-class AsyncPostgreSQLBranch(_Branch):
-    """
-    A branch on an asynchronous connection, which belongs to the running event loop. Recovery finishes it if that is gone.
-
-    Other threads may call the blocking methods, which wait for the event loop: a service's branches end this way.
-    """
+class AsyncPostgreSQLBranch(_Branch, LoopBranch):
+    """A branch on an asynchronous connection."""
 
     connection: psycopg.AsyncConnection[Any]
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._loop = asyncio.get_running_loop()
-
-    def has_snapshot(self) -> bool:
-        return self._wait(self.ahas_snapshot)
-
-    def prepare(self) -> Vote:
-        return self._wait(self.aprepare)
-
-    def commit_one_phase(self) -> None:
-        self._wait(self.acommit_one_phase)
-
-    def commit(self) -> None:
-        self._wait(self.acommit)
-
-    def rollback(self) -> None:
-        self._wait(self.arollback)
 
     async def ahas_snapshot(self) -> bool:
         return await arun(self._has_snapshot_gen())
@@ -763,14 +769,6 @@ class AsyncPostgreSQLBranch(_Branch):
 
     async def arollback(self) -> None:
         await arun(self._rollback_gen())
-
-    def _wait(self, method: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
-        if asyncio._get_running_loop() is not None:
-            raise FlavourError(
-                f"the connection to {self.resource.name!r} is asynchronous: await {method.__name__}()"
-            )
-        # With a limit, because a loop that does not run any more need not be closed.
-        return wait_in_loop(method(), self._loop, self._remaining_s() + _LOOP_S)
 
     async def _pause(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -796,7 +794,7 @@ async def _abegin_branch(*arguments: Any, **options: Any) -> AsyncPostgreSQLBran
 
 def _finish_gen(connection: Any, gid: str, bqual: bytes, commit: bool) -> Flow[Finish]:
     try:
-        if isinstance(connection, psycopg.AsyncConnection):
+        if not isinstance(connection, psycopg.Connection):
             yield connection.tpc_commit(gid) if commit else connection.tpc_rollback(gid)
         elif connection.pgconn.transaction_status == TransactionStatus.INTRANS:
             raise psycopg.ProgrammingError(f"{gid} cannot be ended within another transaction")

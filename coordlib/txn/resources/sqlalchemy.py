@@ -9,21 +9,27 @@ PostgreSQL or MariaDB adapter. Other transactions work as before. SQLAlchemy sti
 SQLAlchemy's own prepare only flushes and calls listeners, and sends nothing. So it can run before the vote, inside of the
 transaction: see `SQLAlchemyBranch.seal`.
 
+An `AsyncSession` is a blocking session that SQLAlchemy runs in a greenlet. Its branch is the blocking branch, run the same
+way, on connections from `bridges`.
+
 The application must not commit such a session itself: the commit is refused, and the branch votes NO.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from contextvars import ContextVar, copy_context
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, TypeVar
 from weakref import WeakKeyDictionary
 
 from coordlib.errors import ConfigError, FlavourError, UsageError
-from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
+from coordlib.txn.branches import BranchFailed, Enlistable, Finish, PreparedBranch, Vote
 from coordlib.txn.gtid import text_of
-from coordlib.txn.resources.common import ResourceBase, missing_driver
+from coordlib.txn.resources.common import LoopBranch, ResourceBase, missing_driver
 
 try:
     from sqlalchemy import exc as sa_errors
@@ -32,73 +38,60 @@ except ImportError as exc:  # pragma: no cover - the test environment has it
 from sqlalchemy import event
 from sqlalchemy.engine import Connection, Engine, TwoPhaseTransaction
 from sqlalchemy.orm import Session
+from sqlalchemy.util import greenlet_spawn
 
-__all__ = ["SQLAlchemy", "SQLAlchemyBranch"]
+if TYPE_CHECKING:  # it needs greenlet, which blocking applications may lack
+    from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
+
+__all__ = ["AsyncSQLAlchemy", "AsyncSQLAlchemyBranch", "SQLAlchemy", "SQLAlchemyBranch"]
+
+T = TypeVar("T")
 
 log = logging.getLogger("coordlib")
-
-_DRIVERS: Final = {"postgresql": ("psycopg",), "mysql": ("pymysql",), "mariadb": ("pymysql",)}
-
-_OPTIONS: Final = frozenset(("is_durable", "has_markers", "idle_max"))
 
 _beginning: ContextVar[SQLAlchemyBranch | None] = ContextVar("coordlib_beginning", default=None)
 """The branch for which SQLAlchemy is beginning a transaction now."""
 
 
-class SQLAlchemy(ResourceBase):
-    """
-    An engine's database as a resource. Recovery opens its own connections through the engine.
+class _EngineResource(ResourceBase):
+    """What `SQLAlchemy` and `AsyncSQLAlchemy` share. `engine` is a blocking one."""
 
-    Args:
-        name: The same on every node that reaches this database.
-        engine: For `postgresql+psycopg`; or for `mariadb+pymysql` or `mysql+pymysql`, if the server is MariaDB.
-        options: For `PostgreSQL` or `MariaDB`: `is_durable`, `has_markers`, `idle_max`.
+    _DRIVERS: ClassVar[tuple[str, ...]]
+    _OPTIONS: ClassVar[set[str]]
 
-    Raises:
-        ConfigError: The engine has another dialect or driver, or there is another option.
-    """
-
-    def __init__(self, name: str, engine: Engine, **options: Any) -> None:
+    def __init__(self, name: str, engine: Engine, options: dict[str, Any]) -> None:
         super().__init__(name)
-        if not isinstance(engine, Engine):
-            raise FlavourError(
-                f"resource {name!r} takes an Engine, got {type(engine).__name__}; an AsyncEngine is not supported"
-            )
-        dialect, driver = engine.dialect.name, engine.dialect.driver
-        if driver not in _DRIVERS.get(dialect, ()):
+        driver = f"{engine.dialect.name}+{engine.dialect.driver}"
+        if driver not in self._DRIVERS:
             raise ConfigError(
-                f"the engine of {name!r} uses {dialect}+{driver}: two-phase commit needs postgresql+psycopg or "
-                "mariadb+pymysql. For SQLite use coordlib.txn.resources.SQLite"
+                f"the engine of {name!r} uses {driver}: two-phase commit needs one of {', '.join(self._DRIVERS)}. "
+                "For SQLite use coordlib.txn.resources.SQLite"
             )
-        if others := sorted(options.keys() - _OPTIONS):
+        if others := sorted(options.keys() - self._OPTIONS):
             raise ConfigError(
                 f"{name!r} does not take {', '.join(others)}: it uses the engine's connections, so configure the engine"
             )
-        self.engine = engine
-        self._adapter = self._make_adapter(dialect, options)
+        self._engine = engine
+        self._adapter = self._make_adapter(options)
         _Methods.install(engine.dialect)
 
-    def _make_adapter(self, dialect: str, options: dict[str, Any]) -> Any:
-        def connect() -> Any:
-            pooled = self.engine.raw_connection()
-            connection = pooled.driver_connection
-            pooled.detach()  # take it out of the engine's pool
-            return connection
+    def _make_adapter(self, options: dict[str, Any]) -> Any:
+        raise NotImplementedError
 
-        if dialect == "postgresql":
-            from coordlib.txn.resources.postgresql import PostgreSQL
+    def _connection_of(self, pooled: Any) -> Any:
+        """A connection of the engine's pool, as the adapter takes it."""
+        return pooled.driver_connection
 
-            return PostgreSQL(self.name, connect=connect, **options)
-        from coordlib.txn.resources.mariadb import MariaDB
-
-        return MariaDB(self.name, connect=connect, **options)
+    def _call(self, method: Callable[..., T], *arguments: object) -> T:
+        """Call a method of the adapter that opens connections of its own."""
+        return method(*arguments)
 
     def __repr__(self) -> str:
-        return f"<SQLAlchemy {self.name!r} over {self._adapter!r}>"
+        return f"<{type(self).__name__} {self.name!r} over {self._adapter!r}>"
 
     def open(self, cluster: bytes) -> None:
         """See `PostgreSQL.open` and `MariaDB.open`."""
-        self._adapter.open(cluster)
+        self._call(self._adapter.open, cluster)
         self._cluster = cluster
 
     def close(self) -> None:
@@ -111,11 +104,62 @@ class SQLAlchemy(ResourceBase):
             if cause is None:
                 return False
             error = cause
-        return bool(self._adapter.is_conflict(error))
+        return _sqlstate_of(error).startswith("40") or bool(self._adapter.is_conflict(error))
+
+    def prepared(self) -> list[PreparedBranch]:
+        return list(self._call(self._adapter.prepared))
+
+    def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
+        finish: Finish = self._call(self._adapter.finish, branch, commit)
+        return finish
+
+
+def _sqlstate_of(error: BaseException | None) -> str:
+    return getattr(error, "sqlstate", None) or ""
+
+
+class SQLAlchemy(_EngineResource, Enlistable[Session, Session]):
+    """
+    An engine's database as a resource. Recovery opens its own connections through the engine.
+
+    Args:
+        name: The same on every node that reaches this database.
+        engine: For `postgresql+psycopg`; or for `mariadb+pymysql` or `mysql+pymysql`, if the server is MariaDB.
+        options: For `PostgreSQL` or `MariaDB`: `is_durable`, `has_markers`, `idle_max`.
+
+    Raises:
+        ConfigError: The engine has another dialect or driver, or there is another option.
+    """
+
+    _DRIVERS = ("postgresql+psycopg", "mariadb+pymysql", "mysql+pymysql")
+    _OPTIONS = {"is_durable", "has_markers", "idle_max"}
+
+    def __init__(self, name: str, engine: Engine, **options: Any) -> None:
+        if not isinstance(engine, Engine):
+            raise FlavourError(
+                f"resource {name!r} takes an Engine, got {type(engine).__name__}; for an AsyncEngine use AsyncSQLAlchemy"
+            )
+        self.engine = engine
+        super().__init__(name, engine, options)
+
+    def _make_adapter(self, options: dict[str, Any]) -> Any:
+        def connect() -> Any:
+            pooled = self.engine.raw_connection()
+            connection = pooled.driver_connection
+            pooled.detach()  # take it out of the engine's pool
+            return connection
+
+        if self.engine.dialect.name == "postgresql":
+            from coordlib.txn.resources.postgresql import PostgreSQL
+
+            return PostgreSQL(self.name, connect=connect, **options)
+        from coordlib.txn.resources.mariadb import MariaDB
+
+        return MariaDB(self.name, connect=connect, **options)
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> SQLAlchemyBranch:
-        """Begin a branch with a new session (`session`). It is closed when the branch has ended."""
-        session = Session(self.engine, twophase=True)
+        """Begin a branch with a new session (`session`). It is closed when the branch has ended; its objects stay loaded."""
+        session = Session(self.engine, twophase=True, expire_on_commit=False)
         try:
             return SQLAlchemyBranch(self, session, gtid, bqual, remaining_s, owns_session=True)
         except BaseException:
@@ -135,12 +179,125 @@ class SQLAlchemy(ResourceBase):
             raise FlavourError(f"enlist() takes a Session or a Connection, got {type(target).__name__}")
         return SQLAlchemyBranch(self, target, gtid, bqual, remaining_s, owns_session=False)
 
-    def prepared(self) -> list[PreparedBranch]:
-        return list(self._adapter.prepared())
 
-    def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
-        finish: Finish = self._adapter.finish(branch, commit)
-        return finish
+class AsyncSQLAlchemy(_EngineResource, Enlistable[NoReturn, "AsyncSession"]):
+    """
+    `SQLAlchemy` for an `AsyncEngine`. Recovery connects as the engine does, in an event loop of its own.
+
+    Args:
+        engine: For `postgresql+psycopg` or `postgresql+asyncpg`. psycopg must be installed for both.
+        options: For `PostgreSQL`: `is_durable`.
+    """
+
+    _DRIVERS = ("postgresql+psycopg", "postgresql+asyncpg")
+    _OPTIONS = {"is_durable"}
+
+    def __init__(self, name: str, engine: AsyncEngine, **options: Any) -> None:
+        if not hasattr(engine, "sync_engine"):
+            raise FlavourError(
+                f"resource {name!r} takes an AsyncEngine, got {type(engine).__name__}; for an Engine use SQLAlchemy"
+            )
+        self.engine = engine
+        super().__init__(name, engine.sync_engine, options)
+
+    def _make_adapter(self, options: dict[str, Any]) -> Any:
+        from coordlib.txn.resources.bridges import BridgedPostgreSQL
+
+        return BridgedPostgreSQL(self.name, self._engine, **options)
+
+    def _connection_of(self, pooled: Any) -> Any:
+        return self._adapter.bridge(pooled)
+
+    def _call(self, method: Callable[..., T], *arguments: object) -> T:
+        if asyncio._get_running_loop() is None:
+            return asyncio.run(greenlet_spawn(method, *arguments))
+        with ThreadPoolExecutor(1) as thread:  # the first use has come before the registration was done
+            return thread.submit(self._call, method, *arguments).result()
+
+    def begin(self, *arguments: object) -> NoReturn:
+        """Refused: see `abegin`."""
+        raise FlavourError(f"{self.name!r} is asynchronous: enlist it in a transaction of an AsyncCluster")
+
+    async def abegin(
+        self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
+    ) -> AsyncSQLAlchemyBranch:
+        """See `SQLAlchemy.begin`."""
+        from sqlalchemy.ext.asyncio import AsyncSession
+
+        session = AsyncSession(self.engine, twophase=True, expire_on_commit=False)
+        try:
+            branch = await greenlet_spawn(
+                SQLAlchemyBranch, self, session.sync_session, gtid, bqual, remaining_s, owns_session=True
+            )
+        except BaseException:
+            await session.close()
+            raise
+        return AsyncSQLAlchemyBranch(branch, session)
+
+    async def aenlist(
+        self,
+        target: AsyncSession | AsyncConnection,
+        gtid: bytes,
+        bqual: bytes,
+        remaining_s: Callable[[], float],
+    ) -> AsyncSQLAlchemyBranch:
+        """See `SQLAlchemy.enlist`."""
+        blocking = getattr(target, "sync_session", None) or getattr(target, "sync_connection", None)
+        if blocking is None:
+            raise FlavourError(
+                f"enlist() takes an AsyncSession or an open AsyncConnection, got {type(target).__name__}"
+            )
+        branch = await greenlet_spawn(
+            SQLAlchemyBranch, self, blocking, gtid, bqual, remaining_s, owns_session=False
+        )
+        return AsyncSQLAlchemyBranch(branch, target)
+
+
+class AsyncSQLAlchemyBranch(LoopBranch):
+    """
+    A branch on an asynchronous session or connection. Its other attributes are those of the blocking branch.
+
+    Attributes:
+        session: The session or the connection, for the application.
+    """
+
+    def __init__(self, branch: SQLAlchemyBranch, session: AsyncSession | AsyncConnection) -> None:
+        self.session = session
+        self._blocking = branch
+        self._loop = asyncio.get_running_loop()
+
+    def __repr__(self) -> str:
+        return repr(self._blocking)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._blocking, name)
+
+    def flush(self) -> None:
+        self._wait("aflush")
+
+    def seal(self) -> None:
+        self._wait("aseal")
+
+    async def aflush(self) -> None:
+        await greenlet_spawn(self._blocking.flush)
+
+    async def aseal(self) -> None:
+        await greenlet_spawn(self._blocking.seal)
+
+    async def ahas_snapshot(self) -> bool:
+        return await greenlet_spawn(self._blocking.has_snapshot)
+
+    async def aprepare(self) -> Vote:
+        return await greenlet_spawn(self._blocking.prepare)
+
+    async def acommit_one_phase(self) -> None:
+        await greenlet_spawn(self._blocking.commit_one_phase)
+
+    async def acommit(self) -> None:
+        await greenlet_spawn(self._blocking.commit)
+
+    async def arollback(self) -> None:
+        await greenlet_spawn(self._blocking.rollback)
 
 
 class SQLAlchemyBranch:
@@ -156,7 +313,7 @@ class SQLAlchemyBranch:
 
     def __init__(
         self,
-        resource: SQLAlchemy,
+        resource: _EngineResource,
         target: Session | Connection,
         gtid: bytes,
         bqual: bytes,
@@ -185,7 +342,7 @@ class SQLAlchemyBranch:
         return self._bqual if self._branch is None else self._branch.bqual
 
     def _begin(self, target: Session | Connection) -> None:
-        engine, name = self.resource.engine, self.resource.name
+        engine, name = self.resource._engine, self.resource.name
         if isinstance(target, Session):
             if not target.twophase:
                 raise UsageError(f"a session enlisted with {name!r} needs Session(..., twophase=True)")
@@ -221,11 +378,13 @@ class SQLAlchemyBranch:
                 f"a session enlisted with {self.resource.name!r} used another engine: use one session for each engine"
             )
 
-    def begin_on(self, connection: Any) -> None:
-        """Begin the adapter's branch on the driver's connection. SQLAlchemy calls this."""
+    def begin_on(self, pooled: Any) -> None:
+        """Begin the adapter's branch on a connection of the pool. SQLAlchemy calls this."""
         adapter = self.resource._adapter
         enlist = getattr(adapter, "enlist_managed", adapter.enlist)
-        self._branch = enlist(connection, self._gtid, self._bqual, self._remaining_s)
+        self._branch = enlist(
+            self.resource._connection_of(pooled), self._gtid, self._bqual, self._remaining_s
+        )
 
     # -- called by commit
 
@@ -250,11 +409,12 @@ class SQLAlchemyBranch:
         self._call(self._target.prepare)
 
     def _call(self, method: Callable[[], None]) -> None:
-        """Call a method that runs code of the application. An error becomes a vote of NO."""
+        """Call a method that runs code of the application. After an error the vote is NO."""
         try:
             method()
         except Exception as error:
             self._failure = error
+            raise
 
     @property
     def seems_read_only(self) -> bool:
@@ -286,14 +446,18 @@ class SQLAlchemyBranch:
         try:
             if self.needs_seal:
                 # A service's call has returned. In its context, the listeners cannot write outside of the transaction.
-                self._context.run(self.seal)
+                with suppress(Exception):  # it is kept in `_failure`
+                    self._context.run(self.seal)
             if self._failure is not None or self._branch._state == "ended":
                 why = self._failure or "the application ended the transaction itself"
                 raise BranchFailed(
                     f"the branch in {self.resource.name!r} was rolled back: {why}"
                 ) from self._failure
             return vote()
-        except BaseException:
+        except BaseException as error:
+            cause = error.__cause__
+            if isinstance(error, BranchFailed) and cause and _sqlstate_of(cause).startswith("23"):
+                error.for_caller = sa_errors.IntegrityError(None, None, cause)  # of a deferred constraint
             self._abort()
             raise
 
@@ -372,7 +536,7 @@ class _Methods:
 
     def do_begin(self, connection: Connection, xid: Any) -> None:
         if isinstance(xid, _Xid):
-            xid.branch.begin_on(connection.connection.driver_connection)
+            xid.branch.begin_on(connection.connection)
         else:
             self._begin(connection, xid)
 

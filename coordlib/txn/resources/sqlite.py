@@ -28,7 +28,7 @@ from typing import Any, Final
 
 from coordlib.config import milliseconds
 from coordlib.errors import ConfigError, UsageError, invariant
-from coordlib.txn.branches import BranchFailed, BranchUnknown, Finish, PreparedBranch, Vote
+from coordlib.txn.branches import BranchFailed, BranchUnknown, Enlistable, Finish, PreparedBranch, Vote
 from coordlib.txn.gtid import resource_tag
 from coordlib.txn.resources.common import (
     HAS_ENDED,
@@ -131,7 +131,7 @@ class _Cursor(sqlite3.Cursor):
         return result
 
 
-class SQLite(ResourceBase):
+class SQLite(ResourceBase, Enlistable[sqlite3.Connection, sqlite3.Connection]):
     """
     A SQLite database as a resource. It decides the transaction, so a transaction can have only one, enlisted first.
 

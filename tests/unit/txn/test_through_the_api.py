@@ -17,6 +17,7 @@ import pytest
 from psycopg.rows import dict_row, tuple_row
 from pymysql.cursors import Cursor, DictCursor
 from sqlalchemy import create_engine, event, text
+from sqlalchemy.exc import IntegrityError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
@@ -441,7 +442,7 @@ def test_listeners_of_a_session_run_in_the_transaction_and_in_the_callers_contex
             session.add(Row(name="taken"))
 
     add("first")
-    with pytest.raises(TransactionAborted, match="duplicate key"):
+    with pytest.raises(IntegrityError, match="duplicate key"):
         add("second")
     assert (index.snapshot(), heard) == ({"row": "first", "hook": "first"}, ["first"])
 
