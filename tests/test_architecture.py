@@ -62,7 +62,7 @@ ARROWS: dict[str, set[str]] = {
         "ids",
         "<top>",
     },
-    "contrib": BASE | {"config", "api", "<top>"},
+    "contrib": BASE | {"config", "txn", "api", "<top>"},
     "<top>": {"api", "errors", "ids"},
 }
 

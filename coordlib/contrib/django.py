@@ -13,9 +13,10 @@ from django.http import HttpResponse
 from coordlib.api.locks.lock import Lock
 from coordlib.contrib.common import cluster_of
 from coordlib.contrib.web import ENVIRON_KEY, VOTE_HEADER, Answer, call_name, note_status
-from coordlib.errors import AuthenticationError, TransactionAborted
+from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted
+from coordlib.txn.resources.django import Django, aliases_of
 
-__all__ = ["TransactionMiddleware", "lock"]
+__all__ = ["TransactionMiddleware", "lock", "register_databases"]
 
 
 def lock(name: str, **options: Any) -> Lock:
@@ -30,11 +31,31 @@ def lock(name: str, **options: Any) -> Lock:
     return cluster_of(getattr(settings, "COORDLIB_HANDLE", None)).lock(name, **options)
 
 
+def register_databases() -> None:
+    """
+    Let the ORM take part in the transactions of this process. The middleware calls this. Idempotent.
+
+    The setting `COORDLIB_DATABASES` maps aliases to options of `Django`. The default is every alias of `DATABASES`.
+
+    Raises:
+        ConfigError: The setting is wrong.
+    """
+    cluster = cluster_of(getattr(settings, "COORDLIB_HANDLE", None))
+    databases = getattr(settings, "COORDLIB_DATABASES", {alias: {} for alias in settings.DATABASES})
+    if not isinstance(databases, dict) or not all(isinstance(each, dict) for each in databases.values()):
+        raise ConfigError(
+            f'COORDLIB_DATABASES is a dict like {{"default": {{"name": "shop"}}}}; got {databases!r}'
+        )
+    for alias in databases.keys() - aliases_of(cluster._find_transaction):
+        cluster.resource(Django(alias=alias, **databases[alias]))
+
+
 class TransactionMiddleware:
     """
     Run each request that carries a transaction inside of it. Put it first in `MIDDLEWARE`, so that every response has a vote.
 
-    The view's part ends when it has returned its response. A streamed body is read after that, outside of it.
+    The ORM takes part: see `register_databases`. The view's part ends when it has returned its response. A streamed body is
+    read after that, outside of it.
 
     .. versionadded:: 0.1
     """
@@ -47,6 +68,7 @@ class TransactionMiddleware:
         if self._is_async:
             markcoroutinefunction(self)
         self._cluster = cluster_of(getattr(settings, "COORDLIB_HANDLE", None))
+        register_databases()
         self._cluster.is_ready()  # starts it: branches of a dead worker must not wait for the next transaction
 
     def __call__(self, request: Any) -> Any:

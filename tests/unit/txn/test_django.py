@@ -16,8 +16,12 @@ import pytest
 from django import test as django_test
 from django.conf import settings
 from django.db import IntegrityError, close_old_connections, connection, connections, transaction
+from django.http import HttpResponse
 
 import coordlib
+from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.contrib.django import TransactionMiddleware
+from coordlib.contrib.web import HEADER, VOTE_HEADER
 from coordlib.errors import ConfigError, TransactionAborted, UsageError
 from coordlib.txn.branches import Finish
 from coordlib.txn.resources.django import Django
@@ -375,3 +379,48 @@ def test_a_database_that_cannot_prepare_is_refused_in_a_transaction(
             cluster.resource(Django("again", alias="notes"))
     with pytest.raises(UsageError, match="is None"), cluster.transaction() as tx:
         tx.enlist(register(), using=None)
+
+
+def _reserve(request: Any) -> HttpResponse:
+    """A view, as ATOMIC_REQUESTS runs it."""
+    with transaction.atomic():
+        add(request.GET["name"])
+        transaction.on_commit(lambda: request.heard.append(rows()))
+    return HttpResponse()
+
+
+@pytest.mark.parametrize("max_age", [0, None])
+def test_the_middleware_lets_the_orm_take_part(
+    cluster: coordlib.Cluster, register: Register, max_age: int | None
+) -> None:
+    """The thread serves other requests while its branches are prepared."""
+    register(CONN_MAX_AGE=max_age).close()
+    heard: list[object] = []
+    with coordlib.local() as other:
+        databases = {"default": {"name": "rows", "is_durable": False}}
+        with django_test.override_settings(COORDLIB_HANDLE=other, COORDLIB_DATABASES=databases):
+            TransactionMiddleware(_reserve)
+            middleware = TransactionMiddleware(_reserve)
+
+        def serve(name: str, header: str) -> str:
+            request = django_test.RequestFactory().get("/", {"name": name}, headers={HEADER: header})
+            request.heard = heard
+            response = middleware(request)
+            close_old_connections()
+            assert name not in rows()
+            return str(response[VOTE_HEADER])
+
+        def call(name: str) -> None:
+            with other.export_transaction(f"GET /?name={name}") as exported:
+                exported.receive(Context().run(serve, name, exported.header))
+
+        with contextlib.closing(other._node.part(Coordinator).resources["rows"]), other:  # type: ignore[type-var]
+            with pytest.raises(RuntimeError), other.transaction():
+                call("rolled-back")
+                raise RuntimeError
+            with other.transaction():
+                call("a")
+                call("b")
+                assert heard == []
+    assert rows() == ["a", "b"]
+    assert len(heard) == 2
