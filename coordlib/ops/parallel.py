@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import queue
 import sys
-import threading
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from typing import Any, Final, TypeAlias
@@ -29,11 +30,12 @@ def do_all(steps: Mapping[int, Callable[[], Any]]) -> dict[int, Ended]:
     This thread does the first step, and each other step gets a worker thread, with a copy of this context.
 
     Raises:
-        BaseException: The interrupt of this thread, after all have ended. The next step may use the same connections.
+        BaseException: The interrupt of this thread, when no step runs any more. The next step may use the same connections.
     """
     ended: dict[int, Ended] = dict.fromkeys(steps, (None, CoordError("it was interrupted before it ended")))
-    helped: list[threading.Lock] = []
-    interrupt: BaseException | None = None
+    places = list(steps)
+    unclaimed, running = dict.fromkeys(places[1:], True), set(places[1:])
+    wake: queue.SimpleQueue[None] = queue.SimpleQueue()
 
     def do(place: int) -> None:
         try:
@@ -41,38 +43,28 @@ def do_all(steps: Mapping[int, Callable[[], Any]]) -> dict[int, Ended]:
         except Exception as error:
             ended[place] = None, error
 
+    def do_as_helper(place: int) -> None:
+        if unclaimed.pop(place, False):
+            try:
+                do(place)
+            finally:
+                running.discard(place)
+                wake.put(None)
+
     try:
-        places = list(steps)
         for place in places[1:]:
-            helped.append(_begin(partial(copy_context().run, do, place)))
+            _pool.get().submit(partial(copy_context().run, do_as_helper, place))
         for place in places[:1]:
             do(place)
-    except BaseException as error:
-        interrupt = error
-    for helper_ended in helped:
-        while True:
-            try:
-                helper_ended.acquire()
-                break
-            except BaseException as error:
-                interrupt = error
-    if interrupt is not None:
-        raise interrupt
-    return ended
-
-
-def _begin(work: Callable[[], None]) -> threading.Lock:
-    """Begin the work on another thread. The returned lock is released when it has ended."""
-    ended = threading.Lock()
-    ended.acquire()
-
-    def work_and_tell() -> None:
-        try:
-            work()
-        finally:
-            ended.release()
-
-    _pool.get().submit(work_and_tell)
+        while running:
+            wake.get()
+    except BaseException:
+        # A step that has not begun is left out: it may never have reached the pool.
+        running -= {place for place in places if unclaimed.pop(place, False)}
+        while running:
+            with suppress(BaseException):
+                wake.get()
+        raise
     return ended
 
 

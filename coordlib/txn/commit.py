@@ -329,7 +329,7 @@ def _one_phase_gen(
         tx.become(State.ENDED)
         return CommitResult()
     if vote.is_uncertain:
-        tx.become(State.UNKNOWN)
+        leave_to_recovery(tx, context)  # the branch may still have its locks
         raise _unknown(tx, "the connection was lost while its only branch committed", vote.error)
     tx.become(State.ABORTED)
     yield from _rollback_gen(tx, context, () if participant.is_remote else tx.participants)
@@ -643,18 +643,17 @@ def _report_heuristics_gen(
 
 
 def leave_to_recovery(tx: Transaction, context: CommitContext) -> None:
-    """Hand the remaining work to `context.finish_later`. Does not block."""
+    """Hand the remaining work to `context.finish_later`. Does not block, and may be repeated."""
     if tx.state in (State.ACTIVE, State.PREPARING):
         tx.become(State.ABORTED)
-    elif tx.state is State.ONE_PHASE:
+    elif tx.state in (State.ONE_PHASE, State.DECIDING):
+        tx.become(State.UNKNOWN)
+    if tx.state is State.UNKNOWN and tx.participants and not any(each.prepared for each in tx.participants):
         # The log knows nothing of this transaction and would call it aborted for good. Roll back the local branch, which
         # does nothing if it has committed. A service rolls back by itself when the transaction times out.
-        tx.become(State.UNKNOWN)
         local = tuple(participant for participant in tx.participants if not participant.is_remote)
         context.finish_later(Unfinished(tx.gtid, False, local, is_one_phase=True))
         return
-    elif tx.state is State.DECIDING:
-        tx.become(State.UNKNOWN)
     if tx.state is State.ENDED or not tx.participants:
         return
     is_committed = {State.COMMITTED: True, State.ABORTED: False}.get(tx.state)

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar, cast
 
 from coordlib.errors import CoordError
 
-__all__ = ["watched_exit"]
+__all__ = ["is_context_dropped", "watched_exit"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -40,6 +40,20 @@ def watched_exit(method: F) -> F:
     return cast(F, _WatchedExit(method))
 
 
+def is_context_dropped() -> bool:
+    """
+    Whether a thread pool has called the code that enters a block only for this, as FastAPI enters a plain `def`
+    dependency. What it sets in its context is lost as soon as it returns.
+    """
+    frame = sys._getframe(2)  # the caller of this function's caller
+    if frame.f_code.co_name != "__enter__" or frame.f_back is None:
+        return False
+    entered = frame.f_back.f_back  # of a generator with a `with` block: `contextlib` has begun it
+    if entered is None or entered.f_globals.get("__name__") != "contextlib" or entered.f_back is None:
+        return False
+    return str(entered.f_back.f_globals.get("__name__")).startswith(("anyio.", "concurrent.futures."))
+
+
 class _WatchedExit:
     def __init__(self, method: Callable[..., Any]) -> None:
         self._method = method
@@ -60,6 +74,15 @@ class _WatchedExit:
         return end
 
 
+def _call_back(clean_up: Callable[[], None], _: object) -> None:
+    try:
+        clean_up()
+    except Exception:
+        raise
+    except BaseException:
+        pass  # the thread is being ended, and a callback cannot pass that on; the block raises already
+
+
 class _Watch:
     """One run of a `with` statement."""
 
@@ -71,8 +94,7 @@ class _Watch:
 
     def follow(self, held: object) -> None:
         """Clean up when the statement drops this object."""
-        clean_up = self._clean_up
-        self._reference: object = weakref.ref(held, lambda _: clean_up())
+        self._reference: object = weakref.ref(held, partial(_call_back, self._clean_up))
 
     # Without the reference there is no callback. Python would ignore the exception of a signal handler in one.
 

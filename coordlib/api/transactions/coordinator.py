@@ -99,7 +99,9 @@ class Coordinator:
         self._time_offset_ms = 0  # transaction time minus this clock
         self._timed_session = 0  # in which that was learnt; 0: it is not known
         self._horizon_ms = 0  # older transactions cannot be decided
-        self._live: dict[bytes, int] = {}  # gtid -> references: the code that began it, the agent
+        # Sets of gtids, not counters: after an interrupt, each step may be repeated.
+        self._live: set[bytes] = set()  # with the code that began them
+        self._unfinished: set[bytes] = set()  # with the agent
         self.resources: dict[str, Resource] = {}
         self.service_branches: ServiceBranches | None = None  # of the services that this handle hosts
         self._turns: dict[str, int] = {}  # by service: how often a replica was chosen
@@ -136,7 +138,6 @@ class Coordinator:
         estimate = self._estimate_ms()
         with self._lock:
             gtid = self._minter.mint(max(estimate, self._horizon_ms), session)
-            self._live[gtid] = 1
         return gtid, estimate
 
     def session_gen(self) -> OpGen[int]:
@@ -181,12 +182,13 @@ class Coordinator:
         """Estimated transaction time, or 0 if it is not known."""
         return self._time_offset_ms and self._time_offset_ms + self.clock()
 
+    def began(self, gtid: bytes) -> None:
+        """Searches of the resources skip this transaction from now on."""
+        self._live.add(gtid)
+
     def ended(self, gtid: bytes) -> None:
-        """Drop one reference to a live transaction."""
-        with self._lock:
-            left = self._live.pop(gtid, 0) - 1
-            if left > 0:
-                self._live[gtid] = left
+        """Its initiator is done with it. Idempotent."""
+        self._live.discard(gtid)
 
     def is_conflict(self, error: BaseException) -> bool:
         """Whether another transaction had changed or locked the same data. Then a second run may succeed."""
@@ -217,9 +219,8 @@ class Coordinator:
         return f"session {self._session}"
 
     def is_live(self, gtid: bytes) -> bool:
-        with self._lock:
-            if gtid in self._live:
-                return True
+        if gtid in self._live or gtid in self._unfinished:
+            return True
         return self.service_branches is not None and self.service_branches.is_live(gtid)
 
     def decider(self, tag: bytes) -> DecidingResource | None:
@@ -249,7 +250,7 @@ class Coordinator:
         """Counters of this process's transactions, and how many it knows to be in doubt."""
         waiting = {doubt.branch.gtid for found in list(self._in_doubt.values()) for doubt in found}
         with self._lock:
-            live, service_branches = len(self._live), self.service_branches
+            live, service_branches = len(self._live | self._unfinished), self.service_branches
         if service_branches is not None:
             waiting.update(service_branches.prepared())
         oldest_ms = min(map(mint_ms_of, waiting), default=0)
@@ -276,9 +277,13 @@ class Coordinator:
         with self._lock:
             if self._is_forgetting or self._is_closed or not self._forgotten:
                 return
-            self._is_forgetting = True
             self._forget_at = self.clock() + FORGET_EVERY_MS
-        self._node.run_in_background(self._forget_gen(FOREVER_MS))
+            try:
+                self._is_forgetting = True
+                self._node.run_in_background(self._forget_gen(FOREVER_MS))
+            except BaseException:
+                self._is_forgetting = False  # or no branch would be forgotten again
+                raise
 
     def _forget_gen(self, deadline_ms: int) -> OpGen[None]:
         is_more = True
@@ -299,12 +304,16 @@ class Coordinator:
             self._is_forgetting = False
 
     def finish_later(self, unfinished: Unfinished) -> None:
-        """Finish a transaction in the background. Searches of the resources skip it until then."""
-        with self._lock:
-            if self._is_closed or self._finishers.backlog >= UNFINISHED_MAX:
-                return
-            self._live[unfinished.gtid] = self._live.get(unfinished.gtid, 0) + 1
-        self._finishers.submit(lambda: self._finish(unfinished))
+        """Finish a transaction in the background, unless that has begun. Searches of the resources skip it until then."""
+        gtid = unfinished.gtid
+        if self._is_closed or self._finishers.backlog >= UNFINISHED_MAX or gtid in self._unfinished:
+            return
+        try:
+            self._unfinished.add(gtid)
+            self._finishers.submit(lambda: self._finish(unfinished))
+        except BaseException:
+            self._unfinished.discard(gtid)
+            raise
 
     # -- the agent
 
@@ -420,7 +429,8 @@ class Coordinator:
                     extra={"event": "transaction.left"},
                 )
         finally:
-            self.ended(unfinished.gtid)
+            self._unfinished.discard(unfinished.gtid)
+            self.flush()  # a lock may wait for its branches
 
     def _search(self, resource: Resource) -> None:
         is_calm = False

@@ -121,13 +121,14 @@ def _find_enlisted(record: Record, resource: Any, using: Any, read_only: bool) -
 
 def _branch_maker(tx: Any, record: Record, resource: Any, using: Any, flavour: str) -> Callable[[], Any]:
     """The function that begins a new branch: `begin` of the resource, or its `enlist` for the connection `using`."""
-    arguments = [record.gtid, tx._outermost._new_branch(record, resource), _seconds_left(tx, record)]
+    gtid, bqual, left = record.gtid, tx._outermost._new_branch(record, resource), _seconds_left(tx, record)
+    # Not `partial`: Python looks for signals when that returns, and the new branch would be lost.
     if using is ...:
-        return functools.partial(getattr(resource, f"{flavour}begin"), *arguments)
+        return lambda: getattr(resource, f"{flavour}begin")(gtid, bqual, left)
     enlist = getattr(resource, f"{flavour}enlist", None)
     if enlist is None:
         raise UsageError(f"{resource!r} makes its connections itself: enlist it without using=...")
-    return functools.partial(enlist, using, *arguments)
+    return lambda: enlist(using, gtid, bqual, left)
 
 
 def _seconds_left(tx: Any, record: Record) -> Callable[[], float]:

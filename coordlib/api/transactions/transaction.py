@@ -18,7 +18,6 @@ import functools
 import inspect
 import logging
 import operator
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -26,7 +25,7 @@ from typing import Any, Final, NamedTuple, Self, TypedDict, TypeVar, cast, overl
 
 from coordlib import fork
 from coordlib.api.core.base import AsyncBlock, Node, Revision, ask_gen
-from coordlib.api.core.blocks import watched_exit
+from coordlib.api.core.blocks import is_context_dropped, watched_exit
 from coordlib.api.core.codec import Codec
 from coordlib.api.core.guards import Guard, guard_of
 from coordlib.api.core.routing import count_gen, once_routable, root_of, sender
@@ -194,6 +193,7 @@ class _TransactionBase:
         self._joined: _TransactionBase | None = None  # the outer transaction that this one has joined
         self._inner_blocks: set[Enclosing] = set()  # that have joined it, and have not ended
         self._is_block = False
+        self._is_finishing = False  # `_finish_gen` tells the participants
         self._naming = threading.RLock()
         self._calling: dict[str, object] = {}  # by service: the call that runs
         self._process = fork.process()
@@ -403,7 +403,7 @@ class _TransactionBase:
             self._enclosing.enter()
             del vars(self)["_finalize"]
             return
-        if is_implicit and _is_context_dropped():
+        if is_implicit and is_context_dropped():
             raise UsageError(
                 f"this block begins in a thread of its own, as a plain `def` dependency does. {_OUTSIDE}"
             )
@@ -432,13 +432,12 @@ class _TransactionBase:
             gtid, now_ms = yield from self._coordinator.name_gen()
             with self._naming:
                 # Another task may have done the same meanwhile. Then use its gtid: participants may know it.
-                if record.gtid:
-                    self._coordinator.ended(gtid)
-                else:
+                if not record.gtid:
                     record.node = self._coordinator.process_name
                     record.node_tag = node_tag(record.node)
                     record.deadline_ms = now_ms + max(0, record.expires_ms - self._node.clock())
                     record.gtid = gtid
+                    self._coordinator.began(gtid)
         return record
 
     # -- end
@@ -470,13 +469,22 @@ class _TransactionBase:
         return functools.partial(self._abandon, self._end_soon)
 
     def _abandon(self, end: Callable[[OpGen[None]], None]) -> None:
-        """No code will end the block: an interrupt has hit its first or last line, or the application has dropped it."""
+        """No code will end the block: an interrupt has hit its beginning or its end, or the application has dropped it."""
         error = UsageError("the block did not reach its end")
         if self._enclosing is not None and not self._has_nothing_to_end(error):
             self._leave()
             end(self._end_gen(error))
-        else:
-            self._abandon_locks()
+            return
+        record = self._record
+        if (
+            record is not None
+            and self.has_ended
+            and self._process is fork.process()
+            and not self._is_finishing
+        ):
+            leave_to_recovery(record, self._coordinator.context)
+            self._coordinator.ended(record.gtid)
+        self._abandon_locks()
 
     def _finalize(self) -> None:
         """The application has dropped it without ending it."""
@@ -580,18 +588,17 @@ class _TransactionBase:
     def _commit_gen(self) -> OpGen[None]:
         record, buffer, coordinator = self._record, self._buffer, self._coordinator
         assert record is not None and buffer is not None
-        is_finishing = False
         try:
             yield from self._decide_gen(record)
             if record.state is State.COMMITTED and not self._options.until_applied:
                 finish = self._finish_gen(record)
                 if not self._finish_later(finish):
                     # Too many wait already: do it here.
-                    is_finishing = True
+                    self._is_finishing = True
                     yield from finish
-                is_finishing = True
+                self._is_finishing = True
         except BaseException as error:
-            if record.state is State.COMMITTED and not is_finishing:
+            if record.state is State.COMMITTED and not self._is_finishing:
                 leave_to_recovery(
                     record, coordinator.context
                 )  # interrupted before all participants were told
@@ -599,7 +606,7 @@ class _TransactionBase:
                 yield from self._after_end_gen(record)
             raise
         finally:
-            if record.gtid and not is_finishing:
+            if record.gtid and not self._is_finishing:
                 coordinator.ended(record.gtid)
         late: CommitTimeout | None = None
         try:
@@ -741,20 +748,6 @@ _OUTSIDE: Final = (
     "endpoint with @cluster.transactional, or write the dependency as `async def`, with `async with cluster.transaction() as "
     "tx: yield tx`. With implicit=False, tx.map(...), tx.counter(...) and tx.service(...) take part from everywhere"
 )
-
-
-def _is_context_dropped() -> bool:
-    """
-    Whether a thread pool has called the code that begins the transaction only for this, as FastAPI enters a plain `def`
-    dependency. What it sets in its context is lost as soon as it returns.
-    """
-    frame = sys._getframe(2)  # the caller of `_begin`
-    if frame.f_code.co_name != "__enter__" or frame.f_back is None:
-        return False
-    entered = frame.f_back.f_back  # of a generator with a `with` block: `contextlib` has begun it
-    if entered is None or entered.f_globals.get("__name__") != "contextlib" or entered.f_back is None:
-        return False
-    return str(entered.f_back.f_globals.get("__name__")).startswith(("anyio.", "concurrent.futures."))
 
 
 class Transaction(_TransactionBase):

@@ -445,6 +445,10 @@ class MariaDBBranch(BranchBase[MariaDB, _Connection]):
     def seems_read_only(self) -> bool:
         return self._watch.seems_read_only
 
+    @property
+    def is_connected(self) -> bool:
+        return self.connection.open
+
     def has_snapshot(self) -> bool:
         # The server does not tell it. Even an INSERT takes the snapshot, if a trigger reads.
         return self._isolation == "REPEATABLE-READ" and self._watch.has_used_tables
@@ -666,7 +670,7 @@ class _StatementWatch:
         text = sql.decode("latin-1") if isinstance(sql, bytes | bytearray) else sql
         self.has_used_tables = self.has_used_tables or not _WITHOUT_TABLES.match(text)
         try:
-            result = self._query(sql, unbuffered)
+            result = _exchange(self._connection, self._query, sql, unbuffered)
         except pymysql.MySQLError as exc:
             if _code(exc) == _RMFAIL:
                 exc.args = (_RMFAIL, f"{_text(exc)}: {_RMFAIL_ADVICE}")
@@ -679,7 +683,7 @@ class _StatementWatch:
 
     def _watched_next_result(self, unbuffered: bool = False) -> int:
         try:
-            return self._next_result(unbuffered)
+            return _exchange(self._connection, self._next_result, unbuffered)
         except pymysql.MySQLError as exc:
             self._failures.note(exc)
             raise
@@ -702,8 +706,20 @@ def _lock_name(gtid: bytes, bqual: bytes) -> str:
 def _execute(connection: _Connection, sql: str, parameters: Any = None) -> Cursor:
     """Run a statement with a plain cursor, even if the application has set another class."""
     cursor = connection.cursor(Cursor)
-    cursor.execute(sql, parameters)
+    _exchange(connection, cursor.execute, sql, parameters)
     return cursor
+
+
+def _exchange(connection: _Connection, send: Callable[..., int], *arguments: Any) -> int:
+    """Send a statement, and read its answer. An interrupt closes the connection: the next statement would get this answer."""
+    try:
+        return send(*arguments)
+    except pymysql.MySQLError:
+        raise
+    except BaseException:
+        if connection.open:
+            connection.close()
+        raise
 
 
 def _row(connection: _Connection, sql: str, parameters: Any = None) -> Any:

@@ -444,6 +444,10 @@ class _Branch(BranchBase[PostgreSQL, Any]):
         """Whether all statements so far looked read-only."""
         return not cursors.has_written(self.connection)
 
+    @property
+    def is_connected(self) -> bool:
+        return not self.connection.closed
+
     # The two flavours differ in these.
 
     def _pause(self, seconds: float) -> Any:

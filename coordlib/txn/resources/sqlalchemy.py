@@ -478,6 +478,10 @@ class SQLAlchemyBranch:
             if commit:
                 self._target.commit()
             else:
+                if not (
+                    self.connection.closed or (self._branch._state == "ended" and self._branch.is_connected)
+                ):
+                    self.connection.invalidate()  # the engine's pool must not lend it again
                 self._target.rollback()
         except Exception:
             # It changes nothing about the outcome, so the caller must not get it.

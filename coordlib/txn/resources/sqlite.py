@@ -220,6 +220,8 @@ class SQLite(ResourceBase, Enlistable[sqlite3.Connection, sqlite3.Connection]):
         try:
             return SQLiteBranch(self, connection, gtid, bqual, remaining_s)
         except BaseException:
+            with contextlib.suppress(sqlite3.Error), connection.own_statements():
+                connection.rollback()  # closing keeps the lock while a traceback refers to a cursor
             connection.close()
             raise
 

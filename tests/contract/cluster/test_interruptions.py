@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import math
 import os
@@ -22,10 +23,13 @@ import pytest
 
 import coordlib
 from coordlib.api.core.write_buffer import WriteBuffer
+from coordlib.ops.parallel import do_all
 from coordlib.ops.pool import WorkerPool
 from coordlib.txn.resources.sqlite import SQLite
 from tests.clusters import SECRET, free_ports, members_on
 from tests.contract.locks.test_locks import lose_session
+from tests.interruption import Signal
+from tests.signals import WORKLOADS, Workloads
 from tests.unit.ids.test_threads import InterruptAt
 
 pytestmark = pytest.mark.threads_only("signal handlers interrupt the main thread")
@@ -307,6 +311,54 @@ def _is_locking(frame: FrameType) -> bool:
         "coordlib.api.cluster.runtime",
         "coordlib.ops.request",
     )
+
+
+@pytest.mark.parametrize("name", WORKLOADS)
+def test_an_interrupt_leaves_no_lock_to_nobody_and_loses_no_later_write(
+    cluster: coordlib.Cluster, name: str
+) -> None:
+    """At every 41st point of the workload. `python -m tests.signals` tries 100,000 random moments."""
+    workloads, before = Workloads(cluster), sys.gettrace()
+    with suppress(Signal):
+        workloads.run(name)  # the first use imports modules and starts threads
+    for nth in count(1, 41):
+        trace = InterruptAt(nth, lambda frame: frame.f_globals["__name__"].startswith("coordlib."))
+        gc.disable()  # Python ignores an interrupt in the finalizer of earlier garbage
+        sys.settrace(trace)
+        try:
+            workloads.run(name)
+        except (KeyboardInterrupt, Signal):
+            sys.settrace(before)
+            workloads.check()
+        finally:
+            sys.settrace(before)
+            gc.enable()
+        if not trace.reached:
+            break
+    assert nth > 41
+
+
+def test_an_interrupted_wait_for_parallel_steps_ends() -> None:
+    """At one point after the other. Afterwards no step runs."""
+    before, running = sys.gettrace(), list[None]()
+
+    def step() -> None:
+        running.append(None)
+        time.sleep(0)
+        running.pop()
+
+    for nth in count(1):
+        trace = InterruptAt(nth, lambda frame: frame.f_globals["__name__"] == "coordlib.ops.parallel")
+        sys.settrace(trace)
+        try:
+            with suppress(KeyboardInterrupt):
+                do_all(dict.fromkeys(range(3), step))
+        finally:
+            sys.settrace(before)
+        assert running == []
+        if not trace.reached:
+            break
+    assert nth > 5
 
 
 def test_an_exit_in_a_callback_ends_no_other_callback(cluster: coordlib.Cluster) -> None:

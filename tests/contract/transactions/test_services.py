@@ -504,7 +504,7 @@ def test_a_participant_in_doubt_asks_the_last_resource(make_trio: Callable[..., 
     local = trio.nodes["n1"].resource(LastStore("local"))
     yes, no, live = b"y" * 16, b"n" * 16, b"l" * 16
     local.markers.add(yes)
-    trio.nodes["n1"]._coordinator._live[live] = 1
+    trio.nodes["n1"]._coordinator.began(live)
     asking = trio.nodes["n2"]
 
     def ask(tag: bytes, gtid: bytes) -> bool | None:

@@ -27,6 +27,7 @@ from coordlib.errors import (
 )
 from coordlib.txn.branches import BranchFailed, BranchHeuristic, BranchUnknown, Finish
 from tests.contract.transactions.test_transactions import LastStore, Store, StoreBranch, in_another_thread
+from tests.programs import until
 
 T = TypeVar("T")
 
@@ -55,7 +56,7 @@ async def test_branches_enlisted_at_the_same_time_have_one_gtid(cluster: coordli
             if hasattr(member, "branch")
         }
         assert names == {tx.gtid}
-    assert cluster._coordinator._live == {}
+    assert cluster._coordinator.stats()["live"] == 0
 
 
 async def test_missing_keys_read_at_the_same_time_have_one_revision(cluster: coordlib.AsyncCluster) -> None:
@@ -575,36 +576,24 @@ at_any_step = pytest.mark.parametrize("at", ["prepare", "commit", "rollback", "o
 
 @at_any_step
 @pytest.mark.threads_only("Ctrl-C ends an event loop")
-def test_an_interrupt_at_any_step_leaves_nothing_half_done(
-    cluster: coordlib.Cluster, at: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    check_failure(cluster, at, KeyboardInterrupt, monkeypatch)
+def test_an_interrupt_at_any_step_leaves_nothing_half_done(cluster: coordlib.Cluster, at: str) -> None:
+    check_failure(cluster, at, KeyboardInterrupt)
 
 
 @at_any_step
 @pytest.mark.parametrize("kind", [ConnectionError, BranchFailed])
 def test_an_error_at_any_step_leaves_nothing_half_done(
-    cluster: coordlib.Cluster, at: str, kind: type[Exception], monkeypatch: pytest.MonkeyPatch
+    cluster: coordlib.Cluster, at: str, kind: type[Exception]
 ) -> None:
-    check_failure(cluster, at, kind, monkeypatch)
+    check_failure(cluster, at, kind)
 
 
-def check_failure(
-    cluster: coordlib.Cluster, at: str, kind: type[BaseException], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def check_failure(cluster: coordlib.Cluster, at: str, kind: type[BaseException]) -> None:
     """All rows or none, and no prepared branch. After "aborted" there are none."""
     orders, billing = cluster.resource(Store("orders")), cluster.resource(Store("billing"))
     local = cluster.resource(LastStore("local"))
     target = {"one-phase": local, "decide": local}.get(at, orders)
-    coordinator, nothing_is_live = cluster._coordinator, threading.Condition()
-    ended = coordinator.ended
-
-    def tell(gtid: bytes) -> None:
-        with nothing_is_live:
-            ended(gtid)
-            nothing_is_live.notify()
-
-    monkeypatch.setattr(coordinator, "ended", tell)
+    coordinator = cluster._coordinator
     target.at, target.problem = at, kind("now")  # type: ignore[assignment]
     error: BaseException | None = None
     try:
@@ -619,8 +608,7 @@ def check_failure(
     except BaseException as caught:
         error = caught
     stores = [local] if at == "one-phase" else [orders, billing, *[local] * (at == "decide")]
-    with nothing_is_live:
-        assert nothing_is_live.wait_for(lambda: not coordinator._live, 30)
+    until(lambda: not coordinator.stats()["live"], 30)
     coordinator.recover()
     assert (orders.held, billing.held) == ({}, {})
     rows = [store.rows for store in stores]
@@ -677,7 +665,7 @@ def test_an_interrupt_before_the_commit_begins_rolls_back(
             tx.enlist(store).append("row")
     assert [store.log for store in stores] == [["rollback"], ["rollback"]]
     assert heard == ["aborted"]
-    assert cluster._coordinator._live == {}
+    assert cluster._coordinator.stats()["live"] == 0
 
 
 @pytest.mark.threads_only("Ctrl-C ends an event loop")

@@ -294,21 +294,22 @@ def test_an_interrupt_at_the_beginning_waits_for_steps_that_have_begun(
     engine: Scripted, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A rollback must not overtake the vote that was begun before it."""
-    begin, interrupted, ended = parallel._begin, threading.Event(), []
+    pool, has_begun, interrupted, ended = parallel._pool.get(), threading.Event(), threading.Event(), []
+    begin = pool.submit
 
     def work() -> None:
+        has_begun.set()
         interrupted.wait(30)
         ended.append(1)
 
-    def submit(work: Callable[[], None]) -> threading.Lock:
-        if submitted:
+    def submit(work: Callable[[], None]) -> None:
+        if has_begun.is_set():
             interrupted.set()
             raise KeyboardInterrupt
-        submitted.append(work)
-        return begin(work)
+        begin(work)
+        has_begun.wait(30)
 
-    submitted: list[Callable[[], None]] = []
-    monkeypatch.setattr(parallel, "_begin", submit)
+    monkeypatch.setattr(pool, "submit", submit)
 
     def operation() -> OpGen[Any]:
         return (yield Together([Do(lambda: None), Do(work), Do(work)]))

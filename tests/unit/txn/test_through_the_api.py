@@ -28,6 +28,7 @@ from coordlib.txn.resources.mariadb import MariaDB
 from coordlib.txn.resources.postgresql import PostgreSQL
 from coordlib.txn.resources.sqlalchemy import SQLAlchemy
 from coordlib.txn.resources.sqlite import SQLite
+from tests.interruption import Signal
 
 TABLE = "CREATE TABLE IF NOT EXISTS api_row (name VARCHAR(99) PRIMARY KEY)"
 
@@ -523,3 +524,32 @@ def test_sqlalchemy_over_postgresql_needs_no_other_driver(
     monkeypatch.setitem(sys.modules, "coordlib.txn.resources.mariadb", None)
     with cluster.transaction() as tx:
         tx.enlist(orm).add(Row(name="a"))
+
+
+def test_a_connection_with_an_unread_answer_is_not_lent_again(
+    cluster: coordlib.Cluster, bills: MariaDB
+) -> None:
+    """A signal handler raises after a statement was sent. Each later statement would get the answer of the one before."""
+
+    def interrupt(**_: object) -> None:
+        del connection._read_query_result
+        raise Signal
+
+    with pytest.raises(Signal), cluster.transaction() as tx:
+        connection: Any = tx.enlist(bills)
+        connection._read_query_result = interrupt
+        insert(connection, "interrupted")
+    assert not connection.open
+
+
+def test_an_interrupted_commit_of_sqlite_frees_the_file(cluster: coordlib.Cluster, tmp_path: Path) -> None:
+    def interrupt() -> None:
+        del connection.commit
+        raise Signal
+
+    with contextlib.closing(cluster.resource(SQLite("db", tmp_path / "db"))) as resource, cluster:
+        with pytest.raises(coordlib.TransactionOutcomeUnknown), cluster.transaction() as tx:
+            connection: Any = tx.enlist(resource)
+            connection.commit = interrupt
+        with cluster.transaction(timeout=30) as tx:
+            tx.enlist(resource)

@@ -1,0 +1,133 @@
+"""Exceptions of a signal handler in locks and transactions: no lock is left to nobody, and no later write is lost.
+
+`python -m tests.signals [COUNT]` sends real signals at random moments, 100,000 by default. The test suite runs the same
+checks with a few interrupts at fixed points.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import random
+import signal
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any
+
+import coordlib
+from tests.contract.transactions.test_transactions import Store
+from tests.interruption import Signal
+from tests.programs import until
+
+WAIT_SECONDS = 30
+
+
+class Workloads:
+    """What is interrupted, and what must hold afterwards. Each workload takes the lock "a", or writes to the map "m"."""
+
+    def __init__(self, cluster: coordlib.Cluster) -> None:
+        self.cluster = cluster
+        self._values = cluster.map("m")
+        self._stores = cluster.resource(Store("orders")), cluster.resource(Store("billing"))
+        self._checks = 0
+        self.lock = partial(cluster.lock, "a")
+        self.locked, self.rlock = cluster.locked("a"), cluster.rlock("a")
+        self.transaction = partial(cluster.transaction, timeout=WAIT_SECONDS)
+        self.transactional = cluster.transactional(timeout=WAIT_SECONDS)
+
+    def run(self, name: str) -> None:
+        WORKLOADS[name](self)
+
+    def write(self) -> None:
+        self._values["count"] = self._values.get("count", 0) + 1
+
+    def write_everywhere(self) -> None:
+        with self.transaction() as tx:
+            for store in self._stores:
+                tx.enlist(store).append("row")
+        self.write()
+
+    def fail(self) -> None:
+        self.write_everywhere()
+        raise Signal
+
+    def check(self) -> None:
+        """Call it while the exception is handled: its traceback keeps the interrupted frames alive."""
+        self._checks += 1
+        self.transactional(self._values.put)("later", self._checks)
+        assert contextvars.Context().run(self._values.get, "later") == self._checks, "a later write is lost"
+        for name in "a", self.cluster.election("a")._lock.name:
+            with self.cluster.lock(name, timeout=WAIT_SECONDS):
+                pass
+        orders, billing = self._stores
+        until(
+            lambda: not (orders.held or billing.held or self.cluster._coordinator.stats()["live"]),
+            WAIT_SECONDS,
+        )
+        assert orders.rows == billing.rows, "a transaction is half done"
+        for store in self._stores:
+            store.rows.clear()
+            store.log.clear()
+
+
+WORKLOADS: dict[str, Callable[[Workloads], object]] = {
+    "lock": lambda w: _within(w.lock()),
+    "kept lock": lambda w: _within(w.lock(keep=True)),
+    "lock with a ttl": lambda w: _within(w.lock(ttl=600)),
+    "rlock": lambda w: _within(w.rlock, w.rlock),
+    "reader": lambda w: _within(w.cluster.rwlock("a").read()),
+    "multilock": lambda w: _within(w.cluster.multilock(["a", "b"])),
+    "election": lambda w: _within(w.cluster.election("a")),
+    "locked": lambda w: w.locked(w.write)(),
+    "transaction": lambda w: _within(w.transaction(), w.transaction(), work=w.write),
+    "transactional": lambda w: w.transactional(w.write)(),
+    "two-phase commit": lambda w: w.transactional(w.write_everywhere)(),
+    "lock in a transaction": lambda w: w.transactional(w.locked(w.write_everywhere))(),
+    "transaction in a lock": lambda w: w.locked(w.transactional(w.write_everywhere))(),
+    "rollback": lambda w: w.transactional(w.fail)(),
+}
+
+
+def _within(*blocks: AbstractContextManager[Any], work: Callable[[], object] = tuple) -> None:
+    if not blocks:
+        work()
+        return
+    with blocks[0]:
+        _within(*blocks[1:], work=work)
+
+
+def _raise(*_: object) -> None:
+    raise Signal("time limit")
+
+
+def main(count: int) -> None:
+    signal.signal(signal.SIGALRM, _raise)
+    hits = Counter[str]()
+    with coordlib.local() as cluster:
+        workloads = Workloads(cluster)
+        seconds = dict.fromkeys(WORKLOADS, 0.01)  # how long each takes
+        while hits.total() < count:
+            name = random.choice(list(WORKLOADS))
+            began = time.perf_counter()
+            try:
+                try:
+                    signal.setitimer(signal.ITIMER_REAL, random.uniform(1e-6, seconds[name] * 1.2))
+                    workloads.run(name)
+                finally:
+                    signal.setitimer(signal.ITIMER_REAL, 0)
+            except (Signal, coordlib.TransactionAborted) as error:
+                cause = error.__cause__ or error  # in a branch's method, it is a vote of NO
+                assert isinstance(cause, Signal)
+                if cause.args:
+                    hits[name] += 1
+                    workloads.check()
+                    continue
+            seconds[name] = min(time.perf_counter() - began, seconds[name] * 1.2)
+    sys.stdout.write(f"no fault after {count} signals: {dict(hits)}\n")
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]) if sys.argv[1:] else 100_000)
