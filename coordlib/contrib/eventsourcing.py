@@ -38,6 +38,10 @@ def _translated() -> Iterator[None]:
         yield
     except coordlib.VersionConflict as error:
         raise IntegrityError(str(error)) from error
+    except coordlib.RevisionCompacted as error:
+        raise persistence.DataError(
+            f"keep_events has dropped events ({error}): let the cluster keep all"
+        ) from error
     except coordlib.TransactionConflict:
         raise  # the caller's own transaction needs it to run again
     except coordlib.UsageError as error:
@@ -123,7 +127,8 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
     def _append(self, id: str, end: int, events: list[StoredEvent]) -> range:
         fields = ("originator_id", "originator_version", "state")
         new = [(event.topic, {name: getattr(event, name) for name in fields}) for event in events]
-        return range(end + 1, self._stream(id).append(new, expected=end).version + 1)
+        last = self._stream(id).append(new, expected=end).version
+        return range(last + 1 - len(new), last + 1)
 
     @_translated()
     def select_events(
@@ -145,20 +150,11 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
             )  # no more events can have a greater version
         events = stream.read(after=after, backward=desc, limit=limit if gt is lte is None else None)
         if not desc:
-            events = takewhile(lambda event: lte is None or _version(event) <= lte, _complete(events, after))
+            events = takewhile(lambda event: lte is None or _version(event) <= lte, events)
         wanted = (
             e for e in events if (gt is None or _version(e) > gt) and (lte is None or _version(e) <= lte)
         )
         return [StoredEvent(topic=event.type, **event.data) for event in islice(wanted, limit)]
-
-
-def _complete(events: Iterator[coordlib.Event], after: int) -> Iterator[coordlib.Event]:
-    for version, event in enumerate(events, after + 1):
-        if event.version != version:
-            raise persistence.DataError(
-                f"keep_events has dropped the events before {event}: let the cluster keep all"
-            )
-        yield event
 
 
 class ApplicationRecorder(AggregateRecorder, persistence.ApplicationRecorder):
@@ -170,7 +166,7 @@ class ApplicationRecorder(AggregateRecorder, persistence.ApplicationRecorder):
         for id, versions in self._insert(stored_events, kwargs.get("tracking")).items():
             try:
                 first = next(self._stream(id).read(after=versions[0] - 1, limit=1), None)
-            except (coordlib.NoQuorum, coordlib.Overloaded):
+            except (coordlib.NoQuorum, coordlib.Overloaded, coordlib.RevisionCompacted):
                 return None  # the events are stored, and an error would deny that
             if first is None or not first.position:
                 return None

@@ -1,26 +1,25 @@
 """Event streams: events are appended, and never changed.
 
 An event has a *version*, which counts the events of its stream, and a *position*, which counts those of all streams. Both
-begin with 1 and have no gaps.
+begin with 1, have no gaps, and never begin again: not after a delete, and not when old events are dropped.
 
 Events themselves are not in the state. Applying a command emits them as an effect (`EventsAppended`). The member
-keeps them in files, where queries read them (`Context.events`). So memory holds only the end of each stream: its version, the
-id of its last event, and its *trail*.
+keeps them in files, where queries read them (`Context.events`). So memory holds only the end of each stream: its version
+and its *trail*. Of a deleted stream it holds the last version. Queries hide the events up to that one.
 
 A trail is a backward skip list. It has the position of the last event; that of the last event whose version is a
 multiple of 32; of 1024; and so on. Each stored event has the trail of the events before it. So any version is found with few
 reads, and nothing has to list all events.
 
 Disk: a stored event is ``>QQQ16sHHIB`` (position, version, date in ms, id, sizes of stream, type and metadata, length of
-the trail), the trail (8 bytes each), stream, type, metadata, data. The end of a stream is ``>Q16s`` (version, id) and a trail.
+the trail), the trail (8 bytes each), stream, type, metadata, data. The end of a stream is ``>Q`` (version) and a trail.
 """
 
 import struct
 from collections.abc import Sequence
-from itertools import islice
 from typing import Annotated, Any, NamedTuple, Self, TypeAlias
 
-from coordlib.errors import RevisionCompacted, VersionConflict, invariant
+from coordlib.errors import RevisionCompacted, UsageError, VersionConflict, invariant
 from coordlib.machine.commands import (
     UINT_MAX,
     Identity,
@@ -42,7 +41,7 @@ from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, Limits
 from coordlib.machine.table import BytesTable
 
-__all__ = ["ANY", "EXISTS", "NO_STREAM", "StoredEvent", "Streams", "fields_of"]
+__all__ = ["ANY", "EXISTS", "NO_STREAM", "StoredEvent", "Streams", "check_digest", "fields_of"]
 
 NO_STREAM = 0
 ANY = -1
@@ -53,11 +52,16 @@ STRIDE = 32
 PAGE_EVENTS_MAX = 128  # of one stream: each costs two reads, of 0.2 ms if they are not in the page cache
 SCAN_EVENTS_MAX = 1024
 PAGE_BYTES_MAX = 1024 * 1024
+APPEND_IDS_MAX = 50_000
+"""So many ids of appends are remembered. They take about 20 MiB of the state."""
+
 _TIMES_MAX = 1000
 _EVENT = struct.Struct(">QQQ16sHHIB")
-_END = struct.Struct(">Q16s")
-_END_BYTES = _END.size + 3 * 8  # of a long stream
-_SWEPT_MAX = 4  # streams for each append: more than it can add, so that what is dropped does not pile up
+_ORIGIN = struct.Struct(">8xQ24xH6xB")  # of `_EVENT`: version, size of the stream, length of the trail
+_END_BYTES = 8 + 3 * 8  # of a long stream
+_RECEIPT = struct.Struct(
+    ">QQQ"
+)  # of an append with an id: digest, and version and position of its last event
 _WORDS = {NO_STREAM: "no stream", EXISTS: "an existing stream"}
 
 
@@ -130,79 +134,88 @@ def _check_events(value: Any, limits: Limits) -> None:
 
 Events: TypeAlias = Annotated[Sequence[Event], _check_events]
 
-Changes: TypeAlias = dict[bytes, Sequence[Event]]
-"""The new events, by stream."""
-
-
-_NOTHING = _Place(0, b"")
+Changes: TypeAlias = dict[bytes, tuple[Sequence[Event], list[tuple[bytes, int, bytes]]]]
+"""By stream: the new events; and for each append with an id: this id, its digest, and the id of its last event."""
 
 
 class Streams(Kind):
     """
-    The ends of all streams, and which events are kept. When all events of a stream are dropped, it is as if it had never been.
+    The ends of all streams, and which events are kept.
 
     Attributes:
         first: Position of the oldest event that is kept.
         next: Position of the next event that is appended.
         keep_events, keep_ms: Older events are dropped. 0: all are kept.
         times: Log time of some positions, ascending. They are `step_ms` apart.
-        swept: The next stream to look at, whether it has to go.
+        last_hidden: No event after this position is of a deleted stream.
+        next_slot: Of `slots`, a ring buffer of the keys of `receipts`.
     """
 
-    FIELDS = ("first", "next", "keep_events", "keep_ms", "step_ms", "swept", "times")
-    TABLES = ("streams",)
+    FIELDS = ("first", "next", "keep_events", "keep_ms", "step_ms", "last_hidden", "next_slot", "times")
+    TABLES = ("streams", "deleted", "receipts", "slots")
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.streams = BytesTable(context)  # name -> version, id, trail...
+        self.streams = BytesTable(
+            context
+        )  # name -> version, trail; only if it has had events since its last delete
+        self.deleted = BytesTable(context)  # name -> its version at the last delete
+        self.receipts = BytesTable(context)  # id of an append and stream -> `_RECEIPT`
+        self.slots = BytesTable(context)
         self.first = self.next = 1
         self.keep_events = self.keep_ms = 0
         self.step_ms = 1000
         self.times: dict[int, int] = {}
-        self.swept = b""
+        self.last_hidden = self.next_slot = 0
 
     # --- commands -----------------------------------------------------------------------------------------
 
     @command(88)
-    def append(self, stream: Name, expected: Expected, events: Events) -> Reply:
+    def append(self, stream: Name, expected: Expected, events: Events, digest: Uint = 0) -> Reply:
         """
         Append events to a stream. Reply: version and position of the last one, revision.
 
-        If the stream ends with just these events, as their ids tell, nothing is appended: it is a repeated request.
-
         Args:
             expected: The version of the stream before, or one of `NO_STREAM`, `EXISTS` and `ANY`.
+            digest: Of the events, if the id of the first one is that of the append; else 0. If this id is remembered, nothing
+                is appended, and the reply has the first version and position.
 
         Raises:
             VersionConflict: The stream is at another version.
+            UsageError: Other events were appended with this id.
         """
-        growth = self.growth({stream: events})
-        end, last_id = self._end(stream)
-        version = end.version
-        if last_id == events[-1][0] and expected in (ANY, EXISTS, version - len(events)):
-            return version, end.position(), self.context.index
-        _check_version(version, expected)
+        changes = _changes_of(stream, events, digest)
+        growth = self.growth(changes)
+        if digest:
+            known, version, position = self._receipt(stream, events[0][0])
+            if known:
+                check_digest(known, digest)
+                return version, position, self.context.index
+        _check_version(self._version(stream), expected)
         self.context.check_room(growth)
-        self.change({stream: events})
-        return version + len(events), self.next - 1, self.context.index
+        self.change(changes)
+        return self._version(stream), self.next - 1, self.context.index
 
     @append.before_append
-    def _check_append(self, stream: bytes, expected: int, events: Events) -> None:
-        self.context.check_room(self.growth({stream: events}))
+    def _check_append(self, stream: bytes, expected: int, events: Events, digest: int) -> None:
+        self.context.check_room(self.growth(_changes_of(stream, events, digest)))
 
     @command(89)
     def delete(self, stream: Name, expected: Expected = ANY) -> Reply:
         """
-        Forget a stream. The next event that is appended to it has version 1 again. Reply: version it had, revision.
+        Hide the events of a stream from all queries. Reply: version it had, revision.
 
-        Its events remain among those of all streams, as long as these are kept.
+        It then counts as `NO_STREAM`. Its next event has the version after the last hidden one.
 
         Raises:
             VersionConflict: The stream is at another version.
         """
-        version = self._end(stream)[0].version
+        version = self._version(stream)
         _check_version(version, expected)
-        self.streams.delete(stream)
+        if version:
+            self.last_hidden = max(self.last_hidden, self._end(stream).position())
+            self.streams.delete(stream)
+            self.deleted.put(stream, version.to_bytes(8))
         return version, self.context.index
 
     @command(90)
@@ -219,28 +232,50 @@ class Streams(Kind):
     # --- in transactions ----------------------------------------------------------------------------------
 
     @condition(8)
-    def is_at(self, stream: Name, expected: Expected) -> bool:
-        """The stream is at this version, or as `expected` says otherwise."""
-        return _fits(self._end(stream)[0].version, expected)
+    def is_at(self, stream: Name, expected: Expected, deleted: Uint = 0) -> bool:
+        """The stream is at this version, or as `expected` says otherwise. It is deleted up to the version `deleted`."""
+        return _fits(self._version(stream), expected) and self._deleted(stream) == deleted
+
+    @condition(9)
+    def has_receipt(self, stream: Name, id: Identity, digest: Uint) -> bool:
+        """The query `receipt` gives this digest."""
+        return self._receipt(stream, id)[0] == digest
 
     @write(8)
     def append_events(self, changes: Changes, stream: Name, events: Events) -> None:
         """Append events, whatever version the stream has."""
-        changes[stream] = [*changes.get(stream, ()), *events]
+        before, appends = changes.get(stream, ((), []))
+        changes[stream] = [*before, *events], appends
+
+    @write(9)
+    def remember(self, changes: Changes, stream: Name, id: Identity, digest: Uint, last: Identity) -> None:
+        """Remember the id of an append of this transaction. `last` is the id of its last event."""
+        changes.setdefault(stream, ((), []))[1].append((id, digest, last))
 
     def growth(self, changes: Changes) -> int:
-        if not all(changes.values()):
-            raise malformed("no event to append")
-        return sum(
-            [ENTRY_OVERHEAD_BYTES + len(name) + _END_BYTES for name in changes if name not in self.streams]
-        )
+        size = 0
+        for name, (events, appends) in changes.items():
+            if not events:
+                raise malformed("no event to append")
+            if name not in self.streams:
+                size += ENTRY_OVERHEAD_BYTES + len(name) + _END_BYTES
+            if appends and not {last for _, _, last in appends} <= {event[0] for event in events}:
+                raise malformed("an append ends with an event that is not there")
+            if appends and len(self.slots) < APPEND_IDS_MAX:
+                size += len(appends) * (2 * (ENTRY_OVERHEAD_BYTES + 16 + len(name)) + _RECEIPT.size + 4)
+        return size
 
     def change(self, changes: Changes) -> None:
         date_ms = self.context.date_ms
         self._note_time()
-        for name, events in changes.items():
-            (version, trail), _ = self._end(name)
-            position, id = self.next, b""
+        for name, (events, appends) in changes.items():
+            version, trail = self._end(name)
+            position = self.next
+            if appends:
+                places = {event[0]: place for place, event in enumerate(events)}
+                for id, digest, last in appends:
+                    receipt = _RECEIPT.pack(digest, version + 1 + places[last], position + places[last])
+                    self._keep_receipt(id + name, receipt)
             stored = []
             for id, type, data, metadata in events:
                 version += 1
@@ -252,7 +287,7 @@ class Streams(Kind):
                 levels = 1 if version % STRIDE else _levels(version)
                 trail = position.to_bytes(8) * levels + trail[8 * levels :]
                 position += 1
-            self.streams.put(name, _END.pack(version, id) + trail)
+            self.streams.put(name, version.to_bytes(8) + trail)
             self.context.effects.append(EventsAppended(self.next, stored))
             self.next = position
             if self.context.news is not None:
@@ -276,32 +311,36 @@ class Streams(Kind):
         """
         One page of a stream: the events between two versions, the oldest or the newest ones first.
 
-        Reply: version of the stream, log index of this moment, are there more, [event, ...]. See `StoredEvent.unpack`.
+        Reply: version of the stream (0 if it has no event since its last delete), version up to which it is deleted, log
+        index of this moment, are there more, [event, ...]. See `StoredEvent.unpack`.
 
         Args:
             limit_bytes: The first event comes even if it is larger.
+
+        Raises:
+            RevisionCompacted: The first event of the page was dropped.
         """
-        end, _ = self._end(stream)
-        version = end.version
+        end, deleted = self._end(stream), self._deleted(stream)
+        head = end.version if end.trail else 0, deleted, self.context.index
         limit_events = max(1, min(limit_events, PAGE_EVENTS_MAX))
         limit_bytes = min(limit_bytes, PAGE_BYTES_MAX)
-        last = min(version, before - 1)
-        if is_backward:
-            events, rest = self._back(self._at(end, last), after, limit_events, limit_bytes)
-            return version, self.context.index, rest.version > after and self._is_kept(rest), events
-        first, stop = after + 1, min(last, after + limit_events)
-        while first <= stop:
+        after, last = max(after, deleted), min(end.version, before - 1)
+        stop = last if is_backward else min(last, after + limit_events)
+        while after < stop:
             # Only from its last event is there a way through the page.
-            place = self._at(end, stop)
-            events, rest = self._back(place, first - 1, limit_events, limit_bytes)
-            if not events:
-                first = place.version + 1  # all up to here are dropped
-                stop = min(last, place.version + limit_events)
-            elif rest.version >= first and self._is_kept(rest):
-                stop = first + len(events) - 1  # so many will fit, or fewer
-            else:
-                return version, self.context.index, stop < last, events[::-1]
-        return version, self.context.index, False, []
+            events, rest = self._back(self._at(end, stop), after, limit_events, limit_bytes)
+            if is_backward and events:
+                return *head, rest.version > after, events
+            if rest.version == after:
+                return *head, stop < last, events[::-1]
+            if not self._is_kept(rest):
+                raise RevisionCompacted(
+                    f"the events of {stream.decode(errors='replace')!r} before version {rest.version + 1} are no longer kept",
+                    revision=after,
+                    oldest=rest.version + 1,
+                )
+            stop = after + len(events)  # so many will fit, or fewer
+        return *head, False, []
 
     @read.waits_for
     def _read_topics(self, stream: bytes, *_: object) -> Topics:
@@ -311,7 +350,7 @@ class Streams(Kind):
     def _is_read_pending(
         self, stream: bytes, after: int, before: int, is_backward: bool, limit_events: int, limit_bytes: int
     ) -> bool:
-        return after >= self._end(stream)[0].version
+        return after >= self._version(stream)
 
     @query(89)
     def feed(
@@ -320,14 +359,15 @@ class Streams(Kind):
         category: Name | None = None,
         types: Sequence[Word] = (),
         limit_bytes: Uint = 256 * 1024,
+        is_whole: bool = False,
     ) -> Reply:
         """
         The events of all streams after a position, in order. Reply: position to go on after, [event, ...].
 
-        There may be no event in the reply, and still a new position: so many were looked at.
+        There may be no event in the reply, and still a new position: so many were looked at. Deleted events are left out.
 
         Args:
-            after: 0 stands for the oldest event that is kept.
+            after: 0 stands for the oldest event that is kept, unless `is_whole`.
             category: Only events of streams whose name begins with it and "-", or is just it.
             types: Only events of these types. None given: of all types.
 
@@ -335,24 +375,22 @@ class Streams(Kind):
             RevisionCompacted: Events after this position were dropped.
         """
         after = max(after, self.context.quiet.position)
-        position = self._following(after)
+        position = self._following(after, is_whole)
         if position >= self.next:
             return after, []
         events = self.context.events.read(position, self.next - position, min(limit_bytes, PAGE_BYTES_MAX))
         after = position + len(events) - 1
-        return after, _wanted(events, category, types)
+        return after, self._wanted(position, events, category, types)
 
     @feed.waits_for
-    def _feed_topics(
-        self, after: int, category: bytes | None, types: Sequence[str], limit_bytes: int
-    ) -> Topics:
+    def _feed_topics(self, after: int, category: bytes | None, types: Sequence[str], *_: object) -> Topics:
         if types:
             return {("type", type): None for type in types}
         return {"events" if category is None else ("category", category): None}
 
     @feed.waits_while
     def _is_feed_pending(
-        self, after: int, category: bytes | None, types: Sequence[str], limit_bytes: int
+        self, after: int, category: bytes | None, types: Sequence[str], limit_bytes: int, is_whole: bool
     ) -> bool:
         return after >= self.next - 1
 
@@ -362,11 +400,10 @@ class Streams(Kind):
         limit = max(1, min(limit, self.context.scan_items_max))
         rows: list[Any] = []
         for name, _ in self.streams.items(b"" if after is None else after + b"\0"):
-            end, _ = self._end(name)
-            if end.version:
-                if len(rows) == limit:
-                    return rows, True
-                rows.append((name, end.version, end.position()))
+            if len(rows) == limit:
+                return rows, True
+            end = self._end(name)
+            rows.append((name, end.version, end.position()))
         return rows, False
 
     @query(91)
@@ -399,16 +436,42 @@ class Streams(Kind):
         position = stop - count if is_backward else first
         events = self.context.events.read(position, count, PAGE_BYTES_MAX)
         if not is_backward:
-            return self.context.index, position + len(events) - 1, stop, _wanted(events, category, types)
+            wanted = self._wanted(position, events, category, types)
+            return self.context.index, position + len(events) - 1, stop, wanted
         while position + len(events) < stop:  # the page is full, or the file has ended
             position = max(position + len(events), stop - len(events))
             events = self.context.events.read(position, stop - position, PAGE_BYTES_MAX)
-        return self.context.index, after, position, _wanted(events[::-1], category, types)
+        return self.context.index, after, position, self._wanted(position, events, category, types)[::-1]
 
-    def _following(self, after: int) -> int:
+    @query(93)
+    def receipt(self, stream: Name, id: Identity) -> Reply:
+        """Reply: digest of the append with this id, version and position of its last event. All 0: it is not remembered."""
+        return self._receipt(stream, id)
+
+    def _wanted(
+        self, position: int, events: list[bytes], category: bytes | None, types: Sequence[str]
+    ) -> list[bytes]:
+        """Filter the events from a position on."""
+        if category is not None or types:
+            events = [event for event in events if _is_wanted(event, category, types)]
+        if position > self.last_hidden:
+            return events
+        visible = []
+        deleted: dict[bytes, int] = {}
+        for event in events:
+            version, size, levels = _ORIGIN.unpack_from(event)
+            begin = _EVENT.size + 8 * levels
+            stream = event[begin : begin + size]
+            if stream not in deleted:
+                deleted[stream] = self._deleted(stream)
+            if version > deleted[stream]:
+                visible.append(event)
+        return visible
+
+    def _following(self, after: int, is_whole: bool = False) -> int:
         """The position that follows another one. Raises as `feed` does."""
         first = self._oldest
-        if 0 < after < first - 1:
+        if after < first - 1 and (after or is_whole):
             raise RevisionCompacted(
                 f"the events from position {after + 1} to {first - 1} are no longer kept",
                 revision=after,
@@ -466,23 +529,42 @@ class Streams(Kind):
         invariant(1 <= self.first <= self.next, "events are kept from %d to %d", self.first, self.next)
         invariant(list(self.times) == sorted(self.times), "times of positions are not in order")
         invariant(len(self.times) <= _TIMES_MAX, "too many times of positions")
-        for name, record in self.streams.items():
-            end = _Place(_END.unpack_from(record)[0], record[_END.size :])
+        invariant(len(self.receipts) <= len(self.slots) <= APPEND_IDS_MAX, "too many ids of appends")
+        for name, _ in self.streams.items():
+            end = self._end(name)
             trail = [end.position(level) for level in range(len(end.trail) // 8)]
             levels = [level for level in range(len(trail) + 1) if STRIDE**level <= end.version]
-            invariant(len(trail) == len(levels) > 0, "the trail of %r does not fit to its version", name)
+            invariant(0 < len(trail) <= len(levels), "the trail of %r does not fit to its version", name)
+            invariant(end.version > self._deleted(name), "the versions of %r have begun again", name)
             invariant(trail == sorted(trail, reverse=True), "the trail of %r goes forward", name)
             invariant(trail[-1] > 0 and trail[0] < self.next, "the trail of %r leads nowhere", name)
 
-    def _end(self, stream: bytes) -> tuple[_Place, bytes]:
-        """The end of a stream, and the id of its last event."""
+    def _end(self, stream: bytes) -> _Place:
+        """The place of the last event that a stream has had. If that is deleted, it has no trail."""
         record = self.streams.get(stream)
-        if record is not None:
-            version, id = _END.unpack_from(record)
-            end = _Place(version, record[_END.size :])
-            if end.position() >= self.first:
-                return end, id
-        return _NOTHING, b""
+        if record is None:
+            return _Place(self._deleted(stream), b"")
+        return _Place(int.from_bytes(record[:8]), record[8:])
+
+    def _version(self, stream: bytes) -> int:
+        """The version that writers expect: 0 if the stream has had no event since its last delete."""
+        return int.from_bytes((self.streams.get(stream) or b"")[:8])
+
+    def _deleted(self, stream: bytes) -> int:
+        """The version up to which a stream is deleted."""
+        return int.from_bytes(self.deleted.get(stream) or b"")
+
+    def _receipt(self, stream: bytes, id: bytes) -> tuple[int, ...]:
+        return _RECEIPT.unpack(self.receipts.get(id + stream) or bytes(_RECEIPT.size))
+
+    def _keep_receipt(self, key: bytes, receipt: bytes) -> None:
+        """Remember an append, in place of the oldest one if there are `APPEND_IDS_MAX`."""
+        slot = self.next_slot.to_bytes(4)
+        self.next_slot = (self.next_slot + 1) % APPEND_IDS_MAX
+        if oldest := self.slots.get(slot):
+            self.receipts.delete(oldest)
+        self.slots.put(slot, key)
+        self.receipts.put(key, receipt)
 
     def _note_time(self) -> None:
         """Note the time of the next position, unless the last note is recent."""
@@ -506,12 +588,21 @@ class Streams(Kind):
         self.first = first
         while times and (oldest := next(iter(times))) < first:
             del times[oldest]
-        if first > 1:
-            found = list(islice(self.streams.items(self.swept), _SWEPT_MAX))
-            for name, _ in found:
-                if not self._end(name)[0].version:
-                    self.streams.delete(name)
-            self.swept = found[-1][0] + b"\0" if len(found) == _SWEPT_MAX else b""
+
+
+def _changes_of(stream: bytes, events: Sequence[Event], digest: int) -> Changes:
+    return {stream: (events, [(events[0][0], digest, events[-1][0])] if digest and events else [])}
+
+
+def check_digest(known: int, digest: int) -> None:
+    """
+    Raises:
+        UsageError: The append is no repetition of the known one with its id.
+    """
+    if known != digest:
+        raise UsageError(
+            "other events were appended to this stream with the same id. Nothing was appended now: give each append its own id"
+        )
 
 
 def _fits(version: int, expected: int) -> bool:
@@ -539,12 +630,6 @@ def _before(event: bytes) -> _Place:
     """The place before a stored event."""
     _, version, *_, levels = _EVENT.unpack_from(event)
     return _Place(version - 1, event[_EVENT.size : _EVENT.size + 8 * levels])
-
-
-def _wanted(events: list[bytes], category: bytes | None, types: Sequence[str]) -> list[bytes]:
-    if category is None and not types:
-        return events
-    return [event for event in events if _is_wanted(event, category, types)]
 
 
 def _is_wanted(event: bytes, category: bytes | None, types: Sequence[str]) -> bool:

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from tests.faults.rig.workloads.aggregates import judge
 from tests.faults.rig.workloads.bank import prove
 from tests.faults.rig.workloads.ids import compare
 
@@ -88,3 +89,22 @@ def test_half_done_and_misreported_transfers_are_violations() -> None:
         "map has g, which no teller began",
         "the total is -4, not 0",
     ]
+
+
+@pytest.mark.parametrize(
+    ("note", "violations"),
+    [
+        ({"values": ["a", "b", "c"]}, 0),
+        ({"values": ["a"], "began_ns": 1}, 0),
+        ({"values": ["a"]}, 1),
+        ({"values": ["b", "a"]}, 1),
+        ({"values": ["a", "b", "b"]}, 1),
+        ({"values": ["a", "b", "x"]}, 1),
+    ],
+)
+def test_lost_repeated_and_refused_events_of_aggregates_are_violations(
+    note: dict[str, Any], violations: int
+) -> None:
+    first: dict[str, Any] = {"id": "1", "values": ["a", "b"], "began_ns": 1, "ended_ns": 2}
+    notes: list[dict[str, Any]] = [{"refused": "x"}, first, {**first, "began_ns": 3, "ended_ns": 4, **note}]
+    assert len(judge(notes).violations) == violations

@@ -375,7 +375,8 @@ class Cluster(ClusterBase):
         """
         The events of all streams, or of a category, up to the newest one at the beginning. It takes no part in transactions.
 
-        The arguments are those of `Stream.read` and `subscribe`; `after` is a position. Raises as a subscription does.
+        The arguments are those of `Stream.read` and `subscribe`; `after` is a position. Raises as a subscription does, but
+        without `after` it has the events that are kept.
         """
         with fork.importing:
             from coordlib.api.streams.stream import ReadingAll
@@ -389,14 +390,14 @@ class Cluster(ClusterBase):
         The events of all streams, in the order in which they were appended: `for event in cluster.subscribe(after=0)`.
 
         Args:
-            after: The position of the last event that you know. 0: from the oldest event that is kept. None: only new events.
+            after: The position of the last event that you know. 0: from the first event on. None: only new events.
             types: Only events of these types. Give the classes of events to get their objects, or names to get dicts.
             category: Only events of streams like "order-17", if this is "order".
         """
         with fork.importing:
             from coordlib.api.streams.subscriptions import Subscription
 
-        subscription = Subscription(self._node, after, types, category)
+        subscription = Subscription(self._node, after, types, category, is_whole=True)
         self._node.run(subscription._begin_gen())
         return subscription
 
@@ -404,7 +405,8 @@ class Cluster(ClusterBase):
         """
         Keep only the newest events of all streams. By default all events are kept.
 
-        Others are dropped when events are appended. A stream without events is as if it had never been.
+        Others are dropped when events are appended. Streams keep their versions, and a reader that needs a dropped event
+        gets RevisionCompacted.
 
         Args:
             count: Only the newest ones are kept, so many.

@@ -26,7 +26,7 @@ from typing import Any, Final, Generic, Self, TypeVar
 from coordlib.api.core.base import AsyncBlock, Node
 from coordlib.api.core.positions import latest, part_of, with_part
 from coordlib.api.core.routing import Router, count_gen
-from coordlib.errors import CoordError, NoQuorum, Overloaded
+from coordlib.errors import CoordError, NoQuorum, Overloaded, RevisionCompacted
 from coordlib.machine import commands
 from coordlib.node.client.local_queries import POLL_MS_MIN
 from coordlib.ops.request import FOREVER_MS, Interruption, Join, OpGen, Pause, Request, wake_all
@@ -171,6 +171,9 @@ class ShardsFeed(Feed):
         request = self._asked.pop(index)
         if isinstance(request.error, Overloaded):
             yield Pause(RETRY_SECONDS)
+        elif isinstance(request.error, RevisionCompacted):  # so that one can go on after `oldest` - 1
+            oldest = with_part(self.since, index, request.error.oldest - 1) + 1
+            raise RevisionCompacted(str(request.error), revision=self.since, oldest=oldest)
         elif request.error is not None:
             if not (request is self._early and isinstance(request.error, NoQuorum)):
                 raise request.error

@@ -19,7 +19,7 @@ import sys
 from collections import abc
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import fields
+from dataclasses import MISSING, fields
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
@@ -43,7 +43,7 @@ from uuid import UUID
 from coordlib.api.core.codec import Codec, Unfit, decode_value, encode_value
 from coordlib.errors import UsageError
 
-__all__ = ["TypedCodec", "codec_for"]
+__all__ = ["TypedCodec", "codec_for", "describe", "field_names"]
 
 _NOT_JSON: Final = (bytes, datetime, date, Decimal, UUID)
 _PLAIN: Final[dict[type, Callable[[Any], Any]]] = {
@@ -229,7 +229,7 @@ def _convert_union(union: Any, value: Any, is_stored: bool) -> Any:
     """Convert by the type that fits best: the value's own, or else the class that has the most similar fields."""
 
     def distance(kind: Any) -> tuple[bool, int]:
-        names = _field_names(get_origin(kind) or kind) if type(value) is dict else None
+        names = field_names(get_origin(kind) or kind) if type(value) is dict else None
         return kind is not type(value), 0 if names is None else len(value.keys() ^ names)
 
     refusals = []
@@ -250,7 +250,7 @@ def _check_equal(value: Any, back: Any) -> None:
         Unfit: They differ.
     """
     parts: Iterable[tuple[str, Any, Any]] = ()
-    names = None if isinstance(value, tuple) else _field_names(type(value))
+    names = None if isinstance(value, tuple) else field_names(type(value))
     if names is not None:
         if type(back) is not type(value):
             raise Unfit(f"it would come back as another type, {type(back).__name__}")
@@ -280,7 +280,7 @@ def _take_apart(kind: Any, arguments: tuple[Any, ...], value: Any) -> Any:
         kinds = _fields(kind, arguments)
         parts = _expect(dict, value).items()
         return _convert_parts(parts, lambda name: kinds.get(name, Any), "[{!r:.50}]", is_stored=False)
-    if _field_names(kind) is None and not issubclass(kind, Enum):
+    if field_names(kind) is None and not issubclass(kind, Enum):
         raise Unfit(str(_unknown(kind)))  # another type of a union may fit
     if type(value) is not kind:  # an object of a subclass would not come back as one
         raise Unfit(f"it must be {kind.__name__}, and is {type(value).__name__}")
@@ -337,12 +337,12 @@ def _find_field_names(kind: Any) -> Iterable[str] | None:
     return None
 
 
-_field_names: Callable[[Any], Iterable[str] | None] = cache(_find_field_names)
+field_names: Callable[[Any], Iterable[str] | None] = cache(_find_field_names)
 
 
 def _find_fields(kind: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
     """The fields of a class, with their types. The arguments of a generic class replace its type variables."""
-    names = _field_names(kind)
+    names = field_names(kind)
     if names is None:
         raise _unknown(kind)
     try:
@@ -365,6 +365,59 @@ def _find_fields(kind: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
 
 
 _fields: Callable[[Any, tuple[Any, ...]], dict[str, Any]] = cache(_find_fields)
+
+
+def describe(kind: Any, outer: tuple[Any, ...] = ()) -> str:
+    """
+    The structure of a type at any depth: names, types and defaults of fields, and members of enums.
+
+    It is the same in each process, and after a class with fields was renamed. `outer` are the types that contain it.
+
+    Raises:
+        UsageError: An annotation is not a type.
+    """
+    kind = _resolve(kind)
+    if kind in outer:
+        return f"^{outer.index(kind)}"
+    origin, arguments, outer = get_origin(kind) or kind, get_args(kind), (*outer, kind)
+    if origin is Literal:
+        return repr(arguments)
+    if isinstance(origin, type) and issubclass(origin, Enum):
+        return repr({member.name: member.value for member in origin})
+    if field_names(origin) is None:
+        name = "Union" if origin is UnionType else getattr(origin, "__name__", "")
+        return f"{name}[{','.join(describe(argument, outer) for argument in arguments)}]"
+    parts = [
+        f"{name}:{describe(hint, outer)}={_describe_default(hint, default, factory)}"
+        for name, hint, default, factory in _declarations(origin, arguments)
+    ]
+    return f"({','.join(parts)})"
+
+
+def _declarations(kind: Any, arguments: tuple[Any, ...]) -> list[tuple[str, Any, Any, Any]]:
+    """Name, type, default and default factory of each field."""
+    if hasattr(kind, "__pydantic_fields__"):
+        infos = kind.__pydantic_fields__.items()
+        return [(name, info.annotation, info.default, info.default_factory) for name, info in infos]
+    hints = _fields(kind, arguments)
+    if hasattr(kind, "__dataclass_fields__"):
+        declared = fields(kind)
+    elif hasattr(kind, "__struct_fields__"):
+        declared = sys.modules["msgspec"].structs.fields(kind)
+    else:
+        defaults = getattr(kind, "_field_defaults", {})
+        return [(name, hint, defaults.get(name, MISSING), None) for name, hint in hints.items()]
+    return [(each.name, hints[each.name], each.default, each.default_factory) for each in declared]
+
+
+def _describe_default(kind: Any, default: Any, factory: Any) -> str:
+    """Empty if there is no default, or if it is another one each time, as a new id is."""
+    with suppress(Exception):  # of the application's factory, too
+        values = (factory(), factory()) if callable(factory) else (default, default)
+        first, second = (encode_value(_convert(kind, value, is_stored=False)) for value in values)
+        if first == second:
+            return first.hex()
+    return ""
 
 
 def _struct_parts(struct: Any) -> Any:

@@ -11,28 +11,25 @@ import inspect
 import logging
 import threading
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
+from copy import deepcopy
 from dataclasses import MISSING, dataclass, fields
 from functools import cache
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar, dataclass_transform
 
 from coordlib.api.core.base import Node
 from coordlib.api.core.routing import stream_shard
-from coordlib.api.core.value_types import codec_for
-from coordlib.api.core.versions import known_part
 from coordlib.api.streams.backends import streams_of
 from coordlib.api.streams.events import EventMethod, NewEvent, RecordedEvent
+from coordlib.api.streams.snapshots import Snapshots
 from coordlib.config import plain_name
 from coordlib.errors import (
     CoordError,
     FlavourError,
-    LeadershipLost,
-    RevisionCompacted,
     UsageError,
     ValueUnreadable,
     VersionConflict,
 )
-from coordlib.ids.uuid7 import uuid7
 from coordlib.ops.request import OpGen
 
 __all__ = ["Aggregate", "Aggregates", "AsyncAggregates", "methods_of", "replay"]
@@ -46,7 +43,7 @@ SNAPSHOT: Final = "$snapshot"
 """The type of the events that are snapshots. No method has such a name."""
 
 CACHE_AFTER_EVENTS: Final = 10
-"""Loading keeps the state if it has applied so many events. To encode a state takes as long as to apply some."""
+"""Loading keeps the state if it has applied so many events. To copy a state takes as long as to apply some."""
 
 
 @dataclass_transform()
@@ -60,12 +57,12 @@ class Aggregate:
     The class takes two keyword arguments, `class Account(coordlib.Aggregate, category="account", schema=2)`:
 
     * category: "account" makes the streams "account-alice" and so on. By default it is the name of the class.
-    * schema: Increase it when old events are applied differently than before. Then old snapshots are not used any more. When
-      the fields have changed, this is not necessary.
+    * schema: Increase it when old events are applied differently than before. Then old snapshots are not used any more. This is
+      not necessary for a new upcaster, or when names, types or defaults of fields have changed, at any depth.
 
     Attributes:
         id: The name of its stream, without the category.
-        version: The version of its stream. 0: there are no events yet.
+        version: The version of its stream. 0: there are no events yet, or the stream is deleted.
         position: That of its last event among the events of all streams. See `Projection.wait`.
 
     .. versionadded:: 0.1
@@ -166,15 +163,11 @@ def replay(aggregate: A, events: Iterable[NewEvent | RecordedEvent]) -> A:
 
 
 class _State(NamedTuple):
-    """An aggregate at a version of its stream, as stored in a snapshot or in the cache."""
+    """An aggregate after an event of its stream."""
 
-    version: int
-    position: int  # of the last event. If the stream was deleted and begun again, it differs
+    event: RecordedEvent  # not only its version: after a restore, another event may have that
     snapshot: int  # the version of the newest snapshot
-    data: bytes
-
-
-_BEGINNING: Final = _State(0, 0, 0, b"")
+    aggregate: Any
 
 
 class _AggregatesBase(Generic[A]):
@@ -183,12 +176,11 @@ class _AggregatesBase(Generic[A]):
     def __init__(self, node: Node, kind: type[A], snapshot_every: int = 100, cache_size: int = 1000) -> None:
         self._node = node
         self._kind = kind
-        self._codec = codec_for(kind)
         self._snapshot_every = snapshot_every
         self._cache_size = cache_size
         self._cache: dict[str, _State] = {}  # the last used one is last
         self._lock = threading.Lock()
-        methods_of(kind)  # raises if two events have the same type
+        self._snapshots = Snapshots(kind, methods_of(kind))  # raises if two events have the same type
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} of {self._kind.__name__}>"
@@ -203,59 +195,50 @@ class _AggregatesBase(Generic[A]):
 
     def _load_gen(self, id: str, refusal: str = "") -> OpGen[A]:
         """Read back from the end to a known state, and apply the events since then."""
-        stream, known = self._stream(id), self._cache.get(id, _BEGINNING)
+        stream, cached = self._stream(id), self._cache.get(id)
         events: list[RecordedEvent] = []  # the newest first
-        before = None
-        while before != 1:
-            # The last known event is read again, to see whether this is still the same stream.
+        revision = 0
+        while True:
+            before = events[-1].version if events else None
+            after = cached.event.version - 1 if cached else 0
             page = yield from streams_of(self._shard(id)).page_gen(
-                stream, max(0, known.version - 1), before, is_backward=True, limit=self._snapshot_every + 1
+                stream, after, before, is_backward=True, limit=self._snapshot_every + 1, revision=revision
             )
-            if before is None:
-                before = page.version + 1
-            elif not page.events and known is _BEGINNING:
-                raise RevisionCompacted(
-                    f"the events of {stream!r} before version {before} are no longer kept, and there is no snapshot",
-                    revision=before - 1,
-                    oldest=before,
-                )
+            revision = page.revision
+            if events and page.deleted >= events[0].version:  # meanwhile
+                events = []
+                continue
             for event in page.events:
-                state = self._state_at(event, known)
-                if state is not None:
-                    return self._build(id, state, events, refusal)
-                before = event.version
+                if cached and event == cached.event:
+                    return self._build(
+                        id, cached._replace(aggregate=deepcopy(cached.aggregate)), events, refusal
+                    )
+                if event.type == SNAPSHOT and (found := self._snapshots.read(event)) is not None:
+                    return self._build(id, _State(event, event.version, found), events, refusal)
                 events.append(event)
-            if not page.events:
-                known = _BEGINNING
-        return self._build(id, _BEGINNING, events, refusal)
+            if not page.is_more:
+                if after <= page.deleted:
+                    return self._build(id, None, events, refusal)
+                cached = None
 
-    def _state_at(self, event: RecordedEvent, known: _State) -> _State | None:
-        """The state after an event, if it is known."""
-        if (event.version, event.position) == known[:2]:
-            return known
-        if event.type != SNAPSHOT or event.schema != self._kind._schema:
-            return None
-        if known_part(self._codec, event.data) != event.data:
-            return None  # of another version of the class: a new field would have its default, not what events say
-        return _State(event.version, event.position, event.version, event.data)
-
-    def _build(self, id: str, state: _State, events: list[RecordedEvent], refusal: str) -> A:
-        aggregate = self._codec.decode(state.data) if state.data else self._kind()
+    def _build(self, id: str, state: _State | None, events: list[RecordedEvent], refusal: str) -> A:
+        """Apply events, the newest first, to the aggregate of a state, or to a new one."""
+        aggregate: A = state.aggregate if state else self._kind()
+        aggregate.id = id
         replay(aggregate, [event for event in reversed(events) if event.type != SNAPSHOT])
-        if events:
-            state = state._replace(version=events[0].version, position=events[0].position)
-        is_due = state.version - state.snapshot >= self._snapshot_every
-        if is_due or len(events) >= CACHE_AFTER_EVENTS:
-            try:
-                state = state._replace(data=self._codec.encode(aggregate))
-            except CoordError as error:
-                log.warning("%r has neither a snapshot nor a place in the cache: %s", self._stream(id), error)
-            else:
-                if state.position:  # otherwise it is from a transaction, which may abort
-                    self._keep(id, state)
-                if is_due:
-                    aggregate._snapshot = [NewEvent(SNAPSHOT, state.data, self._kind._schema)]
-        aggregate.id, aggregate.version, aggregate.position = id, state.version, state.position
+        if last := events[0] if events else state and state.event:
+            snapshot = state.snapshot if state else events[-1].version - 1
+            # Without a position it is from a transaction, which may abort.
+            if len(events) >= CACHE_AFTER_EVENTS and last.position:
+                with suppress(Exception):  # it cannot be copied, so the next load applies the events again
+                    self._keep(id, _State(last, snapshot, deepcopy(aggregate)))
+            if last.version - snapshot >= self._snapshot_every and not refusal:
+                try:
+                    data = self._snapshots.write(aggregate)
+                    aggregate._snapshot = [NewEvent(SNAPSHOT, data, self._kind._schema)]
+                except CoordError as error:
+                    log.warning("%r gets no snapshot, so loading it is slower: %s", last.stream, error)
+            aggregate.version, aggregate.position = last.version, last.position
         aggregate._refusal = refusal
         return aggregate
 
@@ -272,12 +255,9 @@ class _AggregatesBase(Generic[A]):
         aggregate._refusal = _LOADED
         if aggregate._caused:
             events = [*aggregate._snapshot, *aggregate._caused]
-            append = self._stream(aggregate.id), aggregate.version, events, uuid7(), metadata or {}
-            try:
-                where = yield from streams_of(self._shard(aggregate.id)).append_gen(*append)
-            except LeadershipLost:  # it may have happened: their ids tell whether it has
-                where = yield from streams_of(self._shard(aggregate.id)).append_gen(*append)
-            aggregate.version, aggregate.position = where
+            aggregate.version, aggregate.position = yield from streams_of(
+                self._shard(aggregate.id)
+            ).append_gen(self._stream(aggregate.id), aggregate.version, events, None, metadata or {})
 
     def _update_gen(
         self, id: str, change: Callable[[A], T], retries: int, metadata: Mapping[str, Any] | None
@@ -309,7 +289,7 @@ class Aggregates(_AggregatesBase[A]):
 
     def get(self, id: str) -> A:
         """
-        The aggregate, to be read. Its `version` is 0 if it has no events.
+        The aggregate, to be read. Its `version` is 0 if it has no events, or if its stream is deleted.
 
         Raises:
             ValueUnreadable: An event has a type that the class does not know, or its fields do not fit.
@@ -326,7 +306,7 @@ class Aggregates(_AggregatesBase[A]):
 
         Raises:
             VersionConflict: Another event was appended since the block began. Nothing was changed.
-            CommitTimeout: The cluster did not answer in time. It may have happened, or still may: read the aggregate again.
+            CommitTimeout, LeadershipLost: No answer has come. It may have happened, or still may: read the aggregate again.
         """
         aggregate = self._shard(id).run(self._load_gen(id))
         yield aggregate
@@ -347,6 +327,7 @@ class Aggregates(_AggregatesBase[A]):
 
         Raises:
             VersionConflict: There were more conflicts than retries. Nothing was changed.
+            CommitTimeout, LeadershipLost: As of `edit`. It is not done again then.
         """
         return self._shard(id).run(self._update_gen(id, change, retries, metadata))
 

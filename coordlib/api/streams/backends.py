@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from hashlib import blake2b
 from typing import Any, Final, NamedTuple
-from uuid import UUID
+from uuid import UUID, uuid5
 
 from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import decode_value, encode_name, encode_value
@@ -13,11 +15,18 @@ from coordlib.api.core.positions import join, with_part
 from coordlib.api.core.routing import Shard, ask_each_gen
 from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, enclosing
 from coordlib.api.streams.events import NewEvent, RecordedEvent
-from coordlib.errors import UsageError, VersionConflict
+from coordlib.errors import (
+    LockLost,
+    QuotaExceeded,
+    RevisionCompacted,
+    TransactionConflict,
+    UsageError,
+    VersionConflict,
+)
 from coordlib.ids.uuid7 import uuid7
 from coordlib.machine import commands
 from coordlib.machine.commands import UINT_MAX, Part
-from coordlib.machine.streams import ANY, EXISTS, Event, StoredEvent, Streams, fields_of
+from coordlib.machine.streams import ANY, EXISTS, Event, StoredEvent, Streams, check_digest, fields_of
 from coordlib.ops.request import OpGen, Request
 from coordlib.wire.messages import RequestKind
 
@@ -32,7 +41,8 @@ _ID_MAX: Final = (1 << 128) - 1
 class Page(NamedTuple):
     """Some events of a stream."""
 
-    version: int  # of the stream
+    version: int  # of the stream. 0: it has had no event since its last delete
+    deleted: int  # the version up to which it is deleted
     revision: int  # of the cluster, when the page was read
     is_more: bool
     events: list[RecordedEvent]
@@ -61,28 +71,46 @@ class ReplicatedStreams:
         """
         Append events, and return version and position of the last one.
 
-        If these events were appended before, which their ids tell, the first result is returned.
-
         Args:
-            id: Of the first event. The others have the following numbers. None: a new one.
+            id: Of the append. If it was made before, the first result is returned. None: it is a new one.
 
         Raises:
             VersionConflict: The stream is not as expected.
         """
-        packed = _pack(events, id, metadata)
-        body = Streams.append.encode_guarded(guard, encode_name(stream, "stream"), expected, packed)
+        packed = _pack(stream, events, id, metadata)
+        digest = 0 if id is None else _digest(events)
         try:
-            version, position, _ = yield from ask_gen(self._node, RequestKind.COMMAND, body)
-        except VersionConflict as conflict:
-            last = expected + len(events)
-            if expected < 0 or conflict.version <= last or id is None:
+            return (yield from self._write_gen(stream, expected, packed, digest, guard))
+        except (VersionConflict, LockLost, QuotaExceeded):
+            # The error would deny an earlier attempt that has succeeded.
+            where = (yield from self._find_gen(stream, expected, packed, digest)) if digest else None
+            if where is None:
                 raise
-            # Others have gone on from there. Is the last of these events at its place?
-            page = yield from self.page_gen(stream, last - 1, last + 1)
-            if [event.id for event in page.events] != [packed[-1][0]]:
-                raise
-            return last, page.events[-1].position
+            return where
+
+    def _write_gen(
+        self, stream: str, expected: int, events: list[Event], digest: int, guard: EncodedGuard
+    ) -> OpGen[tuple[int, int]]:
+        body = Streams.append.encode_guarded(guard, encode_name(stream, "stream"), expected, events, digest)
+        version, position, _ = yield from ask_gen(self._node, RequestKind.COMMAND, body)
         return version, with_part(0, self._index, position)
+
+    def _find_gen(
+        self, stream: str, expected: int, events: list[Event], digest: int
+    ) -> OpGen[tuple[int, int] | None]:
+        """Where an append has ended before. If its id is forgotten, the expected version still tells where to look."""
+        body = Streams.receipt.encode(encode_name(stream, "stream"), events[0][0])
+        known, version, position = yield from ask_gen(self._node, RequestKind.QUERY, body)
+        if known == digest:
+            return version, with_part(0, self._index, position)
+        if expected >= 0:
+            with suppress(RevisionCompacted):
+                start = expected or (yield from self.page_gen(stream, UINT_MAX)).deleted
+                page = yield from self.page_gen(stream, start + len(events) - 1, limit=1)
+                for event in page.events[:1]:
+                    if (event.id, event.type, event.data) == events[-1][:3]:
+                        return event.version, event.position
+        return None
 
     def page_gen(
         self,
@@ -95,21 +123,24 @@ class ReplicatedStreams:
         revision: int = 0,
     ) -> OpGen[Page]:
         """
-        Some events between two versions. Events that are no longer kept are left out.
+        Some events between two versions. Deleted ones are left out.
 
         Args:
             revision: Any member may answer that has reached it. 0: the leader answers.
+
+        Raises:
+            RevisionCompacted: The first of them is no longer kept.
         """
         body = Streams.read.encode(
             encode_name(stream, "stream"), after, before or UINT_MAX, is_backward, limit_events=limit
         )
         kind = RequestKind.LOCAL_QUERY if revision else RequestKind.QUERY
         deadline_ms = self._node.clock() + self._node.request_timeout_ms
-        version, revision, is_more, events = commands.decode_reply(
+        version, deleted, revision, is_more, events = commands.decode_reply(
             (yield Request(kind, body, deadline_ms, sequence=revision))
         )
         index = self._index
-        return Page(version, revision, is_more, [unpack(event, index) for event in events])
+        return Page(version, deleted, revision, is_more, [unpack(event, index) for event in events])
 
     def newest_gen(self) -> OpGen[int]:
         """The position of the newest event of all streams, or 0."""
@@ -128,43 +159,49 @@ class TransactionStreams(ReplicatedStreams):
         super().__init__(node)
         self._buffer = buffer
 
-    def _version_gen(self, question: Part) -> OpGen[int]:
+    def _version_gen(self, question: Part) -> OpGen[tuple[int, int]]:
+        """The `version` and `deleted` of the stream's pages, without the events of this transaction."""
         _, name, *_ = question
-        version, *_ = yield from self._buffer.ask_gen(
-            question, lambda version, *_: Streams.is_at.part(name, version)
+        version, deleted, *_ = yield from self._buffer.ask_gen(
+            question, lambda version, deleted, *_: Streams.is_at.part(name, version, deleted)
         )
-        return int(version)
+        return version, deleted
 
     def _waiting(self, question: Part) -> list[Any]:
         """The events that wait for the commit."""
         written = self._buffer.written(question)
         return [] if written is None else written[2]
 
-    def append_gen(
-        self,
-        stream: str,
-        expected: int,
-        events: Sequence[NewEvent],
-        id: UUID | None,
-        metadata: Mapping[str, Any],
-        guard: EncodedGuard = None,
+    def _write_gen(
+        self, stream: str, expected: int, events: list[Event], digest: int, guard: EncodedGuard
     ) -> OpGen[tuple[int, int]]:
         """Neither the position is known yet, nor the version if any one was expected: these are 0."""
-        name = encode_name(stream, "stream")
-        question = _question(name)
-        waiting = self._waiting(question)
-        version = 0
-        if expected != ANY:
-            version = (yield from self._version_gen(question)) + len(waiting)
-            if expected != version and not (expected == EXISTS and version):
+        name, id, last = encode_name(stream, "stream"), events[0][0], events[-1][0]
+        question, receipt = _question(name), Streams.receipt.part(name, id)
+        if digest:
+            known, version, position = yield from self._buffer.ask_gen(
+                receipt, lambda known, *_: Streams.has_receipt.part(name, id, known)
+            )
+            if known:
+                check_digest(known, digest)
+                return version, with_part(0, self._index, position)
+        version, deleted = (0, 0) if expected == ANY else (yield from self._version_gen(question))
+        waiting, start = self._waiting(question), version or deleted
+        if (remembered := self._buffer.written(receipt)) is not None:
+            check_digest(remembered[3], digest)
+            count = [event[0] for event in waiting].index(last) + 1
+        else:
+            version = start + len(waiting) if waiting else version
+            if expected not in (ANY, version) and not (expected == EXISTS and version):
                 raise VersionConflict(
                     f"stream {stream!r} is at version {version} in this transaction, and another one was expected",
                     version=version,
                 )
-            version += len(events)
-        new = _pack(events, id, metadata)
-        self._buffer.write(question, Streams.append_events.part(name, [*waiting, *new]), guard)
-        return version, 0
+            count = len(waiting) + len(events)
+            self._buffer.write(question, Streams.append_events.part(name, [*waiting, *events]), guard)
+            if digest:
+                self._buffer.write(receipt, Streams.remember.part(name, id, digest, last))
+        return 0 if expected == ANY else start + count, 0
 
     def page_gen(
         self,
@@ -177,21 +214,29 @@ class TransactionStreams(ReplicatedStreams):
         revision: int = 0,
     ) -> OpGen[Page]:
         question = _question(encode_name(stream, "stream"))
-        version = yield from self._version_gen(question)
+        version, deleted = yield from self._version_gen(question)
         own = [
             _recorded(StoredEvent(0, place, 0, id, question[1], type, metadata, data))
-            for place, (id, type, data, metadata) in enumerate(self._waiting(question), version + 1)
+            for place, (id, type, data, metadata) in enumerate(
+                self._waiting(question), (version or deleted) + 1
+            )
         ]
-        newest = version + len(own)
+        newest = own[-1].version if own else version
         own = [event for event in own if after < event.version < (before or UINT_MAX)]
         if is_backward and own:
-            return Page(newest, revision, True, own[::-1][:limit])
+            return Page(newest, deleted, revision, True, own[::-1][:limit])
         before = min(before or UINT_MAX, version + 1)
         page = yield from super().page_gen(
             stream, after, before, is_backward=is_backward, limit=limit, revision=revision
         )
+        if version and page.deleted > deleted:
+            raise TransactionConflict(
+                f"stream {stream!r} was deleted while the transaction was reading it; run it again",
+                reason="conflict",
+                gtid=b"",
+            )
         events = page.events if page.is_more else page.events + own
-        return Page(newest, page.revision, page.is_more, events)
+        return Page(newest, deleted, page.revision, page.is_more, events)
 
 
 def _question(name: bytes) -> Part:
@@ -205,19 +250,32 @@ def streams_of(node: Node, within: Enclosing | None = None) -> ReplicatedStreams
     return ReplicatedStreams(node) if found is None else TransactionStreams(node, found.buffer)
 
 
-def _pack(events: Sequence[NewEvent], id: UUID | None, metadata: Mapping[str, Any]) -> list[Event]:
-    """Events as the machine takes them."""
+def _digest(events: Sequence[NewEvent]) -> int:
+    """Tells the events of an append from others. Never 0. Metadata may differ in a retry, as the id of a trace does."""
+    digest = blake2b(digest_size=7)
+    for type, data, _ in events:
+        digest.update(b"%a%d:%b" % (type, len(data), data))
+    return int.from_bytes(digest.digest()) + 1
+
+
+def _pack(
+    stream: str, events: Sequence[NewEvent], id: UUID | None, metadata: Mapping[str, Any]
+) -> list[Event]:
+    """Events as the machine takes them. The first one has the id of the append."""
     if SCHEMA in metadata:
         raise UsageError(f"{SCHEMA!r} has a meaning already in the metadata: choose another key")
     plain = encode_value(dict(metadata), "metadata") if metadata else b""
+    first = id or uuid7()
+    # The numbers after a given id may be those of other appends.
+    numbers = first if id is None or len(events) == 1 else uuid5(id, stream)
     return [
         (
-            (number & _ID_MAX).to_bytes(16),
+            ((numbers.int + place) & _ID_MAX).to_bytes(16) if place else first.bytes,
             type,
             data,
             plain if schema == 1 else encode_value({**metadata, SCHEMA: schema}),
         )
-        for number, (type, data, schema) in enumerate(events, (id or uuid7()).int)
+        for place, (type, data, schema) in enumerate(events)
     ]
 
 

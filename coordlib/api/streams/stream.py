@@ -22,7 +22,7 @@ from coordlib.api.core.write_buffer import Enclosing, enclosing
 from coordlib.api.streams.backends import ReplicatedStreams, streams_of, unpack
 from coordlib.api.streams.events import NewEvent, RecordedEvent, reader_of, type_of
 from coordlib.config import milliseconds, plain_name
-from coordlib.errors import UsageError
+from coordlib.errors import RevisionCompacted, UsageError
 from coordlib.machine import streams as machine
 from coordlib.machine.commands import UINT_MAX
 from coordlib.ops.request import OpGen
@@ -214,9 +214,10 @@ class _ReadingOne(_Reading):
         super().__init__(*how)
         self._backend = backend
         self._stream = stream
+        self._deleted: int | None = None  # the version up to which it was deleted at the first page
 
     def _page_gen(self) -> OpGen[list[RecordedEvent]]:
-        version, self._revision, is_more, events = yield from self._backend.page_gen(
+        version, deleted, self._revision, is_more, events = yield from self._backend.page_gen(
             self._stream,
             self._after,
             self._before,
@@ -224,6 +225,14 @@ class _ReadingOne(_Reading):
             limit=machine.PAGE_EVENTS_MAX if self._readers.names else self._left,
             revision=self._revision,
         )
+        if self._deleted is None:
+            self._deleted = deleted
+        elif deleted > max(self._deleted, self._after):
+            raise RevisionCompacted(
+                f"stream {self._stream!r} was deleted while it was read",
+                revision=self._after,
+                oldest=deleted + 1,
+            )
         self._is_more = is_more and bool(events)
         if events and self._is_backward:
             self._before = events[-1].version
@@ -375,15 +384,17 @@ class Stream(_StreamBase):
             events: Objects of classes, such as dataclasses; or pairs of a type's name and a dict: `("Paid", {"amount": 7})`.
             expected: The version that the stream must have: that of the last event that you have read. NO_STREAM: it must
                 have no event. EXISTS: it must have one. ANY: it does not matter.
-            id: Of the first event. The next ones have the following numbers. Give one to repeat an append after a
-                CommitTimeout: if it was made already, nothing is appended, and the first result is returned. With ANY and
-                EXISTS this works only until others append to the stream.
+            id: Of the append, and of its first event. Give one to repeat an append, for example after a CommitTimeout: if it
+                was made already, nothing is appended, and the first result is returned. The cluster remembers the last
+                50,000 ids, of all streams together. With an expected version an append is also found later, while its events
+                can be read. NoQuorum and Overloaded say nothing about earlier attempts: go on with the same id.
             metadata: Stored with each event, for example who has caused it. Its keys are str.
             guard: A grant. Nothing is appended unless the lock is still held by it.
 
         Raises:
             VersionConflict: The stream has another version, which the error names. Nothing was appended.
             StaleGrant: The guard did not hold; nothing was appended.
+            UsageError: Other events were appended to this stream with this id. Nothing was appended.
         """
         return self._node.run(self._append_gen(events, expected, id, metadata, guard))
 
@@ -393,26 +404,31 @@ class Stream(_StreamBase):
         """
         The events of the stream, the oldest first, up to the newest one at the beginning.
 
-        They come in pages, so a long stream needs little memory. Events that were dropped are left out (see
-        `Cluster.keep_events`).
+        They come in pages, so a long stream needs little memory.
 
         Args:
             after: Only events after this version.
             backward: The newest ones come first.
             limit: At most so many.
             types: Only events of these types. Give the classes of events to get their objects, or names to get dicts.
+
+        Raises:
+            RevisionCompacted: The next event was dropped (see `Cluster.keep_events`), or the stream was deleted meanwhile.
+                To go on without these events, read `after=error.oldest - 1`.
         """
         return self._reading(after, backward, limit, types).iterate(self._node)
 
     def version(self) -> int:
-        """How many events it has had. 0: there is no such stream."""
+        """The version of its last event, also if that was dropped. 0: there is no such stream, or it is deleted."""
         return self._node.run(self._version_gen())
 
     def delete(self, *, expected: int = ANY) -> int:
         """
-        Forget the stream, and return the version that it had. Its next event has version 1 again.
+        Hide the events of the stream from all readers, and return the version that it had.
 
-        This erases nothing. Its events remain on the disks, and subscriptions, new projections and backups still get them.
+        It then counts as NO_STREAM. Versions do not begin again: its next event has the one after the returned one.
+
+        This erases no bytes. They stay on the disks, and in new backups, until `Cluster.keep_events` drops them.
 
         Raises:
             VersionConflict: The stream has another version. Nothing was changed.

@@ -25,19 +25,32 @@ _NEWEST_OF_EACH: Final = AllShards(lambda spans: [newest for _, newest, *_ in sp
 
 
 @lru_cache(maxsize=4)
-def _question(category: bytes | None, types: tuple[str, ...], after: int) -> bytes:
-    return Streams.feed.encode(after, category, types, FETCH_BYTES)
+def _question(category: bytes | None, types: tuple[str, ...], is_whole: bool, after: int) -> bytes:
+    return Streams.feed.encode(after, category, types, FETCH_BYTES, is_whole)
 
 
 class _SubscriptionBase(FeedIteratorBase[Event]):
-    """What `Subscription` and `AsyncSubscription` share."""
+    """
+    What `Subscription` and `AsyncSubscription` share.
 
-    def __init__(self, node: Node, after: int | None, types: Sequence[Any], category: str | None) -> None:
+    Args:
+        is_whole: After position 0 comes the very first event. False: the oldest one that is kept.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        after: int | None,
+        types: Sequence[Any],
+        category: str | None,
+        *,
+        is_whole: bool = False,
+    ) -> None:
         if after is not None and (type(after) is not int or after < 0):
             raise UsageError(f"after is a position, as events and subscriptions have it; got {after!r}")
         self._readers = Readers(types)
         name = encode_category(category)
-        node, question = root_of(node), partial(_question, name, tuple(self._readers.names))
+        node, question = root_of(node), partial(_question, name, tuple(self._readers.names), is_whole)
         kind = Feed if node.shard_count == 1 else ShardsFeed
         super().__init__(node, kind(node, question, after or 0), after is not None)
 
@@ -77,7 +90,7 @@ class Subscription(_SubscriptionBase, FeedIterator[Event]):
     closed, and ForkedError in a forked child. After Ctrl-C or another error, the next iteration goes on after the last event
     that was returned.
 
-    It raises RevisionCompacted if the next events were dropped, because it was slower than `Cluster.keep_events` allows. It
+    It raises RevisionCompacted if `Cluster.keep_events` has dropped the next events: subscribe `after=error.oldest - 1`. It
     raises NoQuorum if no member has answered for `request_timeout`, at least 6 seconds.
 
     .. versionadded:: 0.1
@@ -94,5 +107,5 @@ class AsyncSubscription(_SubscriptionBase, AsyncFeedIterator[Event]):
     """
 
     def __init__(self, node: Node, after: int | None, types: Sequence[Any], category: str | None) -> None:
-        super().__init__(node, after, types, category)
+        super().__init__(node, after, types, category, is_whole=True)
         self._begin_soon()

@@ -32,7 +32,7 @@ def work(
                 accounts.update(choices.choice("ab"), lambda a: a.deposited(amount))  # noqa: B023
                 acknowledged.append(amount)
             except coordlib.DefiniteError:
-                begun.pop()
+                begun.remove(amount)
             except coordlib.CoordError:
                 pass  # it may have happened
 

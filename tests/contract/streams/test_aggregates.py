@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import threading
-from dataclasses import dataclass, field
-from typing import Any, assert_type
+from collections import defaultdict
+from dataclasses import dataclass, field, make_dataclass
+from enum import Enum
+from typing import Any, Literal, assert_type
 
 import pytest
 
 import coordlib
 from coordlib import Aggregate, Aggregates
+from coordlib.api.core.value_types import describe
 from coordlib.api.streams import aggregates as module
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.errors import (
-    LeadershipLost,
     RevisionCompacted,
     TransactionConflict,
     UsageError,
@@ -157,29 +159,6 @@ def test_update_repeats_the_change_after_a_conflict(accounts: Aggregates[Account
 
 
 @pytest.mark.refused_on("etcd")
-def test_events_are_appended_once_if_the_reply_is_lost(
-    accounts: Aggregates[Account], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The append is repeated, and the cluster knows the events."""
-    append_gen = ReplicatedStreams.append_gen
-    calls = []
-
-    def losing_gen(*args: Any) -> Any:
-        where = yield from append_gen(*args)
-        calls.append(where)
-        if len(calls) == 1:
-            raise LeadershipLost("the session ended before the answer came")
-        return where
-
-    monkeypatch.setattr(ReplicatedStreams, "append_gen", losing_gen)
-    with accounts.edit("alice") as account:
-        account.deposited(1)
-        account.deposited(2)
-    assert calls == [(2, 2), (2, 2)]
-    assert (accounts.get("alice").balance, account.version) == (3, 2)
-
-
-@pytest.mark.refused_on("etcd")
 def test_no_event_is_lost_unnoticed(accounts: Aggregates[Account]) -> None:
     """Events are refused where they would not be stored."""
     with accounts.edit("alice") as account:
@@ -306,6 +285,19 @@ def test_a_stream_that_began_again_is_not_mixed_with_the_old_one(
 
 
 @pytest.mark.refused_on("etcd")
+@pytest.mark.parametrize("later_events", [0, 1])
+def test_an_edit_conflicts_with_a_delete(
+    cluster: coordlib.Cluster, accounts: Aggregates[Account], later_events: int
+) -> None:
+    accounts.update("alice", lambda a: a.deposited(100))
+    with pytest.raises(VersionConflict), accounts.edit("alice") as account:
+        cluster.stream("Account-alice").delete()
+        accounts.update("alice", lambda a: [a.deposited(1) for _ in range(later_events)])
+        account.withdraw(100)
+    assert accounts.get("alice").balance == later_events
+
+
+@pytest.mark.refused_on("etcd")
 def test_a_snapshot_is_ignored_if_the_type_of_a_field_has_changed(cluster: coordlib.Cluster) -> None:
     """A field that the constructor does not take is in snapshots, too."""
 
@@ -357,13 +349,14 @@ def test_snapshots_of_another_class_are_ignored(cluster: coordlib.Cluster) -> No
 
 @pytest.mark.refused_on("etcd")
 def test_an_aggregate_is_not_built_from_a_part_of_its_events(cluster: coordlib.Cluster) -> None:
-    """If old events are no longer kept, there must be a snapshot. Without any event it is as if it had never been."""
+    """If old events are no longer kept, there must be a snapshot. Also if none is left."""
     cluster.aggregates(Account).update("alice", lambda a: [a.deposited(1) for _ in range(15)])
     cluster.keep_events(count=12)
     with pytest.raises(RevisionCompacted, match="before version 4"):
         cluster.aggregates(Account).get("alice")
     cluster.aggregates(Account).update("bob", lambda a: [a.deposited(1) for _ in range(15)])
-    assert cluster.aggregates(Account).get("alice") == Account()
+    with pytest.raises(RevisionCompacted, match="before version 16"):
+        cluster.aggregates(Account).get("alice")
 
 
 @pytest.mark.refused_on("etcd")
@@ -381,11 +374,84 @@ def test_a_state_that_cannot_be_stored_is_loaded_from_events(
     cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     """It is slower, and a warning says so."""
-    accounts = cluster.aggregates(Account)
+    accounts = cluster.aggregates(Account, snapshot_every=11)
     for _ in range(12):
         accounts.update("alice", lambda a: a.deposited(1, note="x" * 110_000))
     assert len(accounts.get("alice").notes) == 12
-    assert "neither a snapshot" in caplog.text
+    assert "gets no snapshot" in caplog.text
+
+
+@dataclass
+class Table:
+    seats: dict[int, str] = field(default_factory=dict)
+
+
+class Hall(Aggregate):
+    tables: dict[str, Table] = field(default_factory=dict)
+    counts: dict[str, int] = field(default_factory=dict)
+    spare: Table | None = None
+    price: float = 0.0
+
+    @coordlib.event
+    def seated(self, number: int) -> None:
+        self.tables.setdefault(f"t{-number % 3}", Table()).seats[20 - number] = self.id
+
+    @coordlib.event
+    def changed(self, how: str) -> None:
+        if how == "shared object":
+            self.spare = self.tables["t0"]
+        elif how == "subclass":
+            self.counts = defaultdict(int)
+        elif how == "int for float":
+            self.price = 1
+        elif how == "undeclared attribute":
+            vars(self.tables["t0"])["note"] = "reserved"
+
+
+@pytest.mark.refused_on("etcd")
+@pytest.mark.parametrize("how", ["", "shared object", "subclass", "int for float", "undeclared attribute"])
+def test_the_cache_and_snapshots_give_exactly_what_the_events_give(
+    cluster: coordlib.Cluster, how: str
+) -> None:
+    """Dicts keep their order. A state that would come back different, though equal, gets no snapshot."""
+    cached = cluster.aggregates(Hall, snapshot_every=12)
+    with cached.edit("1") as replayed:
+        for number in range(11):
+            replayed.seated(number)
+        replayed.changed(how)
+    cached.get("1")
+    loaded = [cached.get("1")]
+    cached.update("1", lambda hall: hall.changed(""))
+    loaded.append(cluster.aggregates(Hall).get("1"))
+    assert ("$snapshot" in [event.type for event in log_of(cluster, "Hall-1")]) == (not how)
+    for hall in loaded:
+        assert repr(hall) == repr(replayed)
+        assert vars(hall.tables["t0"]) == vars(replayed.tables["t0"])
+        assert (hall.spare is hall.tables["t0"]) == (how == "shared object")
+
+
+@pytest.mark.parametrize("library", ["dataclasses", "pydantic", "msgspec"])
+def test_a_change_of_a_class_at_any_depth_is_noticed(library: str) -> None:
+    """Its name does not matter."""
+    module = pytest.importorskip(library)
+
+    def described(name: str, *fields: tuple[str, Any, Any]) -> str:
+        if library == "pydantic":
+            inner = module.create_model(name, **{each: (kind, default) for each, kind, default in fields})
+        else:
+            inner = (make_dataclass if library == "dataclasses" else module.defstruct)(name, fields)
+        return describe(make_dataclass("Outer", [("items", dict[str, list[inner | None]])]))  # type: ignore[valid-type]
+
+    first = ("a", int, 0)
+    kinds = [int, float, Literal[0], Literal[0, 1], Enum("Size", "S"), Enum("Size", "S M")]
+    changes: list[list[Any]] = [
+        [first, ("b", int, 0)],
+        [("b", int, 0)],
+        [("a", int, 1)],
+        *([("a", kind, 0)] for kind in kinds),
+    ]
+    assert len({described("Inner", *fields) for fields in changes}) == len(changes)
+    assert described("Inner", first) == described("Renamed", first)
 
 
 # --- old events

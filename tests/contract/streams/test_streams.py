@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import islice
+from pathlib import Path
 from typing import Any
 from uuid import UUID
 
@@ -82,33 +83,73 @@ def test_an_expected_version_must_be_the_present_one(cluster: coordlib.Cluster) 
 
 
 @pytest.mark.refused_on("etcd")
-def test_deleting_a_stream_erases_no_event(cluster: coordlib.Cluster) -> None:
-    """The history of all streams still has them."""
+def test_a_deleted_stream_is_hidden_from_every_reader(cluster: coordlib.Cluster) -> None:
+    """Readers of all events skip it. Its versions go on, and a reader that has begun is told."""
+    user = cluster.stream("user-ada")
+    user.append([Paid(1)] * 200)
+    reading = user.read()
+    next(reading)
+    user.delete()
+    with pytest.raises(VersionConflict):
+        user.append(Paid(2), expected=200)
+    last = user.append(Paid(3), expected=NO_STREAM)
+    assert last.version == 201
+    for events in (user.read(), user.read(backward=True), cluster.events(), cluster.events(backward=True)):
+        assert [event.version for event in events] == [201]
+    next(
+        cluster.subscribe(after=last.position - 1)
+    )  # a follower serves the rest, and may be behind until now
+    assert next(cluster.subscribe(after=0)).version == 201
+    with pytest.raises(RevisionCompacted, match="deleted while it was read"):
+        list(reading)
+
+
+@pytest.mark.refused_on("etcd")
+def test_deleting_a_stream_erases_no_event(cluster: coordlib.Cluster, tmp_path: Path) -> None:
+    """A new backup has its bytes until they are dropped."""
     user = cluster.stream("user-ada")
     user.append(("Registered", {"mail": "ada@example.org"}))
     user.delete()
-    assert [event.data for event in cluster.events()] == [{"mail": "ada@example.org"}]
+    cluster.backup(tmp_path / "before")
+    cluster.keep_events(count=1)
+    cluster.stream("user-bob").append(Paid(1))
+    cluster.backup(tmp_path / "after")
+    assert [b"ada@" in (tmp_path / name).read_bytes() for name in ("before", "after")] == [True, False]
 
 
 @pytest.mark.refused_on("etcd")
 @pytest.mark.parametrize("expected", [ANY, 1])
 def test_an_append_with_an_id_is_made_once(cluster: coordlib.Cluster, expected: int) -> None:
-    """With an expected version, even if others have appended since."""
+    """Even after other appends, and after a delete. No other id stands for it."""
     order = cluster.stream("order-17")
     order.append(Placed("a"))
-    events = [Paid(1), Paid(2), Paid(3)]
-    id = UUID(int=(1 << 128) - 1)
+    events, id = [Paid(1), Paid(2), Paid(3)], UUID(int=1001)
     first = order.append(events, expected=expected, id=id)
+    assert order.append(Paid(3), id=UUID(int=1003)) == (5, 5)
     assert first == order.append(events, expected=expected, id=id) == (4, 4)
-    assert [event.id.int for event in order.read(after=1)] == [id.int, 0, 1]
-    order.append(Placed("b"))
-    if expected != ANY:
-        assert first == order.append(events, expected=expected, id=id)
-        with pytest.raises(VersionConflict):
-            order.append([*events, Paid(4)], expected=expected, id=id)
-        with pytest.raises(VersionConflict):
-            order.append(events, expected=expected)
-    assert order.version() == 5
+    ids = [event.id for event in order.read()]
+    assert (ids[1], len(set(ids))) == (id, 5)
+    with pytest.raises(UsageError, match="same id"):
+        order.append([Paid(1), Paid(2), Paid(4)], expected=expected, id=id)
+    order.delete()
+    assert first == order.append(events, expected=expected, id=id)
+    assert order.version() == 0
+
+
+@pytest.mark.refused_on("etcd")
+@pytest.mark.parametrize("isolation", ["serializable", "snapshot"])
+def test_an_append_with_an_id_is_made_once_in_transactions(cluster: coordlib.Cluster, isolation: Any) -> None:
+    """In the same one, in later ones, and in concurrent ones."""
+    order = cluster.stream("order-17")
+    assert order.version() == 0
+    for result in ((2, 0), (2, 2)):
+        with cluster.transaction(isolation=isolation):
+            for _ in range(2):
+                assert order.append([Paid(1), Paid(2)], expected=0, id=UUID(int=1)) == result
+    with pytest.raises(TransactionConflict), cluster.transaction(isolation=isolation):
+        order.append(Paid(3), id=UUID(int=2))
+        in_a_thread(lambda: order.append(Paid(3), id=UUID(int=2)))
+    assert order.version() == 3
 
 
 @pytest.mark.refused_on("etcd")
@@ -166,10 +207,11 @@ def test_an_event_that_does_not_fit_its_class_can_still_be_looked_at(cluster: co
 
 @pytest.mark.refused_on("etcd", "shards")
 def test_a_guard_protects_a_stream(cluster: coordlib.Cluster) -> None:
-    """A former holder cannot append."""
+    """A former holder cannot append. If it repeats an append, it gets the first result."""
     order = cluster.stream("order-17")
     with cluster.lock("door") as grant:
-        order.append(Placed("a"), guard=grant)
+        first = order.append(Placed("a"), guard=grant, id=UUID(int=1))
+    assert first == order.append(Placed("a"), guard=grant, id=UUID(int=1))
     with pytest.raises(LockLost):
         order.append(Placed("b"), guard=grant)
     assert order.version() == 1
@@ -274,20 +316,22 @@ def test_a_new_subscription_begins_now(cluster: coordlib.Cluster) -> None:
 
 @pytest.mark.refused_on("etcd")
 def test_old_events_are_dropped(cluster: coordlib.Cluster) -> None:
-    """A subscription that needs them says so."""
+    """A reader or subscription that needs them says so."""
     order = cluster.stream("order-1")
     order.append([Paid(number) for number in range(10)])
     cluster.keep_events(count=3)
     order.append(Paid(10))
-    assert versions(order) == [9, 10, 11]
-    next(cluster.subscribe(after=10))  # a follower serves subscriptions, and may be behind until now
-    assert [event.position for event in islice(cluster.subscribe(after=0), 3)] == [9, 10, 11]
     with pytest.raises(RevisionCompacted) as caught:
-        next(cluster.subscribe(after=5))
-    assert caught.value.oldest == 9
+        versions(order)
+    assert versions(order, after=caught.value.oldest - 1) == [9, 10, 11]
+    next(cluster.subscribe(after=10))  # a follower serves subscriptions, and may be behind until now
+    for after in (0, 5):
+        with pytest.raises(RevisionCompacted) as caught:
+            next(cluster.subscribe(after=after))
+        assert next(cluster.subscribe(after=caught.value.oldest - 1)).position == 9
     cluster.keep_events(seconds=3600)
     order.append(Paid(11))
-    assert len(versions(order)) == 4
+    assert len(versions(order, after=8)) == 4
     with pytest.raises(UsageError, match="count"):
         cluster.keep_events(count=0)
     with pytest.raises(ConfigError, match="seconds"):
@@ -312,15 +356,6 @@ def test_clients_and_members_read_the_same(make_trio: Callable[..., Any]) -> Non
     for node in (client, *trio.nodes.values()):
         assert len(list(node.stream("order-1").read())) == 600
         assert [event.version for event in islice(node.subscribe(after=0), 600)] == list(range(1, 601))
-
-
-@pytest.mark.refused_on("etcd")
-def test_a_long_append_is_repeated_after_others(cluster: coordlib.Cluster) -> None:
-    """It has more events than a page."""
-    order, events = cluster.stream("order-17"), [Paid(1)] * 300
-    first = order.append(events, expected=0, id=UUID(int=1))
-    order.append(Placed("a"))
-    assert first == order.append(events, expected=0, id=UUID(int=1))
 
 
 @pytest.mark.refused_on("etcd")

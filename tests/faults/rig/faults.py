@@ -677,6 +677,8 @@ def faults_of(workload: str, *, has_etcd: bool, has_shards: bool) -> list[str]:
     """The names of the faults for a workload. With etcd there are no disks. With etcd or shards, members bypass the proxies."""
     if workload == "bank":
         return [*_KILLS, "kill-database", "cut-one-way", "isolate-leader", "cut-database"]
+    if workload == "aggregates":
+        return [*_KILLS, "cut-one-way", "isolate-leader"]
     if workload == "ids":
         return [*_KILLS, "close-client", "pause-client", "fork-client", "clock"]
     names = [name for name in FAULTS if not name.endswith(("-client", "-database"))]

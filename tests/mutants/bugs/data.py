@@ -87,8 +87,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.machine.streams:Streams.append",
-                "if last_id == events[-1][0] and",
-                "if last_id == events[-1][0] and not _mutant_hit() and",
+                "if known:",
+                "if known and not _mutant_hit():",
             )
         ],
     ),

@@ -16,7 +16,10 @@ import zlib
 from collections import Counter
 from collections.abc import Generator
 from functools import partial
+from itertools import count
 from typing import Any
+from unittest.mock import patch
+from uuid import UUID
 
 from coordlib.api.locks.lock import _LockBase
 from coordlib.api.maps.map import _MapBase
@@ -74,7 +77,9 @@ def simulate(seed: int, plan: Plan | None = None, *, history: HistoryWriter | No
     plan, history = plan or draw_plan(seed), history or HistoryWriter()
     run = ShardedRun(plan, history) if plan.shards > 1 else _Run(plan, history)
     try:
-        return run.go()
+        ids = (UUID(int=number << 96) for number in count(1))  # of events: the real ones differ between runs
+        with patch("coordlib.api.streams.backends.uuid7", ids.__next__):
+            return run.go()
     except Violation as violation:
         violation.at_ms = run.world.now
         raise

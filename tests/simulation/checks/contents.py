@@ -15,6 +15,7 @@ from typing import Any, Final
 from coordlib.api.core.codec import Span
 from coordlib.machine.commands import COMMANDS
 from coordlib.machine.maps import Maps
+from coordlib.machine.streams import Streams
 from coordlib.testing.simulation.violation import Violation
 from tests.simulation.checks.marks import Marks
 
@@ -127,6 +128,8 @@ class Contents:
                         if map_name == name and start <= key and (stop is None or key < stop)
                     )
                 )
+            elif kind == Streams.has_receipt.number:
+                holds = place != answered  # streams are not in this model
             else:
                 value, revision = content.get(rest[0], (None, 0))
                 holds = (revision if kind == 0 else value) == rest[1]

@@ -134,6 +134,7 @@ QUERIES: dict[commands.Query[...], bytes] = {
     Streams.feed: Streams.feed.encode(3, b"order", ["Placed"]),
     Streams.listing: Streams.listing.encode(b"order-1", 10),
     Streams.scan: Streams.scan.encode(3, 9, True, b"order", ["Placed"], 5),
+    Streams.receipt: Streams.receipt.encode(b"order-1", NONCE),
     Streams.span: Streams.span.encode(),
 }
 LIMITS = Limits()

@@ -75,7 +75,9 @@ def disturb(driver: Driver, rng: random.Random, sessions: list[int]) -> None:
                     Locks.give_back.part(lock, rng.randrange(1, 100)),
                 ],
             ),
-            Streams.append.encode(name, ANY, [(rng.randbytes(16), "Placed", key, b"")] * rng.randrange(1, 9)),
+            Streams.append.encode(
+                name, ANY, [(rng.randbytes(16), "Placed", key, b"")] * rng.randrange(1, 9), len(key) % 2
+            ),
             Streams.retain.encode(rng.randrange(50), rng.randrange(50)),
             Transactions.resolve.encode(gtid),
             Transactions.forget.encode([(item, b"%d" % rng.randrange(3)) for item in known]),

@@ -7,9 +7,18 @@ from typing import Any
 
 import pytest
 
-from coordlib.errors import QuotaExceeded, RemoteProtocolError, RevisionCompacted, VersionConflict
+from coordlib.errors import QuotaExceeded, RemoteProtocolError, RevisionCompacted, UsageError, VersionConflict
 from coordlib.machine import Limits
-from coordlib.machine.streams import ANY, EXISTS, NO_STREAM, PAGE_EVENTS_MAX, STRIDE, StoredEvent, Streams
+from coordlib.machine.streams import (
+    ANY,
+    APPEND_IDS_MAX,
+    EXISTS,
+    NO_STREAM,
+    PAGE_EVENTS_MAX,
+    STRIDE,
+    StoredEvent,
+    Streams,
+)
 from coordlib.machine.transactions import Transactions, TxStatus
 from tests.unit.machine.driver import Driver, restore, snapshot
 
@@ -41,7 +50,7 @@ class Shop(Driver):
 
     def read(self, stream: bytes = ORDER, *args: Any, **how: Any) -> tuple[list[int], bool]:
         """The versions on a page, and whether there are more."""
-        _, _, is_more, events = self.ask(Streams.read.encode(stream, *args, **how))
+        *_, is_more, events = self.ask(Streams.read.encode(stream, *args, **how))
         stored = [StoredEvent.unpack(event) for event in events]
         assert {event.stream for event in stored} <= {stream}
         return [event.version for event in stored], is_more
@@ -59,7 +68,7 @@ def test_versions_count_a_stream_and_positions_count_all() -> None:
     assert shop.add(b"order-18") == [1, 3]
     assert shop.add() == [3, 4]
     assert shop.feed() == (4, [1, 2, 3, 4])
-    _, _, _, (event,) = shop.ask(Streams.read.encode(ORDER, 2))
+    *_, (event,) = shop.ask(Streams.read.encode(ORDER, 2))
     assert StoredEvent.unpack(event) == (4, 3, 1000, b"%016d" % 3, ORDER, "Placed", b"", b"3xxxxx")
 
 
@@ -86,19 +95,29 @@ def test_an_append_has_its_expected_version_or_changes_nothing(
 
 @pytest.mark.parametrize("expected", [ANY, EXISTS, 3])
 def test_a_repeated_append_has_the_first_result_and_adds_nothing(expected: int) -> None:
-    """A new process repeats what it does not know the outcome of. The ids of the events tell."""
+    """A new process repeats what it does not know the outcome of. Its id tells, also after others have appended."""
     shop = Shop()
     shop.add(count=3)
     events = shop.make(2)
-    command = Streams.append.encode(ORDER, expected, events)
+    command = Streams.append.encode(ORDER, expected, events, 77)
     first = shop.run(shop.session, command)
     other = shop.open()
-    assert first[:2] == shop.run(other, command)[:2] == [5, 5]
-    assert shop.feed()[0] == 5
     shop.add()
-    if expected == 3:
-        with pytest.raises(VersionConflict):  # its caller looks for the events
-            shop.run(other, command)
+    assert first[:2] == shop.run(other, command)[:2] == [5, 5]
+    with pytest.raises(UsageError, match="same id"):
+        shop.run(other, Streams.append.encode(ORDER, expected, events[:1], 78))
+    assert shop.feed()[0] == 6
+
+
+def test_only_the_newest_ids_of_appends_are_remembered() -> None:
+    shop = Shop()
+    events = shop.make(3)
+    streams = shop.machine.kind(Streams)
+    for event, slot in zip(events, (0, APPEND_IDS_MAX - 1, None), strict=True):
+        streams.next_slot = streams.next_slot if slot is None else slot
+        shop.run(shop.session, Streams.append.encode(ORDER, ANY, [event], 77))
+    receipts = [shop.ask(Streams.receipt.encode(ORDER, event[0])) for event in events]
+    assert receipts == [[0, 0, 0], [77, 2, 2], [77, 3, 3]]
 
 
 def test_an_append_needs_an_event() -> None:
@@ -113,7 +132,7 @@ def test_an_append_needs_an_event() -> None:
 
 
 def test_new_streams_need_room() -> None:
-    """Events take no room in the state, but the end of each stream does."""
+    """Events take no room in the state, but the end of each stream does, also after a delete."""
     shop = Shop(Limits(state_size_bytes_max=400))
     for _ in range(50):
         shop.add(size=1000)
@@ -124,29 +143,35 @@ def test_new_streams_need_room() -> None:
     with pytest.raises(QuotaExceeded):
         shop.run(shop.session, command)
     shop.run(shop.session, Streams.delete.encode(b"b"))
-    shop.run(shop.session, command)
+    with pytest.raises(QuotaExceeded):
+        shop.run(shop.session, command)
 
 
-def test_a_deleted_stream_begins_anew() -> None:
-    """Its events remain among those of all streams."""
+def test_a_deleted_stream_is_hidden_and_its_versions_go_on() -> None:
+    """A writer that has read it before gets a conflict."""
     shop = Shop()
     shop.add(count=3)
     with pytest.raises(VersionConflict):
         shop.run(shop.session, Streams.delete.encode(ORDER, 2))
     assert shop.run(shop.session, Streams.delete.encode(ORDER, 3)) == [3, shop.index]
     assert shop.read() == ([], False)
-    assert shop.add(expected=NO_STREAM) == [1, 4]
-    assert shop.read() == ([1], False)
-    assert shop.feed() == (4, [1, 2, 3, 4])
+    assert shop.ask(Streams.listing.encode()) == [[], False]
+    with pytest.raises(VersionConflict):
+        shop.add(expected=3)
+    assert shop.add(expected=NO_STREAM) == [4, 4]
+    assert shop.read() == ([4], False)
+    assert shop.feed() == (4, [4])
 
 
 # --- reading ----------------------------------------------------------------------------------------------
 
 
 def test_any_page_of_a_long_stream_is_found() -> None:
-    """Compare random pages with a list. Events of another stream lie between, and the oldest events are dropped."""
+    """Compare random pages with a list. Events of another stream lie between, and the oldest ones are deleted or dropped."""
     rng = random.Random(3)
     shop = Shop()
+    shop.add(count=40)
+    shop.run(shop.session, Streams.delete.encode(ORDER))
     last = 0
     while last < 2 * STRIDE**2:
         last, _ = shop.add(count=rng.randrange(1, 100))
@@ -158,12 +183,18 @@ def test_any_page_of_a_long_stream_is_found() -> None:
         for _ in range(60):
             after, before = sorted(rng.choices(range(last + 5), k=2))
             limit = rng.randrange(1, 40)
-            wanted = [version for version in versions if after < version < before]
-            page, is_more = shop.read(ORDER, after, before, False, limit)
-            assert (wanted[: len(page)], len(wanted) > len(page)) == (page, is_more)
-            assert page or not wanted
-            newest = wanted[::-1]
-            assert shop.read(ORDER, after, before, True, limit) == (newest[:limit], len(wanted) > limit)
+            wanted = list(range(max(after, 40) + 1, min(before, last + 1)))
+            for is_backward, order in ((False, wanted), (True, wanted[::-1])):
+                if order and order[0] not in versions:
+                    with pytest.raises(RevisionCompacted) as caught:
+                        shop.read(ORDER, after, before, is_backward, limit)
+                    assert caught.value.oldest == min(versions, default=last + 1)
+                else:
+                    page = [version for version in order[:limit] if version in versions]
+                    assert shop.read(ORDER, after, before, is_backward, limit) == (
+                        page,
+                        len(order) > len(page),
+                    )
 
 
 def _all(shop: Shop) -> list[bytes]:
@@ -273,22 +304,21 @@ def test_the_newest_events_are_kept() -> None:
         shop.feed(5)
     assert caught.value.oldest == 7
     shop.add()
-    assert shop.read() == ([8, 9, 10, 11], False)
+    assert shop.read(ORDER, 7) == ([8, 9, 10, 11], False)
     assert shop.ask(Streams.span.encode()) == [8, 11, 4, 0]
 
 
-def test_a_stream_without_events_is_gone() -> None:
-    """A member needs no memory for it, and its versions begin with 1 again."""
+def test_a_stream_keeps_its_version_when_all_its_events_are_dropped() -> None:
     shop = Shop()
-    shop.run(shop.session, Streams.retain.encode(20, 0))
-    for number in range(1000):
-        shop.add(b"order-%d" % number, count=2)
-        shop.machine.check_invariants()
-    assert shop.machine.counters["streams"] < 20
-    assert len(shop.ask(Streams.listing.encode())[0]) == 10
-    assert shop.read(b"order-980") == ([], False)
-    assert shop.add(b"order-980", expected=NO_STREAM)[0] == 1
-    assert shop.add(b"order-999")[0] == 3
+    shop.run(shop.session, Streams.retain.encode(2, 0))
+    shop.add(count=3)
+    shop.add(b"other", count=2)
+    with pytest.raises(RevisionCompacted, match="before version 4"):
+        shop.read()
+    with pytest.raises(VersionConflict):
+        shop.add(expected=NO_STREAM)
+    assert shop.add(expected=3)[0] == 4
+    shop.machine.check_invariants()
 
 
 def test_events_are_kept_for_their_time() -> None:

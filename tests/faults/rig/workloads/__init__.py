@@ -3,6 +3,7 @@
     registers   maps, locks, watches and eventual counters; registers_checks.py checks their histories
     bank        transfers between two databases, a service and maps
     ids         ids from few worker numbers and short windows
+    aggregates  updates of shared aggregates, with their caches and snapshots
 
 A workload has a subclass of `base.Work`, which runs in each application, and a function `verify`, which runs in the rig.
 """

@@ -49,7 +49,7 @@ class Consumers:
     worker writes, and takes no partition from another one. Positions never go back. In the end the group has all events.
 
     Args:
-        known: Returns position and stream of the events that anybody has seen.
+        known: Returns position and stream of the events of this type that anybody has seen, and nobody will delete.
     """
 
     def __init__(self, site: Site, type: str, known: Callable[[], Iterable[tuple[int, str]]]) -> None:
@@ -107,7 +107,8 @@ class Consumers:
 
     def _replay_gen(self, worker: Worker) -> OpGen[None]:
         group = _ConsumerGroup(worker, self._type, 0, self._succeed_gen)
-        for parked in (yield from group._parked_gen())[-1:]:
+        known = dict(self._known())  # a deleted event cannot be replayed
+        for parked in [each for each in (yield from group._parked_gen()) if each.position in known][-1:]:
             yield from group._replay_gen(parked.position)
             self._site.marks.hit("consumer_replayed")
 

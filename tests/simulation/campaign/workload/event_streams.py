@@ -1,11 +1,14 @@
-"""Event streams: processes append, read and subscribe. Old events are dropped now and then."""
+"""Event streams: processes append, read, subscribe and change aggregates. Events are deleted or dropped now and then."""
 
 from __future__ import annotations
 
+from dataclasses import field
 from typing import Final, NamedTuple
 from uuid import UUID
 
+from coordlib.api.streams.aggregates import SNAPSHOT, Aggregate, _AggregatesBase
 from coordlib.api.streams.backends import ReplicatedStreams
+from coordlib.api.streams.events import event as declare
 from coordlib.api.streams.stream import ANY, EXISTS, Event, ReadingAll, _Reading, _StreamBase, keep_events_gen
 from coordlib.api.streams.subscriptions import _SubscriptionBase
 from coordlib.errors import RevisionCompacted, VersionConflict
@@ -24,6 +27,18 @@ DROP_MS: Final = 20_000
 """Before it all events are kept. In some seeds nobody asks for it later, either."""
 
 TYPE: Final = "Noted"
+DRAFT: Final = "draft-"  # streams with at most one event. Only these are deleted
+QUEUE: Final = "Queue-0"
+
+
+class Queue(Aggregate):
+    """Its keys are not in the order in which dicts are stored."""
+
+    waiting: dict[str, int] = field(default_factory=dict)
+
+    @declare(TYPE)
+    def noted(self, value: int) -> None:
+        self.waiting[f"{value % 7}/{value}"] = value
 
 
 class _Place(NamedTuple):
@@ -31,7 +46,7 @@ class _Place(NamedTuple):
 
     stream: str
     version: int
-    value: int
+    value: int  # of a snapshot: its position, negated
 
 
 class _Subscriber:
@@ -61,7 +76,8 @@ class EventStreams(Service):
     """
     Checked: an event has one position, version and content for ever, whoever reads it, and wherever. Positions and versions
     have no gaps. Each event is appended once, even if its append was repeated. What was acknowledged is there at the end,
-    unless it was dropped. A subscription has returned every event of its category, in order.
+    unless it was deleted or dropped. A subscription has returned every event of its category, in order. All states of the
+    aggregate are prefixes of one history, whether they come from events, a snapshot or a cache.
     """
 
     name = "event_streams"
@@ -74,12 +90,22 @@ class EventStreams(Service):
         self._acknowledged: dict[int, Task] = {}  # values
         self._versions = dict.fromkeys(STREAMS, 0)  # at least
         self._drafts: list[str] = []  # streams with one event, to be deleted
-        self._is_dropping = False  # perhaps: then a stream may begin anew
+        self._deleted: dict[str, bool] = {}  # drafts that are perhaps deleted -> are they certainly
+        self._is_dropping = False  # perhaps
+        self._queues: dict[Worker, _AggregatesBase[Queue]] = {}
+        self._history: list[int] = []  # the longest state of the aggregate so far
+        self._newest = 0  # at the end
         self._subscribers: dict[str, _Subscriber] = {}  # by the application
         self._following: set[str] = set()
         self._final: list[Event] = []
         self._consumers = Consumers(
-            site, TYPE, lambda: ((at, place.stream) for at, place in self._events.items())
+            site,
+            TYPE,
+            lambda: (
+                (at, place.stream)
+                for at, place in self._events.items()
+                if place.value > 0 and not place.stream.startswith(DRAFT)
+            ),
         )
 
     def begin(self, worker: Worker) -> None:
@@ -88,7 +114,9 @@ class EventStreams(Service):
             self._consumers.begin(worker, stream)
             return
         chance = stream.random()
-        if chance < 0.5:
+        if chance < 0.15:
+            self._update(worker)
+        elif chance < 0.5:
             self._append(worker, stream)
         elif chance < 0.55:
             self._forget(worker, stream)
@@ -115,19 +143,21 @@ class EventStreams(Service):
         self._try_to_append(worker, name, values, expected, attempts=ATTEMPTS_MAX)
 
     def _forget(self, worker: Worker, stream: Stream) -> None:
-        """Append an event to a stream of its own, or delete such a stream. Its event stays among those of all streams."""
+        """Append an event to a stream of its own, or delete such a stream."""
         site = self.site
         if self._drafts and stream.random() < 0.5:
             name = self._drafts.pop()
+            self._deleted[name] = False
             operation = _StreamBase(worker.process, name)._delete_gen(ANY)
 
             def ended(task: Task) -> None:
                 if task.outcome is Outcome.DONE and task.result not in (0, 1):
                     site.broken("events", f"{task} found version {task.result}, and one event was appended")
+                self._deleted[name] = task.outcome is Outcome.DONE and task.result == 1
 
             site.begin(worker, self.name, f"delete {name}", operation, ended)
             return
-        name = f"draft-{len(self._versions)}"
+        name = f"{DRAFT}{len(self._versions)}"
         self._versions[name] = 0
         self._drafts.append(name)
         value = site.new_value(name, f"an append by {worker.name}")
@@ -149,11 +179,11 @@ class EventStreams(Service):
                 for place, value in enumerate(values, 1 - len(values)):
                     self._saw(position + place, _Place(name, version + place, value), task)
                     self._acknowledged[value] = task
-                self._versions[name] = version if self._is_dropping else max(self._versions[name], version)
+                self._versions[name] = max(self._versions[name], version)
             elif isinstance(task.error, VersionConflict):
                 site.marks.hit("journal_conflict")
                 self._versions[name] = task.error.version
-            elif task.outcome is Outcome.UNKNOWN and expected >= 0 and attempts and not worker.is_ended:
+            elif task.outcome is Outcome.UNKNOWN and attempts and not worker.is_ended:
                 site.marks.hit("journal_append_repeated")
                 self._try_to_append(worker, name, values, expected, attempts - 1)
                 return
@@ -163,6 +193,37 @@ class EventStreams(Service):
                 site.wrote(value, task.outcome if is_first else Outcome.UNKNOWN, task)
 
         site.begin(worker, self.name, f"append {values} to {name}", operation, ended)
+
+    def _update(self, worker: Worker) -> None:
+        """Load the aggregate, and append an event to it."""
+        site = self.site
+        if worker not in self._queues:
+            self._queues[worker] = _AggregatesBase(worker.process, Queue, snapshot_every=12)
+        value = site.new_value(QUEUE, f"an update by {worker.name}")
+        least = len(self._history) if site.are_reads_current else 0
+
+        def change(queue: Queue) -> Queue:
+            self._saw_state(queue, least, f"the update {value} by {worker.name}")
+            queue.noted(value)
+            return queue
+
+        def ended(task: Task) -> None:
+            site.wrote(value, task.outcome, task)
+            if task.outcome is Outcome.DONE:
+                self._saw_state(task.result, least, task)
+                self._saw(task.result.position, _Place(QUEUE, task.result.version, value), task)
+                self._acknowledged[value] = task
+
+        operation = self._queues[worker]._update_gen("0", change, 2, None)
+        site.begin(worker, self.name, f"update {QUEUE} with {value}", operation, ended, cost=2)
+
+    def _saw_state(self, queue: Queue, least: int, who: object) -> None:
+        values = list(queue.waiting.values())
+        if len(values) < least or values[: len(self._history)] != self._history[: len(values)]:
+            self.site.broken("aggregates", f"{who} has the state {values}, and others have {self._history}")
+        for value in values[len(self._history) :]:
+            self.site.saw(value, QUEUE, who)
+            self._history.append(value)
 
     def _saw(self, position: int, place: _Place, who: object) -> None:
         """Compare an event with what is known of its position."""
@@ -176,10 +237,22 @@ class EventStreams(Service):
             self.site.broken(
                 "events", f"{who} found {place} at position {position}, and it is at {other}, too"
             )
-        self.site.saw(place.value, place.stream, who)
+        if place.value > 0:
+            self.site.saw(place.value, place.stream, who)
 
     def _saw_event(self, event: Event, who: object) -> None:
-        self._saw(event.position, _Place(event.stream, event.version, event.data["value"]), who)
+        value = -event.position if event.type == SNAPSHOT else event.data["value"]
+        self._saw(event.position, _Place(event.stream, event.version, value), who)
+
+    def _is_perhaps_deleted(self, position: int) -> bool:
+        return position in self._events and self._events[position].stream in self._deleted
+
+    def _check_gaps(self, found: list[Event], first: int, last: int, who: object) -> None:
+        """Only deleted events may be missing between two positions. Of some, nobody has learned the position."""
+        missing = set(range(first, last + 1)) - {event.position for event in found}
+        known = [position for position in missing if position in self._events]
+        if len(missing) > len(self._deleted) or not all(map(self._is_perhaps_deleted, known)):
+            self.site.broken("events", f"{who} lacks the events at {sorted(missing)}")
 
     # -- reading -----------------------------------------------------------------------------------------------------
 
@@ -200,8 +273,6 @@ class EventStreams(Service):
             versions = [event.version for event in found]
             if versions and versions != list(range(versions[0], versions[-1] + 1)):
                 site.broken("events", f"{task} has gaps: {versions}")
-            if self._is_dropping:
-                return
             if least > after and (not versions or versions[0] != after + 1 or versions[-1] < least):
                 site.broken(
                     "events", f"{task} found versions {versions} after {after}, but {least} was there"
@@ -213,17 +284,23 @@ class EventStreams(Service):
         """Read the newest events of all streams."""
         site = self.site
         least = max(self._events, default=0) if site.are_reads_current else 0
+        hidden = {name for name, is_certain in self._deleted.items() if is_certain and site.are_reads_current}
         reading = ReadingAll(worker.process, None, 0, True, stream.choice((1, 30)), [])
 
         def ended(task: Task) -> None:
-            if task.outcome is Outcome.DONE:
-                newest = task.result[0].position if task.result else 0
-                for place, event in enumerate(task.result):
-                    self._saw_event(event, task)
-                    if event.position != newest - place:
-                        site.broken("events", f"{task} has a gap before {event}")
-                if newest < least:
-                    site.broken("events", f"{task} ends at position {newest}, but {least} was there")
+            if task.outcome is not Outcome.DONE:
+                return
+            for event in task.result:
+                self._saw_event(event, task)
+                if event.stream in hidden:
+                    site.broken("events", f"{task} has {event}, which was deleted before")
+            positions = [event.position for event in task.result]
+            if positions != sorted(set(positions), reverse=True):
+                site.broken("events", f"{task} is not in order")
+            if positions:
+                self._check_gaps(task.result, positions[-1], max(positions[0], least), task)
+            elif least and not self._deleted:
+                site.broken("events", f"{task} is empty, but position {least} was there")
 
         site.begin(worker, self.name, "read all streams", _read_gen(reading), ended)
 
@@ -276,19 +353,20 @@ class EventStreams(Service):
             yield from subscription._feed.poll_gen()
             while subscription._found:
                 found.append(subscription._take())
-        self._final = found
+        self._final, self._newest = found, subscription.position
         for event in found:
             self._saw_event(event, "the final read")
-        yield from self._consumers.finish_gen(worker, found[0].position if found else 1, newest)
+        yield from self._consumers.finish_gen(worker, self._first(), newest)
+
+    def _first(self) -> int:
+        """The oldest position that is kept at the end."""
+        first = max(1, self._newest - KEPT + 1)
+        return first if self._is_dropping and all(event.position >= first for event in self._final) else 1
 
     def judge(self) -> None:
         broken = self.site.broken
-        positions = [event.position for event in self._final]
-        first, newest = (positions[0], positions[-1]) if positions else (1, 0)
-        if positions != list(range(first, newest + 1)):
-            broken("events", f"the positions have gaps: {positions}")
-        if first != 1 and not (self._is_dropping and first == newest - KEPT + 1):
-            broken("events", f"the events before position {first} of {newest} are gone")
+        first, newest = self._first(), self._newest
+        self._check_gaps(self._final, first, newest, "the final read")
         versions: dict[str, int] = {}
         for event in self._final:
             if event.version != versions.setdefault(event.stream, event.version):
@@ -306,9 +384,11 @@ class EventStreams(Service):
                 if subscriber.first <= position <= subscriber.position
                 and subscriber.category in (None, place.stream.partition("-")[0])
                 and not any(position in skipped for skipped in subscriber.skipped)
+                and not self._is_perhaps_deleted(position)
             ]
-            if subscriber.seen != wanted:
-                missing = sorted(set(wanted) ^ set(subscriber.seen))
+            seen = [position for position in subscriber.seen if not self._is_perhaps_deleted(position)]
+            if seen != wanted:
+                missing = sorted(set(wanted) ^ set(seen))
                 broken(
                     "events",
                     f"the subscription of {name} to {subscriber.category} has missed events: {missing}",

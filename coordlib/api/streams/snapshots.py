@@ -1,0 +1,120 @@
+"""
+Snapshots of aggregates. A snapshot gives exactly the state that its events give, or it is not used.
+
+The fields are stored as a value (see `value_types`). A value only comes back equal, and later events can tell equal states
+apart. So a snapshot also has the order of each dict, and a state that would still come back different gets no snapshot.
+
+Disk: a snapshot is a dict. "class" is a hash of the structure of the class, "state" the encoded value. "orders" has a list for
+each dict in the state, in the order of `_walk`: the places that its keys have after decoding. It is empty if they are in order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from functools import cached_property
+from hashlib import blake2b
+from typing import Any
+
+from coordlib.api.core.codec import decode_value, encode_value
+from coordlib.api.core.value_types import codec_for, describe, field_names
+from coordlib.api.core.versions import known_part
+from coordlib.api.streams.events import EventMethod, RecordedEvent
+from coordlib.errors import UsageError
+
+__all__ = ["Snapshots"]
+
+
+class Snapshots:
+    """Writes and reads the snapshots of a class of aggregates, which has these `methods` by the types of their events."""
+
+    def __init__(self, kind: Any, methods: Mapping[str, EventMethod[Any]]) -> None:
+        self._kind = kind
+        self._methods = methods
+        self._codec = codec_for(kind)
+
+    @cached_property
+    def _class(self) -> bytes:
+        """Changes with everything that the state of old events depends on, apart from the code of methods."""
+        upcast = sorted(
+            (name, each.type.schema) for name, each in self._methods.items() if each.type.schema > 1
+        )
+        return blake2b(ascii((describe(self._kind), upcast)).encode(), digest_size=16).digest()
+
+    def write(self, aggregate: Any) -> bytes:
+        """
+        The data of a snapshot.
+
+        Raises:
+            UsageError: The state cannot be stored, or would not come back exactly.
+            QuotaExceeded: It is too large.
+        """
+        state = self._codec.encode(aggregate)
+        orders: list[list[int]] = []
+        mutable: set[int] = set()
+        for (place, part), (_, back) in zip(_walk(aggregate), _walk(self._codec.decode(state)), strict=True):
+            if _outline(part) != _outline(back):
+                raise UsageError(f"{place} is {part!r:.50}, and would come back as {back!r:.50}")
+            if part is not None and getattr(type(part), "__hash__", None) in (None, object.__hash__):
+                if id(part) in mutable:
+                    raise UsageError(
+                        f"{place} has an object that is also elsewhere, and would come back as a copy"
+                    )
+                mutable.add(id(part))
+            if isinstance(part, dict):
+                places = {key: number for number, key in enumerate(back)}
+                orders.append([] if list(part) == list(back) else [places[key] for key in part])
+                _reorder(back, orders[-1])
+        return encode_value({"class": self._class, "state": state, "orders": orders if any(orders) else []})
+
+    def read(self, event: RecordedEvent) -> Any:
+        """The aggregate. None: another version of the class has written the snapshot."""
+        stored = decode_value(event.data)
+        if event.schema != self._kind._schema or stored.get("class") != self._class:
+            return None
+        if known_part(self._codec, stored["state"]) != stored["state"]:
+            return None  # a validator has changed
+        aggregate = self._codec.decode(stored["state"])
+        dicts = (part for _, part in _walk(aggregate) if isinstance(part, dict))
+        for order, part in zip(stored["orders"], dicts, strict=False):
+            _reorder(part, order)
+        return aggregate
+
+
+def _walk(value: Any, place: str = "the state") -> Iterator[tuple[str, Any]]:
+    """A value and all its parts, each with the name of its field. The caller may reorder a dict when it gets it."""
+    yield place, value
+    if isinstance(value, dict):
+        for key, item in value.items():
+            yield from _walk(key, place)
+            yield from _walk(item, place)
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from _walk(item, place)
+    else:
+        for name in _attributes(value) or ():
+            yield from _walk(getattr(value, name, None), name)
+
+
+def _attributes(value: Any) -> list[str] | None:
+    """Their names, also of those that are not declared. None: it is no object with fields."""
+    names = field_names(type(value))
+    if names is None:
+        return None
+    hidden = [name for name in ("__pydantic_private__", "__pydantic_extra__") if hasattr(value, name)]
+    return sorted({*names, *getattr(value, "__dict__", ()), *hidden})
+
+
+def _outline(value: Any) -> tuple[type, object]:
+    """What can be seen of a value without looking at the parts that `_walk` yields."""
+    if isinstance(value, dict | list | tuple):
+        return type(value), len(value)
+    if isinstance(value, set | frozenset):
+        return type(value), sorted(map(repr, value))
+    names = _attributes(value)
+    return type(value), repr(value) if names is None else names
+
+
+def _reorder(items: dict[Any, Any], order: list[int]) -> None:
+    keys = list(items)
+    for number in order:
+        items[keys[number]] = items.pop(keys[number])

@@ -1,0 +1,82 @@
+"""Aggregates: all applications add unique values to the same aggregate, and go on to a new one every few seconds.
+
+The notes are {"id", "values", "began_ns", "ended_ns"} for the state after an update, and {"refused"} for the value of an update
+that has raised a definite error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import field
+from itertools import count
+from time import monotonic_ns
+from typing import Any, Final
+
+import coordlib
+from tests.faults.rig.fleet import Fleet
+from tests.faults.rig.workloads import base
+from tests.faults.rig.workloads.base import UnderFaults, Verdict, read_notes
+
+__all__ = ["Work", "judge", "verify"]
+
+LIFE_NS: Final = 5_000_000_000
+
+
+class Queue(coordlib.Aggregate):
+    waiting: dict[str, None] = field(default_factory=dict)
+
+    @coordlib.event
+    def joined(self, value: str) -> None:
+        self.waiting[f"{len(self.waiting) % 7} {len(self.waiting)} {value}"] = (
+            None  # not in the order of keys
+        )
+
+
+class Work(base.Work):
+    """A thread that updates."""
+
+    def start(self) -> None:
+        self._queues = self._cluster.aggregates(Queue, snapshot_every=25)
+        self._numbers = count()
+        self._repeat(self._update, self._rng(0))
+
+    def _update(self) -> None:
+        began_ns, value = monotonic_ns(), f"{self._name}:{next(self._numbers)}"
+        id = str(began_ns // LIFE_NS)
+
+        def join(queue: Queue) -> list[str]:
+            queue.joined(value)
+            return [key.split()[-1] for key in queue.waiting]
+
+        try:
+            values = self._queues.update(id, join)
+        except coordlib.DefiniteError:
+            self._notes.note(refused=value)
+            raise
+        self._notes.note(id=id, values=values, began_ns=began_ns, ended_ns=monotonic_ns())
+
+
+def judge(notes: Sequence[dict[str, Any]]) -> Verdict:
+    """The states of an aggregate are prefixes of one history. It has no value twice, and no refused one."""
+    refused = {note["refused"] for note in notes if "refused" in note}
+    states = sorted((note for note in notes if "id" in note), key=lambda note: -len(note["values"]))
+    violations = []
+    longest: dict[str, list[str]] = {}
+    first_end_ns: dict[str, int] = {}  # of the updates with longer states
+    for state in states:
+        id, values = state["id"], state["values"]
+        history = longest.setdefault(id, values)
+        if values != history[: len(values)] or len(set(values) - refused) != len(values):
+            violations.append(f"{id} had a different, repeated or refused value in {values}")
+        elif state["began_ns"] > first_end_ns.get(id, state["began_ns"]):
+            violations.append(f"{id} lacked an acknowledged value in {values}")
+        first_end_ns[id] = min(first_end_ns.get(id, state["ended_ns"]), state["ended_ns"])
+    if not states:
+        violations.append("no update has succeeded, so the run proves nothing")
+    return Verdict(violations, {"updates": len(states), "refused": len(refused), "aggregates": len(longest)})
+
+
+async def verify(fleet: Fleet, under_faults: UnderFaults) -> Verdict:
+    """Run the workload, and compare the notes of all processes, also of killed ones."""
+    await under_faults()
+    return judge(read_notes(fleet.histories))
