@@ -445,8 +445,9 @@ class Driver(Generic[K]):
             links.receive(events, now)
         self._take_input(kernel, now)
         if len(events) < POLLED_MAX:
+            date_ms = self.wall_clock()  # first: a pause in between must not make the wall clock seem ahead
             now = self.clock()  # again: a lease may answer only reads that came before the clock was read
-            kernel.tick(now, self.wall_clock(), late_ms)
+            kernel.tick(now, date_ms, late_ms)
             if now >= links.deadline:
                 links.tick(now)
         while self._questions:  # before the effects, since a question may cause some

@@ -54,7 +54,9 @@ class LogClock:
         if logged_ms:
             self._offset_ms = logged_ms - received_ms
         elif len(self._walls) >= self._quorum:
-            self._offset_ms = sorted(self._walls.values())[-self._quorum]
+            walls = sorted(self._walls.values())
+            # Of clocks that agree, the latest one was reported with the least delay.
+            self._offset_ms = max([wall for wall in walls if wall <= walls[-self._quorum] + AHEAD_MS_MAX])
         else:
             return False
         return True

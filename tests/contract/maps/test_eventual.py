@@ -140,6 +140,8 @@ def test_values_may_have_a_type(cluster: coordlib.Cluster) -> None:
 def test_a_value_disappears_when_its_time_is_over(cluster: coordlib.Cluster) -> None:
     online = cluster.map("online", consistency="eventual")
     online.put("ada", 1, ttl=0.05)
+    online.update({"eve": 1}, ttl=0.05)
+    assert online.setdefault("joe", 1, ttl=0.05) == 1
     online.put("bob", 2, ttl=600)
     soon(lambda: list(online) == ["bob"])
 

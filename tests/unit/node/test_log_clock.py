@@ -65,6 +65,14 @@ def test_a_new_cluster_begins_at_the_earlier_date_of_a_quorum() -> None:
     assert (clock.read(1000), clock.corrected(0)) == (DATE_MS + 1000, 0)
 
 
+def test_a_delayed_report_does_not_set_the_first_date_back() -> None:
+    clock = LogClock(2)
+    clock.observe("a", DATE_MS, 0)
+    clock.observe("b", DATE_MS, 500)
+    assert clock.start(0, 0)
+    assert clock.read(500) == DATE_MS + 500
+
+
 def test_the_time_is_logged_more_often_when_something_is_due_soon() -> None:
     assert [logging_interval_ms(left_ms) for left_ms in (0, 60_000, HOUR_MS, 1 << 62)] == [
         500,
