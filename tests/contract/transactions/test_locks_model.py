@@ -110,6 +110,11 @@ class Model:
     async def pause(self) -> None:
         await asyncio.sleep(self.chance.choice([0, 0, 0, 0.01, 0.05, 0.3]))
 
+    async def maybe_break(self, cluster: coordlib.AsyncCluster, call: Call, probability: float) -> None:
+        if self.maybe(probability):
+            with suppress(CoordError):
+                await cluster.lock(call.names[0]).break_(timeout=0.05)
+
     async def take(self, cluster: coordlib.AsyncCluster, stack: AsyncExitStack, name: str) -> None:
         """Hold a lock of some kind until the stack ends."""
         timeout = self.chance.choice([None, None, None, 0.1, 0])
@@ -155,12 +160,13 @@ class Model:
                             raise Refused
             if call.has_map:
                 await journal.put(call.number, "done")
+            await self.maybe_break(cluster, call, 0.15)
             await self.pause()
             if self.maybe(0.1):
                 raise Refused
 
     async def call(self, cluster: coordlib.AsyncCluster, call: Call) -> None:
-        around = call.names[:1] if self.maybe(0.4) else []
+        around = call.names[:1] if self.maybe(0.5) else []
         options: Any = {
             "timeout": self.chance.choice([0.2, 2, 2]),
             "ack": self.chance.choice(["applied", "decided"]),
@@ -180,7 +186,7 @@ class Model:
                             late = cluster.map("journal").put(-call.number, "late")
                             await asyncio.create_task(late, context=inherited)
                             self.expect(False, "a task wrote in a transaction that had ended")
-                    await self.pause()
+                    await self.maybe_break(cluster, call, 0.3)
             call.outcome = "committed"
         except (DefiniteError, Refused):
             call.outcome = "aborted"
@@ -197,9 +203,6 @@ class Model:
             await after.put(call.number, True)
             seen = await asyncio.create_task(after.get(call.number), context=contextvars.Context())
             self.expect(seen, f"the write after call {call.number} is lost")
-            if self.maybe(0.1):
-                with suppress(CoordError):
-                    await cluster.lock(self.chance.choice(NAMES)).break_(timeout=0)
 
     async def application(self, cluster: coordlib.AsyncCluster) -> None:
         await cluster.resource(self.database)
