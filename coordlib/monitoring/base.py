@@ -19,6 +19,7 @@ T = TypeVar("T")
 # Dashboards rely on the names of operations. These modules give theirs another prefix than the name of their file.
 _PREFIXES: Final = {
     "consumers/consumer_groups": "consumers",
+    "consumers/runner": "consumers",
     "core/feed": "following",
     "core/routing": "shards",
     "core/write_buffer": "overlay",
@@ -33,7 +34,7 @@ _PREFIXES: Final = {
     "transactions/transaction": "transactions",
 }
 # And these operations have another name than their generator.
-_NAMES: Final = {"consumers.poll_once": "consumers.patient_round", "maps.put_expiring": "maps.put_ending"}
+_NAMES: Final = {"consumers.supervise": "consumers.patient_round", "maps.put_expiring": "maps.put_ending"}
 
 
 class MonitoredNode(Protocol):

@@ -117,6 +117,14 @@ class Metrics(Collector):
         except CoordError:
             status = {}
         yield from _of_shards(status["shards"]) if "shards" in status else _of_node(status)
+        stuck = GaugeMetricFamily(
+            "coordlib_consumer_stuck",
+            "1 while a projection or a consumer group is stuck in this process.",
+            labels=["kind", "name", "error"],
+        )
+        for labels in status.get("stuck_consumers", ()):
+            stuck.add_metric(labels, 1)
+        yield stuck
         if self._directory is None:
             yield from self._durations.collect()
             yield from self._errors.collect()

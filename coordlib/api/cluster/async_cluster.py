@@ -13,7 +13,7 @@ from coordlib.api.admin.operating import backup_gen, transfer_gen
 from coordlib.api.cluster.base import ClusterBase
 from coordlib.api.cluster.signals import stopped_by_signals
 from coordlib.api.consumers.consumer_groups import AsyncConsumerGroup
-from coordlib.api.consumers.projections import AsyncProjection, Projection
+from coordlib.api.consumers.projections import AsyncProjection
 from coordlib.api.core.base import AsyncBlock
 from coordlib.api.core.codec import Codec
 from coordlib.api.core.routing import shard_for
@@ -290,9 +290,10 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         *,
         into: AsyncMap | Callable[[], Any] | None = None,
         on_live: Callable[..., object] | None = None,
+        timeout: float = 5.0,
     ) -> AsyncProjection:
         """See `Cluster.projection`. All functions are plain ones, and run on a thread. A map is a `Map` there."""
-        return AsyncProjection(Projection(self._node, name, handlers, into, on_live))
+        return AsyncProjection(self._node, name, handlers, into, on_live, timeout)
 
     def ids(self, name: str = "default", *, layout: Layout | None = None, window: float = 60.0) -> AsyncIds:
         """The generator of ids of this name, for tasks. See `Cluster.ids`."""

@@ -19,7 +19,7 @@ from typing import (
 
 from coordlib import fork, system
 from coordlib.api.cluster.runtime import ClusterNode
-from coordlib.api.core.base import NodeDriver
+from coordlib.api.core.base import NodeDriver, Stalls
 from coordlib.api.core.write_buffer import innermost
 from coordlib.config import ClientSettings, MemberSettings, Timing, Tuning, check_secrets, plain_name
 from coordlib.errors import (
@@ -361,6 +361,7 @@ class ClusterBase:
     def _stats(self) -> dict[str, Any]:
         each = [shard.driver.stats() for shard in self._node.shards]
         stats = {**each[0], "transactions_here": self._coordinator.stats()}
+        stats["stuck_consumers"] = self._node.part(Stalls).stats()
         return {**stats, "shards": each} if len(each) > 1 else stats
 
 

@@ -448,7 +448,7 @@ class Cluster(ClusterBase):
         Args:
             handlers: As for `projection`. All workers of the group must have the same types, and the same `category`.
             after: The group skips the events up to this position.
-            attempts: An event is parked when its function has raised so often in one worker.
+            attempts: An event is parked when its function has raised so often, or its worker has died so often with it alone.
             retry_delay: Seconds before the second attempt. The delay doubles, up to 30 seconds.
         """
         with fork.importing:
@@ -463,6 +463,7 @@ class Cluster(ClusterBase):
         *,
         into: Map | Callable[[], Any] | None = None,
         on_live: Callable[..., object] | None = None,
+        timeout: float = 5.0,
     ) -> Projection:
         """
         A view that follows the events of all streams. It runs in a `with` block. This alone sends nothing.
@@ -471,14 +472,15 @@ class Cluster(ClusterBase):
             name: Under it the cluster or the database keeps the position. Another name begins with the first event.
             handlers: A function for each type of events: `{Account.deposited: on_deposited}`. The type can also be a class or
                 a name. The function gets the event, and what `into` says.
-            into: A function that connects to a database (DB-API 2): each event counts exactly once, and the functions get a
-                cursor. A map of this handle: the same, and they get the map. None: for side effects, at least once.
+            into: A function that connects with psycopg 3, PyMySQL or sqlite3: each event counts exactly once, and the functions
+                get a cursor. A map of this handle: the same, and they get the map. None: for side effects, at least once.
             on_live: Called once, as soon as the view has all events, in the same transaction: to switch from an older view.
+            timeout: Seconds for one transaction. One event must fit in it. The row locks of a frozen process last as long.
         """
         with fork.importing:
             from coordlib.api.consumers.projections import Projection
 
-        return Projection(self._node, name, handlers, into, on_live)
+        return Projection(self._node, name, handlers, into, on_live, timeout)
 
     def ids(self, name: str = "default", *, layout: Layout | None = None, window: float = 60.0) -> Ids:
         """

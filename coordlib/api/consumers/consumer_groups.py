@@ -9,24 +9,24 @@ Invariants:
 - All events of a partition up to the position of its claim were handled or parked. This position never goes back.
 - A worker takes a partition only if the owner has given it up or has lost its ephemeral key. A lost key never comes back.
 - A worker writes only while it has its ephemeral key, and only if the claims are as it has read them.
+- A worker calls a function only after the claim notes the attempt. One note covers a page of events. If the worker dies,
+  the next one tries each event of this page alone, and first counts that attempt. So it finds an event that kills workers.
 
 Disk: the items of a group are "worker/<name>" and "<partition>". Those of its parked events are "<position>".
 """
 
 from __future__ import annotations
 
-import asyncio
-import contextvars
 import logging
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import Any, Final, NamedTuple, Self
 from zlib import crc32
 
-from coordlib.api.consumers.handlers import Background, Handler, Handlers
-from coordlib.api.core.base import AsyncBlock, Node, deadline_of, look_gen
+from coordlib.api.consumers.handlers import Handler, Handlers
+from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner
+from coordlib.api.core.base import Node, deadline_of, look_gen
 from coordlib.api.core.codec import decode_value, encode_value
 from coordlib.api.core.positions import distance, earliest, index_of, just_before, latest, reaches, storable
 from coordlib.api.core.routing import shard_for
@@ -36,8 +36,8 @@ from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import Event, ReadingAll, encode_category
 from coordlib.api.streams.subscriptions import _SubscriptionBase
 from coordlib.backoff import backoff
-from coordlib.config import milliseconds, plain_name
-from coordlib.errors import ClusterClosed, CoordError, ForkedError, KeyMissing, UsageError
+from coordlib.config import milliseconds
+from coordlib.errors import KeyMissing, UsageError
 from coordlib.ops.request import FOREVER_MS, Do, OpGen, Pause
 
 __all__ = ["AsyncConsumerGroup", "ConsumerGroup", "ParkedEvent"]
@@ -49,8 +49,8 @@ ROUND_MS: Final = 200
 """A worker acknowledges an event after so long, or after the function that runs then. So one write covers many events."""
 
 DELAY_MS_MAX: Final = 30_000
-ERROR_PAUSE_SECONDS: Final = 1.0
 POLL_SECONDS: Final = 0.05
+_DIED: Final = "its worker has died or lost its session while it handled this event"
 _WORKER: Final = "worker/"
 _PRESENT: Final = encode_value(None)
 
@@ -65,23 +65,40 @@ class ParkedEvent(NamedTuple):
 
 
 class Claim(NamedTuple):
-    """The worker of a partition, and the position up to which its events are acknowledged."""
+    """
+    The state of a partition.
+
+    Attributes:
+        position: Its events are acknowledged up to here.
+        tried: Its events up to here may have been tried.
+        attempts: Position and number of attempts, for the events that were tried alone.
+    """
 
     owner: str = ""
     position: int = 0
+    tried: int = 0
+    attempts: tuple[tuple[int, int], ...] = ()
 
     @classmethod
     def of(cls, stored: bytes | None) -> Self:
-        owner, position = ("", 0) if stored is None else decode_value(stored)
-        return cls(owner, int(position))
+        if stored is None:
+            return cls()
+        owner, position, tried, attempts = decode_value(stored)
+        return cls(
+            owner, int(position), int(tried), tuple((int(event), number) for event, number in attempts)
+        )
+
+    def encode(self) -> bytes:
+        attempts = [[storable(event), number] for event, number in self.attempts]
+        return encode_value([self.owner, storable(self.position), storable(self.tried), attempts])
 
 
 class _Retry(NamedTuple):
     """A failed event. Its partition waits for it."""
 
     position: int
-    attempts: int
     due_ms: int
+    error: Exception
 
 
 def partition_of(stream: str) -> str:
@@ -92,9 +109,11 @@ def partition_of(stream: str) -> str:
 ALL: Final = tuple(map(str, range(PARTITIONS)))
 
 
-class _GroupBase:
+class _GroupBase(Runner):
     """What `ConsumerGroup` and `AsyncConsumerGroup` share. See `Cluster.consumer_group`."""
 
+    _kind = "consumer group"
+    _pause_ms_max = 1000  # its partitions wait meanwhile
     _awaits = False
 
     def __init__(
@@ -107,14 +126,11 @@ class _GroupBase:
         attempts: int = 10,
         retry_delay: float = 0.1,
     ) -> None:
-        super().__init__()
         for what, number, least in (("after", after, 0), ("attempts", attempts, 1)):
             if type(number) is not int or number < least:
                 raise UsageError(f"{what} is a whole number, {least} at least; got {number!r}")
-        self.name = plain_name(name)
-        self.error: Exception | None = None
         node = shard_for(node, name)
-        self._node = node
+        super().__init__(node, name)
         self._prefix = KeyPrefix(node, "consumers", name)
         self._parked = KeyPrefix(node, "parked", name)
         self._handlers = Handlers(handlers, awaits=self._awaits)
@@ -124,8 +140,8 @@ class _GroupBase:
         self._attempts = attempts
         self._delay_ms = milliseconds(retry_delay, "retry_delay", low=0, high=86_400_000)
 
-    def __repr__(self) -> str:
-        return f"<coordlib.{type(self).__name__} {self.name!r}>"
+    def _new_worker(self) -> Worker:
+        return Worker(self, unique_name())
 
     def _call_gen(self, event: Event) -> OpGen[None]:
         yield Do(partial(self._handlers.call, event), partial(self._handlers.call_async, event))
@@ -173,13 +189,15 @@ class _GroupBase:
 
 class Worker:
     """
-    One worker of a group. Run `round_gen` again and again, and then `leave_gen`.
+    One worker of a group. See `runner.Worker`.
 
     Args:
         unique: No other worker has this name.
     """
 
     def __init__(self, group: _GroupBase, unique: str) -> None:
+        self.current: object = None
+        self.failure: Exception | None = None
         self._group = group
         self._clock = group._node.clock
         self._names = (f"{_WORKER}{unique}.{number}" for number in count())
@@ -189,7 +207,9 @@ class Worker:
         self._events = _SubscriptionBase(group._node, 0, group._handlers.types, group._category)
         # Invariant: some worker has handled or parked all events of the partition up to this position.
         self._done = dict.fromkeys(ALL, group._after)
-        self._retries: dict[tuple[str, int], _Retry] = {}  # by partition and shard
+        self._suspects = dict.fromkeys(ALL, 0)  # `Claim.tried` of earlier workers
+        self._attempts: dict[str, dict[int, int]] = {partition: {} for partition in ALL}
+        self._retries: dict[str, _Retry] = {}
 
     def stop(self) -> None:
         """End the round after the event that is being handled. Any thread may call this."""
@@ -204,21 +224,12 @@ class Worker:
         mine = yield from self._share_gen()
         yield from self._work_gen(mine)
         yield from self._claim_gen(dict.fromkeys(mine, self._name))
-
-    def poll_once_gen(self) -> OpGen[None]:
-        """One round. After an error of the cluster it logs the error and backs off."""
-        group = self._group
-        try:
-            yield from self.round_gen()
-        except (ClusterClosed, ForkedError):
-            raise
-        except CoordError as error:
-            if type(error) is not type(group.error):
-                log.warning("consumer group %r tries again: %s", group.name, error)
-            group.error = error
-            yield Pause(ERROR_PAUSE_SECONDS)
-        else:
-            group.error = None
+        self._retries = {
+            partition: retry
+            for partition, retry in self._retries.items()
+            if partition in mine and not reaches(self._done[partition], retry.position)
+        }
+        self.failure = next((retry.error for retry in self._retries.values()), None)
 
     def leave_gen(self) -> OpGen[None]:
         """Delete the ephemeral key, and so give up all partitions. This goes on in the background."""
@@ -244,7 +255,9 @@ class Worker:
         share = roster.share(ALL)[self._name]
         owners = {}
         for partition in ALL:
-            owner, position = Claim.of(self._items.get(partition))
+            owner, position, tried, attempts = Claim.of(self._items.get(partition))
+            if owner != self._name:
+                self._suspects[partition], self._attempts[partition] = tried, dict(attempts)
             self._done[partition] = latest(self._done[partition], position)
             if partition in share and (owner == self._name or owner not in roster):
                 owners[partition] = self._name
@@ -262,11 +275,18 @@ class Worker:
         request = self._ephemeral.request
         return request.error is None and request.view is not None and request.view.is_valid(self._clock())
 
-    def _claim_gen(self, owners: Mapping[str, str]) -> OpGen[bool]:
-        """Set the owners of partitions, and acknowledge their events. False: it was refused."""
+    def _claim(self, partition: str, owner: str, tried: int) -> Claim:
+        done, tried = self._done[partition], latest(self._suspects[partition], tried)
+        attempts = {
+            event: number for event, number in self._attempts[partition].items() if not reaches(done, event)
+        }
+        self._attempts[partition] = attempts
+        return Claim(owner, done, 0 if reaches(done, tried) else tried, tuple(attempts.items()))
+
+    def _claim_gen(self, owners: Mapping[str, str], tried: int = 0) -> OpGen[bool]:
+        """Set the owners of partitions, acknowledge their events, and note attempts. False: it was refused."""
         claims = {
-            partition: encode_value([owner, storable(self._done[partition])])
-            for partition, owner in owners.items()
+            partition: self._claim(partition, owner, tried).encode() for partition, owner in owners.items()
         }
         changes = {
             partition: claim for partition, claim in claims.items() if claim != self._items.get(partition)
@@ -294,9 +314,7 @@ class Worker:
         end_ms = FOREVER_MS
         while (now := self._clock()) < end_ms and not self.is_stopped:
             waiting = {
-                partition: retry.due_ms
-                for (partition, _), retry in self._retries.items()
-                if retry.due_ms > now
+                partition: retry.due_ms for partition, retry in self._retries.items() if retry.due_ms > now
             }
             ready = [partition for partition in mine if partition not in waiting]
             if not ready:
@@ -306,14 +324,24 @@ class Worker:
             events = yield from self._events._batch_gen(min([end_ms, *waiting.values()]))
             end_ms = min(end_ms, self._clock() + ROUND_MS)
             position = self._events.position
+            is_noted = False  # whether the claims say that this page is being tried, and that no event is tried alone
             for event in events:
                 partition = partition_of(event.stream)
                 if partition not in ready or reaches(self._done[partition], event.position):
                     continue
-                if self.is_stopped or not self._is_present or self._clock() >= end_ms:
+                attempts = self._attempts[partition].get(event.position, 0)
+                is_alone = attempts > 0 or reaches(self._suspects[partition], event.position)
+                may_go_on = not self.is_stopped and self._is_present and self._clock() < end_ms
+                if may_go_on and (is_alone or not is_noted):
+                    if is_alone:
+                        self._attempts[partition][event.position] = attempts + 1
+                    tried = 0 if is_alone else events[-1].position
+                    may_go_on = yield from self._claim_gen(dict.fromkeys(mine, self._name), tried)
+                    is_noted = not is_alone
+                if not may_go_on:
                     position, end_ms = just_before(event.position), 0
                     break
-                if (yield from self._handle_gen(partition, event)):
+                if (yield from self._handle_gen(partition, event, attempts + 1)):
                     self._done[partition] = latest(self._done[partition], event.position)
                 else:
                     self._done[partition] = latest(self._done[partition], just_before(event.position))
@@ -321,51 +349,42 @@ class Worker:
             for partition in ready:
                 self._done[partition] = latest(self._done[partition], position)
 
-    def _handle_gen(self, partition: str, event: Event) -> OpGen[bool]:
-        """Call the event's function. Returns whether the event is handled or parked."""
+    def _handle_gen(self, partition: str, event: Event, attempt: int) -> OpGen[bool]:
+        """Call the event's function, unless its attempts are used up. Returns whether the event is handled or parked."""
         group = self._group
-        try:
-            yield from group._call_gen(event)
-        except Exception as error:  # of the application
-            failure = error
+        failure: Exception
+        if attempt > group._attempts:
+            failure = RuntimeError(_DIED)
         else:
-            return True
-        place = partition, index_of(event.position)
-        before = self._retries.get(place)
-        attempts = before.attempts + 1 if before and before.position == event.position else 1
-        if attempts >= group._attempts:
+            self.current = event
+            try:
+                yield from group._call_gen(event)
+            except Exception as error:  # of the application
+                failure = error
+            else:
+                return True
+            finally:
+                self.current = None
+        self._attempts[partition][event.position] = attempt
+        if attempt >= group._attempts:
             parked = {str(event.position): encode_value([event.stream, event.type, f"{failure!a:.500}"])}
             if (yield from self._write_gen(group._parked, parked, [partition])):
                 log.error("consumer group %r has parked %r", group.name, event, exc_info=failure)
                 return True
-        delay_ms = backoff(attempts - 1, group._delay_ms, max(group._delay_ms, DELAY_MS_MAX))
-        self._retries[place] = _Retry(event.position, attempts, self._clock() + delay_ms)
-        log.warning("consumer group %r tries %r again in %d ms: %r", group.name, event, delay_ms, failure)
+        delay_ms = backoff(attempt - 1, group._delay_ms, max(group._delay_ms, DELAY_MS_MAX))
+        self._retries[partition] = _Retry(event.position, self._clock() + delay_ms, failure)
+        group._warn(f"tries {event!r} again in {delay_ms} ms", failure)
         return False
 
 
-class ConsumerGroup(_GroupBase, Background):
+class ConsumerGroup(_GroupBase, ThreadRunner):
     """
     Workers that share out the streams: see `Cluster.consumer_group`. The handle is one worker while it runs.
 
     The other methods need no running worker. They may raise NoQuorum, and those that write also CommitTimeout.
 
-    Attributes:
-        error: Why this worker cannot work, for example NoQuorum; or None. Errors of the functions are only logged.
-
     .. versionadded:: 0.1
     """
-
-    def run(self) -> None:
-        """Work on this thread, until another thread or a signal handler calls `close`, or the cluster is closed."""
-        worker = Worker(self, unique_name())
-        self._interrupt = worker.stop
-        with suppress(ClusterClosed):
-            try:
-                while not (self._is_closed.is_set() or worker.is_stopped):
-                    self._node.run(worker.poll_once_gen())
-            finally:
-                self._node.run(worker.leave_gen())
 
     def position(self) -> int:
         """The position up to which the group has handled or parked all events, and acknowledged them."""
@@ -400,58 +419,16 @@ class ConsumerGroup(_GroupBase, Background):
         self._node.run(self._discard_gen(position))
 
 
-_working: Final = contextvars.ContextVar[Worker]("coordlib.worker")
-"""The worker that has called the present function. Each call runs in a task of its own."""
-
-
-class AsyncConsumerGroup(_GroupBase, AsyncBlock):
+class AsyncConsumerGroup(_GroupBase, TaskRunner):
     """
     `ConsumerGroup` for tasks. Its functions may be `async def`. They run in the event loop, one at a time.
+
+    Cancelling `run` or `close` cancels the running function, and its event comes again.
 
     .. versionadded:: 0.1
     """
 
     _awaits = True
-    _running: tuple[Worker, asyncio.Task[None]] | None = None
-
-    def _task(self) -> asyncio.Task[None]:
-        if self._running is None or self._running[1].done():
-            worker = Worker(self, unique_name())
-            # An empty context: the worker must not join a transaction of the caller.
-            self._running = worker, asyncio.create_task(self._work(worker), context=contextvars.Context())
-        return self._running[1]
-
-    async def _work(self, worker: Worker) -> None:
-        _working.set(worker)
-        with suppress(ClusterClosed):
-            try:
-                while not worker.is_stopped:
-                    await self._node.arun(worker.poll_once_gen())
-            finally:
-                await self._node.arun(worker.leave_gen())
-
-    async def start(self) -> None:
-        """Work in a task of its own, until `close`. If it runs already, do nothing."""
-        self._task()
-
-    async def run(self) -> None:
-        """Work until `close` is called. Cancelling cancels the running function: its event comes again."""
-        await self._task()
-
-    async def close(self) -> None:
-        """Stop after the event that is being handled, and wait for that. Cancelling cancels the running function."""
-        if self._running is not None:
-            worker, task = self._running
-            worker.stop()
-            if _working.get(None) is not worker and not task.cancelled():
-                await task
-
-    async def __aenter__(self) -> Self:
-        await self.start()
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
 
     async def position(self) -> int:
         """See `ConsumerGroup.position`."""

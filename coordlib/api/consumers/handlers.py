@@ -1,17 +1,18 @@
-"""What projections and consumer groups share: a function for each type of events, and a thread that calls them."""
+"""The application's functions of a projection or a consumer group: one for each type of events."""
 
 from __future__ import annotations
 
 import inspect
 import threading
+from asyncio import CancelledError, current_task
 from collections.abc import Callable, Mapping
-from typing import Any, Self, TypeAlias
+from typing import Any, TypeAlias
 
 from coordlib.api.streams.events import reader_of
 from coordlib.api.streams.stream import Event
 from coordlib.errors import FlavourError, UsageError
 
-__all__ = ["Background", "Handler", "Handlers"]
+__all__ = ["Handler", "Handlers", "call"]
 
 Handler: TypeAlias = Callable[..., object]
 
@@ -20,6 +21,19 @@ def _not_awaited(handler: Handler) -> FlavourError:
     return FlavourError(
         f"{handler!r} is async, and nothing would await it. Use a plain function, or a consumer group of an AsyncCluster"
     )
+
+
+def call(handler: Handler, *arguments: Any) -> None:
+    """Call a plain function. Whatever it raises, it does not end a worker's thread."""
+    try:
+        result = handler(*arguments)
+    except (SystemExit, KeyboardInterrupt, CancelledError) as error:
+        if threading.current_thread() is threading.main_thread():
+            raise  # it may come from a signal, and it ends the program
+        raise RuntimeError(f"the function has raised {error!r}") from error
+    if inspect.iscoroutine(result):
+        result.close()
+        raise _not_awaited(handler)
 
 
 class Handlers:
@@ -40,14 +54,9 @@ class Handlers:
         self._by_name = {name: handler for kind, handler in handlers.items() for name in reader_of(kind)[0]}
 
     def call(self, event: Event, *view: Any) -> None:
-        result = self._by_name[event.type](event, *view)
-        if inspect.iscoroutine(result):
-            result.close()
-            raise _not_awaited(self._by_name[event.type])
+        call(self._by_name[event.type], event, *view)
 
     async def call_async(self, event: Event) -> None:
-        from asyncio import CancelledError, current_task  # a program without tasks does not load it
-
         try:
             result = self._by_name[event.type](event)
             if inspect.isawaitable(result):
@@ -57,40 +66,3 @@ class Handlers:
                 raise
             # Nobody has cancelled the worker, so it must not end.
             raise RuntimeError("the function has awaited something that was cancelled") from error
-
-
-class Background:
-    """Runs `run` on a thread of its own."""
-
-    name: str
-
-    def __init__(self) -> None:
-        self._is_closed = threading.Event()
-        self._thread: threading.Thread | None = None
-        self._interrupt: Callable[[], None] = lambda: None  # ends the wait for events
-
-    def run(self) -> None:
-        raise NotImplementedError
-
-    def start(self) -> None:
-        """Run it on a thread of its own, until `close`. If it runs already, do nothing."""
-        if self._thread is not None and self._thread.is_alive():
-            return
-        self._is_closed.clear()
-        name = f"coordlib-{type(self).__name__.lower()}-{self.name}"
-        self._thread = threading.Thread(target=self.run, name=name, daemon=True)
-        self._thread.start()
-
-    def close(self) -> None:
-        """Stop it after the events that it is just handling, and wait for its thread."""
-        self._is_closed.set()
-        self._interrupt()
-        if self._thread is not None and self._thread is not threading.current_thread():
-            self._thread.join()
-
-    def __enter__(self) -> Self:
-        self.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()

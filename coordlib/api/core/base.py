@@ -45,6 +45,7 @@ __all__ = [
     "NodeDriver",
     "Part",
     "Revision",
+    "Stalls",
     "Token",
     "ask_gen",
     "deadline_of",
@@ -232,6 +233,28 @@ class Part(Protocol):
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
         """The cluster is being closed. `run` still runs operations, and the handle does not. Must not raise."""
+
+
+class Stalls:
+    """
+    A `Part`: why the projections and consumer groups of this process are stuck.
+
+    Attributes:
+        sources: For each worker that runs: its kind, its name, and a function that returns its error.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self.sources: dict[object, tuple[str, str, Callable[[], Exception | None]]] = {}
+
+    def stats(self) -> list[tuple[str, str, str]]:
+        """Kind, name and the class of the error, for each one that is stuck."""
+        errors = [(kind, name, error()) for kind, name, error in list(self.sources.values())]
+        return sorted(
+            {(kind, name, type(error).__name__) for kind, name, error in errors if error is not None}
+        )
+
+    def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
+        """The workers end by themselves."""
 
 
 class LastingPart(Part, Protocol):

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import coordlib
-from coordlib.api.consumers import consumer_groups as consumers
+from coordlib.api.consumers import runner
 from coordlib.api.consumers.consumer_groups import Worker
 from coordlib.testing import Simulation
 
@@ -86,6 +86,34 @@ def test_a_failed_event_holds_up_only_its_partition(cluster: coordlib.Cluster) -
     pay(cluster, 1, 1, 1, 2)
     worker.until(lambda: 4 in worker.handled)
     assert (worker.handled, worker.group.position()) == ([1, 4], 1)
+    assert isinstance(worker.worker.failure, ZeroDivisionError)
+
+
+@pytest.mark.refused_on("etcd")
+@pytest.mark.threads_only("it runs the rounds of a worker by hand")
+@pytest.mark.parametrize("attempts", [1, 2])
+def test_an_event_that_kills_its_workers_is_parked_after_it_has_failed_alone(
+    cluster: coordlib.Cluster, attempts: int
+) -> None:
+    class Killed(BaseException):
+        pass
+
+    def handle(event: coordlib.Event) -> None:
+        if event.position == 3:
+            raise Killed
+
+    pay(cluster, 1, 2, 3, 3, 4)
+    handled = []
+    for number in range(attempts + 1):
+        worker = ByHand(cluster, str(number), handle, attempts=attempts)
+        with pytest.raises(Killed):
+            worker.until(lambda: False)
+        worker.lose_ephemeral_key()
+        handled += worker.handled
+    last = ByHand(cluster, "last", handle, attempts=attempts)
+    last.until(lambda: last.group.lag() == 0)
+    assert (set(handled), last.handled) == ({1, 2}, [4, 5])
+    assert [(parked.position, "died" in parked.error) for parked in last.group.parked()] == [(3, True)]
 
 
 @pytest.mark.refused_on("etcd")
@@ -117,12 +145,12 @@ def test_an_event_is_retried_parked_and_replayed(cluster: coordlib.Cluster) -> N
 def test_dropped_events_stop_the_group_until_it_may_skip_them(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(consumers, "ERROR_PAUSE_SECONDS", 0.001)
+    monkeypatch.setattr(runner, "PAUSE_MS", 0)
     cluster.keep_events(count=1)
     pay(cluster, 1, 1, 1, 1)
     next(cluster.subscribe(after=3))  # a follower serves the workers, and may be behind until now
     slow = ByHand(cluster, "slow", after=1)
-    slow.run(slow.worker.poll_once_gen())
+    slow.run(slow.group._supervise_gen(slow.worker))
     assert isinstance(slow.group.error, coordlib.RevisionCompacted)
     slow.lose_ephemeral_key()
     worker = ByHand(cluster, "one", after=3)

@@ -16,6 +16,7 @@ import pytest
 import coordlib
 from coordlib import Aggregates
 from coordlib.api.consumers import projections as module
+from coordlib.api.consumers.tables import DatabaseView, Mark
 from coordlib.errors import UsageError
 from tests.contract.streams.test_aggregates import Account, Renamed
 
@@ -107,13 +108,13 @@ def test_a_worker_without_the_lock_changes_nothing(
 ) -> None:
     """It was paused before a batch, and another one has applied that meanwhile."""
     deposit(accounts, 1, 2)
-    view = module.DatabaseView("balances", connect())
+    view = DatabaseView("balances", connect, 5)
     view.prepare()
     before = view.read()
     with cluster.projection("balances", {Account.deposited: deposited}, into=connect) as projection:
         assert projection.wait(2)
     with pytest.raises(coordlib.ConditionFailed, match="another process"):
-        view.advance(before, module.Mark(2), pytest.fail, None)  # type: ignore[arg-type]
+        view.advance(before, Mark(2), pytest.fail, None)
     view.close()
     assert balances(connect) == {"Account-alice": 3}
 
@@ -229,10 +230,8 @@ def test_a_connection_that_commits_by_itself_is_refused(cluster: coordlib.Cluste
         connection.isolation_level = None
         return connection
 
-    view = module.DatabaseView("balances", connect_wrongly())
     with pytest.raises(UsageError, match="autocommit"):
-        view.prepare()
-    view.close()
+        DatabaseView("balances", connect_wrongly, 5)
     with pytest.raises(UsageError, match="name of a projection"):
         cluster.projection("x'; DROP TABLE", {}, into=connect)
 
@@ -292,6 +291,69 @@ def test_a_view_that_is_ahead_of_its_cluster_waits_for_a_rebuild(
     with projection:
         assert projection.wait(position)
     assert balances(connect) == {"Account-alice": 60}
+
+
+@pytest.mark.refused_on("etcd")
+def test_a_batch_that_is_too_large_becomes_smaller(cluster: coordlib.Cluster) -> None:
+    def fill(event: Any, view: Any) -> None:
+        view.update({f"{event.position}/{line}": 1 for line in range(600)})
+
+    position = cluster.stream("orders").append([("Placed", {})] * 8).position
+    lines = cluster.map("lines")
+    with cluster.projection("lines", {"Placed": fill}, into=lines, timeout=600) as projection:
+        assert projection.wait(position, timeout=60)
+    assert len(lines) == 8 * 600
+
+
+@pytest.mark.refused_on("etcd")
+@pytest.mark.parametrize("failure", [OSError, SystemExit])
+def test_it_stops_just_before_an_event_that_fails_and_says_why(
+    cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any, failure: type[BaseException]
+) -> None:
+    def fail(event: Any, cursor: Any) -> None:
+        deposited(event, cursor)
+        if event.position == 6:
+            raise failure("broken")
+
+    deposit(accounts, *[1] * 9)
+    with cluster.projection("balances", {Account.deposited: fail}, into=connect) as projection:
+        until(lambda: "broken" in str(projection.error))
+        assert (projection.position(), balances(connect)) == (5, {"Account-alice": 5})
+        assert cluster.stats()["stuck_consumers"] == [
+            ("projection", "balances", type(projection.error).__name__)
+        ]
+
+
+@pytest.mark.refused_on("etcd")
+def test_a_blocked_function_is_reported_and_does_not_block_close(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    may_return = threading.Event()
+    cluster.stream("order").append(("Paid", {}))
+    try:
+        with cluster.projection("mails", {"Paid": lambda _: may_return.wait()}, timeout=0.05) as projection:
+            until(lambda: "Paid order@1" in str(projection.error))
+        assert "is blocked" in caplog.text
+    finally:
+        may_return.set()
+    assert projection.wait(1)
+
+
+@pytest.mark.refused_on("etcd")
+async def test_it_leaves_the_pool_of_the_event_loop_free(
+    cluster: coordlib.AsyncCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await cluster.stream("order").append(("Paid", {}))
+    projection = cluster.projection("mails", {"Paid": id})
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio.get_running_loop(), "run_in_executor", None)
+        task = asyncio.create_task(projection.run())
+        assert await projection.wait(1)
+        assert (await projection.position(), await projection.lag()) == (1, 0)
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        await projection.close()
 
 
 def test_a_wrong_view_or_hook_is_refused_at_once(cluster: coordlib.Cluster, connect: Any) -> None:

@@ -2,29 +2,36 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+import sqlite3
+from contextlib import closing, suppress
+from pathlib import Path
 from typing import Any
 
 import psycopg
 import pymysql
 import pytest
 
-from coordlib.api.consumers.projections import DatabaseView, Mark
+from coordlib.api.consumers.tables import DatabaseView, Mark
 from coordlib.api.core.positions import join
 from coordlib.errors import ConditionFailed, UsageError
 from coordlib.testing.databases import MariaDBServer, PostgreSQLServer
+from coordlib.txn.branches import BranchFailed
 
 NO_GRANT: Any = None
 
 
-@pytest.fixture(params=["postgresql", "mariadb"])
-def connect(request: pytest.FixtureRequest) -> Any:
-    """Makes a connection. Its argument turns autocommit on."""
+DRIVER_ERRORS = (psycopg.Error, pymysql.Error, sqlite3.Error)
+
+
+@pytest.fixture(params=["postgresql", "mariadb", "sqlite"])
+def connect(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
+    if request.param == "sqlite":
+        return lambda: sqlite3.connect(tmp_path / "views.db")
     if request.param == "postgresql":
         postgresql: PostgreSQLServer = request.getfixturevalue("postgresql_server")
-        return lambda autocommit=False: psycopg.connect(postgresql.dsn(), autocommit=autocommit)
+        return lambda: psycopg.connect(postgresql.dsn())
     mariadb: MariaDBServer = request.getfixturevalue("mariadb_server")
-    return lambda autocommit=False: pymysql.connect(**mariadb.options("mysql"), autocommit=autocommit)
+    return lambda: pymysql.connect(**mariadb.options("mysql"))
 
 
 def test_the_view_and_its_mark_change_together(connect: Any) -> None:
@@ -39,18 +46,18 @@ def test_the_view_and_its_mark_change_together(connect: Any) -> None:
         add(cursor)
         raise ZeroDivisionError
 
-    with closing(DatabaseView("totals", connect())) as view:
+    with closing(DatabaseView("totals", connect, 60)) as view:
         assert view.read() == Mark()
         view.prepare()
         view.advance(Mark(), Mark(3), add, NO_GRANT)
-        with closing(DatabaseView("totals", connect())) as other:
+        with closing(DatabaseView("totals", connect, 60)) as other:
             other.prepare()
             assert other.read() == Mark(3)
             with pytest.raises(ConditionFailed):
                 other.advance(Mark(), Mark(3), add, NO_GRANT)
         with pytest.raises(ZeroDivisionError):
             view.advance(Mark(3), Mark(4), fail, NO_GRANT)
-    with closing(DatabaseView("totals", connect())) as view:
+    with closing(DatabaseView("totals", connect, 60)) as view:
         view.prepare()
         assert view.read() == Mark(3)
         view.advance(Mark(3), Mark(3, True), add, NO_GRANT)
@@ -61,16 +68,55 @@ def test_the_view_and_its_mark_change_together(connect: Any) -> None:
         assert cursor.fetchone() == (2,)
 
 
-def test_a_connection_that_commits_by_itself_is_refused(connect: Any) -> None:
-    with closing(DatabaseView("sums", connect(autocommit=True))) as view:
-        for _ in range(2):
-            with pytest.raises(UsageError, match="autocommit"):
-                view.prepare()
+@pytest.mark.parametrize("verb", ["commit", "rollback"])
+@pytest.mark.parametrize("is_sql", [False, True])
+def test_a_function_cannot_part_the_view_from_its_mark(connect: Any, verb: str, is_sql: bool) -> None:
+    """It ends the transaction, ignores the error, and goes on. Its batch counts as a whole, or not at all."""
+    table = f"{verb}_{is_sql}"
+    with closing(connect()) as connection:
+        connection.cursor().execute(f"CREATE TABLE {table} (number INTEGER)")
+        connection.commit()
+
+    def change(cursor: Any) -> None:
+        cursor.execute(f"INSERT INTO {table} VALUES (1)")
+        with suppress(*DRIVER_ERRORS):
+            cursor.execute(verb) if is_sql else getattr(cursor.connection, verb)()
+        cursor.execute(f"INSERT INTO {table} VALUES (2)")
+
+    with closing(DatabaseView(table, connect, 60)) as view:
+        view.prepare()
+        with suppress(BranchFailed, UsageError):
+            view.advance(Mark(), Mark(2), change, NO_GRANT)
+        mark = view.read()
+    with closing(connect()) as connection:
+        cursor = connection.cursor()
+        cursor.execute(f"SELECT count(*) FROM {table}")
+        assert cursor.fetchone() == (mark.position,)
+
+
+@pytest.mark.parametrize("connect", ["postgresql", "mariadb"], indirect=True)
+def test_a_frozen_process_blocks_no_successor(connect: Any) -> None:
+    def freeze(cursor: Any) -> None:
+        successor.advance(Mark(), Mark(2), id, NO_GRANT)
+
+    with closing(DatabaseView("frozen", connect, 60)) as successor:
+        successor.prepare()
+        with (
+            closing(DatabaseView("frozen", connect, 0.3)) as frozen,
+            pytest.raises((BranchFailed, *DRIVER_ERRORS)),
+        ):
+            frozen.advance(Mark(), Mark(1), freeze, NO_GRANT)
+        assert successor.read().position != 1
+
+
+def test_a_driver_without_a_resource_is_refused() -> None:
+    with pytest.raises(UsageError, match="psycopg 3, PyMySQL or sqlite3"):
+        DatabaseView("sums", object, 60)
 
 
 def test_the_mark_has_a_row_for_each_shard(connect: Any) -> None:
     first, second = Mark(join([0, 0, 2])), Mark(join([1, 0, 3]))
-    with closing(DatabaseView("shards", connect())) as view:
+    with closing(DatabaseView("shards", connect, 60)) as view:
         view.prepare()
         view.advance(Mark(), first, id, NO_GRANT)
         with pytest.raises(ConditionFailed):

@@ -1,0 +1,247 @@
+"""
+The view of a projection in a SQL database. Its mark is in the table `coordlib_projections`.
+
+With a server, each transaction is a branch of a resource (see `txn.resources`) that commits in one phase. So the server ends
+it at its timeout, also if this process freezes. And it does not commit after a statement has failed.
+
+Invariant: only `DatabaseView._transaction` commits. A function that ends the transaction itself makes its batch fail.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from itertools import zip_longest
+from typing import Any, Final, NamedTuple
+
+from coordlib import fork
+from coordlib.api.core.positions import parts_of, with_part
+from coordlib.errors import ConditionFailed, UsageError
+from coordlib.txn import resources
+from coordlib.txn.gtid import TAG_SIZE, BranchName
+
+__all__ = ["DatabaseView", "Mark", "overtaken"]
+
+ROWS_MAX: Final = 1000
+"""So many events share a transaction of a database, whose commits take long."""
+
+_ENDED: Final = "a function of a projection must not commit or roll back. To ignore an error, run the statement in a savepoint"
+_POSTGRESQL_NO_TABLE: Final = "42P01"
+_MARIADB_NO_TABLE: Final = 1146
+
+
+class Mark(NamedTuple):
+    """How far a projection is."""
+
+    position: int = 0  # negated if the view has the events of another cluster
+    is_live: bool = False  # whether `on_live` was called
+
+
+def overtaken(name: str) -> ConditionFailed:
+    return ConditionFailed(f"another process goes on with the projection {name!r}; nothing was changed")
+
+
+def _own(connection: Any) -> Any:
+    """The driver's connection. One of SQLAlchemy leaves its pool."""
+    if not hasattr(connection, "driver_connection"):
+        return connection
+    own = connection.driver_connection
+    connection.detach()
+    return own
+
+
+def _is_table_missing(error: Exception) -> bool:
+    return (
+        getattr(error, "sqlstate", "") == _POSTGRESQL_NO_TABLE
+        or error.args[:1] == (_MARIADB_NO_TABLE,)
+        or str(error).startswith("no such table")
+    )
+
+
+class DatabaseView:
+    """
+    Tables of a database, together with the mark.
+
+    Statements have no parameters, because each driver has its own syntax for them.
+
+    Raises:
+        UsageError: The driver has no resource, or the connection commits each statement.
+    """
+
+    batch_events = ROWS_MAX
+
+    def __init__(self, name: str, connect: Callable[[], Any], timeout_seconds: float) -> None:
+        self._name = name
+        self._timeout_seconds = timeout_seconds
+        self._connection = _own(connect())
+        self._drivers = {kind.__module__.partition(".")[0] for kind in type(self._connection).__mro__}
+        try:
+            self._resource = self._open(lambda: _own(connect()))
+        except BaseException:
+            self.close()
+            raise
+
+    def _open(self, connect: Callable[[], Any]) -> Any:
+        """The resource for the connection. None for SQLite, whose resource takes no connection of the application."""
+        connection = self._connection
+        if "psycopg" in self._drivers:
+            with fork.importing:
+                return resources.PostgreSQL(self._name, connect=connect)
+        if "pymysql" in self._drivers:
+            with fork.importing:
+                mariadb = resources.MariaDB(
+                    self._name, connect=connect, idle_max=0, has_markers=False, is_durable=False
+                )
+            mariadb.open(bytes(TAG_SIZE))  # nothing is prepared, so no cluster recovers its branches
+            return mariadb
+        if "sqlite3" not in self._drivers:
+            raise UsageError(
+                f"the projection {self._name!r} needs a connection of psycopg 3, PyMySQL or sqlite3; got {connection!r:.80}"
+            )
+        if connection.isolation_level is None or getattr(connection, "autocommit", False) is True:
+            raise UsageError(
+                f"the projection {self._name!r} needs transactions, and its connection commits each statement: turn autocommit "
+                "off"
+            )
+        return None
+
+    @contextmanager
+    def _transaction(self) -> Iterator[None]:
+        commit, roll_back = self._connection.commit, self._connection.rollback
+        if self._resource is not None:
+            end = time.monotonic() + self._timeout_seconds
+            bqual = BranchName(self._resource.tag, b"\0\0", 0).pack()
+            branch = self._resource.enlist(
+                self._connection, os.urandom(16), bqual, lambda: max(0.0, end - time.monotonic())
+            )
+            commit, roll_back = branch.commit_one_phase, branch.rollback
+        try:
+            yield
+        except BaseException:
+            with suppress(Exception):  # of the driver: the connection is closed, which has the same effect
+                roll_back()
+            raise
+        commit()
+
+    @contextmanager
+    def _lent(self) -> Iterator[None]:
+        """Let no statement in this block commit. MariaDB itself refuses that in a branch."""
+        if self._resource is None:
+            with self._lent_sqlite():
+                yield
+        elif "psycopg" in self._drivers:
+            # A commit evaluates the query of a cursor WITH HOLD, and this one then fails.
+            self._execute(
+                f"DECLARE coordlib_guard CURSOR WITH HOLD FOR SELECT ('{_ENDED} ' || random())::int"
+            )
+            yield
+            with suppress(
+                self._connection.Error
+            ):  # the transaction has failed or ended: the branch says which
+                self._execute("CLOSE coordlib_guard")
+        else:
+            yield
+
+    @contextmanager
+    def _lent_sqlite(self) -> Iterator[None]:
+        refused = []
+
+        def authorize(action: int, *_: object) -> int:
+            if action != sqlite3.SQLITE_TRANSACTION:
+                return sqlite3.SQLITE_OK
+            refused.append(action)
+            return sqlite3.SQLITE_DENY
+
+        self._connection.set_authorizer(authorize)
+        try:
+            yield
+        except sqlite3.DatabaseError as error:
+            if not refused:
+                raise
+            raise UsageError(_ENDED) from error
+        finally:
+            self._connection.set_authorizer(None)
+        if refused or not self._connection.in_transaction:
+            raise UsageError(_ENDED)
+
+    def _execute(self, sql: str) -> Any:
+        cursor = self._connection.cursor()
+        cursor.execute(sql)
+        return cursor
+
+    def _insert(self, name: str) -> None:
+        self._execute(f"INSERT INTO coordlib_projections VALUES ('{name}', 0, 0)")
+
+    def _rows(self) -> dict[int, Mark]:
+        """The parts of the mark, by shard. Those after the first have the name "<name>@<index>"."""
+        found = {}
+        for row in self._execute("SELECT name, position, is_live FROM coordlib_projections").fetchall():
+            key, position, is_live = row.values() if isinstance(row, Mapping) else row
+            name, _, index = key.partition("@")
+            if name == self._name:
+                found[int(index or 0)] = Mark(int(position), bool(is_live))
+        return found
+
+    def _read_rows(self) -> dict[int, Mark] | None:
+        """None: there is no such table yet."""
+        try:
+            with self._transaction():
+                return self._rows()
+        except Exception as error:  # of the driver
+            if _is_table_missing(error):
+                return None
+            raise
+
+    def read(self) -> Mark:
+        rows = self._read_rows()
+        if not rows or 0 not in rows:
+            return Mark()
+        position = sum(with_part(0, index, row.position) for index, row in rows.items())
+        return Mark(position, rows[0].is_live)
+
+    def prepare(self) -> None:
+        rows = self._read_rows()
+        if rows is None:
+            self._execute(
+                "CREATE TABLE IF NOT EXISTS coordlib_projections "
+                "(name VARCHAR(255) NOT NULL PRIMARY KEY, position BIGINT NOT NULL, is_live INTEGER NOT NULL)"
+            )
+            self._connection.commit()
+        if not rows or 0 not in rows:
+            with self._transaction():
+                self._insert(self._name)
+                for index in rows or ():  # the view is being rebuilt
+                    self._execute(f"DELETE FROM coordlib_projections WHERE name = '{self._name}@{index}'")
+
+    def advance(self, before: Mark, after: Mark, change: Callable[..., object], grant: object) -> None:
+        (old, new), *others = zip_longest(parts_of(before.position), parts_of(after.position), fillvalue=0)
+        with self._transaction():
+            # This comes first, because it locks the row: nobody else changes the view before the commit.
+            if (old, before.is_live) == (new, after.is_live):  # MariaDB would count no row
+                self._execute(
+                    f"UPDATE coordlib_projections SET is_live = is_live WHERE name = '{self._name}'"
+                )
+            else:
+                self._move(self._name, Mark(old, before.is_live), Mark(new, after.is_live))
+            for index, (old, new) in enumerate(others, 1):
+                if old != new:
+                    if not old and index not in self._rows():
+                        self._insert(f"{self._name}@{index}")
+                    self._move(f"{self._name}@{index}", Mark(old), Mark(new))
+            with self._lent():
+                change(self._connection.cursor())
+
+    def _move(self, row: str, before: Mark, after: Mark) -> None:
+        updated = self._execute(
+            f"UPDATE coordlib_projections SET position = {after.position}, is_live = {after.is_live:d} "
+            f"WHERE name = '{row}' AND position = {before.position} AND is_live = {before.is_live:d}"
+        )
+        if updated.rowcount != 1:
+            raise overtaken(self._name)
+
+    def close(self) -> None:
+        with suppress(Exception):  # of the driver: it is closed already
+            self._connection.close()
