@@ -31,6 +31,7 @@ from coordlib.machine.commands import (
     query,
     write,
 )
+from coordlib.machine.cursor import Cursor
 from coordlib.machine.expiry import EXPIRY_BYTES, ExpiryIndex, KeyExpiry
 from coordlib.machine.history import DROPS_MAX, Change, History, Rewind
 from coordlib.machine.kind import Context, Kind
@@ -106,27 +107,6 @@ def split_page(rows: list[Any], up_to: int) -> tuple[list[Any], list[Any]]:
     return rows[:end], rows[end:]
 
 
-class _Cursor:
-    """A map as it was at a revision, for callers that read it page by page. Each node has its own cursors."""
-
-    __slots__ = ("rewind", "used_ms", "view")
-
-    def __init__(self, view: View, used_ms: int, rewind: Rewind | None = None) -> None:
-        self.view = view
-        self.used_ms = used_ms
-        self.rewind = rewind  # if the map was changed before the cursor was opened
-
-    @property
-    def held_bytes(self) -> int:
-        return self.view.held_bytes + (self.rewind.table.views[0].held_bytes if self.rewind else 0)
-
-    def close(self) -> None:
-        self.view.close()
-        if self.rewind:
-            self.rewind.table.views[0].close()
-            self.rewind.table.clear()
-
-
 class Maps(Kind):
     """All maps."""
 
@@ -141,7 +121,7 @@ class Maps(Kind):
         self.expiries = ExpiryIndex(context)
         self.forgotten = 0  # the last revision at which a map was changed that has no history any more
         self.cleared: dict[bytes, bytes] = {}  # map -> the key from which on it may have obsolete expiries
-        self._cursors: OrderedDict[tuple[bytes, int], _Cursor] = OrderedDict()
+        self._cursors: OrderedDict[tuple[bytes, int], Cursor] = OrderedDict()
         self._recent: deque[tuple[int, bytes]] = deque(maxlen=_RECENT_MAX)  # revision, map; not replicated
 
     # --- commands -----------------------------------------------------------------------------------------
@@ -686,13 +666,13 @@ class Maps(Kind):
             self._check_revision(name, revision)
         return cursor.rewind.table if is_done else None
 
-    def _open_cursor(self, name: bytes, revision: int, history: History | None = None) -> _Cursor:
+    def _open_cursor(self, name: bytes, revision: int, history: History | None = None) -> Cursor:
         """With a history, the map is taken back to the revision."""
         while len(self._cursors) >= self.context.scans_max:
             self._cursors.popitem(last=False)[1].close()
         view = (self.maps.get(name) or BytesTable(self.context)).view()
         rewind = Rewind(view, history, revision) if history else None
-        cursor = self._cursors[name, revision] = _Cursor(view, self.context.now_ms, rewind)
+        cursor = self._cursors[name, revision] = Cursor(view, self.context.now_ms, rewind)
         return cursor
 
     def close_cursors(self, unused_since_ms: int | None = None) -> None:

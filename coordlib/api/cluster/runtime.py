@@ -282,7 +282,7 @@ class ClusterNode:
 
             if runtime.loop is None or runtime.loop.is_closed():
                 runtime.loop = _get_running_loop()
-                runtime.paused.update({work: None for work in list(self.background) if work.was_cancelled})
+                runtime.paused.update({work: None for work in list(self.background) if work._was_cancelled})
             self._resume(runtime, has_loop=_get_running_loop() is not None)
 
     def _resume(self, runtime: _Runtime, *, has_loop: bool) -> None:

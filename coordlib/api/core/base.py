@@ -272,7 +272,7 @@ class Background(Protocol):
         """Whether it runs in a task."""
 
     @property
-    def was_cancelled(self) -> bool:
+    def _was_cancelled(self) -> bool:
         """Whether its task has ended with its event loop. It then goes on in the next loop that uses the handle."""
 
     def resume(self) -> None:

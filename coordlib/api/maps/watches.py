@@ -172,7 +172,7 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         super().close()
 
     @property
-    def was_cancelled(self) -> bool:
+    def _was_cancelled(self) -> bool:
         return False
 
     def resume(self) -> None:
@@ -376,7 +376,7 @@ class AsyncWatch(_WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
         return self
 
     @property
-    def was_cancelled(self) -> bool:
+    def _was_cancelled(self) -> bool:
         return self._task is not None and (self._task.cancelled() or self._task.get_loop().is_closed())
 
     def resume(self) -> None:
