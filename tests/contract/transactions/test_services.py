@@ -262,8 +262,11 @@ class Unspeakable(Exception):
         raise ValueError("it has no words")
 
 
-def test_every_exception_and_result_is_answered(cluster: coordlib.Cluster) -> None:
+def test_every_exception_and_result_is_answered(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
     """The service's thread survives, and the transaction does not commit."""
+    caplog.set_level("CRITICAL", "coordlib")  # pytest-xdist cannot report a log that has a lone surrogate
     runs: list[str] = []
     circle: list[Any] = []
     circle.append(circle)
