@@ -11,12 +11,17 @@ from collections.abc import Iterable
 
 from coordlib.machine.commands import COMMANDS
 from coordlib.machine.locks import Locks
+from coordlib.machine.transactions import Transactions
 from coordlib.testing.simulation.fault_kinds import MINORITY_KINDS
 
 __all__ = ["SOMETIMES", "Marks", "during_snapshot"]
 
-UNUSED = (Locks.begin_epoch,)
-"""Commands that the workload does not send."""
+UNUSED = (Locks.begin_epoch, Transactions.catch_up, Transactions.pin)
+"""
+Commands that the workload sends too rarely to meet a snapshot, or never.
+
+`tests/unit/machine/test_open_snapshots.py` applies them during one.
+"""
 
 
 def during_snapshot(number: int) -> str:
