@@ -171,7 +171,7 @@ class Kind:
         return {}
 
     def usage(self) -> dict[str, int]:
-        """How much of its limits in `quotas.REMEDIES` is used, by their names."""
+        """The present use of each limit of this kind, by the limit's name in `quotas.REMEDIES`."""
         return {}
 
     def check_invariants(self) -> None:

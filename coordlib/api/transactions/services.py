@@ -108,7 +108,7 @@ class _ServiceBase:
         self, call_gen: Callable[[int], OpGen[ServiceReply]], by: int
     ) -> OpGen[ServiceReply]:
         """
-        Call the replicas by their sessions, one after the other, until the call is delivered to one.
+        Try the hosts of the service one after the other, until one of them receives the call.
 
         A replica that has died or stops is registered until its session ends.
         """

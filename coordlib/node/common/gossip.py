@@ -751,7 +751,7 @@ class Gossip:
         self._next_checkpoint = clock.monotonic(clock.now_ms()) + min(step_ms, FIRST_CHECK_MS)
 
     def _forget(self) -> None:
-        """Forget some deletions. If there were any, the next tick comes soon and goes on."""
+        """Forget one batch of old deletions. The next tick forgets the next batch."""
         gone = self.replica.forget(self._forgettable) if self._forgettable else []
         if not gone:
             self._forgettable = 0
