@@ -450,11 +450,12 @@ class ClusterNode:
                     driver.stop(0)  # its member may still be stopping
                 driver = self._make_driver(runtime.is_forked)
                 driver.add_listener(runtime.callbacks.session_changed)
+                paused = self.background.copy()
                 if runtime.driver is not before:  # a signal handler has used the handle meanwhile
                     driver.stop(0)
                     return self.launch()
-                self.clock = driver.clock
-                runtime.paused = self.background.copy()
+                # No call between that check and these lines: signal handlers run at calls.
+                self.clock, runtime.paused = driver.clock, paused
                 runtime.driver = driver  # from here on, close() stops it
                 if runtime.is_closed:  # meanwhile, by another thread or a signal handler
                     driver.stop(0)

@@ -122,25 +122,21 @@ def test_a_signal_handler_may_close_the_cluster_at_every_moment() -> None:
 @pytest.mark.timeout(100, method="thread")
 @pytest.mark.slow
 def test_a_signal_handler_may_use_a_cluster_that_starts() -> None:
-    """It interrupts the first use of the handle. The interrupted code goes on with the same node."""
-    moments = random.Random(2)
-    before = signal.getsignal(signal.SIGALRM)
-    try:
-        for number in range(100):
-            with closing(coordlib.local()) as cluster:
-                numbers = cluster.map("m")
-
-                def use(*_: object, numbers: Any = numbers, number: int = number) -> None:
-                    numbers["handler"] = number
-
-                signal.signal(signal.SIGALRM, use)
-                signal.setitimer(signal.ITIMER_REAL, moments.uniform(0.00002, 0.002))
-                numbers["main"] = number
-                while "handler" not in numbers:
-                    pass
-                assert dict(numbers) == {"handler": number, "main": number}
-    finally:
-        signal.signal(signal.SIGALRM, before)
+    """At one point of the first use after the other. The interrupted code goes on with the same node."""
+    before = sys.gettrace()
+    for nth in count(1):
+        with closing(coordlib.local()) as cluster:
+            numbers = cluster.map("m")
+            trace = InterruptAt(nth, _is_launching, lambda *_, numbers=numbers: numbers.put("handler", 2))
+            sys.settrace(trace)
+            try:
+                numbers["main"] = 1
+            finally:
+                sys.settrace(before)
+            if not trace.reached:
+                break
+            assert dict(numbers) == {"handler": 2, "main": 1}
+    assert nth > 30
 
 
 def test_what_a_signal_handler_writes_during_a_commit_is_kept(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dis
 import os
+import signal
 import sys
 import threading
 from collections.abc import Callable, Sequence
@@ -257,10 +258,16 @@ def test_a_revoke_that_interrupts_a_mint_returns_its_id(call: str) -> None:
 
 
 class InterruptAt:
-    """A trace function that raises KeyboardInterrupt at the n-th point where the interpreter checks for signals."""
+    """A trace function that runs a signal handler at the n-th point where the interpreter checks for signals."""
 
-    def __init__(self, nth: int, is_meant: Callable[[FrameType], bool] = _is_minting) -> None:
+    def __init__(
+        self,
+        nth: int,
+        is_meant: Callable[[FrameType], bool] = _is_minting,
+        handler: Callable[[int, FrameType], object] = signal.default_int_handler,
+    ) -> None:
         self._is_meant = is_meant
+        self._handler = handler
         self._left = nth
         self._last: dict[FrameType, str] = {}
         self.reached = False
@@ -280,7 +287,7 @@ class InterruptAt:
             if self._left == 0:
                 self.reached = True
                 self._last.clear()  # it keeps the frames alive
-                raise KeyboardInterrupt
+                self._handler(signal.SIGINT, frame)
         return self
 
 
