@@ -276,6 +276,13 @@ def _find(is_found: Callable[[ast.AST], object], *exempt: str) -> list[str]:
     ]
 
 
+def _dotted(node: ast.AST) -> str:
+    """A name with its dots. Much faster than `ast.unparse`."""
+    if isinstance(node, ast.Attribute):
+        return f"{_dotted(node.value)}.{node.attr}"
+    return getattr(node, "id", "")
+
+
 def test_only_one_module_handles_forks() -> None:
     """No other has a hook of the interpreter, calls another object's hook, or keeps or compares its process id."""
 
@@ -286,7 +293,8 @@ def test_only_one_module_handles_forks() -> None:
                 and ast.unparse(node.value) != "super()"
             )
         if isinstance(node, ast.Compare | ast.Assign | ast.AnnAssign):
-            return any(ast.unparse(part) == "os.getpid()" for part in ast.iter_child_nodes(node))
+            calls = [part for part in ast.iter_child_nodes(node) if isinstance(part, ast.Call)]
+            return any(_dotted(call.func) == "os.getpid" for call in calls)
         return False
 
     assert _find(handles_forks, "fork.py") == []
@@ -297,19 +305,23 @@ def test_only_one_module_depends_on_the_system() -> None:
     pattern = re.compile(
         r"(import|from) (fcntl|resource|platform|pwd|grp|termios|msvcrt)\b.*|from sys import .*platform.*"
         r"|sys\.platform|os\.(name|uname|fsync|fdatasync|posix_\w+|eventfd|getuid)|time\.(clock_gettime|CLOCK_)\w*"
-        r"|select\.e?poll|(has|get)attr\((os|time|select|socket|signal|errno), .*|'/proc/.*"
+        r"|select\.e?poll|(has|get)attr\((os|time|select|socket|signal|errno), .*"
     )
-    kinds = ast.Import | ast.ImportFrom | ast.Attribute | ast.Call | ast.Constant
+    allowed = "hasattr(os, 'register_at_fork')"  # `system` imports `fork`
 
     def depends(node: ast.AST) -> object:
-        text = ast.unparse(node) if isinstance(node, kinds) else ""
-        return (
-            pattern.fullmatch(text) and text != "hasattr(os, 'register_at_fork')"
-        )  # `system` imports `fork`
+        match node:
+            case ast.Attribute():
+                return pattern.fullmatch(_dotted(node))
+            case ast.Constant(str(text)):
+                return text.startswith("/proc/")
+            case ast.Import() | ast.ImportFrom() | ast.Call(ast.Name("hasattr" | "getattr")):
+                return pattern.fullmatch(ast.unparse(node)) and ast.unparse(node) != allowed
+        return False
 
-    only_for_linux = ("tests/faults/rig", "testing/databases.py")
+    only_for_linux = "testing/databases.py"
     replaces_the_clocks = "testing/simulation/standard.py"
-    assert _find(depends, "system.py", replaces_the_clocks, *only_for_linux) == []
+    assert _find(depends, "system.py", replaces_the_clocks, only_for_linux) == []
 
 
 def test_requests_about_outcomes_go_to_all_shards() -> None:
