@@ -31,6 +31,7 @@ demo: $(STAMP)
 # One process more than there are processors, because tests often wait. `.venv/bin/pytest` runs them one after another.
 WORKERS ?= $(shell expr $$(getconf _NPROCESSORS_ONLN) + 1)
 # CELLS=all runs the whole matrix of the contract suite, and nothing else. Without it, one column and a sample of the others run.
+# CELLS=rest runs the cells that `make test` leaves out.
 CELLS ?= $(or $(LOG),$(if $(SHARDS),shards))
 test: $(CORE)
 	$(RUN) -m pytest --numprocesses $(WORKERS) --dist worksteal -m "not slow" $(if $(CELLS),--cells $(CELLS) tests/contract) $(ARGS)

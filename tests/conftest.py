@@ -74,6 +74,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--cells",
         default="sample",
-        choices=["sample", "all", "local", "members", "etcd", "shards"],
+        choices=["sample", "rest", "all", "local", "members", "etcd", "shards"],
         help="which cells of the contract suite run: see tests/contract/conftest.py",
     )

@@ -10,7 +10,7 @@ A cell is a face (threads or asyncio) and a backend (local, members, etcd or sha
 - A test without `cluster` makes its own clusters, processes or simulation, and runs once.
 
 `--cells all` runs every cell, and `--cells etcd` those of one backend. The default runs each test in its first cell, and a
-fixed sample of the others.
+fixed sample of the others. `--cells rest` runs exactly what the default leaves out.
 """
 
 from __future__ import annotations
@@ -49,12 +49,20 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     elif metafunc.definition.get_closest_marker("threads_only"):
         faces = ["threads"]
     cells = [Cell(face, backend) for backend in BACKENDS for face in faces]
+    rest = [cell for cell in cells[1:] if not _is_in_sample(metafunc.definition.name, cell)]
     wanted = metafunc.config.getoption("--cells")
     if wanted == "sample":
-        cells[1:] = [cell for cell in cells[1:] if _is_in_sample(metafunc.definition.name, cell)]
+        cells = [cell for cell in cells if cell not in rest]
+    elif wanted == "rest":
+        cells = rest
     elif wanted != "all":
         cells = [cell for cell in cells if cell.backend == wanted]
     metafunc.parametrize("cell", cells, ids="-".join)
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
+    if config.getoption("--cells") == "rest":
+        items[:] = [item for item in items if "cell" in item.fixturenames]
 
 
 def _is_in_sample(test: str, cell: Cell) -> bool:
