@@ -158,12 +158,11 @@ def is_importing() -> bool:
     """
     Whether an import runs the calling code. Then the code cannot know what this process is for.
 
-    Not so if a worker of gunicorn or uvicorn imports its application: that process is there to serve.
+    Not so if a worker of gunicorn, uvicorn or Django's runserver imports its application: that process is there to serve.
     """
     frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
-    if any(
-        frame.f_globals.get("__name__") in ("gunicorn.workers.base", "uvicorn.server") for frame in frames
-    ):
+    servers = ("gunicorn.workers.base", "uvicorn.server", "django.core.servers.basehttp")
+    if any(frame.f_globals.get("__name__") in servers for frame in frames):
         return False
     return any(frame.f_code.co_filename.startswith("<frozen importlib") for frame in frames)
 

@@ -2,7 +2,7 @@
 The table of all settings, and the code that reads them from arguments, a TOML file and the environment.
 
 Of these three sources, the first one that has a setting wins. Options of the command line count as arguments. This module
-only converts values: the classes of `coordlib.config` check them.
+only converts values: the classes of `coordlib.config` check them. `local_dir` stands for all settings that name a cluster.
 """
 
 from __future__ import annotations
@@ -10,10 +10,12 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Container, Iterable, Mapping
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from coordlib.config import ClientSettings, Timing, check_secrets
 from coordlib.errors import ConfigError
+from coordlib.wire.keys import generate_secret
 
 
 class Kind(NamedTuple):
@@ -62,7 +64,7 @@ BOTH: Final = MEMBER | CLIENT
 
 
 class Setting(NamedTuple):
-    """A row of the table. Its name is also the argument and the key in TOML: see `option_of` and `_variable_of`."""
+    """A row of the table. Its name is also the argument and the key in TOML: see `option_of` and `variable_of`."""
 
     kind: Kind
     roles: frozenset[str]
@@ -82,6 +84,7 @@ SETTINGS: Final = {
     "secret": Setting(TEXTS, BOTH, None),
     "secret_file": Setting(PATH, BOTH, "a file with the secret, or several, newest first"),
     "data_dir": Setting(PATH, MEMBER, "the directory of this member; no other node uses it"),
+    "local_dir": Setting(PATH, BOTH, "for development and tests: a whole cluster in this directory"),
     "bind": Setting(TEXT, MEMBER, "listen here instead of at this member's endpoint"),
     "transport": Setting(TEXT, BOTH, "name of the transport", "zmq"),
     "isolation": Setting(TEXT, MEMBER, "run the member in a 'process' of its own, or on a 'thread'"),
@@ -100,6 +103,8 @@ SETTINGS: Final = {
 # A source that has one setting of such a group hides the whole group in the weaker sources.
 _SECRET: Final = ("secret", "secret_file")
 _ADDRESSES: Final = ("endpoints", "members", "log")
+
+NOT_WITH_LOCAL_DIR: Final = ("cluster", "node", "data_dir", "bind", *_SECRET, *_ADDRESSES)
 
 _TIMES: Final = (
     "heartbeat",
@@ -121,7 +126,7 @@ def option_of(name: str) -> str:
     return f"--{name.replace('_', '-')}"
 
 
-def _variable_of(name: str) -> str:
+def variable_of(name: str) -> str:
     return f"COORDLIB_{name.upper()}"
 
 
@@ -202,7 +207,7 @@ def _load(
     path: FilePath | None,
     environment: Mapping[str, str] | None,
 ) -> dict[str, Any]:
-    """Merge the sources, and replace `secret_file` by `secret`."""
+    """Merge the sources, and replace `local_dir` and `secret_file` by what they stand for."""
     names = [name for name, setting in SETTINGS.items() if role <= setting.roles]
     values = _read_environment(os.environ if environment is None else environment, names)
     in_file = {} if path is None else _read_file(os.fspath(path), names)
@@ -210,6 +215,14 @@ def _load(
     for stronger in (in_file, given):
         hidden = {name for group in groups if stronger.keys() & group for name in group}
         values = {name: value for name, value in values.items() if name not in hidden} | stronger
+    if "local_dir" in values:
+        # A stray `local_dir` in production would give each host its own locks. So it hides no other setting.
+        if others := [name for name in NOT_WITH_LOCAL_DIR if name in values]:
+            raise ConfigError(
+                f"local_dir (COORDLIB_LOCAL_DIR) makes a cluster for development, but these settings name another one: "
+                f"{', '.join(others)}. Remove either them or local_dir"
+            )
+        values |= _local_cluster(os.path.abspath(values.pop("local_dir")))
     if "secret_file" in values:
         if "secret" in values:
             raise ConfigError("give secret or secret_file, not both")
@@ -217,11 +230,33 @@ def _load(
     return values
 
 
+def _local_cluster(directory: str) -> dict[str, Any]:
+    """The settings of a cluster with one member and no port. The first process makes its directory and its secret."""
+    import tempfile  # only for development
+
+    secret_file = f"{directory}/secret"
+    try:
+        os.makedirs(directory, 0o700, exist_ok=True)
+        with tempfile.NamedTemporaryFile(dir=directory, buffering=0) as draft, suppress(FileExistsError):
+            draft.write(generate_secret(os.urandom).encode())
+            os.link(draft.name, secret_file)  # atomic, so all processes read the same
+    except OSError as exc:
+        raise ConfigError(f"cannot write to local_dir {directory}: {exc.strerror or exc}") from exc
+    return {
+        "cluster": "local",
+        "node": "local",
+        "members": {"local": f"ipc://{directory}/endpoint"},
+        "secret_file": secret_file,
+        "data_dir": f"{directory}/data",
+    }
+
+
 def _require(values: Mapping[str, object], names: Iterable[str]) -> None:
     if missing := [name for name in names if name not in values]:
         raise ConfigError(
-            f"missing settings: {', '.join(missing)}. Set {', '.join(map(_variable_of, missing))}, or give them as "
-            f"arguments, in the file of settings, or as the options {', '.join(map(option_of, missing))}"
+            f"missing settings: {', '.join(missing)}. Set {', '.join(map(variable_of, missing))}, or give them as "
+            f"arguments, in the file of settings, or as the options {', '.join(map(option_of, missing))}. "
+            "For development, COORDLIB_LOCAL_DIR=.coordlib is enough; for tests, pytest --coordlib-local"
         )
 
 
@@ -233,7 +268,7 @@ def _read_environment(environment: Mapping[str, str], names: Container[str]) -> 
         if variable.startswith("COORDLIB_") and text != "" and not _is_service_link(variable, text):
             name = variable.removeprefix("COORDLIB_").lower()
             if name not in known:
-                hint = _did_you_mean(name, known, _variable_of)
+                hint = _did_you_mean(name, known, variable_of)
                 raise ConfigError(f"unknown environment variable {variable}: {hint}")
             if name in names:
                 found[name] = convert(name, text, variable)

@@ -28,7 +28,7 @@ ARROWS: dict[str, set[str]] = {
     "sharding": {"errors"},
     "quotas": {"errors"},
     "config": {"errors", "sharding"},
-    "settings": {"errors", "config"},
+    "settings": {"errors", "config", "wire"},
     "ids": {"errors", "fork", "system"},
     "raft": BASE,
     "machine": BASE,
@@ -49,6 +49,7 @@ ARROWS: dict[str, set[str]] = {
     "testing": BASE
     | {
         "config",
+        "settings",
         "raft",
         "machine",
         "eventual",
@@ -62,7 +63,7 @@ ARROWS: dict[str, set[str]] = {
         "ids",
         "<top>",
     },
-    "contrib": BASE | {"config", "txn", "api", "<top>"},
+    "contrib": BASE | {"config", "ids", "txn", "api", "<top>"},
     "<top>": {"api", "errors", "ids"},
 }
 

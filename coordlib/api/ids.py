@@ -24,6 +24,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from datetime import datetime
+from functools import partial
 from typing import Any, Final, NamedTuple, Self, TypeVar, cast
 
 from coordlib.api.core.base import Node, ask_gen
@@ -48,7 +49,7 @@ from coordlib.ops.request import FOREVER_MS, Join, OpGen, Pause, Request, wake_a
 from coordlib.system import nanosecond_clock
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["AsyncIds", "Generators", "Ids"]
+__all__ = ["AsyncIds", "Generators", "Ids", "deconstruct_default"]
 
 log = logging.getLogger("coordlib")
 
@@ -400,6 +401,15 @@ class _IdsBase:
         return dataclasses.replace(info, node=owner)
 
 
+def deconstruct_default(name: str, layout: Layout) -> tuple[str, tuple[str], dict[str, Any]]:
+    """The call that Django writes into a migration for `default=ids.mint`. It asks the default's `deconstruct()`."""
+    return (
+        "coordlib.contrib.django.id_default",
+        (name,),
+        {} if layout == DEFAULT else dataclasses.asdict(layout),
+    )
+
+
 class Ids(_IdsBase):
     """
     A generator of ids: 64 bits, positive, unique in the cluster under this name, for threads. Thread-safe.
@@ -429,6 +439,7 @@ class Ids(_IdsBase):
         self._in_blocks: dict[int, bool] = {}  # threads that are in mint_many()
         # Directly the minter's method: a method in between would take a fifth longer.
         self.mint = self.next = self._minter.mint  # type: ignore[method-assign]
+        vars(self.mint)["deconstruct"] = partial(deconstruct_default, self.name, layout)
 
     def _wait_for(self, need: NeedsWindow | NeedsWait) -> None:
         if threading.get_ident() in self._in_blocks:
@@ -437,7 +448,7 @@ class Ids(_IdsBase):
 
     def mint(self) -> int:
         """
-        A new id.
+        A new id. This method can be the default of a Django field or of a SQLAlchemy column.
 
         Raises:
             IdLeaseExpired: The window has ended, and no other was granted within the cluster's `request_timeout`.

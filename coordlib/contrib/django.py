@@ -1,8 +1,9 @@
-"""Django: locks, and transactions over HTTP, on the cluster that the setting `COORDLIB_HANDLE` names."""
+"""Django: locks, ids, and transactions over HTTP, on the cluster that the setting `COORDLIB_HANDLE` names."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from asgiref.sync import async_to_sync, iscoroutinefunction, markcoroutinefunction, sync_to_async
@@ -10,13 +11,38 @@ from django.conf import settings
 from django.core.handlers.exception import response_for_exception
 from django.http import HttpResponse
 
+from coordlib.api.cluster.cluster import Cluster
+from coordlib.api.ids import deconstruct_default
 from coordlib.api.locks.lock import Lock
 from coordlib.contrib.common import cluster_of
 from coordlib.contrib.web import ENVIRON_KEY, VOTE_HEADER, Answer, call_name, note_status
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted
+from coordlib.ids.layout import DEFAULT, Layout
 from coordlib.txn.resources.django import Django, aliases_of
 
-__all__ = ["TransactionMiddleware", "lock", "register_databases"]
+__all__ = ["TransactionMiddleware", "id_default", "lock", "register_databases"]
+
+
+def _cluster() -> Cluster:
+    return cluster_of(getattr(settings, "COORDLIB_HANDLE", None))
+
+
+def id_default(name: str, /, **layout_fields: Any) -> Callable[[], int]:
+    """
+    The default of a field, which mints from the ids `name`. Migrations have this in place of `cluster.ids(name).mint`.
+
+    It looks for the cluster only when it mints.
+
+    Args:
+        layout_fields: The arguments of a `Layout`, if it is not the default one.
+    """
+    layout = Layout(**layout_fields) if layout_fields else DEFAULT
+
+    def mint() -> int:
+        return _cluster().ids(name, layout=layout).mint()
+
+    vars(mint)["deconstruct"] = partial(deconstruct_default, name, layout)
+    return mint
 
 
 def lock(name: str, **options: Any) -> Lock:
@@ -28,7 +54,7 @@ def lock(name: str, **options: Any) -> Lock:
     Raises:
         ConfigError: The setting names no `Cluster`.
     """
-    return cluster_of(getattr(settings, "COORDLIB_HANDLE", None)).lock(name, **options)
+    return _cluster().lock(name, **options)
 
 
 def register_databases() -> None:
@@ -40,7 +66,7 @@ def register_databases() -> None:
     Raises:
         ConfigError: The setting is wrong.
     """
-    cluster = cluster_of(getattr(settings, "COORDLIB_HANDLE", None))
+    cluster = _cluster()
     databases = getattr(settings, "COORDLIB_DATABASES", {alias: {} for alias in settings.DATABASES})
     if not isinstance(databases, dict) or not all(isinstance(each, dict) for each in databases.values()):
         raise ConfigError(
@@ -67,7 +93,7 @@ class TransactionMiddleware:
         self._is_async = iscoroutinefunction(get_response)
         if self._is_async:
             markcoroutinefunction(self)
-        self._cluster = cluster_of(getattr(settings, "COORDLIB_HANDLE", None))
+        self._cluster = _cluster()
         register_databases()
         self._cluster.is_ready()  # starts it: branches of a dead worker must not wait for the next transaction
 

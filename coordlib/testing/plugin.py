@@ -1,4 +1,4 @@
-"""The pytest plugin: the fixtures `cluster` and `sim`, the marker `coordlib`, the option `--coordlib-seed`.
+"""The pytest plugin: the fixtures `cluster` and `sim`, the marker `coordlib`, the options `--coordlib-*`.
 
 pytest imports this module at each start, in every project that has coordlib installed. So it must be cheap, and do nothing
 until a test uses a fixture.
@@ -6,11 +6,16 @@ until a test uses a fixture.
 
 from __future__ import annotations
 
+import atexit
+import shutil
+import tempfile
 from collections.abc import Generator, Iterator
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
 import pytest
+
+from coordlib import fork
 
 if TYPE_CHECKING:
     import coordlib
@@ -25,7 +30,12 @@ _FAILURE: Final = pytest.StashKey[BaseException]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    group = parser.getgroup("coordlib", "simulated clusters (coordlib)")
+    group = parser.getgroup("coordlib", "clusters for tests (coordlib)")
+    group.addoption(
+        "--coordlib-local",
+        action="store_true",
+        help="Let Cluster.from_env() and connect() use a temporary cluster, whatever the environment names.",
+    )
     group.addoption(
         "--coordlib-seed",
         type=int,
@@ -33,6 +43,28 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         metavar="N",
         help="Run the simulations of the fixture `sim` with this seed only.",
     )
+
+
+@pytest.hookimpl(
+    wrapper=True
+)  # so it runs before other plugins import the application, as pytest-django does
+def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None, None, None]:
+    if early_config.known_args_namespace.coordlib_local:
+        from coordlib.settings import NOT_WITH_LOCAL_DIR, variable_of
+
+        patch = pytest.MonkeyPatch()
+        early_config.add_cleanup(patch.undo)
+        for name in NOT_WITH_LOCAL_DIR:
+            patch.setenv(variable_of(name), "")  # not deleted, or a .env file would set it again
+        directory = tempfile.mkdtemp(prefix="coordlib-")
+        patch.setenv(variable_of("local_dir"), directory)
+        atexit.register(_remove, directory, fork.process())  # after the handles, which close at the exit, too
+    return (yield)
+
+
+def _remove(directory: str, owner: object) -> None:
+    if fork.process() is owner:  # not in a forked child
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -43,7 +43,7 @@ def connect(monkeypatch: pytest.MonkeyPatch) -> Any:
 
 def test_the_arguments_of_a_member_are_those_of_the_table() -> None:
     parameters = inspect.signature(coordlib.Cluster).parameters
-    assert OF_MEMBERS - {"cluster", "secret_file"} == parameters.keys() - {"name"}
+    assert OF_MEMBERS - {"cluster", "secret_file", "local_dir"} == parameters.keys() - {"name"}
     for name in OF_MEMBERS:
         if SETTINGS[name].default is not None:
             assert SETTINGS[name].default == parameters[name].default, name
@@ -52,7 +52,7 @@ def test_the_arguments_of_a_member_are_those_of_the_table() -> None:
 def test_the_arguments_of_a_client_are_those_of_the_table() -> None:
     """Each defaults to None, or it would hide its variable."""
     parameters = inspect.signature(coordlib.connect).parameters
-    expected = dict.fromkeys(OF_CLIENTS - {"members", "log", "secret_file"}) | {"name": ""}
+    expected = dict.fromkeys(OF_CLIENTS - {"members", "log", "secret_file", "local_dir"}) | {"name": ""}
     assert expected == {name: parameter.default for name, parameter in parameters.items()}
 
 
@@ -152,3 +152,25 @@ def test_a_client_refuses_a_misspelt_variable(environment: dict[str, str]) -> No
     environment["COORDLIB_SESION_TTL"] = "5"
     with pytest.raises(coordlib.ConfigError, match="did you mean COORDLIB_SESSION_TTL"):
         coordlib.connect(ENDPOINT, cluster="shop", secret=SECRET)
+
+
+def test_handles_with_one_local_dir_share_a_cluster_that_outlives_them(
+    environment: dict[str, str], tmp_path: Path
+) -> None:
+    environment.clear()
+    with pytest.raises(coordlib.ConfigError, match=r"missing settings.*COORDLIB_LOCAL_DIR"):
+        coordlib.Cluster.from_env()
+    environment.update(COORDLIB_LOCAL_DIR=str(tmp_path / "new"), COORDLIB_ISOLATION="thread")
+    with coordlib.Cluster.from_env() as first, coordlib.Cluster.from_env() as second, first.lock("job"):
+        assert second.lock("job").locked()
+        second.map("m")["k"] = 1
+    with coordlib.connect() as alone:
+        assert alone.map("m")["k"] == 1
+
+
+def test_local_dir_is_refused_beside_a_real_cluster(environment: dict[str, str], tmp_path: Path) -> None:
+    environment["COORDLIB_LOCAL_DIR"] = str(tmp_path / "new")
+    for make in (coordlib.Cluster.from_env, coordlib.connect):
+        with pytest.raises(coordlib.ConfigError, match=r"name another one: cluster, .*members"):
+            make()
+    assert not (tmp_path / "new").exists()

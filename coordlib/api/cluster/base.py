@@ -149,6 +149,8 @@ class ClusterBase:
         """
         A member as described by COORDLIB_CLUSTER, _NODE, _MEMBERS, _SECRET, _DATA_DIR and so on.
 
+        For development and tests, COORDLIB_LOCAL_DIR replaces them: all processes that name this directory share a cluster.
+
         Raises:
             ConfigError: A variable is missing, unknown or wrong.
         """
@@ -184,6 +186,7 @@ class ClusterBase:
         A client, without a vote and a disk: for hosts that have no member. Nothing is started.
 
         A setting that is not given comes from its COORDLIB_* variable, or else has the same default as for members.
+        With COORDLIB_LOCAL_DIR there is no other host, so the handle keeps the member running, as one of `from_env` does.
 
         Args:
             endpoints: Of some members ("tcp://10.0.0.1:7400,tcp://10.0.0.2:7400"). They tell it the others. By default
@@ -196,7 +199,11 @@ class ClusterBase:
             ConfigError: A setting is missing or wrong, or a COORDLIB_* variable is unknown.
         """
         cluster, name = plain_name(cluster), plain_name(name)
-        settings = make_client_settings(load_client(locals()), name)
+        arguments = dict(locals())
+        values = load_client(arguments)
+        if "data_dir" in values:  # from `local_dir`
+            return cls(**load_member(arguments))
+        settings = make_client_settings(values, name)
         _check_secrets_and_transport(settings)
         return cls._client(settings)
 

@@ -1,12 +1,14 @@
-"""Locks for Django."""
+"""Locks and ids for Django."""
 
 from __future__ import annotations
 
 import pytest
 from django.conf import LazySettings
+from django.db.migrations.serializer import serializer_factory
 
 import coordlib
 from coordlib.contrib.django import lock
+from coordlib.ids import DEFAULT, JS53, Layout
 
 pytestmark = pytest.mark.threads_only("the adapter takes a Cluster")
 
@@ -25,6 +27,20 @@ def test_the_lock_is_that_of_the_cluster_in_the_settings(
     with lock("report", timeout=1):
         assert cluster.lock("report").locked()
     assert not cluster.lock("report").locked()
+
+
+@pytest.mark.parametrize("layout", [DEFAULT, JS53], ids=["default", "js53"])
+def test_a_migration_mints_the_ids_of_its_model(
+    cluster: coordlib.Cluster, layout: Layout, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Loading it needs no cluster, and `makemigrations` finds no change."""
+    ids = cluster.ids("orders", layout=layout)
+    written = serializer_factory(ids.mint).serialize()
+    configure(monkeypatch, "no.such:cluster")
+    loaded = eval(written[0], {"coordlib": coordlib})
+    assert serializer_factory(loaded).serialize() == written
+    configure(monkeypatch, cluster)
+    assert ids.mint() < loaded() < ids.mint()
 
 
 @pytest.mark.parametrize("handle", ["no.such:cluster", "os:path", coordlib.AsyncCluster.local()])

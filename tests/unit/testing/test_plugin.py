@@ -63,6 +63,28 @@ def test_cluster_is_a_started_local_cluster(pytester: pytest.Pytester) -> None:
     run(pytester).assert_outcomes(passed=2)
 
 
+@pytest.mark.slow
+def test_an_application_gets_a_local_cluster_instead_of_the_real_one(
+    pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It need not close its handle. The directory is gone afterwards."""
+    monkeypatch.setenv("COORDLIB_MEMBERS", "a=tcp://10.0.0.1:7400")
+    monkeypatch.setenv("TMPDIR", str(temporary := pytester.mkdir("temporary")))
+    pytester.makeini("[pytest]\naddopts = --coordlib-local")
+    pytester.makepyfile(
+        shop="import coordlib; cluster = coordlib.Cluster.from_env()",
+        conftest="import shop",
+        test_shop="""
+        from shop import cluster
+
+        def test_it():
+            assert cluster.counter("orders").add() == 1
+        """,
+    )
+    pytester.runpytest_subprocess().assert_outcomes(passed=1)
+    assert list(temporary.glob("coordlib-*")) == []
+
+
 def test_the_marker_sets_the_seeds_and_the_simulation(pytester: pytest.Pytester) -> None:
     """The nearest marker wins. Each test has its own first seed, the same in every run."""
     pytester.makepyfile(

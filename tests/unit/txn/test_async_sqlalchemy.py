@@ -8,10 +8,11 @@ from typing import Any, assert_type
 
 import psycopg
 import pytest
-from sqlalchemy import event, select, text
+from sqlalchemy import Column, MetaData, Table, Text, event, select, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+from sqlalchemy.util import await_only
 
 from coordlib import AsyncCluster
 from coordlib.errors import TransactionAborted, UsageError
@@ -186,3 +187,13 @@ def test_a_prepared_branch_outlives_its_connection(run: Run, names: Names, finis
             await branch.acommit()
 
     assert run(scenario) == ["a"]
+
+
+def test_a_column_mints_its_default(run: Run) -> None:
+    async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
+        ids = cluster.ids()
+        name = Column("name", Text, default=lambda: str(await_only(ids.mint())))
+        async with cluster.transaction() as tx:
+            await (await tx.enlist(rows)).execute(Table("async_row", MetaData(), name).insert())
+
+    assert [name.isdecimal() for name in run(scenario)] == [True]
