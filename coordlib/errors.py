@@ -247,10 +247,15 @@ class KeyExists(DefiniteError):
 
 
 class RevisionCompacted(DefiniteError):
-    """This revision is no longer kept. `oldest` is the first one that is."""
+    """This revision, position or version is no longer kept, or a restore has lost it. `oldest` is the next one that is kept."""
 
     code = "compacted"
     retryable = True
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether a restore has lost it. Then the caller has seen writes that are gone."""
+        return "kept" in self.details
 
 
 class WaitTimeout(DefiniteError, TimeoutError):

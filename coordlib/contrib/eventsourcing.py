@@ -39,9 +39,8 @@ def _translated() -> Iterator[None]:
     except coordlib.VersionConflict as error:
         raise IntegrityError(str(error)) from error
     except coordlib.RevisionCompacted as error:
-        raise persistence.DataError(
-            f"keep_events has dropped events ({error}): let the cluster keep all"
-        ) from error
+        text = f"keep_events has dropped events ({error}): let the cluster keep all"
+        raise persistence.DataError(str(error) if error.is_lost else text) from error
     except coordlib.TransactionConflict:
         raise  # the caller's own transaction needs it to run again
     except coordlib.UsageError as error:

@@ -322,7 +322,7 @@ class Machine:
 
     @property
     def progress(self) -> Progress:
-        return Progress(self.applied_index, self.kind(Streams).next - 1)
+        return Progress(self.applied_index, self.kind(Streams).newest)
 
     def topics(self, query: bytes) -> Topics:
         """Which `news` may end the wait for a query. `wait_condition` has returned None for it."""

@@ -33,6 +33,7 @@ from coordlib.machine.commands import (
 )
 from coordlib.machine.cursor import Cursor
 from coordlib.machine.expiry import EXPIRY_BYTES, ExpiryIndex, KeyExpiry
+from coordlib.machine.gaps import Gaps, check_not_lost
 from coordlib.machine.history import DROPS_MAX, Change, History, Rewind
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.ledger import Ledger
@@ -110,7 +111,7 @@ def split_page(rows: list[Any], up_to: int) -> tuple[list[Any], list[Any]]:
 class Maps(Kind):
     """All maps."""
 
-    FIELDS = ("revisions", "forgotten", "cleared")
+    FIELDS = ("revisions", "forgotten", "cleared", "gaps")
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -121,6 +122,7 @@ class Maps(Kind):
         self.expiries = ExpiryIndex(context)
         self.forgotten = 0  # the last revision at which a map was changed that has no history any more
         self.cleared: dict[bytes, bytes] = {}  # map -> the key from which on it may have obsolete expiries
+        self.gaps: Gaps = []  # in revisions
         self._cursors: OrderedDict[tuple[bytes, int], Cursor] = OrderedDict()
         self._recent: deque[tuple[int, bytes]] = deque(maxlen=_RECENT_MAX)  # revision, map; not replicated
 
@@ -709,7 +711,7 @@ class Maps(Kind):
 
         Raises:
             RevisionCompacted: Changes after `since` are no longer known, of the maps in `names`. `oldest` is the first
-                revision to ask for.
+                revision to ask for. Or `since` is lost: see `check_not_lost`.
         """
         limit_bytes = min(limit_bytes, PAGE_BYTES_MAX)
         up_to = self.context.index if until is None else min(until, self.context.index)
@@ -753,6 +755,7 @@ class Maps(Kind):
         self, names: bytes, since: int, start: bytes, stop: bytes | None
     ) -> Iterator[tuple[bytes, Change]]:
         """Map and change, in the order of the log. Raises as `changes` does."""
+        check_not_lost(self.gaps, "revision", since)
         since = max(since, self.context.quiet.revision)
         found: list[Iterator[tuple[bytes, Change]]] = []
         lost: dict[bytes, int] = {}
@@ -805,7 +808,7 @@ class Maps(Kind):
 
         Raises:
             UsageError: The revision `at` is in the future.
-            RevisionCompacted: It is older than the history, which begins at `oldest`.
+            RevisionCompacted: It is older than the history, which begins at `oldest`; or it is lost.
         """
         if at is not None:
             self._check_revision(name, at)
@@ -826,10 +829,8 @@ class Maps(Kind):
         return rows, False
 
     def _check_revision(self, name: bytes, revision: int) -> None:
-        """
-        Raises:
-            UsageError, RevisionCompacted: See `versions`.
-        """
+        """Raises as `versions` does."""
+        check_not_lost(self.gaps, "revision", revision)
         present = self.context.index
         if revision > present:
             raise UsageError(f"revision {revision} is in the future: the present one is {present}")

@@ -1,7 +1,10 @@
 """Event streams: events are appended, and never changed.
 
 An event has a *version*, which counts the events of its stream, and a *position*, which counts those of all streams. Both
-begin with 1, have no gaps, and never begin again: not after a delete, and not when old events are dropped.
+begin with 1, and never begin again: not after a delete, and not when old events are dropped.
+
+Only a restore skips positions (see `gaps`). The state and the files count events without these gaps. So the positions in
+arguments and replies are translated, and a stored event has its own one as applications see it.
 
 Events themselves are not in the state. Applying a command emits them as an effect (`EventsAppended`). The member
 keeps them in files, where queries read them (`Context.events`). So memory holds only the end of each stream: its version
@@ -37,6 +40,7 @@ from coordlib.machine.commands import (
     write,
 )
 from coordlib.machine.effects import EventsAppended
+from coordlib.machine.gaps import Gaps, check_not_lost, with_gaps, without_gaps
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, Limits
 from coordlib.machine.table import BytesTable
@@ -149,9 +153,20 @@ class Streams(Kind):
         times: Log time of some positions, ascending. They are `step_ms` apart.
         last_hidden: No event after this position is of a deleted stream.
         next_slot: Of `slots`, a ring buffer of the keys of `receipts`.
+        gaps: The positions that restores have skipped.
     """
 
-    FIELDS = ("first", "next", "keep_events", "keep_ms", "step_ms", "last_hidden", "next_slot", "times")
+    FIELDS = (
+        "first",
+        "next",
+        "keep_events",
+        "keep_ms",
+        "step_ms",
+        "last_hidden",
+        "next_slot",
+        "times",
+        "gaps",
+    )
     TABLES = ("streams", "deleted", "receipts", "slots")
 
     def __init__(self, context: Context) -> None:
@@ -167,6 +182,18 @@ class Streams(Kind):
         self.step_ms = 1000
         self.times: dict[int, int] = {}
         self.last_hidden = self.next_slot = 0
+        self.gaps: Gaps = []
+
+    @property
+    def newest(self) -> int:
+        """The position of the newest event, as applications see it."""
+        return with_gaps(self.gaps, self.next - 1)
+
+    def skip_to(self, resumed: int) -> None:
+        """Record a restore: the next event comes after this position."""
+        kept = with_gaps(self.gaps, self.next) - 1
+        if resumed > kept:
+            self.gaps.append([kept, resumed])
 
     # --- commands -----------------------------------------------------------------------------------------
 
@@ -194,7 +221,7 @@ class Streams(Kind):
         _check_version(self._version(stream), expected)
         self.context.check_room(growth)
         self.change(changes)
-        return self._version(stream), self.next - 1, self.context.index
+        return self._version(stream), self.newest, self.context.index
 
     @append.before_append
     def _check_append(self, stream: bytes, expected: int, events: Events, digest: int) -> None:
@@ -227,7 +254,7 @@ class Streams(Kind):
         """
         self.keep_events, self.keep_ms = events, age_ms
         self._drop_old()
-        return (self.first,)
+        return (with_gaps(self.gaps, self.first),)
 
     # --- in transactions ----------------------------------------------------------------------------------
 
@@ -268,20 +295,29 @@ class Streams(Kind):
     def change(self, changes: Changes) -> None:
         date_ms = self.context.date_ms
         self._note_time()
+        skipped = with_gaps(self.gaps, self.next) - self.next
         for name, (events, appends) in changes.items():
             version, trail = self._end(name)
             position = self.next
             if appends:
                 places = {event[0]: place for place, event in enumerate(events)}
                 for id, digest, last in appends:
-                    receipt = _RECEIPT.pack(digest, version + 1 + places[last], position + places[last])
+                    place = places[last]
+                    receipt = _RECEIPT.pack(digest, version + 1 + place, position + skipped + place)
                     self._keep_receipt(id + name, receipt)
             stored = []
             for id, type, data, metadata in events:
                 version += 1
                 kind = type.encode()
                 head = _EVENT.pack(
-                    position, version, date_ms, id, len(name), len(kind), len(metadata), len(trail) // 8
+                    position + skipped,
+                    version,
+                    date_ms,
+                    id,
+                    len(name),
+                    len(kind),
+                    len(metadata),
+                    len(trail) // 8,
                 )
                 stored.append(b"".join((head, trail, name, kind, metadata, data)))
                 levels = 1 if version % STRIDE else _levels(version)
@@ -372,14 +408,14 @@ class Streams(Kind):
             types: Only events of these types. None given: of all types.
 
         Raises:
-            RevisionCompacted: Events after this position were dropped.
+            RevisionCompacted: Events after this position were dropped, or it is lost.
         """
         after = max(after, self.context.quiet.position)
         position = self._following(after, is_whole)
         if position >= self.next:
             return after, []
         events = self.context.events.read(position, self.next - position, min(limit_bytes, PAGE_BYTES_MAX))
-        after = position + len(events) - 1
+        after = with_gaps(self.gaps, position + len(events) - 1)
         return after, self._wanted(position, events, category, types)
 
     @feed.waits_for
@@ -392,7 +428,10 @@ class Streams(Kind):
     def _is_feed_pending(
         self, after: int, category: bytes | None, types: Sequence[str], limit_bytes: int, is_whole: bool
     ) -> bool:
-        return after >= self.next - 1
+        try:
+            return self._following(after, is_whole) >= self.next
+        except RevisionCompacted:
+            return False
 
     @query(90)
     def listing(self, after: Name | None = None, limit: Uint = 1000) -> Reply:
@@ -403,13 +442,13 @@ class Streams(Kind):
             if len(rows) == limit:
                 return rows, True
             end = self._end(name)
-            rows.append((name, end.version, end.position()))
+            rows.append((name, end.version, with_gaps(self.gaps, end.position())))
         return rows, False
 
     @query(91)
     def span(self) -> Reply:
-        """Reply: position of the oldest event that is kept, of the newest event, and the arguments of `retain`."""
-        return self.first, self.next - 1, self.keep_events, self.keep_ms
+        """Reply: position of the oldest event that is kept, of the newest event, the arguments of `retain`, and the gaps."""
+        return with_gaps(self.gaps, self.first), self.newest, self.keep_events, self.keep_ms, self.gaps
 
     @query(92)
     def scan(
@@ -429,7 +468,8 @@ class Streams(Kind):
         Args:
             count: At most so many events are looked at.
         """
-        first, stop = self._following(after), min(before, self.next)
+        gaps = self.gaps
+        first, stop = self._following(after), min(without_gaps(gaps, before), self.next)
         if first >= stop:
             return self.context.index, after, 0, []
         count = min(max(1, count), SCAN_EVENTS_MAX, stop - first)
@@ -437,11 +477,17 @@ class Streams(Kind):
         events = self.context.events.read(position, count, PAGE_BYTES_MAX)
         if not is_backward:
             wanted = self._wanted(position, events, category, types)
-            return self.context.index, position + len(events) - 1, stop, wanted
+            return (
+                self.context.index,
+                with_gaps(gaps, position + len(events) - 1),
+                with_gaps(gaps, stop),
+                wanted,
+            )
         while position + len(events) < stop:  # the page is full, or the file has ended
             position = max(position + len(events), stop - len(events))
             events = self.context.events.read(position, stop - position, PAGE_BYTES_MAX)
-        return self.context.index, after, position, self._wanted(position, events, category, types)[::-1]
+        wanted = self._wanted(position, events, category, types)
+        return self.context.index, after, with_gaps(gaps, position), wanted[::-1]
 
     @query(93)
     def receipt(self, stream: Name, id: Identity) -> Reply:
@@ -469,15 +515,17 @@ class Streams(Kind):
         return visible
 
     def _following(self, after: int, is_whole: bool = False) -> int:
-        """The position that follows another one. Raises as `feed` does."""
-        first = self._oldest
-        if after < first - 1 and (after or is_whole):
+        """Where the files have the event after a position of an application. Raises as `feed` does."""
+        check_not_lost(self.gaps, "position", after)
+        first, following = self._oldest, without_gaps(self.gaps, after) + 1
+        if following < first and (after or is_whole):
+            first = with_gaps(self.gaps, first)
             raise RevisionCompacted(
                 f"the events from position {after + 1} to {first - 1} are no longer kept",
                 revision=after,
                 oldest=first,
             )
-        return max(after + 1, first)
+        return max(following, first)
 
     # --- reading a stream ---------------------------------------------------------------------------------
 

@@ -14,6 +14,7 @@ from itertools import zip_longest
 from typing import Any, Final
 
 from coordlib.errors import CoordError
+from coordlib.machine.commands import UINT_MAX
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.services import Services
@@ -276,14 +277,10 @@ class _Tables:
         return Table("Streams", ("Name", ">Version", ">Position"), rows, "No stream has an event.", has_more)
 
     def _events(self) -> Table:
-        first, last, *_ = self._ask(Streams.span.encode())
-        stored = []
-        if first <= last:
-            # 0 stands for the oldest event, also if appends drop some meanwhile.
-            stored = self._ask(Streams.feed.encode(last - RECENT_MAX if last - RECENT_MAX >= first else 0))[1]
+        *_, stored = self._ask(Streams.scan.encode(0, UINT_MAX, True, None, (), RECENT_MAX))
         rows = [
             (_text(event.stream), event.type, f"{event.position:,}", self._age(event.time_ms))
-            for event in map(StoredEvent.unpack, reversed(stored[-RECENT_MAX:]))
+            for event in map(StoredEvent.unpack, stored)
             if event.stream.startswith(self._prefix)
         ]
         return Table("Recent events", ("Stream", "Type", ">Position", ">Age"), rows)

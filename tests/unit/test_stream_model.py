@@ -14,7 +14,9 @@ import pytest
 import coordlib
 from coordlib.api.core.write_buffer import Enclosing, WriteBuffer
 from coordlib.api.streams.aggregates import SNAPSHOT, _AggregatesBase
+from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import ANY, EXISTS, ReadingAll, _Reading, _StreamBase, keep_events_gen
+from coordlib.api.streams.subscriptions import _SubscriptionBase
 from coordlib.errors import (
     CommitTimeout,
     CoordError,
@@ -27,8 +29,9 @@ from coordlib.errors import (
 from coordlib.machine import Machine
 from coordlib.machine.streams import StoredEvent, Streams
 from coordlib.machine.transactions import Transactions
+from coordlib.node.process.restore import skip_ahead
 from coordlib.ops.request import OpGen, Request
-from coordlib.testing.simulation.processes import ImpatientNode
+from coordlib.testing.simulation.processes import WALL_MS, ImpatientNode
 from coordlib.wire.messages import RequestKind
 from tests.unit.machine.driver import Driver, restore, snapshot
 
@@ -46,17 +49,20 @@ class Queue(coordlib.Aggregate):
 
 @dataclass
 class Model:
-    """Position - 1 is the index of `events`. The value of a snapshot is 0."""
+    """The value of a snapshot is 0."""
 
-    events: list[tuple[str, int, int]] = field(default_factory=list)  # stream, version, value
+    events: dict[int, tuple[str, int, int]] = field(
+        default_factory=dict
+    )  # position -> stream, version, value
+    position: int = 0  # before that of the next event
     deleted: dict[str, int] = field(default_factory=lambda: dict.fromkeys(NAMES, 0))
     results: dict[int, tuple[int, int]] = field(default_factory=dict)  # of appends, by their first value
-    dropped: int = 0
+    dropped: int = 0  # up to this position
     kept: int = 0
 
     def visible(self, name: str) -> list[tuple[int, int, int]]:
         """Position, version and value."""
-        rows = enumerate(self.events, 1)
+        rows = self.events.items()
         return [
             (at, n, value) for at, (stream, n, value) in rows if stream == name and n > self.deleted[name]
         ]
@@ -66,12 +72,14 @@ class Model:
 
     def add(self, name: str, values: list[int]) -> tuple[int, int]:
         start = self.version(name) or self.deleted[name]
-        self.events += [(name, version, value) for version, value in enumerate(values, start + 1)]
+        for version, value in enumerate(values, start + 1):
+            self.position += 1
+            self.events[self.position] = name, version, value
         self.drop()
-        return start + len(values), len(self.events)
+        return start + len(values), self.position
 
     def drop(self) -> None:
-        self.dropped = max(self.dropped, len(self.events) - self.kept if self.kept else 0)
+        self.dropped = max([self.dropped, *list(self.events)[: -self.kept]])
 
 
 class Run:
@@ -85,6 +93,8 @@ class Run:
         self.queues = _AggregatesBase(self.node, Queue, snapshot_every=self.rng.choice((3, 14, 1000)))
         self.appends: list[tuple[str, int, list[int]]] = []
         self.values = 0
+        self.now_ms = WALL_MS
+        self.positions = {0}  # that readers may have stored, also before restores
         self.is_applied = False  # the last command, whatever its caller was told
         self.back_up()
 
@@ -207,9 +217,13 @@ class Run:
     def restore(self) -> None:
         """The cache of the aggregates stays."""
         events, self.model = deepcopy(self.backup[1])
-        sequences = self.driver.sequences
-        self.driver = Driver(machine=restore(self.backup[0], Machine(events=events)))
-        self.driver.events, self.driver.sequences = events, sequences
+        machine = restore(self.backup[0], Machine(events=events))
+        self.now_ms += 1
+        skip_ahead(machine, self.now_ms)
+        self.driver = Driver(machine=machine)
+        self.driver.events, self.session = events, self.driver.open()
+        _, self.model.position = machine.kind(Streams).gaps[-1]
+        assert self.model.position > max(self.positions)
 
     # --- checks
 
@@ -219,11 +233,37 @@ class Run:
             (event.position, event.version, event.data.get("value", 0)) for page in pages for event in page
         ]
 
+    def follow(self, after: int) -> list[int]:
+        subscription = _SubscriptionBase(self.node, after, (), None)
+        return [event.position for event in self.run(subscription._batch_gen())]
+
+    def check_after(self, after: int, kept: list[tuple[int, int, int]], is_backward: bool) -> None:
+        """A reader with a stored position gets all later events, or an error."""
+        model, reading = self.model, ReadingAll(self.node, None, after, is_backward, None, [])
+        own, newest = self.run(ReplicatedStreams(self.node).counts_gen(after))
+        assert newest - own == sum(position > after for position in model.events)
+        is_lost = after > 0 and after not in model.events
+        if is_lost or after < model.dropped:
+            with pytest.raises(RevisionCompacted) as read:
+                self.read(reading)
+            with pytest.raises(RevisionCompacted) as followed:
+                self.follow(after)
+            assert is_lost == read.value.is_lost == followed.value.is_lost
+            after = read.value.oldest - 1
+            if after < model.dropped:
+                return
+            reading = ReadingAll(self.node, None, after, is_backward, None, [])
+        rest = [row for row in kept if row[0] > after]
+        assert rest == self.read(reading)[:: -1 if is_backward else 1]
+        assert [position for position, *_ in rest] == self.follow(after)
+
     def check(self) -> None:
         model, name, is_backward = self.model, self.rng.choice(NAMES), self.rng.random() < 0.5
         order = -1 if is_backward else 1
         kept = sorted(row for each in NAMES for row in model.visible(each) if row[0] > model.dropped)
         assert kept[::order] == self.read(ReadingAll(self.node, None, 0, is_backward, None, []))
+        self.positions.update(model.events)
+        self.check_after(self.rng.choice(sorted(self.positions - {0}) or [0]), kept, is_backward)
         stream, rows = _StreamBase(self.node, name), model.visible(name)
         assert model.version(name) == self.run(stream._version_gen())
         is_whole = not rows or rows[0][0] > model.dropped

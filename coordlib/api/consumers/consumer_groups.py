@@ -28,7 +28,16 @@ from coordlib.api.consumers.handlers import Handler, Handlers
 from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner
 from coordlib.api.core.base import Node, deadline_of, look_gen
 from coordlib.api.core.codec import decode_value, encode_value
-from coordlib.api.core.positions import distance, earliest, index_of, just_before, latest, reaches, storable
+from coordlib.api.core.positions import (
+    distance,
+    earliest,
+    index_of,
+    just_before,
+    latest,
+    part_of,
+    reaches,
+    storable,
+)
 from coordlib.api.core.routing import shard_for
 from coordlib.api.recipes.groups import Roster
 from coordlib.api.recipes.prefixes import EphemeralKey, Items, KeyPrefix, unique_name
@@ -37,7 +46,7 @@ from coordlib.api.streams.stream import Event, ReadingAll, encode_category
 from coordlib.api.streams.subscriptions import _SubscriptionBase
 from coordlib.backoff import backoff
 from coordlib.config import milliseconds
-from coordlib.errors import KeyMissing, UsageError
+from coordlib.errors import KeyMissing, RevisionCompacted, UsageError
 from coordlib.ops.request import FOREVER_MS, Do, OpGen, Pause
 
 __all__ = ["AsyncConsumerGroup", "ConsumerGroup", "ParkedEvent"]
@@ -152,10 +161,12 @@ class _GroupBase(Runner):
 
     def _lag_gen(self) -> OpGen[int]:
         position = yield from self._position_gen()
-        return distance(position, (yield from ReplicatedStreams(self._node).newest_gen()))
+        return distance(*(yield from ReplicatedStreams(self._node).counts_gen(position)))
 
     def _wait_gen(self, position: int, timeout: float | None) -> OpGen[bool]:
         deadline_ms = deadline_of(self._node, timeout)
+        check_gen = partial(ReplicatedStreams(self._node).check_position_gen, position)
+        yield from look_gen(self._node, deadline_ms, check_gen)
         while not reaches((yield from look_gen(self._node, deadline_ms, self._position_gen)), position):
             if self._node.clock() >= deadline_ms:
                 return False
@@ -320,8 +331,7 @@ class Worker:
             if not ready:
                 yield Pause(ROUND_MS / 1000)
                 return
-            self._events._feed.since = earliest(self._done[partition] for partition in ready)
-            events = yield from self._events._batch_gen(min([end_ms, *waiting.values()]))
+            events = yield from self._fetch_gen(ready, min([end_ms, *waiting.values()]))
             end_ms = min(end_ms, self._clock() + ROUND_MS)
             position = self._events.position
             is_noted = False  # whether the claims say that this page is being tried, and that no event is tried alone
@@ -348,6 +358,20 @@ class Worker:
                     ready.remove(partition)
             for partition in ready:
                 self._done[partition] = latest(self._done[partition], position)
+
+    def _fetch_gen(self, partitions: list[str], until_ms: int) -> OpGen[list[Event]]:
+        """The next events after the partition that is furthest behind."""
+        since = self._events._feed.since = earliest(self._done[partition] for partition in partitions)
+        try:
+            return (yield from self._events._batch_gen(until_ms))
+        except RevisionCompacted as error:
+            shard = index_of(error.oldest - 1 - since)
+            if not error.is_lost or part_of(since, shard) == part_of(self._group._after, shard):
+                raise
+            # The claims are on another shard than the events, and were copied later. A group has nothing to rebuild.
+            self._group._warn("has handled events that are lost, and goes on with the new ones", error)
+            self._events._feed.since = error.oldest - 1
+            return []
 
     def _handle_gen(self, partition: str, event: Event, attempt: int) -> OpGen[bool]:
         """Call the event's function, unless its attempts are used up. Returns whether the event is handled or parked."""
@@ -395,7 +419,12 @@ class ConsumerGroup(_GroupBase, ThreadRunner):
         return self._node.run(self._lag_gen())
 
     def wait(self, position: int, *, timeout: float | None = 10.0) -> bool:
-        """Wait until the group has reached a position, for at most `timeout` seconds. Returns whether it has."""
+        """
+        Wait until the group has reached a position, for at most `timeout` seconds. Returns whether it has.
+
+        Raises:
+            RevisionCompacted: A restore has lost this position.
+        """
         return self._node.run(self._wait_gen(position, timeout))
 
     def parked(self) -> list[ParkedEvent]:

@@ -30,7 +30,7 @@ from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import Event
 from coordlib.api.streams.subscriptions import Subscription
 from coordlib.api.transactions.transaction import Options, Transaction
-from coordlib.errors import CoordError, FlavourError, UsageError
+from coordlib.errors import CoordError, FlavourError, RevisionCompacted, UsageError
 from coordlib.ops.request import Do, OpGen
 
 __all__ = ["AsyncProjection", "Projection"]
@@ -55,6 +55,11 @@ LOCK_SECONDS: Final = 1.0
 
 POLL_SECONDS: Final = 0.01
 POLL_MS_MAX: Final = 500
+
+_REBUILD: Final = (
+    "The view stays as it is. Build a new one under another name, or empty its tables and delete its row in "
+    "coordlib_projections."
+)
 
 
 class View(Protocol):
@@ -183,7 +188,10 @@ class _ProjectionBase(Runner):
             return max(0, view.read().position)
 
     def _lag(self) -> int:
-        return distance(self._position(), self._newest())
+        return distance(*self._counts(self._position()))
+
+    def _counts(self, position: int) -> tuple[int, int]:
+        return self._node.run(ReplicatedStreams(self._node).counts_gen(position))
 
     def _newest(self) -> int:
         return self._node.run(ReplicatedStreams(self._node).newest_gen())
@@ -204,6 +212,7 @@ class _ProjectionBase(Runner):
         def poll_gen() -> OpGen[bool]:
             return bool((yield Do(poll, partial(in_thread, poll))))
 
+        yield from look_gen(node, deadline_ms, partial(ReplicatedStreams(node).check_position_gen, position))
         while not (yield from look_gen(node, deadline_ms, poll_gen)):
             if node.clock() >= deadline_ms:
                 return False
@@ -268,12 +277,27 @@ class _Worker:
         mark, self.current = view.read(), None
         if mark != self._mark:
             self._mark, self.failure = mark, None
-        if not reaches(projection._newest(), self._mark.position):
+        own, newest = projection._counts(max(0, mark.position))
+        if not reaches(newest, own):
             # New events will fill these positions and hide the difference. So the view must remember it.
             self._advance(grant, view, Mark(-self._mark.position, self._mark.is_live), lambda *_: None)
         if self._mark.position < 0:
             raise _ahead(projection.name, -self._mark.position)
-        return grant, view, Subscription(self._node, self._mark.position, projection._handlers.types, None)
+        after = self._resumable(self._mark.position)
+        return grant, view, Subscription(self._node, after, projection._handlers.types, None)
+
+    def _resumable(self, position: int) -> int:
+        """Where to go on after the position of the mark. Raises RevisionCompacted if the view has lost events."""
+        try:
+            self._node.run(ReplicatedStreams(self._node).check_position_gen(position))
+        except RevisionCompacted as error:
+            if self._projection._into is not None:
+                error.add_note(_REBUILD)
+                raise
+            # The mark is on another shard than the events, and was copied later. There is no view to rebuild.
+            self._projection._warn("has handled events that are lost, and goes on with the new ones", error)
+            return self._resumable(error.oldest - 1)
+        return position
 
     def _follow(self, grant: Grant, view: View, subscription: Subscription) -> None:
         projection = self._projection
@@ -353,6 +377,9 @@ class Projection(_ProjectionBase, ThreadRunner):
 
         Returns:
             Whether it has them.
+
+        Raises:
+            RevisionCompacted: A restore has lost this position.
         """
         return self._node.run(self._wait_gen(position, timeout))
 

@@ -24,7 +24,7 @@ from functools import lru_cache
 from typing import Any, Final, Generic, Self, TypeVar
 
 from coordlib.api.core.base import AsyncBlock, Node
-from coordlib.api.core.positions import latest, part_of, with_part
+from coordlib.api.core.positions import latest, part_of, widen_error, with_part
 from coordlib.api.core.routing import Router, count_gen
 from coordlib.errors import CoordError, NoQuorum, Overloaded, RevisionCompacted
 from coordlib.machine import commands
@@ -98,7 +98,7 @@ class Feed:
         Fetch what comes next to `found`, which is empty. Waits until there is something, but not for ever.
 
         Raises:
-            RevisionCompacted: Some of it is no longer kept.
+            RevisionCompacted: Some of it is no longer kept, or a restore has lost the place.
             NoQuorum: No member has answered within the request timeout. The next call goes on.
         """
         body, deadline_ms = self._next_question(), self._deadline_ms()
@@ -171,9 +171,8 @@ class ShardsFeed(Feed):
         request = self._asked.pop(index)
         if isinstance(request.error, Overloaded):
             yield Pause(RETRY_SECONDS)
-        elif isinstance(request.error, RevisionCompacted):  # so that one can go on after `oldest` - 1
-            oldest = with_part(self.since, index, request.error.oldest - 1) + 1
-            raise RevisionCompacted(str(request.error), revision=self.since, oldest=oldest)
+        elif isinstance(request.error, RevisionCompacted):
+            raise widen_error(request.error, self.since, index)
         elif request.error is not None:
             if not (request is self._early and isinstance(request.error, NoQuorum)):
                 raise request.error

@@ -13,6 +13,8 @@ from collections.abc import Iterable
 from itertools import zip_longest
 from typing import Final
 
+from coordlib.errors import RevisionCompacted
+
 __all__ = [
     "distance",
     "earliest",
@@ -24,6 +26,7 @@ __all__ = [
     "parts_of",
     "reaches",
     "storable",
+    "widen_error",
     "with_part",
 ]
 
@@ -80,6 +83,12 @@ def distance(start: int, end: int) -> int:
 def just_before(event: int) -> int:
     """The position before that of one event, in its shard."""
     return event - (1 << (_BITS * index_of(event)))
+
+
+def widen_error(error: RevisionCompacted, after: int, index: int) -> RevisionCompacted:
+    """The error of one shard, for a reader of all that was at `after`. So this one can go on after `oldest` - 1."""
+    oldest = with_part(after, index, error.oldest - 1) + 1
+    return RevisionCompacted(error.message, **error.details | {"revision": after, "oldest": oldest})
 
 
 def storable(position: int) -> int | str:

@@ -503,6 +503,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         cluster each time, and raise:
 
         * RevisionCompacted: The history of the map begins later, at the revision `error.oldest`. See `keep_history`.
+          Or a restore has lost this revision.
         * UsageError: The revision is in the future.
         """
         return PastMap(self, revision)

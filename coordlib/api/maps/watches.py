@@ -312,8 +312,9 @@ class Watch(_WatchBase[K, V], FeedIterator[Change[K, V]]):
     closed. After Ctrl-C or another error, the next iteration goes on after the last change that was returned. So does a forked
     child, beside its parent; for an eventual map it gets a ForkedError.
 
-    It raises RevisionCompacted if it was so slow that the map no longer keeps the next changes. Then read the map again, and
-    begin a new watch. It raises NoQuorum if no member has answered for `request_timeout`, at least 6 seconds.
+    It raises RevisionCompacted if it was so slow that the map no longer keeps the next changes, or if a restore has lost the
+    revision `since`. Then read the map again, and begin a new watch. It raises NoQuorum if no member has answered for
+    `request_timeout`, at least 6 seconds.
 
     Python does not exit while a thread waits here, unless it is a daemon thread. `on_change=` makes one. Such a watch goes on
     by itself: in a forked child from the child's first use of the cluster, and after `start()` of a cluster that was closed.

@@ -11,8 +11,8 @@ from uuid import UUID, uuid5
 from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import decode_value, encode_name, encode_value
 from coordlib.api.core.guards import EncodedGuard
-from coordlib.api.core.positions import join, with_part
-from coordlib.api.core.routing import Shard, ask_each_gen
+from coordlib.api.core.positions import join, part_of, parts_of, widen_error, with_part
+from coordlib.api.core.routing import Shard, ask_each_gen, count_gen
 from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, enclosing
 from coordlib.api.streams.events import NewEvent, RecordedEvent
 from coordlib.errors import (
@@ -26,6 +26,7 @@ from coordlib.errors import (
 from coordlib.ids.uuid7 import uuid7
 from coordlib.machine import commands
 from coordlib.machine.commands import UINT_MAX, Part
+from coordlib.machine.gaps import check_not_lost, without_gaps
 from coordlib.machine.streams import ANY, EXISTS, Event, StoredEvent, Streams, check_digest, fields_of
 from coordlib.ops.request import OpGen, Request
 from coordlib.wire.messages import RequestKind
@@ -146,6 +147,29 @@ class ReplicatedStreams:
         """The position of the newest event of all streams, or 0."""
         spans = yield from ask_each_gen(self._node, RequestKind.QUERY, Streams.span.encode())
         return join(newest for _, newest, *_ in spans)
+
+    def counts_gen(self, position: int) -> OpGen[tuple[int, int]]:
+        """A position and that of the newest event, both without the gaps of restores. So they can be subtracted."""
+        newest = 0
+        spans = yield from ask_each_gen(self._node, RequestKind.QUERY, Streams.span.encode())
+        for index, (_, last, *_, gaps) in enumerate(spans):
+            position = with_part(position, index, without_gaps(gaps, part_of(position, index)))
+            newest = with_part(newest, index, without_gaps(gaps, last))
+        return position, newest
+
+    def check_position_gen(self, position: int) -> OpGen[None]:
+        """Raise RevisionCompacted if a restore has lost this position."""
+        for index, part in enumerate(parts_of(position)[: (yield from count_gen(self._node))]):
+            if part:
+                *_, gaps = yield from ask_gen(self._node, RequestKind.QUERY, Streams.span.encode(), to=index)
+                try:
+                    check_not_lost(gaps, "position", part)
+                except RevisionCompacted as error:
+                    raise widen_error(error, position, index) from None
+
+    def was_restored_gen(self) -> OpGen[bool]:
+        *_, gaps = yield from ask_gen(self._node, RequestKind.QUERY, Streams.span.encode())
+        return bool(gaps)
 
 
 class TransactionStreams(ReplicatedStreams):

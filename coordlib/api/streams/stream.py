@@ -16,7 +16,7 @@ from uuid import UUID
 from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import encode_name, encode_value
 from coordlib.api.core.guards import Guard, guard_of
-from coordlib.api.core.positions import part_of, with_part
+from coordlib.api.core.positions import part_of, widen_error, with_part
 from coordlib.api.core.routing import ask_each_gen, count_gen, stream_shard
 from coordlib.api.core.write_buffer import Enclosing, enclosing
 from coordlib.api.streams.backends import ReplicatedStreams, streams_of, unpack
@@ -225,6 +225,14 @@ class _ReadingOne(_Reading):
             limit=machine.PAGE_EVENTS_MAX if self._readers.names else self._left,
             revision=self._revision,
         )
+        if self._after > (last := version or deleted) and (yield from self._backend.was_restored_gen()):
+            raise RevisionCompacted(
+                f"stream {self._stream!r} has no version {self._after}: it ends with {last}, and the cluster was restored. "
+                "What you have built from it may have events that are gone: build it anew",
+                revision=self._after,
+                oldest=last + 1,
+                kept=last,
+            )
         if self._deleted is None:
             self._deleted = deleted
         elif deleted > max(self._deleted, self._after):
@@ -262,7 +270,10 @@ class ReadingAll(_Reading):
             self._after, self._before, self._is_backward, self._category, self._readers.names, self._count
         )
         kind = RequestKind.LOCAL_QUERY if self._revision else RequestKind.QUERY
-        reply = yield from ask_gen(self._node, kind, body, self._revision, to=index)
+        try:
+            reply = yield from ask_gen(self._node, kind, body, self._revision, to=index)
+        except RevisionCompacted as error:
+            raise widen_error(error, with_part(self._position, index, self._after), index) from None
         self._revision, self._after, self._before, events = reply
         others = with_part(self._position, index, 0)
         if self._after + 1 >= self._before:
@@ -414,7 +425,8 @@ class Stream(_StreamBase):
 
         Raises:
             RevisionCompacted: The next event was dropped (see `Cluster.keep_events`), or the stream was deleted meanwhile.
-                To go on without these events, read `after=error.oldest - 1`.
+                To go on without these events, read `after=error.oldest - 1`. Or the cluster was restored, and the stream ends
+                before `after`. Versions can repeat after a restore, so store positions instead.
         """
         return self._reading(after, backward, limit, types).iterate(self._node)
 

@@ -91,7 +91,8 @@ class Subscription(_SubscriptionBase, FeedIterator[Event]):
     that was returned.
 
     It raises RevisionCompacted if `Cluster.keep_events` has dropped the next events: subscribe `after=error.oldest - 1`. It
-    raises NoQuorum if no member has answered for `request_timeout`, at least 6 seconds.
+    does the same if a restore has lost the position `after`: then rebuild what you have made of the events.
+    It raises NoQuorum if no member has answered for `request_timeout`, at least 6 seconds.
 
     .. versionadded:: 0.1
     """

@@ -1,12 +1,12 @@
 """
 Make a cluster of one member from a backup (`restore`), or from the directory of a survivor (`repair`). Offline.
 
-The original cluster went on after this state, and nobody knows how far. Its tokens, ids, revisions and sessions may be in use
-somewhere. So the new cluster continues with numbers that follow from the time of day, and that grow faster than a cluster
-can use them. This also holds if one backup is restored twice. See docs/adr/0010-restore.md.
+The original cluster went on after this state, and nobody knows how far. Its tokens, ids, revisions, positions and sessions
+may be in use somewhere. So the new cluster continues with numbers that follow from the time of day, and that grow faster than
+a cluster can use them. This also holds if one backup is restored twice. See docs/adr/0010-restore.md.
 
-Invariant: the new cluster gives no token, id or revision that the original can have given, and presumes no outcome of a
-transaction that the original can have decided.
+Invariant: the new cluster gives no token, id, revision or position that the original can have given, and presumes no outcome
+of a transaction that the original can have decided.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from coordlib.machine import Machine, commands
 from coordlib.machine.effects import EventsAppended
 from coordlib.machine.ids import DEFAULT_EPOCH_MS, SKIP_MS_MAX, IdWindows
 from coordlib.machine.locks import Locks
+from coordlib.machine.maps import Maps
 from coordlib.machine.members import MemberRecord, Members
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.streams import Streams
@@ -54,10 +55,11 @@ __all__ = [
     "skip_ahead",
 ]
 
-# Disk: these three never change. A later restore must arrive at higher numbers than an earlier one.
+# Disk: these four never change. A later restore must arrive at higher numbers than an earlier one.
 EPOCH_MS: Final = 24 * 60 * 60 * 1000  # 15 bits of restore epochs last until 2114
 GRANTS_PER_MS: Final = 1 << 20  # those of a day take a third of the 48 bits of the counter
 ENTRIES_PER_MS: Final = 100  # a log index has 48 bits, which last as long
+EVENTS_PER_MS: Final = 1000  # positions stay below 2**53, which JavaScript can read
 
 SLACK_MS: Final = 60_000
 """For clocks that differ, and for windows of ids, which end at whole units of up to 10 seconds."""
@@ -245,7 +247,7 @@ def check_clock(date_ms: int, now_ms: int, not_before_ms: int) -> None:
 
 def skip_ahead(machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
     """
-    End all sessions, and skip everything that the original cluster can have given.
+    End all sessions, and skip everything that the original cluster can have given. Record the gaps in revisions and positions.
 
     Args:
         now_ms: The time of day. The original has stopped before it.
@@ -258,6 +260,8 @@ def skip_ahead(machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
     age_ms = now_ms - DEFAULT_EPOCH_MS
     expire = Sessions.expire.encode([live.session for live in machine.sessions.live()])
     index = max(machine.applied_index + 1, age_ms * ENTRIES_PER_MS)
+    machine.kind(Maps).gaps.append([machine.applied_index, index - 1])
+    machine.kind(Streams).skip_to(age_ms * EVENTS_PER_MS)
     # Elapsed time has paused since the last write. The date and the original's transactions have gone on.
     transactions = machine.kind(Transactions)
     transaction_ms = max(now_ms, not_before_ms, transactions.now_ms + now_ms - machine.date_ms)

@@ -305,7 +305,7 @@ def test_the_newest_events_are_kept() -> None:
     assert caught.value.oldest == 7
     shop.add()
     assert shop.read(ORDER, 7) == ([8, 9, 10, 11], False)
-    assert shop.ask(Streams.span.encode()) == [8, 11, 4, 0]
+    assert shop.ask(Streams.span.encode()) == [8, 11, 4, 0, []]
 
 
 def test_a_stream_keeps_its_version_when_all_its_events_are_dropped() -> None:
