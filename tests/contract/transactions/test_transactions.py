@@ -25,7 +25,7 @@ from coordlib.errors import (
 )
 from coordlib.machine import commands
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.node.common.driver import monotonic_ms
+from coordlib.node.common.driver import Flag, monotonic_ms
 from coordlib.ops.request import Destination, OpGen, Request
 from coordlib.txn.branches import BranchFailed, BranchHeuristic, Finish, PreparedBranch, Vote
 from coordlib.txn.gtid import BranchName, cluster_tag, join_gtid, resource_tag
@@ -485,7 +485,7 @@ class Store:
         self.markers: set[bytes] = set()
         self.problem: Exception | None = None
         self.at = ""  # the step that fails
-        self.ended = threading.Event()
+        self.ended = Flag()  # the exception of a signal handler can leave a threading.Event locked
         self.log: list[str] = []
         self.guesses = False  # whether it detects branches that only read
 
