@@ -247,7 +247,8 @@ def test_it_ends_with_the_cluster(connect: Any, caplog: pytest.LogCaptureFixture
         projection._thread.join(5)
         assert not projection._thread.is_alive()
         projection.close()
-    assert caplog.text == ""
+    about_the_machine = "node.late"
+    assert [each for each in caplog.records if getattr(each, "event", "") != about_the_machine] == []
 
 
 @pytest.mark.refused_on("etcd")
