@@ -1,38 +1,67 @@
 """
 APScheduler 3 in many processes: `BackgroundScheduler(executors={"default": OnceExecutor(cluster)})`.
 
-A map has the scheduled time of the last run of each job. The process that replaces this time by compare-and-set runs the job.
-There is no leader, and no clocks are compared.
+Each scheduler submits every run, by its own clock. A thread of the executor claims the run when it is due at the cluster's
+date, and when the real executor can start it: see `Runs`. So the scheduler never waits for the cluster.
 """
 
 from __future__ import annotations
 
+import asyncio
+import logging
+import math
+import queue
 import re
+import threading
+import time
+from collections.abc import Callable
+from concurrent import futures
+from contextlib import suppress
 from copy import copy
-from datetime import UTC, datetime
-from typing import Any
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Any, Final
 
-from apscheduler.executors.base import BaseExecutor
-from apscheduler.executors.pool import ThreadPoolExecutor
+from apscheduler.events import EVENT_JOB_MISSED, JobExecutionEvent
+from apscheduler.executors.base import BaseExecutor, MaxInstancesReachedError
+from apscheduler.job import Job
 
 from coordlib.api.cluster.cluster import Cluster
-from coordlib.api.core.base import ABSENT
-from coordlib.api.maps.map import Map
-from coordlib.contrib.common import cluster_of
-from coordlib.errors import UsageError
+from coordlib.api.recipes.runs import OUTAGES, RETRY_SECONDS, Record, Runs
+from coordlib.contrib.common import cluster_of, short
+from coordlib.errors import CoordError, UsageError
 
 __all__ = ["OnceExecutor"]
+
+log = logging.getLogger("coordlib")
+POLL_SECONDS: Final = 0.1
+GIVE_BACK_SECONDS: Final = 2.0  # for so long, a process is ready for a run that another one has claimed
+WAITING_MAX: Final = 10_000  # runs of one job; beyond that, the oldest is missed
+RECORD_KEPT: Final = timedelta(days=7)  # after the job's next run. So the ids of finished jobs do not pile up
+
+
+@dataclass(eq=False)
+class _Run:
+    """A run that the scheduler has submitted. Instants are those of the monotonic clock."""
+
+    job: Job
+    time: datetime
+    grace_seconds: float  # what was left of `misfire_grace_time` at the submission
+    due_at: float  # the submission, or later if this host's clock is ahead
+    busy_since: float = math.inf  # since when the real executor has no room for it
+    lost_at: float = math.inf  # when it was first seen that another process has it
 
 
 class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no types
     """
     Runs each scheduled run of a job in at most one process. A job needs an `id`, the same in all processes.
 
-    If the cluster does not answer, the scheduler logs the error, and this process skips the run.
+    A run waits for the cluster for `request_timeout` beyond its `misfire_grace_time`. After that it is missed.
 
     Args:
         cluster: A `Cluster` or its import path. By default a client from the environment.
-        executor: Runs the jobs. By default a pool of threads.
+        executor: Runs the jobs. By default the scheduler's usual one.
         name: Of the map. Applications that share a cluster need different ones.
     """
 
@@ -40,32 +69,175 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         self, cluster: Cluster | str | None = None, *, executor: Any = None, name: str = "apscheduler"
     ) -> None:
         super().__init__()
-        self._executor = executor or ThreadPoolExecutor()
-        self._last_runs: Map[str, datetime] = cluster_of(cluster).map(name)
+        cluster = cluster_of(cluster)
+        self._runs = Runs(cluster._node, name)
+        self._wait_seconds = cluster._node.request_timeout_ms / 1000
+        self._given_executor = executor
+        self._loop: asyncio.AbstractEventLoop | None = None
 
     def start(self, scheduler: Any, alias: str) -> None:
         super().start(scheduler, alias)
+        self._executor = self._given_executor or scheduler._create_default_executor()
         self._executor.start(scheduler, alias)
+        self._submitted: queue.SimpleQueue[list[_Run]] = queue.SimpleQueue()
+        self._waiting: dict[str, list[_Run]] = {}  # by job; only the thread uses it
+        self._stop_at = math.inf
+        self._thread = threading.Thread(target=self._work, name="coordlib-apscheduler", daemon=True)
+        self._thread.start()
 
     def shutdown(self, wait: bool = True) -> None:
+        """With `wait`, submitted runs get another second to start. The others are missed."""
+        drains = wait and self._loop is None  # as with APScheduler's executor, an event loop does not wait
+        self._stop_at = time.monotonic() + (RETRY_SECONDS if drains else 0)
+        self._submitted.put([])
+        if drains:
+            self._thread.join()
         self._executor.shutdown(wait)
 
-    def submit_job(self, job: Any, run_times: list[datetime]) -> None:
+    def submit_job(self, job: Job, run_times: list[datetime]) -> None:
         if re.fullmatch("[0-9a-f]{32}", job.id):
             raise UsageError(
                 f'job {job.name!r} has a random id, and would run in every process: use add_job(..., id="a name")'
             )
-        while True:
-            last = self._last_runs.get(job.id)
-            new = [time for time in run_times if last is None or _follows(job.trigger, last, time)]
-            if not new:
-                return
-            if self._last_runs.compare_and_set(job.id, last or ABSENT, new[-1].astimezone(UTC)):
-                self._do_submit_job(job, new)
-                return
+        if self._executor._instances.get(job.id, 0) >= job.max_instances:
+            raise MaxInstancesReachedError(job)
+        self._do_submit_job(job, run_times)
 
-    def _do_submit_job(self, job: Any, run_times: list[datetime]) -> None:
-        self._executor.submit_job(job, run_times)
+    def _do_submit_job(self, job: Job, run_times: list[datetime]) -> None:
+        with suppress(RuntimeError):
+            self._loop = asyncio.get_running_loop()
+        grace, now = job.misfire_grace_time or math.inf, datetime.now(UTC)
+        self._submitted.put(
+            [_Run(job, at, grace - (now - at).total_seconds(), time.monotonic()) for at in run_times]
+        )
+
+    # -- the thread
+
+    def _work(self) -> None:
+        pause = math.inf
+        while self._stop_at == math.inf:
+            self._receive(min(pause, RETRY_SECONDS) if self._waiting else None)
+            pause = self._look()
+        self._receive(0)
+        while time.monotonic() + (pause := self._look()) < self._stop_at:
+            time.sleep(pause)
+        for runs in self._waiting.values():
+            for run in runs.copy():
+                self._miss(runs, run, "the scheduler has stopped")
+
+    def _receive(self, timeout: float | None) -> None:
+        """Wait for a submission, and take all that are there."""
+        with suppress(queue.Empty):
+            while True:
+                for run in self._submitted.get(timeout=timeout):
+                    runs = self._waiting.setdefault(short(run.job.id), [])
+                    runs.append(run)
+                    if len(runs) > WAITING_MAX:
+                        self._miss(runs, runs[0], "too many runs of the job wait")
+                timeout = 0
+
+    def _look(self) -> float:
+        """Start or drop the runs that need not wait any longer. Returns the seconds until one of the others may start."""
+        waiting = self._waiting
+        try:
+            records = self._runs.read(waiting) if waiting else {}
+            pauses = [self._look_at_job(key, runs, records.get(key)) for key, runs in waiting.items()]
+        except CoordError as error:
+            log.warning("scheduled runs wait for the cluster: %s", error, extra={"event": "schedule.waiting"})
+            pauses = [RETRY_SECONDS]
+            for runs in waiting.values():
+                for run in [run for run in runs if self._is_overdue(run)]:
+                    self._miss(runs, run, str(error))
+        self._waiting = {key: runs for key, runs in waiting.items() if runs}
+        return min(pauses, default=math.inf)
+
+    def _look_at_job(self, key: str, runs: list[_Run], last: Record | None) -> float:
+        now, date = time.monotonic(), self._runs.now()
+        pause, ready = math.inf, []
+        try:
+            for run in runs.copy():
+                if (early := (run.time - date).total_seconds()) > 0:
+                    run.due_at, pause = now + early, min(pause, early)
+                elif last is not None and not _follows(run.job.trigger, last.time, run.time):
+                    run.lost_at = min(run.lost_at, now)
+                    if now - run.lost_at >= GIVE_BACK_SECONDS:
+                        runs.remove(run)
+                elif run.grace_seconds < max(0, now - run.busy_since) or self._is_overdue(run):
+                    self._miss(runs, run, "it is later than misfire_grace_time allows")
+                else:
+                    ready.append(run)
+            if not ready:
+                return pause
+            if self._is_busy(ready[-1].job):
+                for run in ready:
+                    run.busy_since = min(run.busy_since, now)
+                return POLL_SECONDS
+            if not self._claim(key, last, ready):
+                return 0
+        except OUTAGES:
+            raise
+        except Exception:  # Justification: as in APScheduler, one job must not stop the others
+            log.exception("job %r could not be started here", key, extra={"event": "schedule.failed"})
+            ready = ready or runs
+        runs[:] = [run for run in runs if run not in ready]
+        return pause
+
+    def _is_overdue(self, run: _Run) -> bool:
+        return time.monotonic() > run.due_at + run.grace_seconds + self._wait_seconds
+
+    def _is_busy(self, job: Job) -> bool:
+        """Whether the real executor would refuse a run of the job, or leave it in a queue."""
+        running = self._executor._instances.copy()
+        workers = getattr(getattr(self._executor, "_pool", None), "_max_workers", math.inf)
+        return bool(running.get(job.id, 0) >= job.max_instances or sum(running.values()) >= workers)
+
+    def _claim(self, key: str, last: Record | None, ready: list[_Run]) -> bool:
+        times = sorted({run.time.astimezone(UTC): run.time for run in ready}.items())
+        job, latest = _without_grace_time(ready[-1].job), times[-1][1]
+        following = _without_jitter(job.trigger).get_next_fire_time(latest, latest) or latest
+        kept = max(following - latest, timedelta()) + RECORD_KEPT
+        start = partial(self._executor.submit_job, job, [at for _, at in times[-1 if job.coalesce else 0 :]])
+        deliver = start if self._loop is None else partial(self._call_in_loop, self._loop, start)
+        return self._runs.claim(key, last, Record.new(latest), deliver, kept.total_seconds())
+
+    def _call_in_loop(self, loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:
+        """Call it in the scheduler's event loop, and wait. If this raises, it was not called, or has raised."""
+        result: futures.Future[object] = futures.Future()
+
+        def call() -> None:
+            if self._stop_at == math.inf and result.set_running_or_notify_cancel():
+                try:
+                    result.set_result(function())
+                except Exception as error:
+                    result.set_exception(error)
+
+        loop.call_soon_threadsafe(call)
+        while not futures.wait([result], POLL_SECONDS).done:
+            if (self._stop_at < math.inf or loop.is_closed()) and result.cancel():
+                break
+        result.result()
+
+    def _miss(self, runs: list[_Run], run: _Run, why: str) -> None:
+        """Drop a run, and report it as APScheduler does, unless another process has it."""
+        runs.remove(run)
+        if run.lost_at == math.inf:
+            job = run.job
+            self._logger.warning('Run time %s of job "%s" was missed: %s', run.time, job, why)
+            event = JobExecutionEvent(EVENT_JOB_MISSED, job.id, job._jobstore_alias, run.time)
+            report = partial(self._scheduler._dispatch_event, event)
+            if self._loop is None or self._loop.is_closed():
+                report()
+            else:
+                self._loop.call_soon_threadsafe(report)
+
+
+def _without_grace_time(job: Job) -> Job:
+    """A copy that no executor drops for being late: nobody else would run it. `copy` refuses jobs that cannot be pickled."""
+    patient = Job.__new__(Job)
+    for name in set(Job.__slots__) - {"__weakref__"}:
+        setattr(patient, name, getattr(job, name))
+    patient.misfire_grace_time = None
+    return patient
 
 
 def _follows(trigger: Any, last: datetime, time: datetime) -> bool:

@@ -188,6 +188,13 @@ class Members(Kind):
         """Reply: [[node, endpoint, disk id], ...], sorted by node."""
         return (self.all(),)
 
+    @query(33)
+    def date(self) -> Reply:
+        """Reply: the date in ms since 1970. The leader replies with the present one, others with that of the last entry."""
+        context = self.context
+        now_ms = context.now_ms if context.leader_clock is None else context.leader_clock()
+        return (now_ms + context.date_offset_ms,)
+
     @query(106)
     def member_list(self) -> Reply:
         """Reply: [record, ...] sorted by name, and `Context.contacts` of the member that answers."""

@@ -1,94 +1,339 @@
-"""Several instances of APScheduler and of Celery beat run each job once. The tests say what time it is."""
+"""Several instances of APScheduler and of Celery beat together do what one of their own schedulers does."""
 
 from __future__ import annotations
 
+import asyncio
+import queue
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from copy import copy
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 from zoneinfo import ZoneInfo
 
 import pytest
+from apscheduler import events
+from apscheduler.executors.debug import DebugExecutor
+from apscheduler.executors.pool import ThreadPoolExecutor
+from apscheduler.schedulers.asyncio import AsyncIOScheduler
 from apscheduler.schedulers.background import BackgroundScheduler
 from celery import Celery
-from celery.schedules import crontab, schedule
+from celery.beat import PersistentScheduler
+from celery.schedules import crontab
 
 import coordlib
+from coordlib.api.recipes.runs import RETRY_SECONDS, Record, Runs
 from coordlib.contrib.apscheduler import OnceExecutor
-from coordlib.contrib.celery import RETRY_SECONDS, Scheduler
+from coordlib.contrib.celery import Scheduler
 
 pytestmark = pytest.mark.threads_only("the adapter takes a Cluster")
 
-START = datetime(2030, 10, 26, 22, 10, tzinfo=UTC)  # summer time ends three hours later in Berlin
+START = datetime(2020, 10, 24, 22, 10, tzinfo=UTC)  # summer time ends three hours later in Berlin
 BERLIN = ZoneInfo("Europe/Berlin")
+DAY = timedelta(days=1)
+WAIT_SECONDS = 60
+
+
+def logged(caplog: pytest.LogCaptureFixture) -> list[str]:
+    names = [getattr(record, "event", "") for record in caplog.records]
+    return [name for name in names if name.startswith("schedule.")]
+
+
+# -- claims
+
+
+def test_only_one_process_claims_a_run_and_not_before_the_clusters_date(cluster: coordlib.Cluster) -> None:
+    first, second, deliver = Runs(cluster._node, "runs"), Runs(cluster._node, "runs"), Mock()
+    assert first.read() == second.read() == {}
+    assert not first.claim("job", None, Record.new(first.now() + DAY), deliver)
+    assert [runs.claim("job", None, Record.new(START), deliver) for runs in (first, second)] == [True, False]
+    assert deliver.call_count == 1
+
+
+@pytest.mark.parametrize("winner", ["this", "this, but late", "another"])
+def test_a_claim_without_a_reply_is_given_back_if_it_has_won(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch, winner: str
+) -> None:
+    runs, other, mine = Runs(cluster._node, "runs"), Runs(cluster._node, "runs"), Record.new(START)
+    runs.read()
+    with monkeypatch.context() as patch, pytest.raises(coordlib.CommitTimeout):
+        patch.setattr(runs, "replace", Mock(side_effect=coordlib.CommitTimeout("no reply")))
+        runs.claim("job", None, mine, pytest.fail)
+    if winner == "this, but late":
+        runs.read()
+    other.replace("job", None, Record.new(START) if winner == "another" else mine)
+    assert ("job" in runs.read()) == (winner == "another")
+
+
+def test_a_record_from_a_wrong_date_stops_no_job(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster.map("runs")["job"] = (datetime.now(UTC) + DAY).isoformat()
+    assert (Runs(cluster._node, "runs").read(), logged(caplog)) == ({}, ["schedule.reset"])
+
+
+def test_a_map_with_other_data_is_refused(cluster: coordlib.Cluster) -> None:
+    cluster.map("runs")["ada"] = {"age": 36}
+    with pytest.raises(coordlib.ConfigError, match="a map of its own"):
+        Runs(cluster._node, "runs").read()
+
+
+# -- APScheduler
+
+Start = Callable[..., Any]
+
+
+@pytest.fixture
+def start() -> Iterator[Start]:
+    """Starts a paused scheduler with an executor. The test submits its runs, and `outcomes` has their events."""
+    with ExitStack() as stack:
+
+        def start(executor: Any, timezone: Any = UTC) -> Any:
+            scheduler = BackgroundScheduler(
+                executors={"default": executor}, timezone=timezone, job_defaults={"misfire_grace_time": None}
+            )
+            scheduler.outcomes = queue.SimpleQueue()
+            mask = events.EVENT_JOB_EXECUTED | events.EVENT_JOB_ERROR | events.EVENT_JOB_MISSED
+            scheduler.add_listener(lambda event: scheduler.outcomes.put(event.code), mask)
+            scheduler.start(paused=True)
+            stack.callback(lambda: scheduler.running and scheduler.shutdown())
+            return scheduler
+
+        yield start
+
+
+def submit(job: Any, *times: datetime) -> None:
+    job._scheduler._lookup_executor("default").submit_job(job, list(times))
+
+
+def outcome(scheduler: Any) -> int:
+    return int(scheduler.outcomes.get(timeout=WAIT_SECONDS))
 
 
 @pytest.mark.parametrize("jitter", [None, 60])
 @pytest.mark.parametrize("trigger", [{"trigger": "cron", "minute": 0}, {"trigger": "interval", "hours": 1}])
 def test_apscheduler_runs_a_job_once_while_its_processes_die(
-    cluster: coordlib.Cluster, trigger: dict[str, Any], jitter: int | None
+    cluster: coordlib.Cluster, start: Start, trigger: dict[str, Any], jitter: int | None
 ) -> None:
-    pool, runs = Mock(), []
+    done: list[int] = []
+    runs = []
     for number in range(3):
-        start = START + timedelta(minutes=10 * number)
+        begin = START + timedelta(minutes=10 * number)
         # With a jitter, the cron trigger itself repeats times when summer time ends.
-        scheduler = BackgroundScheduler(timezone=UTC if jitter else BERLIN)
-        job = scheduler.add_job(print, id="job", start_date=start, jitter=jitter, **trigger)
+        job = BackgroundScheduler(timezone=UTC if jitter else BERLIN).add_job(
+            print, start_date=begin, jitter=jitter, **trigger
+        )
         time = None
         for _ in range(2 + 2 * number):
-            time = job.trigger.get_next_fire_time(time, time or start)
-            runs.append((time, job))
-    for time, job in sorted(runs, key=lambda run: run[0].timestamp()):
-        OnceExecutor(cluster, executor=pool).submit_job(job, [time])
-    assert pool.submit_job.call_count == 6
+            time = job.trigger.get_next_fire_time(time, time or begin)
+            runs.append((time, job.trigger))
+    for time, trigger in sorted(runs, key=lambda run: run[0].timestamp()):
+        scheduler = start(OnceExecutor(cluster))
+        submit(scheduler.add_job(done.append, trigger, [1], id="job"), time)
+        scheduler.shutdown()
+    assert len(done) == 6
 
 
-def test_apscheduler_runs_each_date_once(cluster: coordlib.Cluster) -> None:
-    pool = Mock()
+def test_apscheduler_runs_each_date_once(cluster: coordlib.Cluster, start: Start) -> None:
+    done: list[int] = []
     for days in (0, 0, 1, 1):
-        date = START + timedelta(days)
-        job = BackgroundScheduler(timezone=UTC).add_job(print, "date", run_date=date, id="job")
-        OnceExecutor(cluster, executor=pool).submit_job(job, [date])
-    assert pool.submit_job.call_count == 2
+        scheduler, date = start(OnceExecutor(cluster)), START + timedelta(days, microseconds=1)
+        submit(scheduler.add_job(done.append, "date", [1], run_date=date, id="job"), date)
+        scheduler.shutdown()
+    assert len(done) == 2
 
 
-def test_apscheduler_needs_the_id_of_a_job(cluster: coordlib.Cluster) -> None:
-    with pytest.raises(coordlib.UsageError, match="random id"):
-        OnceExecutor(cluster).submit_job(BackgroundScheduler(timezone=UTC).add_job(print), [START])
-
-
-class Beat(Scheduler):
-    producer = None
-
-    def __init__(self, cluster: coordlib.Cluster, sent: list[str], now: datetime = START) -> None:
-        self.now, self.sent = now, sent
-        app = Celery(broker="memory://", set_as_current=False)
-        app.conf.update(coordlib_cluster=cluster, result_expires=None)
-        app.conf.beat_schedule = {
-            "cron": {"task": "cron", "schedule": crontab(minute=0, nowfun=lambda: self.now)},
-            "interval": {"task": "interval", "schedule": schedule(1800, nowfun=lambda: self.now)},
-        }
-        super().__init__(app)
-
-    def send_task(self, name: str, *args: Any, **kwargs: Any) -> None:
-        self.sent.append(name)
-
-
-def test_beats_with_different_clocks_send_a_task_once_also_over_restarts(cluster: coordlib.Cluster) -> None:
-    sent: list[str] = []
-    for minutes in range(0, 190, 10):
-        for skew in (2, -2, 0):
-            assert Beat(cluster, sent, START + timedelta(minutes=minutes, seconds=skew)).tick() > 0
-    assert (sent.count("cron"), sent.count("interval")) == (3, 6)
-
-
-def test_a_beat_that_has_read_an_old_time_sends_nothing(
-    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("coalesce", [True, False])
+@pytest.mark.parametrize("grace", [None, 5400])
+def test_late_runs_are_coalesced_and_missed_as_by_apscheduler(
+    cluster: coordlib.Cluster, start: Start, coalesce: bool, grace: int | None
 ) -> None:
-    sent: list[str] = []
-    Beat(cluster, sent).tick()
-    old = cluster.map("celery-beat").snapshot()
-    monkeypatch.setattr(
-        coordlib.Map, "snapshot", Mock(side_effect=[old, old, coordlib.NoQuorum("no leader")])
-    )
-    pauses = [Beat(cluster, sent, START + timedelta(minutes=30)).tick() for _ in range(3)]
-    assert (sent, pauses[-1]) == (["interval"], RETRY_SECONDS)
+    first, seen = datetime.now(UTC) - timedelta(hours=3, minutes=10), []
+    for executor in (DebugExecutor(), OnceExecutor(cluster)):
+        scheduler = start(executor)
+        reports: list[Any] = []
+        scheduler.add_listener(reports.append, events.EVENT_JOB_EXECUTED | events.EVENT_JOB_MISSED)
+        options = {"coalesce": coalesce, "misfire_grace_time": grace, "next_run_time": first}
+        scheduler.add_job(int, "interval", hours=1, id="job", **options)
+        scheduler.resume()
+        outcome(scheduler)
+        scheduler.shutdown()
+        seen.append([(report.code, report.scheduled_run_time) for report in reports])
+    assert seen[0] == seen[1]
+
+
+def test_the_wait_for_the_cluster_blocks_no_scheduler_and_uses_no_grace_time(
+    cluster: coordlib.Cluster, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    executor, is_back = OnceExecutor(cluster), threading.Event()
+    read = executor._runs.read
+    monkeypatch.setattr(executor._runs, "read", lambda jobs: is_back.wait(WAIT_SECONDS) and read(jobs))
+    scheduler = start(executor)
+    job = scheduler.add_job(int, "cron", second="*", id="job", misfire_grace_time=3600)
+    submit(job, datetime.now(UTC) - timedelta(minutes=30))
+    job.modify(misfire_grace_time=1)  # as if the wait had taken the rest of it
+    is_back.set()
+    assert outcome(scheduler) == events.EVENT_JOB_EXECUTED
+
+
+def test_a_scheduler_whose_clock_is_ahead_claims_nothing(cluster: coordlib.Cluster, start: Start) -> None:
+    schedulers = [start(OnceExecutor(cluster)) for _ in range(2)]
+    for scheduler, ahead in zip(schedulers, (DAY, -DAY), strict=True):
+        submit(scheduler.add_job(int, "interval", seconds=1, id="job"), datetime.now(UTC) + ahead)
+        scheduler.shutdown()
+    assert list(map(outcome, schedulers)) == [events.EVENT_JOB_MISSED, events.EVENT_JOB_EXECUTED]
+
+
+@pytest.mark.parametrize("state", ["busy", "broken"])
+def test_a_process_that_cannot_start_a_run_leaves_it_to_another(
+    cluster: coordlib.Cluster, start: Start, state: str
+) -> None:
+    pool, may_end = ThreadPoolExecutor(1), threading.Event()
+    unable, healthy = start(OnceExecutor(cluster, executor=pool)), start(OnceExecutor(cluster))
+    if state == "busy":
+        pool.submit_job(unable.add_job(may_end.wait, args=[WAIT_SECONDS], id="slow"), [START])
+    else:
+        pool.shutdown()
+    executor = unable._lookup_executor("default")
+    submit(unable.add_job(int, id="job"), START)
+    executor._stop_at = 0  # it looks once more, and does not wait for the pool
+    executor._submitted.put([])
+    executor._thread.join()
+    may_end.set()
+    submit(healthy.add_job(int, id="job"), START)
+    assert outcome(healthy) == events.EVENT_JOB_EXECUTED
+
+
+def test_an_asyncio_scheduler_runs_coroutines_in_its_loop(cluster: coordlib.Cluster) -> None:
+    async def main() -> None:
+        scheduler = AsyncIOScheduler(executors={"default": OnceExecutor(cluster)}, timezone=UTC)
+        loops: asyncio.Queue[Any] = asyncio.Queue()
+
+        async def job() -> None:
+            loops.put_nowait(asyncio.get_running_loop())
+
+        scheduler.add_job(job, id="job", misfire_grace_time=None)
+        scheduler.start()
+        try:
+            assert await asyncio.wait_for(loops.get(), WAIT_SECONDS) is asyncio.get_running_loop()
+        finally:
+            scheduler.shutdown()
+            await asyncio.to_thread(scheduler._lookup_executor("default")._thread.join)
+
+    asyncio.run(main())
+
+
+def test_apscheduler_needs_the_id_of_a_job(cluster: coordlib.Cluster, start: Start) -> None:
+    with pytest.raises(coordlib.UsageError, match="random id"):
+        submit(start(OnceExecutor(cluster)).add_job(print), START)
+
+
+# -- Celery beat
+
+
+class Site:
+    """Makes beats whose tasks go to `sent`. Its `now` is the cluster's date, and the clock of the hosts."""
+
+    def __init__(self, cluster: coordlib.Cluster, folder: Path) -> None:
+        self.cluster, self.folder, self.now = cluster, folder, START
+        self.sent: list[tuple[datetime, str]] = []
+
+    def beat(
+        self,
+        schedules: dict[str, Any],
+        kind: Any = Scheduler,
+        ahead: timedelta = timedelta(),
+        **settings: Any,
+    ) -> Any:
+        app = Celery(settings.pop("main", "shop"), broker="memory://", set_as_current=False)
+        entries = {name: {"task": name, "schedule": copy(schedule)} for name, schedule in schedules.items()}
+        app.conf.update(coordlib_cluster=self.cluster, result_expires=None, beat_schedule=entries, **settings)
+        app.now = lambda: (self.now + ahead).astimezone(app.timezone)
+        app.send_task = lambda name, *_, **__: self.sent.append((self.now, name))
+        app.set_current()  # for the schedules that Celery loads from its file
+        return kind(app, schedule_filename=str(self.folder / "schedule"))
+
+    def run(self, beats: list[Any], minutes: int) -> None:
+        """Let the beats look every half hour."""
+        for _ in range(0, minutes, 30):
+            for beat in beats:
+                while beat.tick() == 0:
+                    pass
+            self.now += timedelta(minutes=30)
+
+
+@pytest.fixture
+def site(cluster: coordlib.Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
+    site = Site(cluster, tmp_path)
+    monkeypatch.setattr(Runs, "now", lambda _: site.now)
+    monkeypatch.setattr("celery._state._tls.current_app", None)  # puts it back afterwards
+    return site
+
+
+Deploy = tuple[dict[str, Any], dict[str, Any], int, int]  # schedules, settings, minutes up, minutes down
+DEPLOYS: dict[str, list[Deploy]] = {
+    "summer time ends": [({"cron": crontab(minute=0), "interval": 3600}, {"timezone": BERLIN}, 300, 0)],
+    "restarts": [({"cron": crontab(minute=0), "interval": 5400}, {}, 60, down) for down in (0, 0, 600, 0)],
+    "an entry comes back": [
+        (schedules, {}, 60, 600) for schedules in ({"interval": 1800}, {}, {"interval": 1800})
+    ],
+    "a schedule changes": [({"cron": crontab(0, hour)}, {}, 120, 0) for hour in (23, 0, 3)],
+    "the time zone changes": [
+        ({"cron": crontab(0, 23)}, {"timezone": zone}, 120, 600) for zone in ("UTC", "America/New_York")
+    ],
+    "a deadline passes": ([({"cron": crontab(0, 0)}, {"beat_cron_starting_deadline": 900}, 30, 600)] * 2),
+}
+
+
+@pytest.mark.parametrize("story", DEPLOYS)
+def test_beats_with_wrong_clocks_send_what_one_celery_beat_sends(site: Site, story: str) -> None:
+    sent = []
+    for kind, clocks in ((PersistentScheduler, [0]), (Scheduler, [1, -1, 0])):
+        site.now, site.sent = START, []
+        for schedules, settings, up, down in DEPLOYS[story]:
+            beats = [site.beat(schedules, kind, days * DAY, **settings) for days in clocks]
+            site.run(beats, up)
+            for beat in beats:
+                beat.close()
+            site.now += timedelta(minutes=down)
+        sent.append(sorted(site.sent))
+    assert sent[0] == sent[1]
+
+
+def test_a_record_is_kept_while_a_beat_or_another_app_has_its_entry(site: Site) -> None:
+    other = site.beat({"other": 3600}, main="blog")
+    other.tick()
+    other.close()
+    old, new = site.beat({"old": 3600}), site.beat({"new": 3600})
+    site.run([old, new], 90)
+    assert [name for _, name in site.sent] == ["old", "new"]
+    old.close()
+    new.tick()
+    assert set(site.cluster.map("celery-beat")) == {"new", "other"}
+
+
+def test_a_beat_gives_back_a_run_that_it_cannot_send_and_sends_the_others(
+    site: Site, caplog: pytest.LogCaptureFixture
+) -> None:
+    failing, healthy = (site.beat({"first": 1800, "second": 1800}) for _ in range(2))
+    site.run([failing, healthy], 30)
+    failing.app.send_task = Mock(side_effect=[ConnectionError, None])
+    connection = failing.connection
+    assert failing.tick() == RETRY_SECONDS
+    healthy.tick()
+    refused = failing.app.send_task.call_args_list[0].args[0]
+    assert ([name for _, name in site.sent], logged(caplog)[-1]) == ([refused], "schedule.failed")
+    assert failing.connection is not connection
+
+
+def test_a_beat_that_has_read_an_old_record_sends_nothing(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site.run([site.beat({"job": 1800})], 30)
+    old = Runs(site.cluster._node, "celery-beat").read()
+    monkeypatch.setattr(Runs, "read", Mock(side_effect=[old, old, coordlib.NoQuorum("no leader")]))
+    pauses = [site.beat({"job": 1800}).tick() for _ in range(3)]
+    assert (len(site.sent), pauses[-1]) == (1, RETRY_SECONDS)

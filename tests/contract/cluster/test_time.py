@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 import coordlib
+from coordlib.api.recipes.runs import Runs
 from coordlib.testing import Simulation
 from tests.simulation.etcd import SimulatedEtcd
 
@@ -98,6 +99,21 @@ def test_a_wrong_clock_ends_nothing_and_the_date_recovers(log: str) -> None:
 
     with cluster_of(1, log) as simulation:
         call(simulation, work)
+
+
+@pytest.mark.parametrize("log", ["raft", "etcd"])
+def test_schedulers_get_the_present_date_of_a_majority_from_a_quiet_cluster(log: str) -> None:
+    def work(cluster: coordlib.Cluster) -> tuple[int, int]:
+        runs, dates = Runs(cluster._node, "runs"), []
+        for step_ms in (0, YEAR_MS, 0):
+            simulation.world.up_members[0].wall_offset += step_ms
+            time.sleep(5)
+            runs.read()
+            dates.append(runs.now())
+        return (dates[1] - dates[0]).days, round((dates[2] - dates[1]).total_seconds())
+
+    with cluster_of(3, log) as simulation:
+        assert call(simulation, work) == (0, 5)
 
 
 def test_a_wrong_clock_drops_no_events() -> None:

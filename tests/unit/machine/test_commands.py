@@ -117,6 +117,7 @@ QUERIES: dict[commands.Query[...], bytes] = {
     Locks.listing: Locks.listing.encode(),
     Locks.acquisition: Locks.acquisition.encode(b"lock", 1, 2),
     Members.member_list: Members.member_list.encode(),
+    Members.date: Members.date.encode(),
     Members.listing: Members.listing.encode(),
     IdWindows.info: IdWindows.info.encode(b"orders"),
     IdWindows.owner: IdWindows.owner.encode(b"orders", 0, 5),

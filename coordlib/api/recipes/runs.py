@@ -1,0 +1,184 @@
+"""
+How the adapters for schedulers share their runs. See docs/adr/0029-claiming-runs.md.
+
+A map has a record of the last run of each job. A process claims a run when it replaces this record by compare-and-set.
+If it then cannot deliver the run, it puts the old record back. This module knows no scheduler.
+
+Invariant: no run is claimed before its time, by the cluster's date. No wall clock of an application decides that.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from typing import Final, NamedTuple
+
+from coordlib.api.core.base import Node, ask_gen
+from coordlib.api.core.codec import decode_key, decode_value, encode_key, encode_name, encode_value
+from coordlib.api.core.routing import shard_for
+from coordlib.api.maps.backends import ReplicatedMap, encode_ttl
+from coordlib.api.recipes.prefixes import unique_name
+from coordlib.errors import (
+    ConfigError,
+    CoordError,
+    DefiniteError,
+    IndeterminateError,
+    NoQuorum,
+    Overloaded,
+    SessionExpired,
+)
+from coordlib.machine.members import Members
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["OUTAGES", "RETRY_SECONDS", "Record", "Runs"]
+
+log = logging.getLogger("coordlib")
+RETRY_SECONDS: Final = 1.0
+OUTAGES: Final = (NoQuorum, Overloaded, SessionExpired, IndeterminateError)
+"""Errors that are no fault of one job, and that pass."""
+AHEAD_MAX: Final = timedelta(minutes=1)
+"""After the date has gone back by up to this much, jobs wait for it. After a larger step they begin anew."""
+
+
+class Record(NamedTuple):
+    """
+    The last run of a job, or the time from which its first run counts.
+
+    Disk: the text "<time in ISO 8601> <unique id> <note>". Only the time is required.
+    """
+
+    time: datetime
+    note: str
+    stored: bytes
+
+    @classmethod
+    def new(cls, time: datetime, note: str = "") -> Record:
+        """A record that equals no other. So a process can tell its own claim from another one for the same time."""
+        time = time.astimezone(UTC)
+        text = f"{time.isoformat(timespec='microseconds')} {unique_name()} {note}".rstrip()
+        return cls(time, note, encode_value(text))
+
+    @classmethod
+    def decode(cls, stored: bytes) -> Record:
+        time, _, rest = str(decode_value(stored)).partition(" ")
+        return cls(datetime.fromisoformat(time).astimezone(UTC), rest.partition(" ")[2], stored)
+
+
+class _Claim(NamedTuple):
+    job: str
+    last: Record | None
+    new: Record
+    ttl: float | None
+
+
+class Runs:
+    """The records of one schedule, for one thread. Methods raise the errors of a map, and are never part of a transaction."""
+
+    def __init__(self, node: Node, name: str) -> None:
+        self._name = name
+        self._node = shard_for(node, name)
+        self._map = ReplicatedMap(self._node, encode_name(name, "map"))
+        self._offset_seconds = 0.0  # the cluster's date minus the monotonic clock
+        self._is_clock_wrong = False
+        self._undelivered: list[_Claim] = []
+
+    def now(self) -> datetime:
+        """The cluster's date, counted on from the last `read`."""
+        return datetime.fromtimestamp(time.monotonic() + self._offset_seconds, UTC)
+
+    def read(self, jobs: Iterable[str] | None = None) -> dict[str, Record]:
+        """
+        The records of these jobs, or of all. It also gives back undelivered runs, and deletes records of a wrong date.
+
+        Raises:
+            ConfigError: The map has other data.
+        """
+        self.give_back()
+        records = self._fetch(jobs)
+        # After the records: a step of the date in between must not make them seem ahead.
+        (date_ms,) = self._node.run(ask_gen(self._node, RequestKind.QUERY, Members.date.encode()))
+        self._offset_seconds = date_ms / 1000 - time.monotonic()
+        self._check_clock(time.time() - date_ms / 1000)
+        for job, record in list(records.items()):
+            if record.time > self.now() + AHEAD_MAX and self.replace(job, record, None):
+                del records[job]
+                message = (
+                    "the last run of %r is dated %s, but the cluster's date is %s: its schedule begins anew"
+                )
+                log.warning(message, job, record.time, self.now(), extra={"event": "schedule.reset"})
+        return records
+
+    def _check_clock(self, ahead_seconds: float) -> None:
+        was_wrong, self._is_clock_wrong = self._is_clock_wrong, abs(ahead_seconds) > AHEAD_MAX.total_seconds()
+        if self._is_clock_wrong and not was_wrong:
+            message = (
+                "this host's clock differs from the cluster's date by %+.0f seconds: set the wrong one right"
+            )
+            log.warning(message, ahead_seconds, extra={"event": "schedule.clock"})
+
+    def _fetch(self, jobs: Iterable[str] | None) -> dict[str, Record]:
+        items: Iterable[tuple[bytes, bytes | None]]
+        if jobs is None:
+            items = self._node.run(self._map.items_gen())
+        else:
+            keys = [encode_key(job) for job in jobs]
+            items = zip(keys, self._node.run(self._map.stored_gen(keys)), strict=True)
+        try:
+            return {decode_key(key): Record.decode(stored) for key, stored in items if stored is not None}
+        except ValueError as error:
+            raise ConfigError(
+                f"map {self._name!r} has a value that is no time of a run ({error}): give the scheduler a map of its own"
+            ) from error
+
+    def replace(self, job: str, old: Record | None, new: Record | None, ttl: float | None = None) -> bool:
+        """Change the record without a run, if it is still `old`. Returns whether it was. None is no record."""
+        stored = [None if record is None else record.stored for record in (old, new)]
+        ttl_ms = None if new is None else encode_ttl(self._node, ttl)
+        return self._node.run(
+            self._map.compare_and_set_gen(encode_key(job), stored[0], stored[1], None, ttl_ms)
+        )
+
+    def claim(
+        self,
+        job: str,
+        last: Record | None,
+        new: Record,
+        deliver: Callable[[], object],
+        ttl: float | None = None,
+    ) -> bool:
+        """
+        Call `deliver` if the run `new` is due and the job's record is still `last`. Returns whether it was called.
+
+        If this raises, the run is given back: at once, or else by a later `read` or `give_back`.
+
+        Args:
+            ttl: For how many seconds the record is kept. None: for ever.
+        """
+        claim = _Claim(job, last, new, ttl)
+        try:
+            if new.time > self.now() or not self.replace(job, last, new, ttl):
+                return False
+        except BaseException as error:
+            if not isinstance(error, DefiniteError):
+                self._undelivered.append(claim)
+            raise
+        try:
+            deliver()
+        except BaseException:
+            self._undelivered.append(claim)
+            with suppress(CoordError):
+                self.give_back()
+            raise
+        return True
+
+    def give_back(self) -> None:
+        """Undo the claims of this process that were not delivered."""
+        for claim in self._undelivered.copy():
+            present = self._fetch([claim.job]).get(claim.job)
+            if present == claim.new:
+                self.replace(claim.job, claim.new, claim.last, claim.ttl)
+            if present != claim.last:  # otherwise a claim that has timed out may still arrive
+                self._undelivered.remove(claim)
