@@ -420,6 +420,8 @@ class ValueUnreadable(CoordError):
     `map` and `key` tell which one, and `value` is what was stored, without the type. Reads have changed nothing. `pop()`,
     `popitem()` and `setdefault()` have done their work, and only their result could not be made. A write raises it if it would
     erase fields that only another version of the class knows: then nothing was written.
+
+    A call of a service raises it if the result does not fit the caller's annotation. The operation has run.
     """
 
     code = "value-unreadable"

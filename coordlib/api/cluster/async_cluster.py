@@ -39,7 +39,7 @@ from coordlib.api.streams.subscriptions import AsyncSubscription
 from coordlib.api.transactions.decorators import Retries, atransactional
 from coordlib.api.transactions.enlisting import current_as
 from coordlib.api.transactions.exports import AsyncCalleeTransaction, ExportedCall, export_gen, join_gen
-from coordlib.api.transactions.services import AsyncService
+from coordlib.api.transactions.services import AsyncService, service_for
 from coordlib.api.transactions.transaction import (
     AsyncTransaction,
     Options,
@@ -337,9 +337,15 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         """See `Cluster.resource`."""
         return await asyncio.to_thread(self._register, resource)
 
-    def service(self, name: str) -> AsyncService:
+    @overload
+    def service(self, service: str, /) -> AsyncService: ...
+
+    @overload
+    def service(self, service: Callable[..., T], /, *, name: str | None = None) -> T: ...
+
+    def service(self, service: Any, /, *, name: str | None = None) -> Any:
         """See `Cluster.service`."""
-        return AsyncService(self._node, name)
+        return service_for(partial(AsyncService, self._node), service, name)
 
     def participant(
         self, name: str, *, directory: str | os.PathLike[str] | None = None

@@ -346,7 +346,7 @@ class ClusterBase:
     ) -> Callable[[R2], R2]:
         with fork.importing:
             from coordlib.api.transactions.hosting import Host, operations_of
-            from coordlib.api.transactions.services import check_service_name
+            from coordlib.api.transactions.services import check_service_name, note_name
 
         name = check_service_name(name)
         where = self._node.journal_directory
@@ -361,6 +361,8 @@ class ClusterBase:
                 lambda: self._node.part(Host).add(name, handler, where, is_async=is_async),
                 is_service=True,
             )
+            if isinstance(target, type):
+                note_name(target, name)
             return target
 
         return host

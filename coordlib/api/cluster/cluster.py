@@ -600,12 +600,30 @@ class Cluster(ClusterBase):
         """
         return self._register(resource)
 
-    def service(self, name: str) -> Service:
-        """The service `name` of another application, or of this one. This alone sends nothing. See `Service`."""
-        with fork.importing:
-            from coordlib.api.transactions.services import Service
+    @overload
+    def service(self, service: str, /) -> Service: ...
 
-        return Service(self._node, name)
+    @overload
+    def service(self, service: Callable[..., T], /, *, name: str | None = None) -> T: ...
+
+    def service(self, service: Any, /, *, name: str | None = None) -> Any:
+        """
+        A service of another application, or of this one. This alone sends nothing. See `Service`.
+
+        Args:
+            service: Its name. Or its class, or a Protocol with its methods: then type checkers see an object of that class,
+                and arguments and results may have every type that a map's `value_type` may have.
+            name: Of the service with this class. By default the one with which `participant` has decorated the class, or
+                else the name of the class in lower case.
+
+        Raises:
+            FlavourError: At the use of a method that is an `async def`; with an `AsyncCluster`, of one that is not. Give such
+                a method to `Service.call`.
+        """
+        with fork.importing:
+            from coordlib.api.transactions.services import Service, service_for
+
+        return service_for(partial(Service, self._node), service, name)
 
     def participant(
         self, name: str, *, directory: str | os.PathLike[str] | None = None
@@ -616,6 +634,7 @@ class Cluster(ClusterBase):
         Other applications call its public methods, which run on threads of coordlib. In a caller's transaction,
         `cluster.transaction()` joins it, and can enlist databases. A service without a database has the methods of
         `coordlib.txn.journal.Handler`, and coordlib keeps its promises in a journal.
+        The annotations of a method convert and check its arguments and its result.
 
         A process hosts a service that it has imported, or inherited by a fork, only once it calls `start()`. A `start()`
         that runs during an import does not count. So a shell, or the master of `gunicorn --preload`, serves no calls.

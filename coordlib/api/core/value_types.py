@@ -77,9 +77,9 @@ class TypedCodec(Codec):
     has_classes: bool
 
 
-def codec_for(value_type: Any) -> TypedCodec:
+def codec_for(value_type: Any, root: str = "value") -> TypedCodec:
     """
-    The codec for values of a type.
+    The codec for values of a type. `root` is what an error calls the value.
 
     `encode` raises UsageError if a value has another type or would not come back equal, or if there is no way to store the
     type. `decode` raises Unfit if the data does not fit the type.
@@ -90,10 +90,10 @@ def codec_for(value_type: Any) -> TypedCodec:
 
     def encode(value: Any) -> bytes:
         try:
-            data = encode_value(_convert(value_type, value, is_stored=False))
+            data = encode_value(_convert(value_type, value, is_stored=False), root)
             _check_equal(value, decode(data))
         except Unfit as unfit:
-            raise unfit.refusal() from None
+            raise unfit.refusal(root) from None
         except RecursionError:
             raise UsageError("the value is nested too deeply, or contains itself. Nothing was sent") from None
         return data

@@ -30,10 +30,10 @@ from typing import Any, Final, cast
 
 from coordlib import fork
 from coordlib.api.core.base import Node, ask_gen
-from coordlib.api.core.codec import decode_value, encode_value
 from coordlib.api.core.write_buffer import Enclosing, WriteBuffer
 from coordlib.api.transactions.coordinator import Coordinator, decider_service
 from coordlib.api.transactions.locks import TransactionLocks
+from coordlib.api.transactions.signatures import Operation
 from coordlib.api.transactions.transaction import Options, Transaction, _TransactionBase
 from coordlib.errors import (
     ConfigError,
@@ -180,7 +180,7 @@ class _Hosted:
         self,
         name: str,
         handler: Any,
-        operations: dict[str, Callable[..., Any]],
+        operations: dict[str, Operation],
         resource: JournalResource | None,
     ) -> None:
         self.name = name
@@ -191,7 +191,7 @@ class _Hosted:
         self.is_registered = False
 
 
-def operations_of(name: str, handler: Any, *, is_async: bool) -> dict[str, Callable[..., Any]]:
+def operations_of(name: str, handler: Any, *, is_async: bool) -> dict[str, Operation]:
     """
     Raises:
         UsageError: The handler of this service has some of the methods for a journal, but not all.
@@ -216,7 +216,7 @@ def operations_of(name: str, handler: Any, *, is_async: bool) -> dict[str, Calla
         missing = [method for method in sorted(_HANDLER_METHODS) if not hasattr(handler, method)]
         if missing:
             raise UsageError(f"service {name!r} has prepare() and so needs {', '.join(missing)}(), too")
-    return found
+    return {key: Operation(key, function) for key, function in found.items()}
 
 
 async def _outlive(operation: Coroutine[Any, Any, Any]) -> Any:
@@ -438,14 +438,12 @@ class Host:
             raise
 
     def _call(self, hosted: _Hosted, operation: str, payload: bytes) -> bytes:
-        function = hosted.operations.get(operation)
-        if function is None:
+        found = hosted.operations.get(operation)
+        if found is None:
             known = ", ".join(map(repr, sorted(hosted.operations))) or "none"
             raise UsageError(f"service {hosted.name!r} has no operation {operation!r}; it has {known}")
-        decoded = decode_value(payload)
-        if type(decoded) is not list or len(decoded) != 2:
-            raise RemoteProtocolError("malformed arguments")
-        args, kwargs = decoded
+        function = found.function
+        args, kwargs = found.decode_arguments(payload)
         try:
             if inspect.iscoroutinefunction(function):
                 # The task gets the context of this thread, and with it the transaction.
@@ -456,7 +454,7 @@ class Host:
             raise
         except BaseException as error:
             raise _exit_of(error) from error  # sys.exit() must not end this thread: other calls need it
-        return encode_value(result, "result")
+        return found.encode_result(result)
 
     def drain(self, timeout_seconds: float) -> None:
         """Send new callers to other replicas. Wait until each call and transaction here has ended, or has timed out."""

@@ -6,26 +6,29 @@
     with cluster.transaction() as tx:
         inventory.reserve("sku-1", 1)               # takes part; all calls go to the same replica
 
-Elsewhere: the protocol (`coordlib.txn.service`), and the transport of calls (`node.common.calls`).
+Elsewhere: arguments and results (`signatures`), the protocol (`coordlib.txn.service`), and the transport of calls
+(`node.common.calls`).
 """
 
 from __future__ import annotations
 
+import inspect
 import itertools
 import os
-from collections.abc import Callable
-from functools import partial
-from typing import Any, Final
+from collections.abc import Callable, Coroutine
+from functools import lru_cache, partial
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar, overload
 
 from coordlib.api.core.base import Node, ask_gen
-from coordlib.api.core.codec import decode_value, encode_value
 from coordlib.api.core.write_buffer import Enclosing, enclosing
 from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.api.transactions.signatures import Operation
 from coordlib.backoff import backoff
 from coordlib.config import plain_name
 from coordlib.errors import (
     CallLost,
     CallTimeout,
+    FlavourError,
     Overloaded,
     ServiceUnreachable,
     TransactionAborted,
@@ -48,7 +51,10 @@ from coordlib.txn.transaction import BRANCHES_MAX, check_chain
 from coordlib.txn.transaction import Transaction as Record
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["AsyncService", "Service", "check_service_name", "new_execution"]
+__all__ = ["AsyncService", "Service", "check_service_name", "new_execution", "note_name", "service_for"]
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 TURN_SECONDS: Final = 0.002
 RETRY_SECONDS: Final = 0.02
@@ -56,12 +62,37 @@ RETRY_SECONDS_MAX: Final = 0.2
 HOST_WAIT_SHARE: Final = 0.5
 """The share of its time that a call waits for a host. At a reload, the old workers stop before the new ones have started."""
 
+_NAMES: Final = "_coordlib_service_names"  # an attribute of hosted classes
+
 
 def check_service_name(name: str) -> str:
     """Returns it as a plain str."""
     if not isinstance(name, str) or not name or len(name) > 255:
         raise UsageError(f"the name of a service is a str of 1 to 255 characters; got {name!r}")
     return plain_name(name)
+
+
+def note_name(kind: type, name: str) -> None:
+    """Remember that a class is hosted under this name, for `service_for`."""
+    setattr(kind, _NAMES, {*vars(kind).get(_NAMES, ()), name})
+
+
+def service_for(make: Callable[[str], Service | AsyncService], service: Any, name: str | None) -> Any:
+    """The result of `Cluster.service`. `make` returns the handle for a name."""
+    if not isinstance(service, type):
+        if name is not None:
+            raise UsageError(f"name= goes with the class of a service; got {service!r}")
+        return make(service)
+    if name is None:
+        name, *others = sorted(vars(service).get(_NAMES, [service.__name__.lower()]))
+        if others:
+            raise UsageError(f"{service.__name__} is hosted as {name!r} and as {others[0]!r}: give name=")
+    return _TypedService(make(name), service)
+
+
+@lru_cache(maxsize=1024)
+def _operation_of(name: str, function: Callable[..., Any], has_self: bool) -> Operation:
+    return Operation(name, partial(function, None) if has_self else function)
 
 
 def new_execution() -> int:
@@ -81,9 +112,16 @@ class _ServiceBase:
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self._name!r}>"
 
-    def _call_gen(self, operation: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> OpGen[Any]:
-        operation = plain_name(operation)
-        payload = encode_value([list(args), kwargs], "(args, kwargs)")
+    def _call_gen(self, method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> OpGen[Any]:
+        if isinstance(method, str):
+            method = Operation(plain_name(method))
+        elif inspect.isfunction(method):
+            method = _operation_of(method.__name__, method, True)
+        elif not isinstance(method, Operation):
+            raise UsageError(
+                f"give the name of an operation, or a method like Inventory.reserve; got {method!r}"
+            )
+        operation, payload = method.name, method.encode_arguments(args, kwargs)
         found = self._within or enclosing(self._node)
         if found is None:
             by = self._node.clock() + self._node.request_timeout_ms
@@ -97,7 +135,7 @@ class _ServiceBase:
                 found.transaction._outermost, operation, payload
             )
         if answer.status in (Status.RETURNED, Status.READ) and type(answer.payload) is bytes:
-            return decode_value(answer.payload)
+            return method.decode_result(answer.payload)
         if answer.status == Status.RAISED:
             kind, message, class_names = answer.payload
             gtid = b"" if found is None else found.transaction.gtid
@@ -242,6 +280,7 @@ def _call_alone_gen(body: bytes, by: int, target: int) -> OpGen[ServiceReply]:
 class Service(_ServiceBase):
     """
     A service of the cluster: its operations are this object's methods. Arguments and results are canonical values.
+    For objects of other classes, give `Cluster.service` the class, or give `call` the method.
 
     Within a transaction of the same handle, it takes part. The processes that host it are called in turn.
 
@@ -251,12 +290,35 @@ class Service(_ServiceBase):
         TransactionConflict: The operation met a conflict in this transaction. `transactional` runs it again.
         ServiceUnreachable: No application hosts it, and none began to within half of the call's time. Nothing happened.
         CallTimeout, CallLost: No answer came, so it may have happened. In a transaction this is a TransactionAborted.
+        ValueUnreadable: The operation has run, but its result does not fit the caller's annotation.
 
     .. versionadded:: 0.1
     """
 
-    def call(self, operation: str, /, *args: Any, **kwargs: Any) -> Any:
-        """Run an operation there, and return its result."""
+    @overload
+    def call(self, operation: str, /, *args: Any, **kwargs: Any) -> Any: ...
+
+    @overload
+    def call(
+        self,
+        operation: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> T: ...
+
+    @overload
+    def call(
+        self, operation: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+
+    def call(self, operation: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """
+        Run an operation there, and return its result.
+
+        Args:
+            operation: Its name, or a method such as `Inventory.reserve`, `def` or `async def`. Its annotations then apply.
+        """
         return self._node.run(self._call_gen(operation, args, kwargs))
 
     def __getattr__(self, operation: str) -> Callable[..., Any]:
@@ -272,7 +334,24 @@ class AsyncService(_ServiceBase):
     .. versionadded:: 0.1
     """
 
-    async def call(self, operation: str, /, *args: Any, **kwargs: Any) -> Any:
+    @overload
+    async def call(self, operation: str, /, *args: Any, **kwargs: Any) -> Any: ...
+
+    @overload
+    async def call(
+        self,
+        operation: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> T: ...
+
+    @overload
+    async def call(
+        self, operation: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+
+    async def call(self, operation: Any, /, *args: Any, **kwargs: Any) -> Any:
         """See `Service.call`."""
         return await self._node.arun(self._call_gen(operation, args, kwargs))
 
@@ -280,3 +359,28 @@ class AsyncService(_ServiceBase):
         if operation.startswith("_"):
             raise AttributeError(operation)
         return lambda *args, **kwargs: self.call(operation, *args, **kwargs)
+
+
+class _TypedService:
+    """A service that type checkers take for an object of its class. So it has only the methods that behave as they declare."""
+
+    def __init__(self, service: Service | AsyncService, kind: type) -> None:
+        self._service = service
+        self._kind = kind
+
+    def __repr__(self) -> str:
+        return repr(self._service)
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        if name.startswith("_") or not inspect.isroutine(method := getattr(self._kind, name)):
+            raise AttributeError(f"a service has only the public methods of its class, and {name!r} is none")
+        is_async = inspect.iscoroutinefunction(method)
+        if is_async != isinstance(self._service, AsyncService):
+            whole = f"{self._kind.__name__}.{name}"
+            raise FlavourError(
+                f"{whole} is {'an `async def`' if is_async else 'a plain function'}, unlike the calls of this handle: write "
+                f"{'' if is_async else 'await '}cluster.service({self._service._name!r}).call({whole}, ...)"
+            )
+        has_self = not isinstance(inspect.getattr_static(self._kind, name), staticmethod | classmethod)
+        operation: Any = _operation_of(name, method, has_self)
+        return partial(self._service.call, operation)

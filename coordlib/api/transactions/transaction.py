@@ -41,7 +41,7 @@ from coordlib.api.streams.stream import AsyncStream, Stream, _StreamBase
 from coordlib.api.transactions import enlisting
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.locks import TransactionLocks
-from coordlib.api.transactions.services import AsyncService, Service, _ServiceBase
+from coordlib.api.transactions.services import AsyncService, Service, _ServiceBase, service_for
 from coordlib.config import milliseconds
 from coordlib.errors import (
     CommitTimeout,
@@ -76,6 +76,7 @@ __all__ = [
     "outcome_gen",
 ]
 
+T = TypeVar("T")
 H = TypeVar("H", bound=_MapBase[Any, Any] | _CounterBase | _ServiceBase | _StreamBase)
 C = TypeVar("C")
 Hook = Callable[[], Any]
@@ -783,9 +784,15 @@ class Transaction(_TransactionBase):
         """The event stream `name`. See `map`."""
         return self._bind(Stream(self._node, name))
 
-    def service(self, name: str) -> Service:
-        """The service `name`, called in this transaction. See `map`."""
-        return self._bind(Service(self._node, name))
+    @overload
+    def service(self, service: str, /) -> Service: ...
+
+    @overload
+    def service(self, service: Callable[..., T], /, *, name: str | None = None) -> T: ...
+
+    def service(self, service: Any, /, *, name: str | None = None) -> Any:
+        """A service, called in this transaction. See `Cluster.service` and `map`."""
+        return service_for(lambda name: self._bind(Service(self._node, name)), service, name)
 
     def _end_soon(self, end: OpGen[None]) -> None:
         assert self._driver is not None
@@ -881,9 +888,15 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
         """See `Transaction.stream`."""
         return self._bind(AsyncStream(self._node, name))
 
-    def service(self, name: str) -> AsyncService:
+    @overload
+    def service(self, service: str, /) -> AsyncService: ...
+
+    @overload
+    def service(self, service: Callable[..., T], /, *, name: str | None = None) -> T: ...
+
+    def service(self, service: Any, /, *, name: str | None = None) -> Any:
         """See `Transaction.service`."""
-        return self._bind(AsyncService(self._node, name))
+        return service_for(lambda name: self._bind(AsyncService(self._node, name)), service, name)
 
     async def begin(self) -> Self:
         """See `Transaction.begin`."""

@@ -1,0 +1,131 @@
+"""
+The arguments and the result of a service's operation, converted by its annotations.
+
+Wire: they travel as the values of a typed map are stored, see `value_types`. No name of a class travels. Each side uses its
+own annotations, so the caller may have another version of the class, or none.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Sequence
+from functools import cached_property, partial
+from inspect import Parameter
+from typing import Any, get_type_hints
+
+from coordlib.api.core.codec import Unfit, decode_value, encode_value
+from coordlib.api.core.value_types import codec_for
+from coordlib.errors import RemoteProtocolError, UsageError, ValueUnreadable
+
+__all__ = ["Operation"]
+
+Arguments = tuple[list[Any], dict[str, Any]]
+
+
+class Operation:
+    """
+    A method of a service. Its annotations are read at the first call, when the classes that they name exist.
+
+    Args:
+        function: None: only its name is known.
+    """
+
+    def __init__(self, name: str, function: Any = None) -> None:
+        self.name = name
+        self.function = function
+
+    @cached_property
+    def _types(self) -> dict[str, Any]:
+        """By the name of the parameter, or "return"."""
+        function = self.function.func if isinstance(self.function, partial) else self.function
+        try:
+            return get_type_hints(function) if inspect.isroutine(function) else {}
+        except (NameError, TypeError, AttributeError, SyntaxError) as error:
+            raise UsageError(
+                f"an annotation of {self.name}() cannot be read: {error}. Define or import its types in the module, not in "
+                "a function or under TYPE_CHECKING"
+            ) from None
+
+    @cached_property
+    def _signature(self) -> inspect.Signature:
+        return inspect.signature(self.function)
+
+    def _convert(
+        self, convert: Callable[[str, Any, Any], Any], args: Sequence[Any], kwargs: dict[str, Any]
+    ) -> Arguments:
+        """Call `convert` with the name, the type and the value of each argument. It stays positional, or keeps its keyword."""
+        if not self._types:
+            return list(args), kwargs
+        try:
+            self._signature.bind(*args, **kwargs)
+        except TypeError as error:
+            raise UsageError(f"{self.name}() was not called: {error}") from None
+        parameters = self._signature.parameters.values()
+        positional = [each.name for each in parameters if each.kind <= Parameter.VAR_POSITIONAL]
+        keywords = [each.name for each in parameters if each.kind != Parameter.VAR_POSITIONAL]
+
+        def converted(name: str, value: Any) -> Any:
+            return convert(f"argument {name}", self._types.get(name, Any), value)
+
+        # The last name of each list takes the rest: `*args`, or `**kwargs`.
+        return (
+            [
+                converted(positional[min(place, len(positional) - 1)], value)
+                for place, value in enumerate(args)
+            ],
+            {
+                key: converted(key if key in keywords else keywords[-1], value)
+                for key, value in kwargs.items()
+            },
+        )
+
+    def encode_arguments(self, args: Sequence[Any], kwargs: dict[str, Any]) -> bytes:
+        """
+        Raises:
+            UsageError: They do not fit the parameters, or cannot be stored.
+        """
+
+        def take_apart(name: str, kind: Any, value: Any) -> Any:
+            return decode_value(codec_for(kind, name).encode(value))
+
+        return encode_value(list(self._convert(take_apart, args, kwargs)), "(args, kwargs)")
+
+    def decode_arguments(self, payload: bytes) -> Arguments:
+        """
+        Raises:
+            UsageError: They do not fit the parameters.
+        """
+
+        def restore(name: str, kind: Any, stored: Any) -> Any:
+            try:
+                return codec_for(kind).decode(encode_value(stored))
+            except Unfit as unfit:
+                raise UsageError(
+                    f"{self.name}() was not called: {unfit.place(name)} does not fit its annotation: {unfit.why}"
+                ) from None
+
+        decoded = decode_value(payload)
+        if type(decoded) is not list or len(decoded) != 2:
+            raise RemoteProtocolError("malformed arguments")
+        return self._convert(restore, *decoded)
+
+    def encode_result(self, result: Any) -> bytes:
+        """
+        Raises:
+            UsageError: It does not fit the annotation, or cannot be stored.
+        """
+        return codec_for(self._types.get("return", Any), "result").encode(result)
+
+    def decode_result(self, data: bytes) -> Any:
+        """
+        Raises:
+            ValueUnreadable: It does not fit the annotation.
+        """
+        try:
+            return codec_for(self._types.get("return", Any)).decode(data)
+        except (Unfit, UsageError) as error:
+            why = f"{error.place('result')}: {error.why}" if isinstance(error, Unfit) else error
+            raise ValueUnreadable(
+                f"{self.name}() has run, but its result does not fit the caller's annotation: {why}",
+                value=decode_value(data),
+            ) from None
