@@ -14,7 +14,8 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
-from itertools import count
+from functools import partial
+from itertools import count, product
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -37,21 +38,19 @@ pytestmark = pytest.mark.threads_only("signal handlers interrupt the main thread
 NONSENSE = (-1, -0.5, math.nan, math.inf, "5", True, b"")
 
 
-@pytest.mark.parametrize("timeout", NONSENSE)
-def test_a_timeout_that_is_none_is_refused_before_anything_is_changed(
-    cluster: coordlib.Cluster, timeout: Any
-) -> None:
+def test_a_timeout_that_is_none_is_refused_before_anything_is_changed(cluster: coordlib.Cluster) -> None:
     """A cluster that was asked to close with it is still open."""
-    for call in (
-        lambda: cluster.close(timeout=timeout),
-        lambda: cluster.lock("a", timeout=timeout),
-        lambda: cluster.locked("a", timeout=timeout)(print),
-        lambda: cluster.transaction(timeout=timeout),
-        lambda: cluster.transactional(timeout=timeout),
-        lambda: SQLite("s", ":memory:", timeout=timeout),
-    ):
+    calls: list[Callable[..., object]] = [
+        cluster.close,
+        partial(cluster.lock, "a"),
+        lambda timeout: cluster.locked("a", timeout=timeout)(print),
+        cluster.transaction,
+        cluster.transactional,
+        partial(SQLite, "s", ":memory:"),
+    ]
+    for call, timeout in product(calls, NONSENSE):
         with pytest.raises(coordlib.ConfigError, match="timeout"):
-            call()
+            call(timeout=timeout)
     cluster.map("m")["a"] = 1
 
 

@@ -497,13 +497,13 @@ def test_threads_and_recalls_race_for_a_kept_lock(cluster: coordlib.Cluster) -> 
     assert notes[::2] == notes[1::2] == sorted(set(notes))
 
 
-@pytest.mark.parametrize("kind", ["lock", "rlock", "rwlock", "semaphore", "election"])
-def test_a_callback_that_would_never_run_is_refused(cluster: coordlib.Cluster, kind: str) -> None:
-    for name in ("on_lost", "on_suspended"):
-        with pytest.raises(coordlib.FlavourError, match=f"{name} is async"):
-            getattr(cluster, kind)("a", **{name: asyncio.sleep})
-        with pytest.raises(coordlib.UsageError, match="takes the grant"):
-            getattr(cluster, kind)("a", **{name: threading.Event()})
+def test_a_callback_that_would_never_run_is_refused(cluster: coordlib.Cluster) -> None:
+    for kind in ["lock", "rlock", "rwlock", "semaphore", "election"]:
+        for name in ("on_lost", "on_suspended"):
+            with pytest.raises(coordlib.FlavourError, match=f"{name} is async"):
+                getattr(cluster, kind)("a", **{name: asyncio.sleep})
+            with pytest.raises(coordlib.UsageError, match="takes the grant"):
+                getattr(cluster, kind)("a", **{name: threading.Event()})
 
 
 def test_the_wrong_kind_of_block_says_what_to_do() -> None:

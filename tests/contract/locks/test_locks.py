@@ -257,26 +257,24 @@ def test_locked_without_a_name_is_refused(cluster: coordlib.Cluster) -> None:
         decorated(42)  # type: ignore[arg-type]  # as a caller of the decorated function does
 
 
-@pytest.mark.parametrize("timeout", [-2, float("nan"), "5", True])
-def test_invalid_timeouts_are_refused_before_anything_is_sent(
-    cluster: coordlib.Cluster, timeout: object
-) -> None:
+def test_invalid_timeouts_are_refused_before_anything_is_sent(cluster: coordlib.Cluster) -> None:
     """By the handle, and by each acquire."""
-    with pytest.raises(coordlib.UsageError):
-        cluster.lock("a", timeout=timeout)  # type: ignore[arg-type]  # that is the point
-    with pytest.raises(coordlib.UsageError):
-        cluster.lock("a", ttl=timeout)  # type: ignore[arg-type]  # that is the point
-    with pytest.raises(coordlib.UsageError):
-        cluster.lock("a").acquire(timeout=timeout)  # type: ignore[arg-type]  # that is the point
-    with pytest.raises(coordlib.UsageError):
-        cluster.lock("a").acquire(False, 1)  # as threading.Lock does
+    for timeout in [-2, float("nan"), "5", True]:
+        with pytest.raises(coordlib.UsageError):
+            cluster.lock("a", timeout=timeout)  # type: ignore[arg-type]  # that is the point
+        with pytest.raises(coordlib.UsageError):
+            cluster.lock("a", ttl=timeout)  # type: ignore[arg-type]  # that is the point
+        with pytest.raises(coordlib.UsageError):
+            cluster.lock("a").acquire(timeout=timeout)  # type: ignore[arg-type]  # that is the point
+        with pytest.raises(coordlib.UsageError):
+            cluster.lock("a").acquire(False, 1)  # as threading.Lock does
 
 
-@pytest.mark.parametrize("name", [["a"], "", None, 5, "x" * 5000])
-def test_invalid_names_are_refused_before_anything_is_sent(cluster: coordlib.Cluster, name: object) -> None:
+def test_invalid_names_are_refused_before_anything_is_sent(cluster: coordlib.Cluster) -> None:
     """A name is text, not empty and not too long."""
-    with pytest.raises((coordlib.UsageError, coordlib.QuotaExceeded)):
-        cluster.lock(name).acquire(timeout=0)  # type: ignore[arg-type]  # that is the point
+    for name in [["a"], "", None, 5, "x" * 5000]:
+        with pytest.raises((coordlib.UsageError, coordlib.QuotaExceeded)):
+            cluster.lock(name).acquire(timeout=0)  # type: ignore[arg-type]  # that is the point
 
 
 def test_on_lost_is_called_when_the_session_ends(cluster: coordlib.Cluster) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
@@ -43,14 +44,15 @@ def test_a_guard_protects_a_counter(cluster: coordlib.Cluster) -> None:
     assert hits.value() == 1
 
 
-@pytest.mark.parametrize("wrong", [1.5, "1", None, True, 1 << 63, -(1 << 63) - 1])
-def test_only_64_bit_integers_are_counted(cluster: coordlib.Cluster, wrong: int) -> None:
+def test_only_64_bit_integers_are_counted(cluster: coordlib.Cluster) -> None:
     """Refused before anything is sent; a sum that is too large is refused by the cluster."""
     hits = cluster.counter("hits")
-    with pytest.raises(UsageError, match="64-bit"):
-        hits.add(wrong)
-    with pytest.raises(UsageError, match="64-bit"):
-        hits.set(wrong)
+    wrong: Any
+    for wrong in [1.5, "1", None, True, 1 << 63, -(1 << 63) - 1]:
+        with pytest.raises(UsageError, match="64-bit"):
+            hits.add(wrong)
+        with pytest.raises(UsageError, match="64-bit"):
+            hits.set(wrong)
     hits.set((1 << 63) - 1)
     with pytest.raises(QuotaExceeded, match="64 bits"):
         hits.add()

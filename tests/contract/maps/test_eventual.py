@@ -86,28 +86,26 @@ def test_each_strategy_has_its_values(cluster: coordlib.Cluster) -> None:
     assert best["ada"] == 1
 
 
-@pytest.mark.parametrize(
-    ("resolve", "use", "message"),
-    [
-        ("counter", lambda m: m.put("a", 1), r"use add\(key, amount\)"),
-        ("counter", lambda m: m.add("a", 1.5), "a counter counts integers; got 1.5"),
-        ("set", lambda m: m.put("a", "text"), "is a list, because it keeps several; got 'text'"),
-        ("max", lambda m: m.put("a", [1]), r"max compares int, float and str; got \[1\]"),
-        ("max", lambda m: m.put("a", 1, ttl=5), "ttl= needs resolve='last-writer-wins'"),
-        (None, lambda m: m.add("a", 1), r"add\(\) needs resolve='set'; map 'a None' has 'last-writer-wins'"),
-        ("keep-all", lambda m: m.discard("a", 1), r"discard\(\) needs resolve='set'"),
-        (None, lambda m: m.put("a", object()), "value cannot be stored: its type is object"),
-        (None, lambda m: m.put("a", 1, ttl=0), "ttl"),
-        (None, lambda m: m.watch("a", prefix="b"), "a key or a prefix, not both"),
-    ],
-)
-def test_wrong_use_is_refused(
-    cluster: coordlib.Cluster, resolve: str | None, use: Callable[[Any], object], message: str
-) -> None:
-    map = eventual(cluster, resolve)
-    with pytest.raises((UsageError, coordlib.ConfigError), match=message):
-        use(map)
-    assert not map
+WRONG_USES: list[tuple[str | None, Callable[[Any], object], str]] = [
+    ("counter", lambda m: m.put("a", 1), r"use add\(key, amount\)"),
+    ("counter", lambda m: m.add("a", 1.5), "a counter counts integers; got 1.5"),
+    ("set", lambda m: m.put("a", "text"), "is a list, because it keeps several; got 'text'"),
+    ("max", lambda m: m.put("a", [1]), r"max compares int, float and str; got \[1\]"),
+    ("max", lambda m: m.put("a", 1, ttl=5), "ttl= needs resolve='last-writer-wins'"),
+    (None, lambda m: m.add("a", 1), r"add\(\) needs resolve='set'; map 'a None' has 'last-writer-wins'"),
+    ("keep-all", lambda m: m.discard("a", 1), r"discard\(\) needs resolve='set'"),
+    (None, lambda m: m.put("a", object()), "value cannot be stored: its type is object"),
+    (None, lambda m: m.put("a", 1, ttl=0), "ttl"),
+    (None, lambda m: m.watch("a", prefix="b"), "a key or a prefix, not both"),
+]
+
+
+def test_wrong_use_is_refused(cluster: coordlib.Cluster) -> None:
+    for resolve, use, message in WRONG_USES:
+        map = eventual(cluster, resolve)
+        with pytest.raises((UsageError, coordlib.ConfigError), match=message):
+            use(map)
+        assert not map
 
 
 def test_a_map_has_one_kind_and_one_strategy(cluster: coordlib.Cluster) -> None:

@@ -228,23 +228,20 @@ def test_revisions_rise_with_every_change(cluster: coordlib.Cluster) -> None:
     assert ours.get_versioned("other") is None
 
 
-@pytest.mark.parametrize(
-    "value",
-    [object(), float("nan"), float("inf"), 2**63, {1: 2}, {1}],
-    ids=lambda value: type(value).__name__,
-)
-def test_values_of_other_types_are_refused(cluster: coordlib.Cluster, value: Any) -> None:
+def test_values_of_other_types_are_refused(cluster: coordlib.Cluster) -> None:
     """Before anything is sent."""
-    with pytest.raises(coordlib.UsageError):
-        cluster.map("m")["k"] = value
-    assert "k" not in cluster.map("m")
+    for value in [object(), float("nan"), float("inf"), 2**63, {1: 2}, {1}]:
+        with pytest.raises(coordlib.UsageError):
+            cluster.map("m")["k"] = value
+        assert "k" not in cluster.map("m")
 
 
-@pytest.mark.parametrize("key", [None, 1.5, True, ("a",)], ids=repr)
-def test_keys_of_other_types_are_refused(cluster: coordlib.Cluster, key: Any) -> None:
+def test_keys_of_other_types_are_refused(cluster: coordlib.Cluster) -> None:
     """Keys are str, bytes and int. True is not the same key as 1."""
-    with pytest.raises(coordlib.UsageError):
-        cluster.map("m")[key] = 1
+    key: Any
+    for key in [None, 1.5, True, ("a",)]:
+        with pytest.raises(coordlib.UsageError):
+            cluster.map("m")[key] = 1
 
 
 def test_too_large_keys_and_values_are_refused(cluster: coordlib.Cluster) -> None:

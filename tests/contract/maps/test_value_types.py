@@ -183,44 +183,42 @@ AnyOrder: Any = Order  # type checkers let it have fields of wrong types
 AnyLine: Any = Line
 
 
-@pytest.mark.parametrize(
-    ("value_type", "value", "why"),
-    [
-        (Order, {"customer": "ann", "lines": []}, r"value cannot .* must be Order, and is dict"),
-        (Order, AnyOrder(3, []), r"value\.customer cannot .* must be str, and is int"),
-        (
-            Order,
-            AnyOrder("ann", [AnyLine(Sku("a")), AnyLine(Sku("b"), "2")]),
-            r"value\.lines\[1\]\.count cannot .* must be int, and is str",
-        ),
-        (Order, AnyOrder("ann", [], size=(1,)), r"value\.size cannot .* have 2 items, and has 1"),
-        (
-            Order,
-            AnyOrder("ann", [], notes={"a": (1, None)}),
-            r"\.notes\['a'\]\[1\] cannot .* int, and is NoneType",
-        ),
-        (Order, AnyOrder("ann", [], currency="gbp"), r"value\.currency cannot .* one of"),
-        (Order, AnyOrder("ann", [], extra=object()), r"value\['extra'\] cannot .* its type is object"),
-        (Line, AnyLine(Sku("a"), 1, 1.5), r"value\.price cannot .* must be .*Decimal.*, and is float"),
-        (int, "1", "must be int, and is str"),
-        (date, ORDER.due, "must be date, and is datetime"),
-        (float, 1 << 2000, "does not fit into 64 bits"),
-        (set[int] | list[int], [1], "would come back changed"),
-        (Doubled, Doubled(1), r"value\.count cannot .* would come back changed, as 4"),
-        (list[str], ["a", 1], r"value\[1\] cannot .* must be str, and is int"),
-        (Refund | Gift, Gift("ann", []), "another type"),
-        (timedelta, timedelta(1), "no way to store values of type .*timedelta"),
-        (Iterable[int], [1], "no way to store values of type .*Iterable"),
-        ([int], [1], "no way to store values of type"),
-    ],
-)
-def test_a_value_of_another_type_is_refused(
-    cluster: coordlib.Cluster, value_type: Any, value: Any, why: str
-) -> None:
+WRONG_VALUES: list[tuple[Any, Any, str]] = [
+    (Order, {"customer": "ann", "lines": []}, r"value cannot .* must be Order, and is dict"),
+    (Order, AnyOrder(3, []), r"value\.customer cannot .* must be str, and is int"),
+    (
+        Order,
+        AnyOrder("ann", [AnyLine(Sku("a")), AnyLine(Sku("b"), "2")]),
+        r"value\.lines\[1\]\.count cannot .* must be int, and is str",
+    ),
+    (Order, AnyOrder("ann", [], size=(1,)), r"value\.size cannot .* have 2 items, and has 1"),
+    (
+        Order,
+        AnyOrder("ann", [], notes={"a": (1, None)}),
+        r"\.notes\['a'\]\[1\] cannot .* int, and is NoneType",
+    ),
+    (Order, AnyOrder("ann", [], currency="gbp"), r"value\.currency cannot .* one of"),
+    (Order, AnyOrder("ann", [], extra=object()), r"value\['extra'\] cannot .* its type is object"),
+    (Line, AnyLine(Sku("a"), 1, 1.5), r"value\.price cannot .* must be .*Decimal.*, and is float"),
+    (int, "1", "must be int, and is str"),
+    (date, ORDER.due, "must be date, and is datetime"),
+    (float, 1 << 2000, "does not fit into 64 bits"),
+    (set[int] | list[int], [1], "would come back changed"),
+    (Doubled, Doubled(1), r"value\.count cannot .* would come back changed, as 4"),
+    (list[str], ["a", 1], r"value\[1\] cannot .* must be str, and is int"),
+    (Refund | Gift, Gift("ann", []), "another type"),
+    (timedelta, timedelta(1), "no way to store values of type .*timedelta"),
+    (Iterable[int], [1], "no way to store values of type .*Iterable"),
+    ([int], [1], "no way to store values of type"),
+]
+
+
+def test_a_value_of_another_type_is_refused(cluster: coordlib.Cluster) -> None:
     """Before anything is sent, and the error names the place."""
-    with pytest.raises(coordlib.UsageError, match=why):
-        cluster.map("m", value_type=value_type)["a"] = value
-    assert len(cluster.map("m")) == 0
+    for value_type, value, why in WRONG_VALUES:
+        with pytest.raises(coordlib.UsageError, match=why):
+            cluster.map("m", value_type=value_type)["a"] = value
+        assert len(cluster.map("m")) == 0
 
 
 @pytest.mark.parametrize(
@@ -262,9 +260,10 @@ def test_a_value_that_contains_itself_is_refused(cluster: coordlib.Cluster) -> N
         cluster.map("m", value_type=Order)["a"] = order
 
 
-@pytest.mark.parametrize(
-    ("stored", "why"),
-    [
+def test_a_stored_value_that_no_longer_fits_names_map_key_and_field(cluster: coordlib.Cluster) -> None:
+    """It also has the value, which is all that is left after a `pop`."""
+    orders = cluster.map("orders", value_type=Order)
+    for stored, why in [
         ({"lines": []}, "value does not fit .* missing 1 required .* 'customer'"),
         (
             {"customer": "ann", "lines": [{"sku": "a", "count": "1"}]},
@@ -272,19 +271,13 @@ def test_a_value_that_contains_itself_is_refused(cluster: coordlib.Cluster) -> N
         ),
         ({"customer": "ann", "lines": [], "status": "lost"}, r"value\.status does not fit .* valid Status"),
         (3, "value does not fit .* must be dict, and is int"),
-    ],
-)
-def test_a_stored_value_that_no_longer_fits_names_map_key_and_field(
-    cluster: coordlib.Cluster, stored: Any, why: str
-) -> None:
-    """It also has the value, which is all that is left after a `pop`."""
-    cluster.map("orders")["o-1"] = stored
-    orders = cluster.map("orders", value_type=Order)
-    for read in (lambda: orders["o-1"], orders.snapshot, lambda: orders.pop("o-1")):
-        with pytest.raises(coordlib.ValueUnreadable, match=f"key 'o-1' of map 'orders': {why}") as caught:
-            read()
-        assert (caught.value.map, caught.value.key, caught.value.value) == ("orders", "o-1", stored)
-        pickle.dumps(caught.value)
+    ]:
+        cluster.map("orders")["o-1"] = stored
+        for read in (lambda: orders["o-1"], orders.snapshot, lambda: orders.pop("o-1")):
+            with pytest.raises(coordlib.ValueUnreadable, match=f"key 'o-1' of map 'orders': {why}") as caught:
+                read()
+            assert (caught.value.map, caught.value.key, caught.value.value) == ("orders", "o-1", stored)
+            pickle.dumps(caught.value)
 
 
 def test_equal_values_have_the_same_bytes() -> None:

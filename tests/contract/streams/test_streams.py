@@ -171,26 +171,24 @@ def test_a_long_stream_is_read_in_pages(cluster: coordlib.Cluster) -> None:
     assert len(list(reading)) == 699  # it ends where the stream ended when it began
 
 
-@pytest.mark.parametrize(
-    ("call", "text"),
-    [
-        (lambda s: s.append([]), "no event"),
-        (lambda s: s.append({"sku": "a"}), "an event is an object of a class"),
-        (lambda s: s.append("Placed"), "an event is an object of a class"),
-        (lambda s: s.append(("Placed", {"sku": object()})), "cannot be stored"),
-        (lambda s: s.append(Placed("a"), expected=-3), "expected is a version"),
-        (lambda s: s.append(Placed("a"), metadata={"schema": 2}), "choose another key"),
-        (lambda s: s.append(Placed("a"), id="1"), "id is a UUID"),
-        (lambda s: s.read(after=-1), "after is a number"),
-        (lambda s: s.read(limit="x"), "limit is a number"),
-        (lambda s: s.read(types="Placed"), "types is a list"),
-    ],
-)
-def test_mistakes_are_refused_before_anything_is_sent(
-    cluster: coordlib.Cluster, call: Callable[[coordlib.Stream], object], text: str
-) -> None:
-    with pytest.raises(UsageError, match=text):
-        call(cluster.stream("order-17"))
+MISTAKES: list[tuple[Callable[[coordlib.Stream], object], str]] = [
+    (lambda s: s.append([]), "no event"),
+    (lambda s: s.append({"sku": "a"}), "an event is an object of a class"),
+    (lambda s: s.append("Placed"), "an event is an object of a class"),
+    (lambda s: s.append(("Placed", {"sku": object()})), "cannot be stored"),
+    (lambda s: s.append(Placed("a"), expected=-3), "expected is a version"),
+    (lambda s: s.append(Placed("a"), metadata={"schema": 2}), "choose another key"),
+    (lambda s: s.append(Placed("a"), id="1"), "id is a UUID"),
+    (lambda s: s.read(after=-1), "after is a number"),
+    (lambda s: s.read(limit="x"), "limit is a number"),
+    (lambda s: s.read(types="Placed"), "types is a list"),
+]
+
+
+def test_mistakes_are_refused_before_anything_is_sent(cluster: coordlib.Cluster) -> None:
+    for call, text in MISTAKES:
+        with pytest.raises(UsageError, match=text):
+            call(cluster.stream("order-17"))
 
 
 @pytest.mark.refused_on("etcd")
