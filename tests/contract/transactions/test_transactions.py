@@ -849,7 +849,7 @@ def test_clusters_with_the_same_name_have_separate_branches(cluster: coordlib.Cl
 
 def test_an_unregistered_resource_is_refused(cluster: coordlib.Cluster) -> None:
     """Nobody would finish its branches. A second resource of the same name is refused, too."""
-    with pytest.raises(UsageError, match="registered"), cluster.transaction() as tx:
+    with pytest.raises(UsageError, match=r"give it to cluster\.resource"), cluster.transaction() as tx:
         tx.enlist(Store("orders"))
     cluster.resource(Store("orders"))
     with pytest.raises(UsageError, match="another"):
