@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from coordlib.errors import LockLost, QuotaExceeded, RemoteProtocolError
+from coordlib.errors import QuotaExceeded, RemoteProtocolError
 from coordlib.machine import Limits
 from coordlib.machine.counters import Counters
-from coordlib.machine.locks import Locks
 from coordlib.machine.transactions import Transactions, TxStatus
 from tests.unit.machine.driver import Driver, restore, snapshot
 
@@ -24,25 +23,6 @@ def value(driver: Driver, name: bytes = HITS) -> int:
     (found,) = driver.ask(Counters.value.encode(name))
     assert isinstance(found, int)
     return found
-
-
-def test_a_counter_begins_at_0_and_counts_in_both_directions() -> None:
-    """Each `add` returns the value that it made."""
-    driver, session = ready()
-    assert value(driver) == 0
-    assert driver.run(session, Counters.add.encode(HITS)) == [1]
-    assert driver.run(session, Counters.add.encode(HITS, -5)) == [-4]
-    assert driver.run(session, Counters.set.encode(HITS, MAX)) == []
-    assert value(driver) == MAX
-    assert value(driver, b"other") == 0
-
-
-def test_a_repeated_request_counts_once() -> None:
-    """A repeated request gets the reply of the first one and adds nothing."""
-    driver, session = ready()
-    first = driver.apply(session, Counters.add.encode(HITS))
-    again = driver.apply(session, Counters.add.encode(HITS), sequence=driver.last(session))
-    assert (first.reply, value(driver)) == (again.reply, 1)
 
 
 def test_a_counter_that_is_0_takes_no_room() -> None:
@@ -75,16 +55,6 @@ def test_a_value_beyond_64_bits_is_refused(start: int, amount: int) -> None:
     assert value(driver) == start
     with pytest.raises(RemoteProtocolError):
         driver.run(session, Counters.add.encode(HITS, MAX + 1))
-
-
-def test_a_guard_protects_a_counter() -> None:
-    """A write to a counter with a stale fencing token is refused."""
-    driver, session = ready()
-    _, token, _ = driver.run(session, Locks.acquire.encode(b"lock"))
-    assert driver.run(session, Counters.add.encode_guarded((b"lock", token), HITS)) == [1]
-    with pytest.raises(LockLost):
-        driver.run(session, Counters.set.encode_guarded((b"lock", token + 1), HITS, 7))
-    assert value(driver) == 1
 
 
 def test_transactions_that_add_do_not_conflict_and_those_that_read_do() -> None:

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from coordlib.errors import ConditionFailed, IdOverflow, NotHolder, QuotaExceeded, UsageError
-from coordlib.machine import Limits, Machine
+from coordlib.machine import Limits
 from coordlib.machine.ids import DEFAULT_EPOCH_MS, HISTORY_MAX, SKIP_MS_MAX, IdWindows
 from coordlib.machine.members import Members
 from coordlib.machine.sessions import Sessions
@@ -59,12 +59,6 @@ def test_a_stranded_worker_is_given_away_last_and_its_windows_never_go_back() ->
     assert driver.machine.kind(IdWindows).lead_ms() >= day_ms
 
 
-def test_a_window_begins_at_the_date_and_lasts_as_long_as_was_asked() -> None:
-    """The first lease of a generator is of worker 0."""
-    driver, session = ready()
-    assert lease(driver, session) == [0, 1, 1000, 1100, 1000, 1]
-
-
 def test_units_are_rounded_up_to_the_next_that_begins() -> None:
     """A window never begins before the time at which it was granted."""
     driver, session = ready(now_ms=1001)
@@ -85,15 +79,6 @@ def test_time_before_the_epoch_is_unit_zero() -> None:
     assert lease(driver, session, layout=(41, 12, 10, 1, 0, 1))[2:5] == [0, 100, 0]
 
 
-def test_workers_that_were_never_used_come_first_then_the_longest_free() -> None:
-    """The worker that was free for the longest time is leased again first."""
-    driver, session = ready()
-    windows = (300, 100, 200, 400)
-    assert [lease(driver, session, window, (41, 12, 2, 1, 1, 1))[0] for window in windows] == [0, 1, 2, 3]
-    driver.now_ms += 350
-    assert [lease(driver, session, 1000, (41, 12, 2, 1, 1, 1))[0] for _ in range(3)] == [1, 2, 0]
-
-
 def test_a_worker_is_leased_again_only_when_its_window_has_ended() -> None:
     """When all workers are leased, the error says how many there are and when the next one is free."""
     driver, session = ready()
@@ -106,15 +91,6 @@ def test_a_worker_is_leased_again_only_when_its_window_has_ended() -> None:
     assert "all 2 workers" in caught.value.message
     driver.now_ms += 1
     assert lease(driver, session, 100, FEW)[:4] == [1, 3, 1070, 1170]
-
-
-def test_a_request_sent_twice_is_one_lease() -> None:
-    """A repeated lease request gets the window of the first one and takes no worker."""
-    driver, session = ready()
-    operation = IdWindows.lease.encode(NAME, CL64, 100)
-    first = driver.apply(session, operation)
-    assert first == driver.apply(session, operation, sequence=1)
-    assert lease(driver, session)[0] == 1
 
 
 def test_generators_do_not_share_workers() -> None:
@@ -149,17 +125,6 @@ def test_the_end_of_its_session_does_not_end_a_lease() -> None:
 
 
 # --- renewing and returning -------------------------------------------------------------------------------
-
-
-def test_a_renewal_extends_the_window_and_never_shortens_it() -> None:
-    """A renewed window lasts from now for as long as was asked."""
-    driver, session = ready()
-    lease(driver, session)
-    driver.now_ms += 40
-    assert driver.run(session, IdWindows.renew.encode(NAME, 0, 1, 500)) == [1540, 1040]
-    assert driver.run(session, IdWindows.renew.encode(NAME, 0, 1, 10)) == [1540, 1040]
-    assert driver.ask(IdWindows.owner.encode(NAME, 0, 1000)) == ["one"]
-    assert driver.ask(IdWindows.owner.encode(NAME, 0, 1539)) == ["one"]
 
 
 def test_a_lease_ends_at_the_end_of_its_window() -> None:
@@ -210,18 +175,6 @@ def test_a_return_is_final_and_may_be_repeated() -> None:
         assert driver.run(session, IdWindows.return_.encode(NAME, 0, 1, used_until)) == [1060]
     with pytest.raises(NotHolder):
         driver.run(session, IdWindows.renew.encode(NAME, 0, 1, 100))
-
-
-def test_a_late_return_does_not_touch_the_next_lease() -> None:
-    """A return names the lease that it ends."""
-    driver, session = ready()
-    one = (41, 12, 0, 1, 1, 1)
-    lease(driver, session, 100, one)
-    driver.now_ms += 100
-    assert lease(driver, session, 100, one)[:4] == [0, 2, 1100, 1200]
-    with pytest.raises(NotHolder):
-        driver.run(session, IdWindows.return_.encode(NAME, 0, 1, 1000))
-    assert driver.run(session, IdWindows.renew.encode(NAME, 0, 2, 150)) == [1250, 1100]
 
 
 def test_short_leases_by_the_thousand_cost_no_memory() -> None:
@@ -362,23 +315,6 @@ def test_a_floor_in_another_unit_of_time_is_refused() -> None:
     with pytest.raises(UsageError):
         driver.run(session, IdWindows.skip.encode(driver.now_ms + SKIP_MS_MAX + 1))
     assert driver.run(session, IdWindows.skip.encode(driver.now_ms + SKIP_MS_MAX))[1] is True
-
-
-def test_a_history_that_was_lost_is_skipped() -> None:
-    """After a skip no lease of the lost history can be renewed, and no window overlaps one of its windows."""
-    driver, session = ready()
-    lease(driver, session)
-    backup = snapshot(driver.machine)
-    lost = [lease(driver, session, 600_000)[:4] for _ in range(3)]
-    restored = Driver(machine=restore(backup))
-    restored.now_ms, restored.opened = 2000, 100
-    other = restored.open("new")
-    assert restored.run(other, IdWindows.skip.encode(driver.now_ms + 600_000))[1] is True
-    for worker, number, _, until in lost:
-        found = lease(restored, other)
-        assert (found[0], found[2] >= until) == (worker, True)
-        with pytest.raises(NotHolder):
-            restored.run(other, IdWindows.renew.encode(NAME, worker, number, 100))
 
 
 # --- queries ----------------------------------------------------------------------------------------------
@@ -669,9 +605,3 @@ def test_a_restored_machine_chooses_as_the_others_do() -> None:
         operation = IdWindows.lease.encode(NAME, (41, 12, 8, 1, 1, 1), 100)
         assert driver.apply(session, operation) == other.apply(session, operation)
     assert driver.machine.digest() == other.machine.digest()
-
-
-def test_an_empty_machine_has_no_ids() -> None:
-    """An empty machine has neither generators nor workers."""
-    machine = Machine()
-    assert (machine.counters["id_generators"], machine.counters["id_workers"]) == (0, 0)

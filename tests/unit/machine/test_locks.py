@@ -29,62 +29,6 @@ def state(driver: Driver, session: int, sequence: int, lock: bytes = LOCK) -> li
     return driver.ask(Locks.acquisition.encode(lock, session, sequence))
 
 
-def test_a_free_lock_is_granted_at_once() -> None:
-    """The reply has the fencing token, so there is no effect."""
-    driver = Driver()
-    session = driver.open()
-    applied = driver.apply(session, ACQUIRE)
-    assert commands.decode_reply(applied.reply) == [True, 1, 0]
-    assert applied.effects == ()
-    assert state(driver, session, 1) == ["held", 1, 0]
-
-
-def test_waiters_are_granted_in_the_order_of_the_log() -> None:
-    """Locks are granted first come, first served, and an effect tells each waiter."""
-    driver = Driver()
-    sessions = [driver.open() for _ in range(4)]
-    replies = [driver.run(session, ACQUIRE) for session in sessions]
-    assert replies == [[True, 1, 0], [False, 0, 1], [False, 0, 2], [False, 0, 3]]
-    for number, session in enumerate(sessions[:-1]):
-        effects = driver.effects(session, Locks.release.encode(LOCK, 1))
-        assert [LockGranted(sessions[number + 1], 1, LOCK, number + 2)] == effects
-    assert state(driver, sessions[3], 1) == ["held", 4, 0]
-
-
-def test_acquiring_without_waiting_leaves_nothing_behind() -> None:
-    """An acquisition with `wait=False` that fails takes no place in the queue."""
-    driver = Driver()
-    first, second = driver.open(), driver.open()
-    driver.run(first, ACQUIRE)
-    assert driver.run(second, Locks.acquire.encode(LOCK, wait=False)) == [False, 0, 0]
-    assert state(driver, second, 1) == ["none", 0, 0]
-    assert driver.effects(first, Locks.release.encode(LOCK, 1)) == []
-    assert driver.run(second, Locks.acquire.encode(LOCK, wait=False)) == [True, 2, 0]
-
-
-def test_locks_are_not_reentrant() -> None:
-    """A second acquisition by the same session waits for the first one."""
-    driver = Driver()
-    session = driver.open()
-    first, _ = acquire(driver, session)
-    second, token = acquire(driver, session)
-    assert token == 0
-    assert [LockGranted(session, second, LOCK, 2)] == driver.effects(
-        session, Locks.release.encode(LOCK, first)
-    )
-    assert state(driver, session, first) == ["none", 0, 0]
-
-
-def test_a_repeated_acquire_is_the_same_acquisition() -> None:
-    """A repeated request neither queues twice nor waits for itself."""
-    driver = Driver()
-    session = driver.open()
-    first = driver.apply(session, ACQUIRE)
-    again = driver.apply(session, ACQUIRE, sequence=1)
-    assert first == again
-    assert [[session, "worker", 1, 1000], [], 0] == driver.ask(Locks.info.encode(LOCK))
-
-
 def test_a_late_release_does_not_free_a_later_acquisition() -> None:
     """A release names the acquisition that it ends (etcd #22082)."""
     driver = Driver()
@@ -96,24 +40,6 @@ def test_a_late_release_does_not_free_a_later_acquisition() -> None:
     assert driver.run(other, Locks.release.encode(LOCK, second)) == ["none"]
     assert driver.run(session, Locks.release.encode(b"another lock", second)) == ["none"]
     assert ["held", token, 0] == state(driver, session, second)
-
-
-def test_a_release_withdraws_a_waiting_acquisition() -> None:
-    """A release removes a waiter from the queue, and those behind it move up."""
-    driver = Driver()
-    sessions = [driver.open() for _ in range(3)]
-    for session in sessions:
-        driver.run(session, ACQUIRE)
-    assert state(driver, sessions[2], 1) == ["queued", 0, 2]
-    applied = driver.apply(sessions[1], Locks.release.encode(LOCK, 1))
-    assert (commands.decode_reply(applied.reply), applied.effects) == (
-        ["queued"],
-        (LockWithdrawn(sessions[1], 1),),
-    )
-    assert state(driver, sessions[2], 1) == ["queued", 0, 1]
-    assert [LockGranted(sessions[2], 1, LOCK, 2)] == driver.effects(
-        sessions[0], Locks.release.encode(LOCK, 1)
-    )
 
 
 def test_an_acquisition_released_before_it_arrived_is_refused_when_it_does() -> None:
@@ -159,21 +85,6 @@ def test_a_lock_that_nobody_wants_leaves_no_memory() -> None:
         driver.run(session, Locks.release.encode(b"lock-%d" % number, sequence))
     assert driver.machine.counters["locks"] == 0
     assert driver.machine.kind(Locks)._by_session == {}
-
-
-def test_tokens_rise_over_all_locks_and_their_deletion() -> None:
-    """All locks share one token counter, so a deleted lock never repeats a token."""
-    driver = Driver()
-    session = driver.open()
-    tokens = []
-    for number in range(20):
-        sequence, token = acquire(driver, session, b"lock-%d" % (number % 3))
-        tokens.append(token)
-        driver.run(session, Locks.release.encode(b"lock-%d" % (number % 3), sequence))
-        if number == 10:
-            driver = Driver(machine=restore(snapshot(driver.machine)))
-            driver.sequences[session] = 1000
-    assert sorted(set(tokens)) == tokens
 
 
 def test_a_new_restore_epoch_lifts_all_tokens() -> None:

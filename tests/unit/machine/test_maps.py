@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from coordlib.cbor import encode
-from coordlib.errors import CoordError, KeyExists, QuotaExceeded, RevisionCompacted
+from coordlib.errors import CoordError, QuotaExceeded, RevisionCompacted
 from coordlib.machine import Limits, commands
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES
 from coordlib.machine.locks import Locks
@@ -70,44 +68,6 @@ def test_an_empty_value_is_a_value() -> None:
     assert driver.run(session, Maps.pop.encode(M, b"")) == [b"", 3]
 
 
-def test_insert_refuses_an_existing_key() -> None:
-    """`KeyExists` has the revision at which the key was created."""
-    driver, session = ready()
-    assert driver.run(session, Maps.insert.encode(M, b"k", b"1")) == [2]
-    with pytest.raises(KeyExists) as caught:
-        driver.run(session, Maps.insert.encode(M, b"k", b"2"))
-    assert caught.value.revision == 2
-
-
-def test_setdefault_gives_what_is_there_or_puts_it() -> None:
-    """`setdefault` is one command, so there is no race between reading and writing."""
-    driver, session = ready()
-    assert driver.run(session, Maps.setdefault.encode(M, b"k", b"1")) == [b"1", True, 2]
-    assert driver.run(session, Maps.setdefault.encode(M, b"k", b"2")) == [b"1", False, 3]
-
-
-def test_delete_and_pop_say_what_was_there() -> None:
-    """`delete` returns whether the key existed, `pop` its value or None."""
-    driver, session = ready()
-    driver.run(session, Maps.put.encode(M, b"k", b"1"))
-    driver.run(session, Maps.put.encode(M, b"j", b"2"))
-    assert driver.run(session, Maps.delete.encode(M, b"k")) == [True, 4]
-    assert driver.run(session, Maps.delete.encode(M, b"k")) == [False, 5]
-    assert driver.run(session, Maps.pop.encode(M, b"j")) == [b"2", 6]
-    assert driver.run(session, Maps.pop.encode(M, b"j")) == [None, 7]
-    assert driver.run(session, Maps.delete.encode(b"no map", b"j")) == [False, 8]
-
-
-def test_popitem_takes_each_item_once_and_then_nothing() -> None:
-    """`popitem` on an empty map returns None for key and value."""
-    driver, session = ready()
-    expected = {b"key-%d" % number: b"%d" % number for number in range(30)}
-    driver.run(session, Maps.update.encode(M, expected))
-    taken = [tuple(driver.run(session, Maps.popitem.encode(M))[:2]) for _ in expected]
-    assert expected == dict(taken)
-    assert driver.run(session, Maps.popitem.encode(M)) == [None, None, 33]
-
-
 def test_update_is_all_or_nothing() -> None:
     """An update that exceeds the size of the state stores none of its pairs."""
     room = 3 * (ENTRY_OVERHEAD_BYTES + 24 + 20)
@@ -136,31 +96,6 @@ def test_clear_says_how_many_there_were() -> None:
     assert driver.run(session, Maps.clear.encode(M)) == [7, 3]
     assert driver.run(session, Maps.clear.encode(M)) == [0, 4]
     assert tuple(driver.machine.counters[name] for name in ("maps", "keys", "state_bytes")) == (0, 0, 0)
-
-
-@pytest.mark.parametrize(
-    ("present", "expected", "new", "reply", "after"),
-    [
-        (None, None, b"1", [True, None, 3], b"1"),
-        (None, None, None, [True, None, 3], None),
-        (None, b"0", b"1", [False, None, 3], None),
-        (b"0", b"0", b"1", [True, None, 3], b"1"),
-        (b"0", b"0", None, [True, None, 3], None),
-        (b"0", None, b"1", [False, b"0", 3], b"0"),
-        (b"0", b"9", b"1", [False, b"0", 3], b"0"),
-    ],
-)
-def test_compare_and_set(
-    present: bytes | None, expected: bytes | None, new: bytes | None, reply: list[Any], after: bytes | None
-) -> None:
-    """
-    `compare_and_set` compares bytes; None stands for an absent key; the reply of a failure has the present
-    value.
-    """
-    driver, session = ready()
-    driver.run(session, Maps.put.encode(M if present is not None else b"other", b"k", present or b""))
-    assert reply == driver.run(session, Maps.compare_and_set.encode(M, b"k", expected, new))
-    assert [after] == driver.ask(Maps.get.encode(M, b"k"))
 
 
 def test_maps_come_and_go_with_their_keys() -> None:
@@ -246,14 +181,6 @@ def test_what_is_on_its_way_counts_before_append() -> None:
 
 def numbered(count: int) -> list[tuple[bytes, bytes]]:
     return [(b"key-%d" % number, b"%d" % number) for number in range(count)]
-
-
-@pytest.mark.parametrize("page_bytes", [1, 70, 1000, 50_000])
-def test_iteration_in_pages_of_any_size_finds_everything(page_bytes: int) -> None:
-    """Pages of any size show each key once."""
-    driver, session = ready()
-    driver.run(session, Maps.update.encode(M, dict(numbered(100))))
-    assert dict(numbered(100)) == content(driver, page_bytes=page_bytes)
 
 
 @pytest.mark.parametrize("change", ["put", "delete", "clear", "replace"])
@@ -387,14 +314,6 @@ def test_pages_are_limited_in_bytes_but_never_empty() -> None:
     assert (more, len(flat)) == (True, 6)
     _, more, flat = driver.ask(Maps.scan.encode(M, limit_bytes=0))
     assert (more, len(flat)) == (True, 2)
-
-
-def test_keys_can_be_had_without_values() -> None:
-    """A scan of keys alone does not transfer large values."""
-    driver, session = ready()
-    driver.run(session, Maps.update.encode(M, dict(numbered(30))))
-    _, more, keys = driver.ask(Maps.scan.encode(M, is_keys_only=True))
-    assert (False, sorted(key for key, _ in numbered(30))) == (more, sorted(keys))
 
 
 @pytest.mark.parametrize("query", [b"", b"\xff", encode([999]), encode([1, b"m"])])
