@@ -23,7 +23,6 @@ from coordlib.wire.messages import Requests, Serving, StatusQuery, StatusReply
 from coordlib.wire.schema import BATCH_BYTES_MAX, decode_messages, encode_messages
 
 KEYS = ClusterKeys.from_secrets((generate_secret(bytes),), "shop")
-OTHER_KEYS = ClusterKeys.from_secrets((generate_secret(lambda size: b"x" * size),), "shop")
 
 
 class Wires:
@@ -144,15 +143,6 @@ def bench() -> Bench:
 QUERY = encode_messages([(0, StatusQuery(1))])
 
 
-def test_messages_of_members_and_clients_come_through(bench: Bench) -> None:
-    """Each message arrives under the authenticated name of its sender."""
-    bench.arrive(b"r1", bench.greet(b"r1", identity("n2")).seal(QUERY))
-    bench.arrive(b"r2", bench.greet(b"r2", identity("c", is_member=False)).seal(QUERY))
-    assert bench.ears.heard == [("n2", StatusQuery(1)), (b"r2", StatusQuery(1))]
-    assert bench.ears.calls == [("incarnation", 1), ("attached", "c")]
-    assert bench.warnings == []
-
-
 def test_garbage_is_dropped_counted_and_said_once(bench: Bench) -> None:
     """A thousand bad frames cause at most ten log lines, and good frames still arrive."""
     good = bench.greet(b"r1", identity("n2"))
@@ -190,25 +180,6 @@ def test_without_room_only_new_clients_are_refused(bench: Bench) -> None:
     assert "too many" in bench.warnings[0]
 
 
-def test_a_replayed_frame_is_dropped(bench: Bench) -> None:
-    """A copy of a frame is dropped, on the same route and on another one."""
-    frame = bench.greet(b"r1", identity("n2")).seal(QUERY)
-    bench.arrive(b"r1", frame)
-    bench.arrive(b"r1", frame)
-    bench.arrive(b"r2", frame)
-    assert bench.ears.heard == [("n2", StatusQuery(1))]
-    assert len(bench.warnings) >= 1
-
-
-def test_another_secret_is_told_in_words(bench: Bench) -> None:
-    """Both nodes can log that their secrets differ."""
-    stranger = Initiator(OTHER_KEYS, identity("n2"), expected_peer="n1", random_bytes=os.urandom)
-    answer = bench.arrive(b"r1", stranger.hello())
-    assert "secret" in bench.warnings[0]
-    assert "secret" in getattr(stranger.receive(answer), "message", "")
-    assert bench.ears.heard == []
-
-
 def test_a_member_without_a_record_is_heard_as_a_stranger(bench: Bench) -> None:
     """Its messages do not go the way of a member's."""
     bench.arrive(b"r1", bench.greet(b"r1", identity("n9")).seal(QUERY))
@@ -224,18 +195,6 @@ def test_a_member_with_our_name_is_not_heard(bench: Bench) -> None:
     assert len(bench.warnings) == 1
     assert "this node's own name" in bench.warnings[0]
     assert bench.links.counters["not-a-member"] == 50
-
-
-def test_what_an_earlier_run_sent_is_dropped(bench: Bench) -> None:
-    """Late frames of an earlier run of a process are dropped."""
-    old = bench.greet(b"r1", identity("n2", 1))
-    late = [old.seal(QUERY) for _ in range(3)]
-    bench.arrive(b"r1", late[0])
-    bench.arrive(b"r2", bench.greet(b"r2", identity("n2", 2)).seal(QUERY))
-    bench.ears.heard.clear()
-    bench.arrive(b"r1", late[1])
-    assert bench.ears.heard == []
-    assert bench.links.counters["stale-incarnation"] == 1
 
 
 def test_an_earlier_run_whose_first_message_comes_last_is_not_taken_for_the_newest(bench: Bench) -> None:

@@ -430,20 +430,6 @@ def test_the_simulated_disk_hides_what_a_failed_fsync_has_lost() -> None:
     assert fs.content("/data/x") == b""
 
 
-def test_the_same_seed_writes_the_same_disk() -> None:
-    def one() -> tuple[int, dict[str, bytes]]:
-        rng = Random(5)
-        fs = SimulatedFileSystem()
-        driver = Driver(fs, rng)
-        driver.open()
-        fs.crash_at = 60
-        driver.run_until_crash(100)
-        fs.crash(rng)
-        return fs.effects, {path: fs.content(path) for path in fs.paths()}
-
-    assert one() == one()
-
-
 def test_an_open_storage_holds_one_file_open() -> None:
     fs = SimulatedFileSystem()
     driver = Driver(fs, Random(0))

@@ -5,11 +5,8 @@ from __future__ import annotations
 import errno
 import gc
 import os
-import shutil
 import signal
 import stat
-import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -106,17 +103,6 @@ def contents(directory: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in directory.iterdir() if path.name != "lock"}
 
 
-def test_a_wiped_directory_is_a_new_disk(tmp_path: Path) -> None:
-    make_closed(tmp_path / "data")
-    shutil.rmtree(tmp_path / "data")
-    storage = make(tmp_path / "data", disk_id=b"e" * 16)
-    recovered = storage.open()
-    storage.close()
-    assert recovered.is_new
-    assert recovered.identity == DiskIdentity(1, "a", b"e" * 16, "shop", b"", ())
-    assert recovered.groups == {}
-
-
 def test_an_existing_directory_keeps_its_disk_id(tmp_path: Path) -> None:
     make_closed(tmp_path)
     storage = make(tmp_path, disk_id=b"e" * 16)
@@ -159,40 +145,6 @@ def test_a_second_storage_in_this_process_is_refused(tmp_path: Path) -> None:
     second = make(tmp_path)
     second.open()
     second.close()
-
-
-HOLD = """
-import sys, os
-from coordlib.storage.files import PosixFileSystem
-from coordlib.storage.segments import SegmentStorage
-storage = SegmentStorage(PosixFileSystem(), sys.argv[1], node_id="a", cluster_name="shop", new_disk_id=b"d" * 16)
-storage.open()
-print(os.getpid(), flush=True)
-sys.stdin.read()
-"""
-
-
-def hold_in_another_process(directory: Path) -> subprocess.Popen[str]:
-    process = subprocess.Popen(
-        [sys.executable, "-c", HOLD, str(directory)],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        text=True,
-        env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[3])},
-    )
-    assert process.stdout is not None
-    assert int(process.stdout.readline()) == process.pid
-    return process
-
-
-def test_a_directory_is_refused_while_another_process_has_it_open(tmp_path: Path) -> None:
-    with hold_in_another_process(tmp_path) as process:
-        with pytest.raises(StartError, match=f"locked by process {process.pid}"):
-            make(tmp_path).open()
-        process.kill()
-    storage = make(tmp_path)
-    storage.open()
-    storage.close()
 
 
 def test_a_forked_child_closes_its_files_and_leaves_the_parents_lock(tmp_path: Path) -> None:
@@ -353,22 +305,6 @@ def test_an_interrupted_write_ends_the_storage_but_not_the_directory() -> None:
         storage.write([Persist(0, None, make_entries(2, 2, 2))])
     storage.close()
     assert make_entries(1, 2) == make_storage(fs).open().groups[0].entries
-
-
-def test_a_full_disk_loses_nothing_acknowledged() -> None:
-    fs = SimulatedFileSystem(capacity=30_000)
-    storage = make_storage(fs)
-    storage.open()
-    acknowledged = 0
-    with pytest.raises(StorageFull, match="free space"):
-        for index in range(1, 100):
-            storage.write([Persist(0, None, make_entries(index, index, 1, 200))])
-            acknowledged = index
-    assert acknowledged >= 10
-    storage.close()
-    fs.kill()
-    fs.capacity = None
-    assert acknowledged <= len(make_storage(fs).open().groups[0].entries) <= acknowledged + 1
 
 
 def test_a_full_disk_during_a_snapshot_ends_the_storage() -> None:

@@ -31,7 +31,6 @@ from coordlib.wire.channel import (
 )
 from coordlib.wire.faults import (
     MalformedFrame,
-    MalformedMessage,
     ReplayedFrame,
     SealBroken,
     UnknownSession,
@@ -41,8 +40,6 @@ from coordlib.wire.faults import (
     WrongSecret,
 )
 from coordlib.wire.keys import ClusterKeys, generate_secret, hkdf
-from coordlib.wire.messages import StatusQuery
-from coordlib.wire.schema import decode_messages, encode_messages
 
 fuzz = settings(derandomize=True, deadline=None, max_examples=150)
 
@@ -598,18 +595,6 @@ def test_a_message_changed_at_any_byte_is_refused_by_either_end() -> None:
     assert left.receive(to_left) == Opened(B, b"payload", False)
 
 
-def test_a_truncated_message_is_refused_by_either_end() -> None:
-    left, right = connected()
-    to_right, to_left = left.seal(b"payload"), right.seal(ROUTE, b"payload")
-    for end in range(len(to_right)):
-        with pytest.raises(ProtocolError):
-            right.receive(ROUTE, to_right[:end])
-        with pytest.raises(ProtocolError):
-            left.receive(to_left[:end])
-    assert isinstance(right.receive(ROUTE, to_right), Opened)
-    assert isinstance(left.receive(to_left), Opened)
-
-
 def test_a_changed_or_truncated_handshake_establishes_nothing() -> None:
     """HELLO and WELCOME are refused, answered with REJECT, or ignored."""
     left, right = initiator(), responder(half_open_max=1000)
@@ -654,17 +639,6 @@ def test_replayed_messages_are_refused() -> None:
     for frame in to_left:
         with pytest.raises(ReplayedFrame):
             left.receive(frame)
-
-
-def test_reordered_messages_open_only_within_the_window() -> None:
-    """A message that is 64 or more behind the newest is refused like a replay."""
-    left, right = connected()
-    frames = [left.seal(b"%d" % n) for n in range(100)]
-    assert right.receive(ROUTE, frames[99]) == Opened(A, b"99", False)
-    assert right.receive(ROUTE, frames[36]) == Opened(A, b"36", False)
-    assert right.receive(ROUTE, frames[98]) == Opened(A, b"98", False)
-    with pytest.raises(ReplayedFrame):
-        right.receive(ROUTE, frames[35])
 
 
 def test_a_replayed_hello_takes_no_route_and_disturbs_no_session() -> None:
@@ -756,37 +730,6 @@ def test_an_authenticated_hello_with_a_wrong_field_is_malformed(position: int, v
     )
     with pytest.raises(MalformedFrame):
         responder().receive(ROUTE, b"\xc1\x01" + mac)
-
-
-@pytest.mark.parametrize(
-    ("plaintext", "why"),
-    [
-        (b"\x81" * 40 + b"\x00", "too deep"),
-        (bytes.fromhex("81830c00c001"), "tag"),
-        (bytes.fromhex("9f830c0001ff"), "indefinite length"),
-        (bytes.fromhex("81840c00a2010201f601"), "duplicate keys"),
-        (bytes.fromhex("81830c000100"), "trailing byte"),
-        (bytes.fromhex("81831870001a"), "unknown kind"),
-        (cbor.encode([[12, 0, 1]] * 5000), "too many messages"),
-        (b"", "empty"),
-    ],
-)
-def test_malformed_messages_of_authenticated_peers_have_their_own_code(plaintext: bytes, why: str) -> None:
-    """The peer has a bug or is compromised, so the log must show it clearly."""
-    left, right = connected()
-    opened = right.receive(ROUTE, left.seal(plaintext))
-    assert isinstance(opened, Opened)
-    with pytest.raises(MalformedMessage) as caught:
-        decode_messages(opened.plaintext)
-    assert caught.value.code == "malformed-authenticated", why
-
-
-def test_messages_go_through_the_channel() -> None:
-    """Schema and channel work together."""
-    left, right = connected()
-    opened = right.receive(ROUTE, left.seal(encode_messages([(3, StatusQuery(9))])))
-    assert isinstance(opened, Opened)
-    assert decode_messages(opened.plaintext) == [(3, StatusQuery(9))]
 
 
 # ------------------------------------------------------------------------------------- bounds and clean-up

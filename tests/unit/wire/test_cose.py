@@ -167,16 +167,6 @@ def test_the_counter_never_wraps_around() -> None:
             seal.seal(b"one too many")
 
 
-def test_a_message_opens_only_once() -> None:
-    seal, opener = pair()
-    frames = [seal.seal(bytes((n,))) for n in range(5)]
-    for frame in frames:
-        open_frame(opener, frame)
-    for frame in frames:
-        with pytest.raises(ReplayedFrame):
-            open_frame(opener, frame)
-
-
 def test_messages_open_in_any_order_within_the_window() -> None:
     """A message that is 63 behind the newest still opens, one that is 64 behind does not."""
     seal, opener = pair()

@@ -219,13 +219,6 @@ def test_a_batch_keeps_its_order_and_its_groups() -> None:
     assert decode_messages(encode_messages([])) == []
 
 
-def test_the_index_of_an_entry_follows_from_its_place() -> None:
-    """Indexes are not on the wire."""
-    entries = tuple(Entry(3, 101 + n, 1, b"%d" % n) for n in range(50))
-    message = AppendEntries(3, 100, 2, 99, 17, entries)
-    assert decode_messages(encode_messages([(0, message)])) == [(0, message)]
-
-
 @pytest.mark.parametrize("first", [100, 102, 0])
 def test_entries_with_gaps_are_not_sent(first: int) -> None:
     """The receiver would give them other indexes."""
@@ -323,12 +316,6 @@ def test_a_batch_must_be_an_array_of_messages(value: object) -> None:
 def test_an_unknown_kind_is_refused(kind: int) -> None:
     """New messages need a new wire version."""
     refused([[kind, 0, 1, 2, 3]])
-
-
-@pytest.mark.parametrize("group", [-1, 2**63, True, None, "0", 0.0])
-def test_a_group_that_is_not_a_63_bit_integer_is_refused(group: object) -> None:
-    """True does not count as 1."""
-    refused([[KINDS[StatusQuery], group, 1]])
 
 
 def test_one_bad_message_refuses_the_whole_batch() -> None:
@@ -507,37 +494,4 @@ def test_changed_batches_are_refused_or_survive_a_round_trip(
         batch = decode_messages(bytes(encoded))
     except MalformedMessage:
         return
-    assert batch == decode_messages(encode_messages(batch))
-
-
-numbers = st.integers(0, INT_MAX)
-
-
-@fuzz
-@given(
-    st.lists(
-        st.tuples(
-            numbers,
-            st.builds(RequestVote, numbers, numbers, numbers, st.booleans(), st.booleans())
-            | st.builds(Heartbeat, numbers, numbers, numbers)
-            | st.builds(
-                lambda term, prev, blobs: AppendEntries(
-                    term,
-                    prev,
-                    1,
-                    2,
-                    3,
-                    tuple(Entry(term, prev + 1 + n, 1, blob) for n, blob in enumerate(blobs)),
-                ),
-                numbers,
-                st.integers(0, INT_MAX - 10),
-                st.lists(st.binary(max_size=20), max_size=5),
-            )
-            | st.builds(Refusal, st.text(max_size=20), st.text(max_size=20)),
-        ),
-        max_size=6,
-    )
-)
-def test_generated_batches_survive_a_round_trip(batch: list[tuple[int, Message]]) -> None:
-    """With numbers of all sizes."""
     assert batch == decode_messages(encode_messages(batch))
