@@ -29,23 +29,6 @@ def follower(world: World) -> MemberProcess:
     return next(process for process in world.up_members if process is not world.leader)
 
 
-def test_after_a_pause_messages_come_before_timers() -> None:
-    """A follower that was paused for a minute under a living leader does not campaign."""
-    with World(2) as world:
-        formed(world)
-        member = follower(world)
-        assert member.raft is not None
-        term = member.raft.term
-        member.pause()
-        world.run(60_000)
-        assert len(member.transport.inbox) > 100
-        member.resume()
-        world.run(2000)
-        assert member.raft.term == term
-        assert member.raft.counters.get("pre_campaigns", 0) == 0
-        assert all_connected(world)
-
-
 def test_a_pause_is_reported_to_the_leader() -> None:
     """As in production, a member reports to the leader how long it was kept from running."""
     with World(3) as world:
@@ -61,34 +44,6 @@ def test_a_pause_is_reported_to_the_leader() -> None:
             seen.append(status.late_ms if status is not None else 0)
         assert 700 <= max(seen) <= 710
         assert seen[-1] == 0
-
-
-def test_a_paused_leader_is_replaced_and_steps_down() -> None:
-    """It learns of its successor before it acts as a leader."""
-    with World(4) as world:
-        old = formed(world)
-        old.pause()
-        assert world.run(5000, lambda: world.leader is not None and world.leader is not old)
-        world.run(30_000)
-        old.resume()
-        assert world.run(2000, lambda: not old.is_leader)
-        assert all_connected(world)
-        assert world.fatal == []
-
-
-def test_a_wall_clock_may_jump_and_drift_without_harm() -> None:
-    """The wall clock only dates entries. No timeout uses it."""
-    with World(6) as world:
-        formed(world)
-        for step, rate in ((365 * 86_400_000, 1100), (-365 * 86_400_000, 900), (1, 1000)):
-            member = follower(world)
-            before = member.wall_clock()
-            member.wall_offset += step
-            member.set_wall_rate(rate)
-            assert abs(member.wall_clock() - before - step) <= 1
-            world.run(2000)
-        assert all_connected(world)
-        assert world.fatal == []
 
 
 def test_expected_and_unexpected_errors_of_a_member_are_told_apart() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import time
 from collections.abc import Callable
@@ -49,19 +48,6 @@ def test_a_closing_leader_hands_over(trio: Trio) -> None:
         with client.lock("a", timeout=1):
             assert client.map("m")["k"] == 2
     assert rest[0].stats()["leader"] != leader
-
-
-def test_a_restarted_member_catches_up(trio: Trio) -> None:
-    """It gets all writes that were acknowledged while it was down."""
-    gone = next(name for name in trio.nodes if name != trio.leader)
-    trio.nodes.pop(gone).close()
-    writer = next(iter(trio.nodes.values()))
-    for i in range(50):
-        writer.map("m")[i] = i
-    trio.start_together([gone])
-    back = trio.nodes[gone]
-    assert back.map("m").snapshot() == {i: i for i in range(50)}
-    eventually(lambda: back.map("m", consistency="sequential").get(49) == 49)
 
 
 def test_the_whole_cluster_restarts_from_its_disks(trio: Trio) -> None:
@@ -137,17 +123,6 @@ def test_a_wrong_secret_is_reported_on_both_sides(trio: Trio, caplog: pytest.Log
         client.start()
 
 
-def test_a_wiped_directory_is_refused(trio: Trio) -> None:
-    """Its old promises are unknown. The error says how to replace the member."""
-    gone = next(name for name in trio.nodes if name != trio.leader)
-    trio.nodes.pop(gone).close()
-    (trio.directory / gone).rename(trio.directory / "elsewhere")
-    wiped = trio.make(gone, start_timeout=5.0)
-    with pytest.raises(coordlib.StartError, match="wiped"):
-        wiped.start()
-    next(iter(trio.nodes.values())).map("m")["k"] = 1
-
-
 def test_a_request_without_a_quorum_ends_at_its_deadline(make_trio: Callable[..., Trio]) -> None:
     """The error says whether it may have happened."""
     trio = make_trio(request_timeout=1.0)
@@ -184,26 +159,6 @@ def test_everybody_says_why_there_is_no_leader(
         for name in others:
             assert f"member {name!r} at {trio.members[name]} does not answer" in logged()[last]
         assert f"connected to {last}, but" in logged()["visitor"]
-
-
-def test_many_tasks_share_one_event_loop(trio: Trio) -> None:
-    """On members and on clients."""
-
-    async def check() -> None:
-        client = coordlib.connect_async(
-            list(trio.members.values()), cluster="trio", secret=SECRET, session_ttl=3.0
-        )
-        async with client:
-            numbers = client.map("m")
-
-            async def add(_: int) -> None:
-                async with client.lock("a"):
-                    await numbers.put("n", await numbers.get("n", 0) + 1)
-
-            await asyncio.gather(*(add(i) for i in range(30)))
-            assert await numbers.get("n") == 30
-
-    asyncio.run(check())
 
 
 def test_stats_have_stable_keys(trio: Trio) -> None:

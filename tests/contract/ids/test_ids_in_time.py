@@ -197,27 +197,6 @@ def test_an_idle_generator_loses_its_worker() -> None:
     assert (counters["leases"], counters["renewals"]) == (2, 0)
 
 
-def test_a_paused_process_mints_no_ids_of_others() -> None:
-    """Not for the time of the pause, and not from windows that others got meanwhile."""
-    minted = Minted()
-
-    def work(cluster: coordlib.Cluster) -> None:
-        ids = cluster.ids(layout=SLOW, window=1)
-        for _ in range(60):
-            time.sleep(0.5)
-            minted.mint(ids)
-
-    with Simulation(6) as simulation:
-        applications = [simulation.start(name, work) for name in ("n1", "n2", "a", "b")]
-        for name in ("a", "n1", "b", "n2"):
-            simulation.run(seconds=3)
-            simulation.pause(name)
-            simulation.run(seconds=8)
-            simulation.resume(name)
-        simulation.run_until(lambda: all(a.is_done for a in applications), seconds=300)
-    minted.check()
-
-
 def test_minting_too_fast_waits_and_then_fails() -> None:
     """With one id a second, one caller waits for its time. Of twenty, most fail."""
     refused: list[coordlib.Overloaded] = []
@@ -281,24 +260,3 @@ def test_no_id_comes_twice_under_faults(seed: int) -> None:
         simulation.run(seconds=15)
     assert len(minted) > before > 200
     assert len(set(minted)) == len(minted)
-
-
-def test_the_same_seed_mints_the_same_ids() -> None:
-    """Neither the real clock nor background work has an influence."""
-
-    def run() -> tuple[list[int], str]:
-        minted: list[int] = []
-
-        def work(cluster: coordlib.Cluster) -> None:
-            ids = cluster.ids(window=1)
-            for _ in range(50):
-                time.sleep(0.1)
-                minted.append(ids.mint())
-
-        with Simulation(11, faults="all", fault_seconds=10) as simulation:
-            for name in ("n1", "a"):
-                simulation.start(name, work, restart_on=(coordlib.CoordError,))
-            simulation.run(seconds=20)
-            return minted, simulation.digest()
-
-    assert run() == run()

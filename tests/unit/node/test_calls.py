@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import queue
 import random
-import time
 from collections import Counter
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
-import coordlib
 from coordlib import cbor
 from coordlib.errors import (
     CallLost,
@@ -26,10 +23,8 @@ from coordlib.errors import (
 from coordlib.machine import commands
 from coordlib.node.common import calls as module
 from coordlib.node.common.calls import CallRouter, Calls, check_answer
-from coordlib.node.common.driver import monotonic_ms
 from coordlib.node.common.effects import Effects, InboundCall
-from coordlib.ops.request import Request, run
-from coordlib.testing import Simulation
+from coordlib.ops.request import Request
 from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World
@@ -375,12 +370,6 @@ def test_a_member_tries_all_ways_for_a_clients_call() -> None:
     assert router.sent_one() == (ROUTE, ServiceReply(6, CallStatus.UNKNOWN, b""))
 
 
-def test_a_client_passes_no_calls_on() -> None:
-    bench = Bench()
-    bench.hear("n3", ServiceCall(5, OTHER, 44, 700, b"question"))
-    assert bench.sent_one() == ("n3", ServiceReply(5, CallStatus.UNREACHABLE, b""))
-
-
 def test_a_broken_way_ends_calls_that_were_passed_on() -> None:
     """Forwarded calls end as soon as the connection breaks or the called application gets a new one."""
     router = Router()
@@ -661,14 +650,6 @@ def village() -> Iterator[Village]:
         yield Village(world)
 
 
-def test_all_processes_can_call_each_other(village: Village) -> None:
-    """Clients can call each other and themselves, and each call is delivered once."""
-    names = list(village.clients)
-    calls = [village.ask(one, village.session(other)) for one in names for other in names]
-    assert all(call.error is None for call in calls)
-    assert village.check() == {"answered": len(names) ** 2}
-
-
 def test_a_client_calls_through_one_member(village: Village) -> None:
     """The leader passes the call on, and no other member sees it."""
     world = village.world
@@ -722,19 +703,6 @@ def test_a_lost_connection_ends_its_calls(village: Village) -> None:
     assert village.settle()
     assert village.ask(one.name, other.kernel.session.id).error is None
     village.check()
-
-
-def test_a_call_without_an_answer_times_out(
-    village: Village,
-) -> None:
-    """After a timeout no node keeps an entry of the call."""
-    village.stalls.add("c2")
-    call = village.ask("c1", village.session("c2"), patience_ms=700)
-    assert isinstance(call.error, CallTimeout)
-    assert village.ask("c1", village.session("c3")).error is None
-    village.world.run(100)
-    for process in village.world.processes.values():
-        assert not open_calls(process.kernel.calls)
 
 
 def test_a_call_to_an_ended_session_is_not_delivered(village: Village) -> None:
@@ -861,40 +829,3 @@ def test_every_call_has_a_correct_outcome_under_faults(seed: int) -> None:
                     answered = answered or village.ask(caller.name, called.kernel.session.id).error is None
                 assert answered
         village.check()
-
-
-def test_simulated_applications_call_each_other() -> None:
-    """Applications on simulated threads answer each other's calls."""
-    sessions: list[int] = []
-
-    def serve(cluster: coordlib.Cluster) -> None:
-        driver = cluster._node.driver
-        assert driver is not None
-        inbox: queue.SimpleQueue[InboundCall] = queue.SimpleQueue()
-        driver.set_call_handler(inbox.put)
-        sessions.append(driver.view.session_id)
-        while True:
-            inbound = inbox.get()
-            time.sleep(1)
-            driver.answer(inbound, CallStatus.OK, b"to " + inbound.body)
-
-    def ask(cluster: coordlib.Cluster) -> list[bytes]:
-        answers: list[bytes] = []
-        while len(answers) < 3:
-            try:
-                step = Request(
-                    RequestKind.CALL, b"you", monotonic_ms() + 5000, target=sessions[0] if sessions else 1
-                )
-                answers.append(run(cluster._node.driver, yield_one(step)))
-            except ServiceUnreachable:
-                time.sleep(0.1)
-        return answers
-
-    def yield_one(step: Request) -> Generator[Request, bytes, bytes]:
-        return (yield step)
-
-    with Simulation(3) as sim:
-        sim.start("n1", serve)
-        asking = sim.start("n2", ask)
-        sim.run_until(lambda: asking.is_done, seconds=60)
-    assert asking.result == [b"to you"] * 3

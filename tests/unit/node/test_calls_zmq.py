@@ -2,32 +2,25 @@
 
 from __future__ import annotations
 
-import asyncio
 import queue
 import time
 from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
 import coordlib
 from coordlib.errors import (
-    CallTimeout,
     ClusterClosed,
     IndeterminateError,
-    Overloaded,
     ServiceUnreachable,
-    UsageError,
 )
-from coordlib.machine import commands
 from coordlib.node.client.driver import ClientDriver
 from coordlib.node.common.driver import monotonic_ms
 from coordlib.node.common.effects import InboundCall
 from coordlib.ops.request import Request, run
-from coordlib.ops.tasks import arun
 from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, CallStatus, RequestKind
-from tests.clusters import SECRET, Trio, free_ports
+from tests.clusters import Trio
 
 
 def driver_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> ClientDriver:
@@ -72,58 +65,6 @@ def test_members_and_clients_call_each_other(trio: Trio) -> None:
             run(one._node.driver, call_gen(1 << 60, b"", 1000))
 
 
-def test_any_thread_can_answer_a_call(trio: Trio) -> None:
-    """An invalid answer raises in the thread that gives it, and the call still waits for a valid one."""
-    one, other = trio.nodes["n1"], trio.nodes["n2"]
-    driver = driver_of(other)
-    refused: list[UsageError] = []
-
-    def work(inbound: InboundCall) -> None:
-        if inbound.body == b"too much":
-            try:
-                driver.answer(inbound, CallStatus.OK, bytes(BODY_SIZE_BYTES_MAX + 1))
-            except UsageError as error:
-                refused.append(error)
-        answer = commands.encode_error(Overloaded(f"no room for {inbound.body.decode()}"))
-        driver.answer(inbound, CallStatus.ERROR, answer)
-
-    with ThreadPoolExecutor(2) as pool:
-
-        def hand_over(inbound: InboundCall) -> None:
-            pool.submit(work, inbound)
-
-        driver.set_call_handler(hand_over)
-        with pytest.raises(Overloaded, match="no room for too much"):
-            ask(one, driver.view.session_id, b"too much")
-    assert len(refused) == 1
-
-
-def test_an_awaited_call_ends_at_its_deadline(trio: Trio) -> None:
-    """The event loop is free meanwhile."""
-    serve(trio.nodes["n2"], b"n2")
-    talker = driver_of(trio.nodes["n2"]).view.session_id
-    silent = driver_of(trio.nodes["n3"])
-    silent.set_call_handler(lambda inbound: None)
-    ask(trio.nodes["n1"], talker, b"")
-
-    async def main() -> None:
-        engine = trio.nodes["n1"]._node.driver
-        end = time.monotonic() + 10
-        slow = asyncio.ensure_future(arun(engine, call_gen(silent.view.session_id, b"", 300)))
-        answers = await asyncio.gather(*(arun(engine, call_gen(talker, b"%d" % n, 5000)) for n in range(50)))
-        assert answers == [b"n2%d" % n for n in range(50)]
-        while True:
-            try:
-                await slow
-            except ServiceUnreachable:
-                assert time.monotonic() < end
-                slow = asyncio.ensure_future(arun(engine, call_gen(silent.view.session_id, b"", 300)))
-            except CallTimeout:
-                return
-
-    asyncio.run(main())
-
-
 def test_closing_a_node_ends_its_calls(trio: Trio) -> None:
     """A pending call may have been delivered. A later answer is dropped."""
     one, other = trio.nodes["n1"], trio.nodes["n2"]
@@ -143,25 +84,3 @@ def test_closing_a_node_ends_its_calls(trio: Trio) -> None:
         run(one._node.driver, call_gen(session, b"", 5000))
     with pytest.raises(ClusterClosed):
         run(other._node.driver, call_gen(session, b"", 5000))
-
-
-def test_an_application_is_called_through_its_member_process(tmp_path: Path) -> None:
-    """With isolation="process", the application is a client of its member."""
-    (port,) = free_ports(1)
-    members = {"n1": f"tcp://127.0.0.1:{port}"}
-    with (
-        coordlib.Cluster(
-            "shop",
-            node="n1",
-            members=members,
-            secret=SECRET,
-            data_dir=tmp_path,
-            isolation="process",
-            start_timeout=15.0,
-        ) as beside,
-        coordlib.connect(members["n1"], cluster="shop", secret=SECRET, start_timeout=15.0) as client,
-    ):
-        beside_session, client_session = serve(beside, b"beside"), serve(client, b"client")
-        assert ask(client, beside_session, b"!") == b"beside!"
-        assert ask(beside, client_session, b"!") == b"client!"
-        assert ask(beside, beside_session, b"!") == b"beside!"

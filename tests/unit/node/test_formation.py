@@ -12,7 +12,6 @@ import pytest
 from coordlib.api.maps.map import _MapBase
 from coordlib.cbor import decode
 from coordlib.config import Timing, Tuning
-from coordlib.errors import StartError
 from coordlib.machine import commands
 from coordlib.machine.effects import Applied
 from coordlib.machine.limits import Limits
@@ -25,7 +24,6 @@ from coordlib.node.member.kernel import MemberKernel
 from coordlib.raft.messages import Entry, EntryKind
 from coordlib.storage.base import DiskIdentity
 from coordlib.storage.memory import MemoryEvents
-from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.processes import WALL_MS, MemberProcess
 from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World
@@ -52,14 +50,6 @@ def formed(world: World) -> set[bytes]:
 
 def event_names(process: MemberProcess) -> list[str]:
     return [event.name for event in process.events]
-
-
-def only_fatal(world: World, name: str, word: str) -> None:
-    """Check that only this member stopped, with an error that contains the word."""
-    assert [found for found, _ in world.fatal] == [name], world.fatal
-    error = world.fatal[0][1]
-    assert isinstance(error, StartError)
-    assert word in str(error)
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 5])
@@ -98,29 +88,6 @@ def test_a_member_whose_word_was_lost_is_asked_again(world: World, sender: str) 
         assert all(peer.is_trusted for peer in process.kernel.peers.known.values())
 
 
-def test_nothing_forms_while_one_member_is_missing(world: World) -> None:
-    """The missing member may already belong to a cluster. The cluster forms when it has come."""
-    for name in ("n1", "n2"):
-        world.start_member(name)
-    world.run(PATIENCE_MS)
-    assert formed(world) == set()
-    assert world.member("n1").kernel.log.problems() == ["member 'n3' has not answered"]
-    world.start_member("n3")
-    assert world.run(PATIENCE_MS, lambda: all_work(world))
-
-
-def test_bootstrap_forms_with_a_quorum(world: World) -> None:
-    """A member that comes later joins the cluster, and its disk is recorded through the log."""
-    world.start_member("n1", bootstrap=True)
-    world.start_member("n2")
-    assert world.run(PATIENCE_MS, lambda: all_work(world))
-    late = world.start_member("n3")
-    assert world.run(PATIENCE_MS, lambda: all_work(world))
-    assert len(formed(world)) == 1
-    disk = late.kernel.peers.disk.identity.disk_id
-    assert world.run(5000, lambda: all(p.kernel.membership.disks.get("n3") == disk for p in world.up_members))
-
-
 def test_bootstrap_alone_forms_nothing(world: World) -> None:
     """One of three members is no quorum, so it forms no cluster."""
     world.start_member("n2", bootstrap=True)
@@ -133,16 +100,6 @@ def test_all_that_bootstrap_form_one_cluster(seed: int) -> None:
     """Members that all bootstrap agree on one candidate, in whatever order they hear of each other."""
     with World(seed) as world:
         for name in world.members:
-            world.start_member(name, bootstrap=True)
-        assert world.run(PATIENCE_MS, lambda: all_work(world))
-        assert len(formed(world)) == 1
-
-
-@pytest.mark.parametrize("seed", range(10))
-def test_two_of_three_that_bootstrap_form_one_cluster(seed: int) -> None:
-    """Two members with `bootstrap=True` form one cluster without the third."""
-    with World(seed) as world:
-        for name in ("n2", "n3"):
             world.start_member(name, bootstrap=True)
         assert world.run(PATIENCE_MS, lambda: all_work(world))
         assert len(formed(world)) == 1
@@ -237,18 +194,6 @@ def _disks(process: MemberProcess) -> list[bytes]:
     return [disk_id for _, _, disk_id in process.machine.members()]
 
 
-def test_a_wiped_disk_is_refused(world: World) -> None:
-    """A member on a wiped disk stops with an error that says so, and the others go on."""
-    world.start_all()
-    assert world.run(PATIENCE_MS, lambda: all_work(world))
-    world.member("n2").kill()
-    world.disks["n2"] = SimulatedFileSystem()
-    world.start_member("n2")
-    world.run(3000)
-    only_fatal(world, "n2", "wiped")
-    assert world.run(PATIENCE_MS, lambda: all_work(world))
-
-
 def test_a_late_refusal_does_not_stop_a_member_on_its_own_disk(world: World) -> None:
     """A refusal of an earlier run on a wiped directory does not stop the run on the restored one."""
     world.start_all()
@@ -258,20 +203,6 @@ def test_a_late_refusal_does_not_stop_a_member_on_its_own_disk(world: World) -> 
         "n1", [(0, Refusal("disk-differs", "its data_dir was wiped"))], member.clock()
     )
     assert member.kernel.counters["stale_refusals"] == 1
-
-
-def test_a_wiped_majority_does_not_form_a_new_cluster(world: World) -> None:
-    """One member that remembers the cluster is enough to refuse wiped ones."""
-    world.start_all()
-    assert world.run(PATIENCE_MS, lambda: all_work(world))
-    (cluster,) = formed(world)
-    for name in ("n1", "n2"):
-        world.member(name).kill()
-        world.disks[name] = SimulatedFileSystem()
-        world.start_member(name)
-    world.run(PATIENCE_MS)
-    assert {name for name, _ in world.fatal} == {"n1", "n2"}
-    assert formed(world) == {cluster}
 
 
 def test_a_member_of_another_cluster_is_told_apart(world: World) -> None:

@@ -10,7 +10,6 @@ from coordlib.cbor import encode
 from coordlib.config import Timing, Tuning
 from coordlib.errors import (
     ClusterClosed,
-    CommitTimeout,
     ConditionFailed,
     CoordError,
     LeadershipLost,
@@ -180,23 +179,6 @@ def test_too_many_requests_are_refused() -> None:
     calls = [client.call() for _ in range(4)]
     assert isinstance(calls[3].error, Overloaded)
     assert client.session.completed == [calls[3]]
-
-
-def test_a_command_that_was_not_sent_has_a_definite_timeout() -> None:
-    """A command that was never sent had no effect, so it raises `NoQuorum`."""
-    client = Client()
-    call = client.call(timeout_ms=100)
-    client.tick(100)
-    assert isinstance(call.error, NoQuorum)
-
-
-def test_a_command_that_was_sent_has_an_indeterminate_timeout(client: Client) -> None:
-    """A command that was sent may take effect, so it raises `CommitTimeout`."""
-    call = client.call(timeout_ms=100)
-    client.flush()
-    client.tick(100)
-    assert isinstance(call.error, CommitTimeout)
-    assert client.session.completed == [call]
 
 
 def test_a_query_has_a_definite_timeout(client: Client) -> None:

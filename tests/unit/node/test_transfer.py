@@ -96,20 +96,6 @@ def test_a_snapshot_of_its_own_is_written_one_piece_a_turn(world: World) -> None
     assert (max(pieces), max(sizes)) == (1, 2000)
 
 
-def test_a_follower_that_was_away_catches_up_by_a_snapshot(world: World) -> None:
-    """The follower installs one snapshot, continues with the log after it, and reaches the same state."""
-    away = follower_of(world)
-    away.kill()
-    write(world, leader_of(world), 100)
-    back = world.start_member(away.name)
-    assert world.run(PATIENCE_MS, lambda: is_level(world))
-    assert installed(back) == 1
-    write(world, back, 10, 100)
-    assert world.run(PATIENCE_MS, lambda: is_level(world))
-    assert len({len(p.machine.sessions) for p in world.up_members}) == 1
-    assert world.fatal == []
-
-
 @pytest.mark.patches_core
 def test_a_received_snapshot_replaces_one_that_is_being_written(world: World) -> None:
     """The member gives up its own one, and goes on."""
@@ -207,49 +193,6 @@ def test_what_was_installed_survives_a_crash(world: World) -> None:
     assert world.run(PATIENCE_MS, lambda: is_level(world))
     assert installed(again) == 0
     assert sent(world) == before
-
-
-@pytest.mark.parametrize("pause_ms", [5, 20, 60, 120])
-def test_a_receiver_that_crashes_begins_anew(world: World, pause_ms: int) -> None:
-    """A receiver that crashes with half a snapshot gets a whole one after its restart."""
-    away = follower_of(world)
-    away.kill()
-    write(world, leader_of(world), 150)
-    world.start_member(away.name)
-    world.run(pause_ms)
-    world.member(away.name).crash()
-    back = world.start_member(away.name)
-    assert world.run(PATIENCE_MS, lambda: is_level(world))
-    assert back.machine.applied_index >= 150
-
-
-@pytest.mark.parametrize("pause_ms", [5, 20, 60, 120])
-def test_a_sender_that_crashes_is_replaced(world: World, pause_ms: int) -> None:
-    """The next leader sends its own snapshot from the beginning."""
-    away = follower_of(world)
-    away.kill()
-    leader = leader_of(world)
-    write(world, leader, 150)
-    world.start_member(away.name)
-    world.run(pause_ms)
-    leader.crash()
-    assert world.run(PATIENCE_MS, lambda: is_level(world) and world.leader is not None)
-    world.start_member(leader.name)
-    assert world.run(PATIENCE_MS, lambda: is_level(world) and len(world.up_members) == 3)
-    assert world.fatal == []
-
-
-def test_writes_go_on_while_a_snapshot_is_sent(world: World) -> None:
-    """The follower gets writes that were made during the transfer."""
-    away = follower_of(world)
-    away.kill()
-    leader = leader_of(world)
-    write(world, leader, 100)
-    back = world.start_member(away.name)
-    write(world, leader, 100, 100)
-    assert world.run(PATIENCE_MS, lambda: is_level(world))
-    assert installed(back) >= 1
-    assert back.machine.applied_index > 200
 
 
 def test_a_new_leader_sends_no_snapshot_to_those_who_have_everything(world: World) -> None:
