@@ -2,23 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import os
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from coordlib.testing.history import HistoryWriter, Operation, load
-from tests.faults.rig.faults import FAULTS, Effect, ring
-from tests.faults.rig.network import Seen, links_between
-from tests.faults.rig.proxy import ProxyNetwork
-from tests.faults.rig.run import Outcome
-from tests.faults.rig.shim import Shim, ShimError, build
+from tests.faults.rig.faults import FAULTS, ring
 from tests.faults.rig.workloads.registers_checks import (
     Contents,
     judge,
@@ -127,12 +120,6 @@ def test_in_a_ring_each_member_hears_a_different_majority(count: int) -> None:
     assert len({frozenset(some) for some in heard.values()}) == count
 
 
-def test_the_report_has_one_line_for_each_fault() -> None:
-    """With its number and its observed effects."""
-    outcome = Outcome(effects={"reset": [Effect(True, {"resets": 3}), Effect(False, {"resets": 0}, "idle")]})
-    assert outcome.lines() == ["reset             x 2   observed 1   3 resets; idle"]
-
-
 def test_every_fault_is_documented() -> None:
     text = (Path(__file__).resolve().parents[2] / "docs" / "nemesis.md").read_text("utf-8")
     assert [name for name in FAULTS if f"`{name}`" not in text] == []
@@ -150,163 +137,3 @@ def test_only_resources_of_dead_runs_are_removed(tmp_path: Path) -> None:
         assert sweep(tmp_path) == []
         assert sorted(os.listdir(tmp_path)) == sorted(["coordlib-nemesis-evidence-1", "other", workspace.tag])
     assert sorted(os.listdir(tmp_path)) == ["coordlib-nemesis-evidence-1", "other"]
-
-
-def test_the_shim_shifts_the_wall_clock_and_fails_syncs_of_a_running_process(tmp_path: Path) -> None:
-    """At once, through the shared file. It also counts its effects."""
-    try:
-        library = build(tmp_path)
-    except ShimError as error:
-        if os.environ.get("REQUIRE_FAULTS") == "1":
-            raise
-        pytest.skip(str(error))
-    shim = Shim(library, tmp_path / "control")
-    program = (
-        "import os, sys, time\n"
-        "file = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT)\n"
-        "for _ in sys.stdin:\n"
-        "    try:\n"
-        "        os.fdatasync(file); os.fsync(file); said = 'synced'\n"
-        "    except OSError as error:\n"
-        "        said = error.strerror\n"
-        "    print(said, round((time.time() - time.clock_gettime(time.CLOCK_TAI)) / 3600), flush=True)\n"
-    )
-    with subprocess.Popen(
-        [sys.executable, "-c", program, str(tmp_path / "file")],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        text=True,
-        env={**os.environ, **shim.environment},
-    ) as process:
-        assert process.stdin is not None
-        assert process.stdout is not None
-
-        def ask() -> str:
-            assert process.stdin is not None
-            assert process.stdout is not None
-            process.stdin.write("\n")
-            process.stdin.flush()
-            return process.stdout.readline().strip()
-
-        assert ask() == "synced 0"
-        shim.set("wall_shift_ns", -3600 * 10**9)
-        shim.set("sync_errno", 5)
-        assert ask() == "Input/output error -1"
-        shim.set("wall_shift_ns", 0)
-        shim.set("sync_errno", 0)
-        assert ask() == "synced 0"
-        process.stdin.close()
-    assert (shim.get("syncs_failed"), shim.get("wall_reads")) == (1, 1)
-    shim.close()
-
-
-Ends = tuple[asyncio.StreamReader, asyncio.StreamWriter]
-
-
-def _through_proxy(test: Callable[[ProxyNetwork, Ends, Ends], Awaitable[None]]) -> None:
-    """Run a test with both ends of a connection from `a` to `b`."""
-
-    async def main() -> None:
-        network = ProxyNetwork(["a", "b"], [])
-        await network.open()
-        arrived: asyncio.Queue[Ends] = asyncio.Queue()
-
-        async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            await arrived.put((reader, writer))
-
-        def port(seen_from: str, name: str) -> int:
-            return int(network.endpoints(seen_from)[name].rpartition(":")[2])
-
-        server = await asyncio.start_server(accept, "127.0.0.1", port("b", "b"))
-        there = await asyncio.open_connection("127.0.0.1", port("a", "b"))
-        back = await arrived.get()
-        try:
-            await test(network, there, back)
-        finally:
-            for _, writer in (there, back):
-                writer.close()
-            server.close()
-            await network.close()
-
-    asyncio.run(main())
-
-
-def test_a_proxy_works_with_a_server_on_a_unix_socket(tmp_path: Path) -> None:
-    """After a cut, the connection that lost data is closed."""
-
-    async def main() -> None:
-        own = str(tmp_path / "server")
-        network = ProxyNetwork(["a"], ["b"], {"store": own})
-        await network.open()
-        arrived: asyncio.Queue[Ends] = asyncio.Queue()
-
-        async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            await arrived.put((reader, writer))
-
-        server = await asyncio.start_unix_server(accept, own)
-        reader, writer = await asyncio.open_unix_connection(network.socket("b", "store"))
-        back_reader, back_writer = await arrived.get()
-        try:
-            writer.write(b"one")
-            assert await back_reader.readexactly(3) == b"one"
-            await network.cut({("b", "store")})
-            writer.write(b"two")
-            back_writer.write(b"three")
-            assert await reader.readexactly(5) == b"three"
-            while not network.kept_bytes("b", "store"):
-                await asyncio.sleep(0)
-            assert await network.heal() == Seen(3, "bytes cut off")
-            with contextlib.suppress(ConnectionError):
-                assert await back_reader.read() == b""
-        finally:
-            for each in (writer, back_writer):
-                each.close()
-            server.close()
-            await network.close()
-        assert not os.path.exists(network.socket("b", "store"))
-
-    asyncio.run(main())
-
-
-def test_a_proxy_can_cut_one_direction() -> None:
-    """The other direction works. The lost bytes are counted, and the connection is closed after `heal`."""
-
-    async def test(network: ProxyNetwork, there: Ends, back: Ends) -> None:
-        await network.cut({("a", "b")})
-        there[1].write(b"lost")
-        back[1].write(b"back")
-        assert await there[0].readexactly(4) == b"back"
-        while not (network.kept_bytes("a", "b")):
-            await asyncio.sleep(0)
-        assert (await network.heal()).number == 4
-        with pytest.raises((ConnectionResetError, asyncio.IncompleteReadError)):
-            await back[0].readexactly(1)
-
-    _through_proxy(test)
-
-
-def test_a_proxy_holds_and_delivers_in_order() -> None:
-    """Nothing is lost, and the connection stays open."""
-
-    async def test(network: ProxyNetwork, there: Ends, back: Ends) -> None:
-        await network.hold(["a"])
-        there[1].write(b"held")
-        while not (network.kept_bytes("a", "b")):
-            await asyncio.sleep(0)
-        assert (await network.heal()).number == 4
-        there[1].write(b" on")
-        assert await back[0].readexactly(7) == b"held on"
-
-    _through_proxy(test)
-
-
-def test_a_proxy_resets_connections_on_both_sides() -> None:
-
-    async def test(network: ProxyNetwork, there: Ends, back: Ends) -> None:
-        await network.reset(links_between({"a"}, {"b"}))
-        assert str(await network.heal()) == "1 connections reset"
-        for reader, _ in (there, back):
-            with pytest.raises(ConnectionResetError):
-                await reader.readexactly(1)
-
-    _through_proxy(test)

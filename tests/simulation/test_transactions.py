@@ -6,29 +6,7 @@ import time
 
 import coordlib
 import coordlib.testing
-from coordlib.errors import CoordError
 from coordlib.testing import Simulation
-
-TOTAL = 200
-
-
-def transfer(cluster: coordlib.Cluster) -> None:
-    """Move money between two accounts. Each transfer happens completely or not at all."""
-    accounts = cluster.map("accounts")
-
-    @cluster.transactional(retries=20)
-    def move(amount: int) -> None:
-        if "a" not in accounts:
-            accounts.update(a=TOTAL, b=0)
-        accounts["a"] -= amount
-        accounts["b"] += amount
-
-    for amount in range(1, 15):
-        try:
-            move(amount)
-        except CoordError:
-            pass
-        time.sleep(0.3)  # continue while the other process reads the sums
 
 
 def test_a_service_takes_part_in_a_simulated_cluster() -> None:

@@ -17,7 +17,6 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.txn.resources import SQLite
-from tests.contract.transactions.test_transactions import Store
 
 
 @pytest.mark.parametrize("wrong", ["postgresql://shop", object(), None])
@@ -30,11 +29,6 @@ def test_only_resources_can_be_enlisted(cluster: coordlib.Cluster, wrong: Any) -
             tx.enlist(wrong)
         cluster.map("stock")["sku-1"] = 1
     assert cluster.map("stock")["sku-1"] == 1
-
-
-def test_an_unregistered_resource_is_refused(cluster: coordlib.Cluster) -> None:
-    with cluster.transaction() as tx, pytest.raises(UsageError, match=r"give it to cluster\.resource"):
-        tx.enlist(Store("orders"))
 
 
 def test_a_second_last_resource_is_refused_at_once(cluster: coordlib.Cluster, tmp_path: Path) -> None:

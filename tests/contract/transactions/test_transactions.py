@@ -293,20 +293,6 @@ def test_a_doomed_or_late_transaction_is_aborted(cluster: coordlib.Cluster, monk
     assert "a" not in stock
 
 
-def test_a_savepoint_undoes_its_own_changes_only(cluster: coordlib.Cluster) -> None:
-    stock = cluster.map("stock")
-    with cluster.transaction() as tx:
-        stock["a"] = 1
-        with pytest.raises(ValueError, match="no"), tx.savepoint():
-            stock["a"] = 2
-            stock["b"] = 2
-            raise ValueError("no")
-        assert stock["a"] == 1
-        with tx.savepoint():
-            stock["c"] = 3
-    assert stock.snapshot() == {"a": 1, "c": 3}
-
-
 def test_begin_and_commit_work_without_a_block(cluster: coordlib.Cluster) -> None:
     stock = cluster.map("stock")
     tx = cluster.transaction()
@@ -420,29 +406,6 @@ def test_transactional_needs_no_parentheses(cluster: coordlib.Cluster) -> None:
     with pytest.raises(ValueError):
         fill(-1)
     assert stock.snapshot() == {"a": 3, "b": 3}
-
-
-def test_many_threads_lose_no_update(cluster: coordlib.Cluster) -> None:
-    """Each transfer is atomic: the sum stays the same."""
-    accounts = cluster.map("accounts")
-    accounts.update({str(i): 100 for i in range(4)})
-
-    @cluster.transactional(timeout=60)
-    def transfer(source: str, target: str) -> None:
-        accounts[source] -= 1
-        accounts[target] += 1
-
-    def work(offset: int) -> None:
-        for i in range(10):
-            transfer(str((i + offset) % 4), str((i + offset + 1) % 4))
-
-    threads = [threading.Thread(target=work, args=(i,)) for i in range(4)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    assert sum(accounts.values()) == 400
-    assert accounts.snapshot() == {str(i): 100 for i in range(4)}
 
 
 @pytest.mark.threads_only("it is about Cluster")

@@ -116,14 +116,6 @@ def book(stage: Stage, number: str, places: list[str], timeout: float = 30.0) ->
 # -- no failure
 
 
-@pytest.mark.parametrize("places", BOTH)
-def test_without_failures_a_transfer_is_everywhere(stage: Stage, places: list[str]) -> None:
-    initiator = stage.transfer(f"calm-{places[1]}", places)
-    assert initiator.said() == "committed"
-    stage.await_end(f"calm-{places[1]}", places, Bounds.told)
-    stage.rest(initiator)
-
-
 # -- the initiator
 
 

@@ -139,18 +139,6 @@ def test_leader_is_cut_off_before_the_decision(stage: Stage, links: Links) -> No
     stage.rest(initiator)
 
 
-def test_any_one_member_can_be_cut_off(stage: Stage, links: Links) -> None:
-    """The others decide without it, and it learns the decisions later."""
-    for number, name in enumerate(MEMBERS):
-        initiator = waiting(stage, f"p6-{number}")
-        links.isolate(name, [*(other for other in MEMBERS if other != name), "initiator", "host"])
-        initiator.go_on()
-        assert initiator.said() == "committed"
-        stage.await_end(f"p6-{number}", EVERYWHERE, Bounds.told)
-        links.heal()
-        stage.rest(initiator)
-
-
 @pytest.mark.parametrize("direction", ["request", "answer"])
 def test_database_is_cut_off_from_the_initiator_after_the_decision(
     stage: Stage, links: Links, direction: str

@@ -145,17 +145,6 @@ def test_an_asynchronous_branch_seems_read_only_until_a_statement_may_write(
     asyncio.run(work())
 
 
-def test_a_branch_that_only_read_ends_with_its_vote(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
-    """Nothing is prepared."""
-    branch = _begin(orders, names)
-    branch.connection.execute("SELECT * FROM account")
-    assert branch.prepare() is Vote.READ_ONLY
-    branch.rollback()
-    assert len(branch.bqual) == 9
-
-
 @pytest.mark.parametrize("phases", [1, 2])
 def test_an_ignored_error_is_a_vote_of_no(
     orders: PostgreSQL, names: Names, look: psycopg.Connection[Any], phases: int

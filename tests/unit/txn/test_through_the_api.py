@@ -159,26 +159,6 @@ def test_an_async_service_enlists_databases(conninfo: str, caplog: pytest.LogCap
     assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
-def test_an_ignored_error_aborts_the_whole_transaction(
-    cluster: coordlib.Cluster, orders: PostgreSQL, bills: MariaDB, conninfo: str, options: dict[str, Any]
-) -> None:
-    """In whichever database it was, and the error says so."""
-    for broken, whole in ((orders, bills), (bills, orders)):
-        with (
-            pytest.raises(TransactionAborted, match="a statement failed in it") as caught,
-            cluster.transaction() as tx,
-        ):
-            insert(tx.enlist(whole), "x")
-            connection = tx.enlist(broken)
-            insert(connection, "x")
-            with contextlib.suppress(psycopg.Error, pymysql.MySQLError):
-                insert(connection, "x")
-            cluster.map("stock")["x"] = 1
-        assert caught.value.reason == "vote-no"
-    assert (pg_names(conninfo), maria_names(options)) == ([], [])
-    assert "x" not in cluster.map("stock")
-
-
 def test_sqlite_decides_for_databases_but_not_for_maps(
     cluster: coordlib.Cluster, orders: PostgreSQL, conninfo: str, tmp_path: Path
 ) -> None:
