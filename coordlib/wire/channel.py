@@ -352,10 +352,6 @@ class Initiator:
         """The node at the other end; None until established."""
         return None if self._session is None else self._session.peer
 
-    @property
-    def epoch_count(self) -> int:
-        return len(self._keys.epochs)
-
     def use_epoch(self, index: int) -> None:
         """Use another of our secrets from the next `hello()` on."""
         if not 0 <= index < len(self._keys.epochs):

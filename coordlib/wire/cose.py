@@ -4,9 +4,8 @@ Each key has exactly one algorithm. A message with another algorithm is refused,
 one. Functions that verify return the authenticated data or raise; none returns a bool. keys.py derives the
 keys, channel.py decides on the external AAD.
 
-There are two layers. `Encrypt0Seal` and `Encrypt0Opener` are one direction of a session, and prepare
-everything that is the same in all its messages. `seal_encrypt0`, `open_encrypt0`, `make_mac0` and `open_mac0`
-accept any headers, for handshakes and tests.
+`Encrypt0Seal` and `Encrypt0Opener` are one direction of a session, and prepare everything that is the same in
+all its messages. `make_mac0` and `open_mac0` are for handshakes, and accept any headers.
 
 Wire: a sealed message of a session. Only the length of the ciphertext varies::
 
@@ -23,34 +22,33 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from coordlib import cbor
 from coordlib.errors import LocalProtocolError, RemoteProtocolError
 from coordlib.wire.faults import MalformedFrame, ReplayedFrame, SealBroken
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 __all__ = [
     "COUNTER_MAX",
     "IV_SIZE",
     "KEY_SIZE",
     "SEALED_OVERHEAD_MAX",
-    "AEADKey",
     "Encrypt0Opener",
     "Encrypt0Seal",
     "MACKey",
+    "aes_gcm",
     "make_mac0",
-    "open_encrypt0",
     "open_mac0",
     "peek_mac0",
-    "seal_encrypt0",
     "session_kid",
 ]
 
 LABEL_ALG: Final = 1
 LABEL_KID: Final = 4
-LABEL_IV: Final = 5
 
-ALG_A128GCM: Final = 1
 ALG_A256GCM: Final = 3
 ALG_HMAC_256_256: Final = 5
 
@@ -62,18 +60,11 @@ COUNTER_MAX: Final = 2**32 - 1  # the Partial IV has four bytes
 SEALED_OVERHEAD_MAX: Final = 18 + 5 + TAG_SIZE
 
 
-class AEADKey:
-    """A key for Encrypt0: 32 bytes for A256GCM, the only algorithm on our wire, or 16 bytes for A128GCM."""
+def aes_gcm(key: bytes) -> AESGCM:
+    """The cipher of Encrypt0. Its import takes 25 modules, which only connections need."""
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-    __slots__ = ("aesgcm", "algorithm")
-
-    def __init__(self, key: bytes) -> None:
-        from cryptography.hazmat.primitives.ciphers.aead import (
-            AESGCM,
-        )  # 25 modules, only needed with connections
-
-        self.algorithm = {16: ALG_A128GCM, KEY_SIZE: ALG_A256GCM}[len(key)]
-        self.aesgcm = AESGCM(key)
+    return AESGCM(key)
 
 
 def _invalid_tag() -> type[Exception]:
@@ -142,38 +133,6 @@ def _decode_array(data: bytes, size: int) -> list[Any]:
     if type(parts) is not list or len(parts) != size:
         raise MalformedFrame(f"COSE: not an array of {size}")
     return parts
-
-
-def seal_encrypt0(
-    key: AEADKey, iv: bytes, plaintext: bytes, external_aad: bytes = b"", *, kid: bytes | None = None
-) -> bytes:
-    """Seal into an untagged COSE_Encrypt0. `iv` (12 bytes) must never be used twice with one key."""
-    headers: dict[int, object] = {LABEL_ALG: key.algorithm}
-    if kid is not None:
-        headers[LABEL_KID] = kid
-    protected = _encode_protected(headers)
-    aad = b"\x83\x68Encrypt0" + _bstr(protected) + _bstr(external_aad)
-    return cbor.encode((protected, {LABEL_IV: iv}, key.aesgcm.encrypt(iv, plaintext, aad)))
-
-
-def open_encrypt0(key: AEADKey, data: bytes, external_aad: bytes = b"") -> bytes:
-    """
-    Return the plaintext of an untagged COSE_Encrypt0 that carries its IV.
-
-    Raises:
-        MalformedFrame: It is no Encrypt0, or its algorithm is not the key's.
-        SealBroken: It was not sealed with this key, these headers and this external AAD.
-    """
-    raw_protected, unprotected, ciphertext = _decode_array(data, 3)
-    protected, headers = _check_headers(raw_protected, unprotected, key.algorithm)
-    iv = headers.get(LABEL_IV)
-    if type(iv) is not bytes or len(iv) != IV_SIZE or type(ciphertext) is not bytes:
-        raise MalformedFrame("COSE: no IV, or no ciphertext")
-    aad = b"\x83\x68Encrypt0" + _bstr(protected) + _bstr(external_aad)
-    try:
-        return key.aesgcm.decrypt(iv, ciphertext, aad)
-    except _invalid_tag() as exc:
-        raise SealBroken("COSE: authentication failed") from exc
 
 
 def _check_headers(protected: object, unprotected: object, algorithm: int) -> tuple[bytes, dict[Any, Any]]:
@@ -273,7 +232,7 @@ class Encrypt0Seal:
     ) -> None:
         self.counter = 0  # of the next message
         self.kid = kid
-        self._encrypt = AEADKey(key).aesgcm.encrypt
+        self._encrypt = aes_gcm(key).encrypt
         self._iv = int.from_bytes(iv, "big")
         layout = _BEFORE_KID + kid + _AFTER_KID
         self._prefix = prefix + layout
@@ -313,7 +272,7 @@ class Encrypt0Opener:
     def __init__(self, key: bytes, iv: bytes, kid: bytes, external_aad: bytes) -> None:
         self.highest = -1  # counter of the newest message opened
         self.window = 0  # bit n is set: the message with counter highest - n was opened
-        self._decrypt = AEADKey(key).aesgcm.decrypt
+        self._decrypt = aes_gcm(key).decrypt
         self._iv = int.from_bytes(iv, "big")
         self._aad_head = _STRUCTURE_HEAD + (_BEFORE_KID + kid + _AFTER_KID)[1:]
         self._aad_tail = _bstr(external_aad)

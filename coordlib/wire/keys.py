@@ -27,7 +27,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from coordlib.errors import ConfigError, ForkedError
-from coordlib.wire.cose import AEADKey, MACKey
+from coordlib.wire.cose import MACKey, aes_gcm
 
 __all__ = [
     "ClusterKeys",
@@ -83,7 +83,7 @@ def load_cryptography() -> None:
 
     To be called before a thread needs it: a fork in the middle of an import leaves the child with half a module, for ever.
     """
-    AEADKey(bytes(32))
+    aes_gcm(bytes(32))
     public_key(bytes(32))
 
 

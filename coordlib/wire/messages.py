@@ -24,7 +24,6 @@ __all__ = [
     "Announce",
     "CallStatus",
     "ClientInfo",
-    "ClientMessage",
     "EventsChunk",
     "Form",
     "GossipQuery",
@@ -344,22 +343,5 @@ NodeMessage: TypeAlias = (
     | GossipReply
     | ClientInfo
     | SessionsEnded
-    | LogLine
-)
-ClientMessage: TypeAlias = (
-    Requests
-    | Replies
-    | LeaderInfo
-    | StatusQuery
-    | StatusReply
-    | Refusal
-    | Serving
-    | ServiceCall
-    | ServiceReply
-    | LocalQuery
-    | LocalReply
-    | GossipQuery
-    | GossipReply
-    | ClientInfo
     | LogLine
 )

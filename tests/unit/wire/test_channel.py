@@ -341,7 +341,6 @@ def test_every_common_secret_works_and_the_first_is_tried_first(theirs: list[str
     right = responder(ClusterKeys.from_secrets(theirs, "shop"))
     shake(left, right)
     assert left.epoch_index == 0
-    assert left.epoch_count == 2
 
 
 def test_using_a_missing_secret_is_a_usage_error() -> None:

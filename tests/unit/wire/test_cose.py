@@ -17,12 +17,12 @@ from coordlib.wire import cose
 from coordlib.wire.faults import MalformedFrame, ReplayedFrame, SealBroken
 
 HERE = Path(__file__).parent / "vectors"
-ENCRYPT0: dict[str, Any] = json.loads((HERE / "cose_encrypt0.json").read_text())
 MAC0: dict[str, Any] = json.loads((HERE / "cose_mac0.json").read_text())
 
 fuzz = settings(derandomize=True, deadline=None, max_examples=200)
 
 KEY = bytes(range(32))
+TAG = b"t" * 32
 IV = bytes(range(100, 112))
 
 
@@ -34,20 +34,6 @@ def untagged(vector: dict[str, Any]) -> bytes:
 
 def ids(vector: dict[str, Any]) -> str:
     return f"{vector['path']}: {vector['about']}"
-
-
-@pytest.mark.parametrize("vector", ENCRYPT0["vectors"], ids=ids)
-def test_encrypt0_examples_open_or_fail_as_published(vector: dict[str, Any]) -> None:
-    """cose-wg/Examples, AES-GCM with a direct key."""
-    key = cose.AEADKey(bytes.fromhex(vector["key"]))
-    external = bytes.fromhex(vector["external"])
-    if vector["fail"]:
-        with pytest.raises((AuthenticationError, RemoteProtocolError)):
-            cose.open_encrypt0(key, untagged(vector), external)
-        return
-    assert bytes.fromhex(ENCRYPT0["plaintext"]) == cose.open_encrypt0(key, untagged(vector), external)
-    with pytest.raises(SealBroken):
-        cose.open_encrypt0(key, untagged(vector), external + b"x")
 
 
 @pytest.mark.parametrize("vector", MAC0["vectors"], ids=ids)
@@ -64,16 +50,6 @@ def test_mac0_examples_verify_or_fail_as_published(vector: dict[str, Any]) -> No
         cose.open_mac0(key, untagged(vector), external + b"x")
 
 
-@pytest.mark.parametrize(
-    "path", ["aes-gcm-examples/aes-gcm-enc-01.json", "aes-gcm-examples/aes-gcm-enc-03.json"]
-)
-def test_sealed_bytes_match_the_published_example(path: str) -> None:
-    (vector,) = [vector for vector in ENCRYPT0["vectors"] if vector["path"] == path]
-    key = cose.AEADKey(bytes.fromhex(vector["key"]))
-    iv = bytes.fromhex("02D1F7E6F26C43D4868D87CE")
-    assert untagged(vector) == cose.seal_encrypt0(key, iv, bytes.fromhex(ENCRYPT0["plaintext"]))
-
-
 def test_authenticated_bytes_match_the_published_example() -> None:
     vector = MAC0["vectors"][0]
     key = cose.MACKey(bytes.fromhex(vector["key"]))
@@ -81,40 +57,30 @@ def test_authenticated_bytes_match_the_published_example() -> None:
 
 
 @pytest.mark.parametrize(
-    ("parts", "why"),
+    "parts",
     [
-        ((b"", {1: 3}), "two parts"),
-        (("", {1: 3}, b"x" * 16), "protected headers are text"),
-        ((b"", [], b"x" * 16), "unprotected headers are an array"),
-        ((b"\x80", {1: 3}, b"x" * 16), "protected headers hold an array"),
-        ((b"\xa1\x01", {}, b"x" * 16), "protected headers are truncated"),
-        ((b"\xa1\x01\x03", {1: 3, 5: IV}, b"x" * 16), "a label in both maps"),
-        ((b"\xa1\x01\x03", {}, b"x" * 16), "no IV"),
-        ((b"\xa1\x01\x03", {5: b"short"}, b"x" * 16), "an IV of five bytes"),
-        ((b"\xa1\x01\x03", {5: IV}, "x" * 16), "ciphertext is text"),
-        ((b"\xa1\x01\x18\x18", {5: IV}, b"x" * 16), "another algorithm: ChaCha20/Poly1305"),
-        ((b"\xa1\x01\xf5", {5: IV}, b"x" * 16), "algorithm is a bool"),
-        ((b"\xa0", {5: IV}, b"x" * 16), "no algorithm"),
+        pytest.param((b"", {1: 5}), id="two parts"),
+        pytest.param(("", {1: 5}, b"", TAG), id="protected headers are text"),
+        pytest.param((b"", [], b"", TAG), id="unprotected headers are an array"),
+        pytest.param((b"\x80", {1: 5}, b"", TAG), id="protected headers hold an array"),
+        pytest.param((b"\xa1\x01", {}, b"", TAG), id="protected headers are truncated"),
+        pytest.param((b"\xa1\x01\x05", {1: 5}, b"", TAG), id="a label in both maps"),
+        pytest.param((b"\xa1\x01\x05", {}, "text", TAG), id="payload is text"),
+        pytest.param((b"\xa1\x01\x05", {}, b"", None), id="no tag"),
+        pytest.param((b"\xa1\x01\x06", {}, b"", TAG), id="another algorithm"),
+        pytest.param((b"\xa1\x01\xf5", {}, b"", TAG), id="algorithm is a bool"),
+        pytest.param((b"\xa0", {}, b"", TAG), id="no algorithm"),
     ],
 )
-def test_an_invalid_encrypt0_is_malformed(parts: tuple[object, ...], why: str) -> None:
-    """It is refused before any decryption."""
+def test_an_invalid_mac0_is_malformed(parts: tuple[object, ...]) -> None:
     with pytest.raises(MalformedFrame):
-        cose.open_encrypt0(cose.AEADKey(KEY), cbor.encode(parts))
-    assert why
+        cose.open_mac0(cose.MACKey(KEY), cbor.encode(parts))
 
 
-def test_an_invalid_mac0_is_malformed() -> None:
-    """The payload or the tag has a wrong type, or the key id is text."""
-    key = cose.MACKey(KEY)
-    parts: tuple[object, ...]
-    for parts in ((b"\xa1\x01\x05", {}, "text", b"t" * 32), (b"\xa1\x01\x05", {}, b"payload", None)):
+def test_peek_refuses_what_is_no_mac0() -> None:
+    for data in (cbor.encode((b"\xa1\x01\x05", {4: "text"}, b"payload", TAG)), b"\x00"):
         with pytest.raises(MalformedFrame):
-            cose.open_mac0(key, cbor.encode(parts))
-    with pytest.raises(MalformedFrame):
-        cose.peek_mac0(cbor.encode((b"\xa1\x01\x05", {4: "text"}, b"payload", b"t" * 32)))
-    with pytest.raises(MalformedFrame):
-        cose.peek_mac0(b"\x00")
+            cose.peek_mac0(data)
 
 
 def test_peek_returns_the_key_id_and_the_payload() -> None:
