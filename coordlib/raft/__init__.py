@@ -30,7 +30,6 @@ The caller owns the clock, the randomness, the disk, the network and the replica
             send(node.persisted(ready))         # must not leave before the disk
             if ready.snapshot: restore_machine(ready.snapshot)
             apply(ready.committed)              # in order; then answer ready.reads
-            node.applied_to(...)
 
 The caller MUST
 

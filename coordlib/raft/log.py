@@ -5,7 +5,7 @@
     0 ......... start_index | entries ... stable_index ... writing_index ... last_index
                 compacted     durable       being written    not yet given to the caller
 
-    applied_index <= applying_index <= commit_index <= last_index
+    applying_index <= commit_index <= last_index
 
 What must not live here: votes, leaders, the decision that an entry is committed.
 """
@@ -92,7 +92,7 @@ class RaftLog:
         self.last_term = term
         # Counts truncations of entries that were already given to the disk. See `stable_to`.
         self.rewrites = 0
-        self.commit_index = self.applying_index = self.applied_index = snapshot.index
+        self.commit_index = self.applying_index = snapshot.index
         self.restored: SnapshotMeta | None = None  # the caller has not yet been told to restore this one
         # Invariant: ascending by index; the first is in force at `start_index` or from the snapshot on.
         self._configurations: list[tuple[int, Configuration]] = [(snapshot.index, snapshot.configuration)]
@@ -296,7 +296,6 @@ class RaftLog:
         invariant(self.stable_index <= self.writing_index <= self.last_index, "durable past the log")
         invariant(self.commit_index <= self.last_index, "commit past the log: was it truncated or lost?")
         invariant(self.snapshot.index <= self.commit_index, "snapshot of entries that are not committed")
-        invariant(self.applied_index <= self.commit_index, "applied past the commit")
         invariant(self.applying_index <= self.commit_index, "applying entries that are not committed")
         invariant(
             self.configuration_index <= max(self.last_index, self.snapshot.index), "phantom configuration"

@@ -340,14 +340,6 @@ class RawNode:
     def wants_commits(self, is_wanted: bool) -> None:
         self._as_follower.wants_commits = is_wanted
 
-    def applied_to(self, index: int) -> None:
-        """Note how far the machine has come. Never falls."""
-        log = self.log
-        if index > log.applied_index:
-            if index > log.commit_index:
-                invariant(False, "applied %d, committed %d", index, log.commit_index)
-            log.applied_index = index
-
     # -- output
 
     def has_ready(self) -> bool:
@@ -658,10 +650,6 @@ class RawNode:
     @property
     def commit_index(self) -> int:
         return self.log.commit_index
-
-    @property
-    def applied_index(self) -> int:
-        return self.log.applied_index
 
     @property
     def last_index(self) -> int:

@@ -66,8 +66,6 @@ def drain(node: RawNode) -> list[tuple[str, RaftMessage]]:
         ready = node.ready()
         messages += ready.messages
         messages += node.persisted(ready)
-        if ready.committed:
-            node.applied_to(ready.committed[-1].index)
         node.check_invariants()
     return messages
 
@@ -137,7 +135,6 @@ class Member:
         for entry in ready.committed:
             assert entry.index == self.applied_index + 1, f"{self.node_id} skips to {entry.index}"
             self.applied_index = entry.index
-        self.core.applied_to(self.applied_index)
         self.reads.extend(ready.reads)
         return ready
 
