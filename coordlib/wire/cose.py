@@ -49,7 +49,6 @@ __all__ = [
 LABEL_ALG: Final = 1
 LABEL_KID: Final = 4
 
-ALG_A256GCM: Final = 3
 ALG_HMAC_256_256: Final = 5
 
 KEY_SIZE: Final = 32
@@ -135,14 +134,14 @@ def _decode_array(data: bytes, size: int) -> list[Any]:
     return parts
 
 
-def _check_headers(protected: object, unprotected: object, algorithm: int) -> tuple[bytes, dict[Any, Any]]:
+def _check_headers(protected: object, unprotected: object) -> tuple[bytes, dict[Any, Any]]:
     try:
         raw, headers = _read_headers(protected, unprotected)
     except cbor.CBORError as exc:
         raise MalformedFrame(f"COSE: protected headers: {exc.message}") from exc
     found = headers.get(LABEL_ALG)
-    if type(found) is not int or found != algorithm:
-        raise MalformedFrame(f"COSE: algorithm {found!r} instead of {algorithm}")
+    if type(found) is not int or found != ALG_HMAC_256_256:
+        raise MalformedFrame(f"COSE: algorithm {found!r} instead of {ALG_HMAC_256_256}")
     return raw, headers
 
 
@@ -164,7 +163,7 @@ def open_mac0(key: MACKey, data: bytes, external_aad: bytes = b"") -> bytes:
         SealBroken: It was not made with this key, these headers and this external AAD.
     """
     raw_protected, unprotected, payload, tag = _decode_array(data, 4)
-    protected, _ = _check_headers(raw_protected, unprotected, ALG_HMAC_256_256)
+    protected, _ = _check_headers(raw_protected, unprotected)
     if type(payload) is not bytes or type(tag) is not bytes:
         raise MalformedFrame("COSE: no payload, or no tag")
     if not hmac.compare_digest(tag, key.mac(_mac_structure(protected, external_aad, payload))):
@@ -180,7 +179,7 @@ def peek_mac0(data: bytes) -> tuple[bytes | None, bytes]:
         MalformedFrame: It is no Mac0.
     """
     raw_protected, unprotected, payload, _ = _decode_array(data, 4)
-    _, headers = _check_headers(raw_protected, unprotected, ALG_HMAC_256_256)
+    _, headers = _check_headers(raw_protected, unprotected)
     kid = headers.get(LABEL_KID)
     if type(payload) is not bytes or not (kid is None or type(kid) is bytes):
         raise MalformedFrame("COSE: no payload, or a key id of the wrong type")
