@@ -54,7 +54,5 @@ def run_model(
         model.teardown()
         run_state_machine_as_test(
             lambda: make(situations),  # type: ignore[arg-type]  # it is only called
-            settings=settings(
-                derandomize=True, deadline=None, max_examples=examples, stateful_step_count=steps
-            ),
+            settings=settings(max_examples=examples, stateful_step_count=steps),
         )

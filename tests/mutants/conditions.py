@@ -73,8 +73,8 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     patch, load = pytest.MonkeyPatch(), SourceFileLoader.get_code
     patch.setattr(SourceFileLoader, "get_code", lambda self, name: codes.get(self.path) or load(self, name))
     patch.setattr("builtins._probe", probe, raising=False)
-    # The same examples in each run, and no time for shrinking.
-    hypothesis.settings.register_profile("mutants", derandomize=True, phases=["explicit", "generate"])
+    # No time for shrinking.
+    hypothesis.settings.register_profile("mutants", phases=["explicit", "generate"])
     hypothesis.settings.load_profile("mutants")
 
 

@@ -22,7 +22,7 @@ VECTORS: dict[str, Any] = json.loads(
     (Path(__file__).parent / "wire/vectors/cbor_appendix_a.json").read_text()
 )
 
-fuzz = settings(derandomize=True, deadline=None, max_examples=300)
+fuzz = settings(max_examples=300)
 
 
 def same(left: object, right: object) -> bool:

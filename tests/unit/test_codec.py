@@ -24,7 +24,7 @@ from coordlib.api.core.codec import (
 )
 from coordlib.cbor import CBORError, encode_canonical
 
-fuzz = settings(derandomize=True, deadline=None, max_examples=300)
+fuzz = settings(max_examples=300)
 offsets = st.integers(-1439, 1439).map(lambda minutes: timezone(timedelta(minutes=minutes)))
 scalars = (
     st.none()

@@ -123,7 +123,7 @@ def change_something(replica: Replica, chance: random.Random) -> None:
         replica.write(map, key, lambda state, stamp: WRITES[strategy.name](state, value, stamp))
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(seed=st.integers(0, 1 << 32))
 def test_replicas_agree_after_any_exchange(seed: int) -> None:
     """Writes anywhere, with clocks that differ by hours, and exchanges in any order."""

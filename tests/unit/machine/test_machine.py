@@ -387,7 +387,7 @@ def test_garbage_is_refused_before_append_without_a_change() -> None:
     assert before == driver.machine.digest()
 
 
-@settings(derandomize=True, deadline=None, max_examples=300)
+@settings(max_examples=300)
 @given(st.binary(max_size=60))
 def test_any_bytes_are_an_answer_or_a_stop(data: bytes) -> None:
     """Random bytes as an entry or a query lead to a reply or to `UnknownCommand`."""

@@ -37,7 +37,7 @@ def filled(count: int, reclaimer: Reclaimer | None = None) -> BytesTable:
     return table
 
 
-@settings(derandomize=True, deadline=None, max_examples=300)
+@settings(max_examples=300)
 @given(st.lists(CHANGES, max_size=80), KEYS, KEYS)
 @pytest.mark.patches_core
 def test_table_and_its_views_agree_with_sorted_dicts(

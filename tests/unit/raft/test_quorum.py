@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import combinations
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from coordlib.raft.messages import Configuration
@@ -15,7 +15,6 @@ from coordlib.raft.quorum import VoteResult, is_voter, members, value_reached, v
 NAMES = tuple("abcdefg")
 names = st.lists(st.sampled_from(NAMES), max_size=7, unique=True).map(lambda item: tuple(sorted(item)))
 configurations = st.builds(Configuration, voters=names, learners=st.just(()), outgoing=names)
-deterministic = settings(derandomize=True, deadline=None, max_examples=100)
 
 
 def majorities(voters: tuple[str, ...]) -> list[set[str]]:
@@ -33,7 +32,6 @@ def quorums(configuration: Configuration) -> list[set[str]]:
     return [one | other for one in first for other in majorities(configuration.outgoing)]
 
 
-@deterministic
 @given(configurations, st.dictionaries(st.sampled_from(NAMES), st.integers(0, 9)))
 def test_a_value_is_reached_when_some_quorum_has_it(
     configuration: Configuration, values: dict[str, int]
@@ -45,7 +43,6 @@ def test_a_value_is_reached_when_some_quorum_has_it(
     assert expected == tracker.reached(lambda progress: values.get(progress.node_id, 0))
 
 
-@deterministic
 @given(configurations, st.dictionaries(st.sampled_from(NAMES), st.booleans()))
 def test_a_vote_is_won_or_lost_when_nothing_to_come_can_change_it(
     configuration: Configuration, votes: dict[str, bool]
@@ -59,7 +56,6 @@ def test_a_vote_is_won_or_lost_when_nothing_to_come_can_change_it(
     assert expected == vote_result(configuration, votes)
 
 
-@deterministic
 @given(configurations, names)
 def test_two_quorums_of_neighbouring_configurations_meet(
     configuration: Configuration, new: tuple[str, ...]

@@ -664,7 +664,7 @@ any_message = st.one_of(
 )
 
 
-@settings(derandomize=True, deadline=None, max_examples=200)
+@settings(max_examples=200)
 @given(booleans, st.lists(st.tuples(st.sampled_from(["a", "b", "c", "z", ""]), any_message), max_size=12))
 def test_no_message_makes_a_node_raise(is_leading: bool, messages: list[tuple[str, RaftMessage]]) -> None:
     """Whatever arrives, invariants hold and the node goes on."""

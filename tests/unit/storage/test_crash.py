@@ -263,7 +263,7 @@ def test_random_runs_with_crashes_lose_nothing_acknowledged(seed: int) -> None:
     run_with_crashes(seed, rounds=12)
 
 
-@settings(derandomize=True, deadline=None, max_examples=40)
+@settings(max_examples=40)
 @given(st.integers(min_value=1000, max_value=10**9), st.sampled_from([64, 300, 4096]))
 def test_runs_with_drawn_sizes_lose_nothing_acknowledged(seed: int, fill: int) -> None:
     run_with_crashes(seed, rounds=6, fill_size_bytes=fill, segment_size_bytes=5200 + seed % 3000)

@@ -393,7 +393,7 @@ def _locks(draw: st.DrawFn) -> list[Operation]:
     return operations
 
 
-@settings(max_examples=250, deadline=None, derandomize=True)
+@settings(max_examples=250)
 @given(_registers())
 def test_registers_get_the_same_verdict_as_from_the_naive_checker(operations: list[Operation]) -> None:
     verdict = check(operations)
@@ -401,7 +401,7 @@ def test_registers_get_the_same_verdict_as_from_the_naive_checker(operations: li
     assert bool(verdict.explanation) == (verdict.result == "illegal")
 
 
-@settings(max_examples=250, deadline=None, derandomize=True)
+@settings(max_examples=250)
 @given(_locks())
 def test_locks_get_the_same_verdict_as_from_the_naive_checker(operations: list[Operation]) -> None:
     verdict = check(operations)

@@ -244,7 +244,7 @@ def test_the_client_learns_that_its_own_key_was_refused() -> None:
     server.transport.close()
 
 
-@settings(max_examples=25, deadline=None, derandomize=True)
+@settings(max_examples=25)
 @given(data=st.lists(st.binary(min_size=1, max_size=300), max_size=4), greets=st.booleans())
 def test_arbitrary_bytes_never_raise(data: list[bytes], greets: bool) -> None:
     server = _shared_server()

@@ -41,7 +41,7 @@ from coordlib.wire.faults import (
 )
 from coordlib.wire.keys import ClusterKeys, generate_secret, hkdf
 
-fuzz = settings(derandomize=True, deadline=None, max_examples=150)
+fuzz = settings(max_examples=150)
 
 
 def randomness(seed: int) -> Callable[[int], bytes]:

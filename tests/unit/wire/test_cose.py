@@ -19,7 +19,7 @@ from coordlib.wire.faults import MalformedFrame, ReplayedFrame, SealBroken
 HERE = Path(__file__).parent / "vectors"
 MAC0: dict[str, Any] = json.loads((HERE / "cose_mac0.json").read_text())
 
-fuzz = settings(derandomize=True, deadline=None, max_examples=200)
+fuzz = settings(max_examples=200)
 
 KEY = bytes(range(32))
 TAG = b"t" * 32

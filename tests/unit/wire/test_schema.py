@@ -65,7 +65,7 @@ from coordlib.wire.messages import (
 )
 from coordlib.wire.schema import INT_MAX, KINDS, LIMITS, Message, decode_messages, encode_messages
 
-fuzz = settings(derandomize=True, deadline=None, max_examples=200)
+fuzz = settings(max_examples=200)
 
 CONFIGURATION = Configuration(("a", "b", "c"), ("d",), ("a", "b"))
 PLACE = Place(1, 2)
