@@ -51,7 +51,7 @@ class Program:
         self.process.stdout.close()
 
 
-def until(condition: Callable[[], object], seconds: float = 20.0) -> None:
+def until(condition: Callable[[], object], seconds: float = 30.0) -> None:
     """Wait until a condition holds. For what only other processes can report."""
     end = time.monotonic() + seconds
     while not condition():

@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import time
-from collections.abc import Callable
 
 import pytest
 
@@ -29,10 +27,3 @@ def servers(*options: str, count: int = 3) -> EtcdCluster:
 def etcdctl(etcd: EtcdCluster, command: str, typed: str = "") -> str:
     arguments = ["etcdctl", f"--endpoints={etcd.servers[0].address}", *command.split()]
     return subprocess.check_output(arguments, input=typed, text=True, timeout=30)
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)

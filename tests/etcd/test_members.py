@@ -18,8 +18,9 @@ from coordlib.cli.http import serving
 from coordlib.testing.etcd import EtcdCluster, free_ports
 from tests.cli.conftest import SECRET, _no_settings
 from tests.clusters import OTHER_SECRET
-from tests.etcd.servers import etcdctl, servers, until
+from tests.etcd.servers import etcdctl, servers
 from tests.etcd.test_client import PASSWORD, Secured, secured
+from tests.programs import until
 
 __all__ = ["_no_settings", "secured"]  # fixtures
 pytestmark = pytest.mark.slow

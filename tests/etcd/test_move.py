@@ -15,7 +15,8 @@ from coordlib.cli import main
 from coordlib.node.etcd.client import EtcdClient
 from coordlib.node.etcd.requests import Put, Txn
 from tests.cli.conftest import SECRET, Members, _no_settings, solo, three
-from tests.etcd.servers import etcdctl, servers, until
+from tests.etcd.servers import etcdctl, servers
+from tests.programs import until
 
 __all__ = ["_no_settings", "solo", "three"]  # fixtures
 pytestmark = pytest.mark.slow

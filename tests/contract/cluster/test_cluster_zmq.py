@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -12,16 +11,7 @@ import pytest
 import coordlib
 from coordlib.config import Tuning
 from tests.clusters import OTHER_SECRET, SECRET, Trio
-
-PATIENCE_SECONDS = 15.0
-
-
-def eventually(condition: Callable[[], bool]) -> None:
-    """Repeat until the condition holds. Other threads make it true."""
-    end = time.monotonic() + PATIENCE_SECONDS
-    while not condition():
-        assert time.monotonic() < end, "the condition did not become true"
-        time.sleep(0.02)
+from tests.programs import until
 
 
 def test_reads_see_all_earlier_writes_of_every_node(trio: Trio) -> None:
@@ -80,7 +70,7 @@ def test_a_follower_far_behind_catches_up_by_a_snapshot(make_trio: Callable[...,
     assert trio.nodes[trio.leader].stats()["first_index"] > 50
     trio.start_together([gone])
     back = trio.nodes[gone]
-    eventually(lambda: back.map("m", consistency="sequential").get(99) == expected[99])
+    until(lambda: back.map("m", consistency="sequential").get(99) == expected[99])
     assert back.map("m").snapshot() == expected
     assert back.stats()["snapshot_index"] > 0
 
@@ -153,7 +143,7 @@ def test_everybody_says_why_there_is_no_leader(
             records = [r for r in caplog.records if getattr(r, "event", "") == "node.no-quorum"]
             return {getattr(record, "node", ""): record.getMessage() for record in records}
 
-        eventually(lambda: logged().keys() >= handles.keys())
+        until(lambda: logged().keys() >= handles.keys())
         for name, handle in handles.items():
             assert all(text in logged()[name] for text in handle.stats()["problems"])
         for name in others:
@@ -172,4 +162,4 @@ def test_stats_have_stable_keys(trio: Trio) -> None:
     assert stats["role"] == "leader"
     assert {"term", "commit_index", "applied_index", "sessions", "members", "counters", "wire"} <= set(stats)
     assert set(stats["members"]) == set(trio.members)
-    eventually(lambda: all("lag" in entry for entry in known()["members"].values()))
+    until(lambda: all("lag" in entry for entry in known()["members"].values()))

@@ -9,7 +9,6 @@ import signal
 import socket
 import sqlite3
 import subprocess
-import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from itertools import islice
@@ -26,6 +25,7 @@ from coordlib.testing.ports import free_endpoints
 from coordlib.txn.outcomes import _listing
 from tests.clusters import SECRET
 from tests.contract.transactions.test_transactions import Store, _resolve
+from tests.programs import until
 
 TAGS = [next(f"{{{n}}}" for n in range(99) if shard_of(str(n), 3) == index) for index in range(3)]
 """One for each shard."""
@@ -51,13 +51,6 @@ def connect(cluster: coordlib.Cluster, kind: Any = coordlib.Cluster, suffix: str
 def client(cluster: coordlib.Cluster) -> Iterator[coordlib.Cluster]:
     with closing(connect(cluster)) as client:
         yield client
-
-
-def until(is_done: Callable[[], object]) -> None:
-    end = time.monotonic() + 30
-    while not is_done():
-        assert time.monotonic() < end
-        time.sleep(0.01)
 
 
 # --- names

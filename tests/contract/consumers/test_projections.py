@@ -19,6 +19,7 @@ from coordlib.api.consumers import projections as module
 from coordlib.api.consumers.tables import DatabaseView, Mark
 from coordlib.errors import UsageError
 from tests.contract.streams.test_aggregates import Account, Renamed
+from tests.programs import until
 
 
 @pytest.fixture
@@ -263,13 +264,6 @@ def test_an_engine_of_sqlalchemy_has_connections(
         assert projection.wait(deposit(accounts, 1, 2))
     engine.dispose()
     assert balances(connect) == {"Account-alice": 3}
-
-
-def until(is_true: Callable[[], bool]) -> None:
-    end = time.monotonic() + 10
-    while not is_true():
-        assert time.monotonic() < end
-        time.sleep(0.01)
 
 
 @pytest.mark.refused_on("etcd")

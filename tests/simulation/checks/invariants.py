@@ -88,7 +88,6 @@ ROUNDS_WITHIN_MS: Final = 10_000
 """A timer that fires every millisecond for ever exceeds this."""
 
 _COMMAND: Final = int(EntryKind.COMMAND)
-_SKIPPED: Final = b"not a command"
 
 
 class _Committed(NamedTuple):

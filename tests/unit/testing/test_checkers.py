@@ -14,8 +14,6 @@ from coordlib.testing.checkers import Verdict, check
 from coordlib.testing.history import Operation
 from tests.unit.testing.naive import is_lock_legal, is_register_legal
 
-SECOND = 1_000_000_000
-
 
 def _o(text: str, client: str = "", key: str = "x") -> Operation:
     """
