@@ -207,8 +207,10 @@ def test_insert_refuses_an_existing_key(cluster: coordlib.Cluster) -> None:
     """The value does not change."""
     ours = cluster.map("m")
     ours.insert("k", 1)
-    with pytest.raises(coordlib.KeyExists):
+    created = ours.revision()
+    with pytest.raises(coordlib.KeyExists) as caught:
         ours.insert("k", 2)
+    assert 0 < caught.value.revision <= created
     assert ours["k"] == 1
 
 
