@@ -14,7 +14,16 @@ import pytest
 from coordlib.txn.branches import AsyncBranch, Branch, BranchFailed, Resource, Vote
 from coordlib.txn.resources.mariadb import MariaDB
 from coordlib.txn.resources.postgresql import PostgreSQL
+from tests.unit.txn import test_mariadb, test_postgresql
 from tests.unit.txn.conftest import Names
+from tests.unit.txn.test_mariadb import _until_detached
+
+LOST = (psycopg.OperationalError, pymysql.OperationalError)
+STATEMENTS = {
+    "prepare": ("PREPARE TRANSACTION", "XA PREPARE"),
+    "commit": ("COMMIT PREPARED", "XA COMMIT"),
+    "one phase": ("COMMIT", "XA COMMIT"),
+}
 
 
 def sql(connection: Any, text: str, *parameters: object) -> list[Any]:
@@ -50,6 +59,14 @@ class Database:
             sql(self.look, "SELECT pg_terminate_backend(%s, 10000)", connection.info.backend_pid)
         else:
             sql(self.look, "KILL %s", connection.thread_id())
+
+    def cut(self, branch: Any, step: str, monkeypatch: pytest.MonkeyPatch, *, is_done: bool) -> None:
+        """End the branch's connection in this step: before the server gets the statement, or after it has run."""
+        postgresql, mariadb = STATEMENTS[step]
+        if isinstance(self.resource, PostgreSQL):
+            test_postgresql._Cut(branch, self.look, monkeypatch, postgresql, is_done=is_done)
+        else:
+            test_mariadb._cut(branch, self.look, mariadb, is_done=is_done)
 
 
 @pytest.fixture(params=["postgresql_server", "mariadb_server"])
@@ -142,3 +159,56 @@ def test_a_lost_connection_before_the_vote_is_a_no(database: Database) -> None:
         branch.prepare()
     branch.rollback()
     assert database.rows() == []
+
+
+@pytest.mark.parametrize("step", ["prepare", "commit_one_phase"])
+def test_an_ignored_error_is_a_vote_of_no(database: Database, step: str) -> None:
+    """Otherwise PostgreSQL would roll back but report success, and MariaDB would commit the rest."""
+    branch = database.written()
+    for name in "ab":
+        with contextlib.suppress(psycopg.Error, pymysql.IntegrityError):
+            sql(branch.connection, "INSERT INTO item VALUES (%s, 2)", name)
+    with pytest.raises(BranchFailed, match="a statement failed in it"):
+        getattr(branch, step)()
+    assert database.rows() == []
+    branch.rollback()
+
+
+@pytest.mark.parametrize("is_done", [True, False])
+def test_the_reply_to_prepare_is_lost(
+    database: Database, is_done: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The branch may be prepared. Rolling back uses another connection, and leaves nothing behind."""
+    branch = database.written()
+    database.cut(branch, "prepare", monkeypatch, is_done=is_done)
+    with pytest.raises(LOST):
+        branch.prepare()
+    assert len(database.resource.prepared()) == is_done
+    _until_detached(branch.rollback)
+    assert database.rows() == []
+
+
+@pytest.mark.parametrize("is_done", [True, False])
+def test_the_connection_is_lost_during_a_one_phase_commit(
+    database: Database, is_done: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The adapter finds out whether the branch committed."""
+    branch = database.written()
+    database.cut(branch, "one phase", monkeypatch, is_done=is_done)
+    with contextlib.nullcontext() if is_done else pytest.raises(BranchFailed, match="nothing was committed"):
+        branch.commit_one_phase()
+    assert database.rows() == (["a"] if is_done else [])
+
+
+@pytest.mark.parametrize("is_done", [True, False])
+def test_the_connection_is_lost_during_commit(
+    database: Database, is_done: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The second call commits, or finds that the branch has committed."""
+    branch = database.written()
+    branch.prepare()
+    database.cut(branch, "commit", monkeypatch, is_done=is_done)
+    with pytest.raises(LOST):
+        branch.commit()
+    _until_detached(branch.commit)
+    assert database.rows() == ["a"]

@@ -158,21 +158,6 @@ def test_a_branch_that_only_read_ends_with_its_vote(
     branch.rollback()
 
 
-@pytest.mark.parametrize("phases", [1, 2])
-def test_an_ignored_error_is_a_vote_of_no(
-    stock: MariaDB, names: Names, look: Connection, phases: int
-) -> None:
-    """Otherwise the server would commit the rest."""
-    branch = _written(stock, names)
-    with pytest.raises(pymysql.IntegrityError):
-        _sql(branch.connection, "INSERT INTO account VALUES ('a', 2)")
-    _sql(branch.connection, "INSERT INTO account VALUES ('b', 2)")
-    with pytest.raises(BranchFailed, match="a statement failed in it"):
-        branch.prepare() if phases == 2 else branch.commit_one_phase()
-    assert _rows(look) == []
-    branch.rollback()
-
-
 def test_a_rollback_to_an_earlier_savepoint_clears_an_error(
     stock: MariaDB, names: Names, look: Connection
 ) -> None:
@@ -479,33 +464,6 @@ def _cut(branch: MariaDBBranch, look: Connection, at: str, *, is_done: bool) -> 
     branch._watch.end = lambda: None  # type: ignore[method-assign]
 
 
-@pytest.mark.parametrize("is_done", [True, False])
-def test_the_reply_to_prepare_is_lost(stock: MariaDB, names: Names, look: Connection, is_done: bool) -> None:
-    """The branch may be prepared. Rolling back uses another connection, and leaves nothing behind."""
-    branch = _written(stock, names)
-    _cut(branch, look, "XA PREPARE", is_done=is_done)
-    with pytest.raises(pymysql.OperationalError):
-        branch.prepare()
-    _until_detached(branch.rollback)
-    assert stock.prepared() == []
-    assert _rows(look) == []
-
-
-@pytest.mark.parametrize("is_done", [True, False])
-def test_the_connection_is_lost_during_a_one_phase_commit(
-    stock: MariaDB, names: Names, look: Connection, is_done: bool
-) -> None:
-    """The marker tells whether the branch committed."""
-    branch = _written(stock, names)
-    _cut(branch, look, "XA COMMIT", is_done=is_done)
-    if is_done:
-        branch.commit_one_phase()
-    else:
-        with pytest.raises(BranchFailed, match="nothing was committed"):
-            branch.commit_one_phase()
-    assert _rows(look) == (["a"] if is_done else [])
-
-
 def test_a_one_phase_commit_with_an_unknown_outcome(
     options: dict[str, Any], names: Names, look: Connection
 ) -> None:
@@ -516,20 +474,6 @@ def test_a_one_phase_commit_with_an_unknown_outcome(
         _cut(branch, look, "XA COMMIT", is_done=True)
         with pytest.raises(BranchUnknown):
             branch.commit_one_phase()
-
-
-@pytest.mark.parametrize("is_done", [True, False])
-def test_the_connection_is_lost_during_commit(
-    stock: MariaDB, names: Names, look: Connection, is_done: bool
-) -> None:
-    """The second call commits, or finds that the branch has committed."""
-    branch = _written(stock, names)
-    branch.prepare()
-    _cut(branch, look, "XA COMMIT", is_done=is_done)
-    with pytest.raises(pymysql.OperationalError):
-        branch.commit()
-    _until_detached(branch.commit)
-    assert _rows(look) == ["a"]
 
 
 def test_a_server_that_hangs_does_not_block_its_callers(

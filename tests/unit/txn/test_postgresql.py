@@ -70,10 +70,6 @@ def _rows(look: psycopg.Connection[Any]) -> list[str]:
     return [name for (name,) in look.execute("SELECT name FROM account ORDER BY name").fetchall()]
 
 
-def _prepared_named(resource: PostgreSQL, branch: PostgreSQLBranch) -> list[PreparedBranch]:
-    return [found for found in resource.prepared() if found.gtid == branch._gtid]
-
-
 def _one(look: psycopg.Connection[Any], sql: str, *parameters: object) -> Any:
     row = look.execute(sql, parameters).fetchone()
     assert row is not None
@@ -143,20 +139,6 @@ def test_an_asynchronous_branch_seems_read_only_until_a_statement_may_write(
         await branch.arollback()
 
     asyncio.run(work())
-
-
-@pytest.mark.parametrize("phases", [1, 2])
-def test_an_ignored_error_is_a_vote_of_no(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any], phases: int
-) -> None:
-    """Otherwise the server would roll back, but report success."""
-    branch = _written(orders, names)
-    with pytest.raises(psycopg.errors.UniqueViolation):
-        branch.connection.execute("INSERT INTO account VALUES ('a', 2)")
-    with pytest.raises(BranchFailed, match="a statement failed in it"):
-        branch.prepare() if phases == 2 else branch.commit_one_phase()
-    assert _rows(look) == []
-    branch.rollback()
 
 
 def test_an_error_in_a_savepoint_does_not_abort(
@@ -548,44 +530,6 @@ class _Cut:
             monkeypatch.setattr(statements, "exchange", exchanged)
 
 
-@pytest.mark.parametrize("is_done", [True, False])
-def test_the_reply_to_prepare_is_lost(
-    orders: PostgreSQL,
-    names: Names,
-    look: psycopg.Connection[Any],
-    is_done: bool,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """The branch may be prepared. Rolling back uses another connection, and leaves nothing behind."""
-    branch = _written(orders, names)
-    _Cut(branch, look, monkeypatch, "PREPARE TRANSACTION", is_done=is_done)
-    with pytest.raises(psycopg.OperationalError):
-        branch.prepare()
-    assert len(_prepared_named(orders, branch)) == int(is_done)
-    branch.rollback()
-    assert orders.prepared() == []
-    assert _rows(look) == []
-
-
-@pytest.mark.parametrize("is_done", [True, False])
-def test_the_connection_is_lost_during_a_one_phase_commit(
-    orders: PostgreSQL,
-    names: Names,
-    look: psycopg.Connection[Any],
-    is_done: bool,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """The adapter finds out whether the branch committed."""
-    branch = _written(orders, names)
-    _Cut(branch, look, monkeypatch, "COMMIT", is_done=is_done)
-    if is_done:
-        branch.commit_one_phase()
-    else:
-        with pytest.raises(BranchFailed, match="nothing was committed"):
-            branch.commit_one_phase()
-    assert _rows(look) == (["a"] if is_done else [])
-
-
 def test_a_one_phase_commit_with_an_unknown_outcome(
     orders: PostgreSQL, names: Names, look: psycopg.Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -600,24 +544,6 @@ def test_a_one_phase_commit_with_an_unknown_outcome(
     monkeypatch.setattr(branch, "_pause", lambda seconds: None)
     with pytest.raises(BranchUnknown, match="pg_xact_status"):
         branch.commit_one_phase()
-
-
-@pytest.mark.parametrize("is_done", [True, False])
-def test_the_connection_is_lost_during_commit(
-    orders: PostgreSQL,
-    names: Names,
-    look: psycopg.Connection[Any],
-    is_done: bool,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """The second call commits, or finds that the branch has committed."""
-    branch = _written(orders, names)
-    branch.prepare()
-    _Cut(branch, look, monkeypatch, "COMMIT PREPARED", is_done=is_done)
-    with pytest.raises(psycopg.OperationalError):
-        branch.commit()
-    branch.commit()
-    assert _rows(look) == ["a"]
 
 
 @pytest.mark.parametrize("times", [1, 2])
