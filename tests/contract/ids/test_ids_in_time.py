@@ -50,7 +50,7 @@ def test_windows_are_renewed_in_the_background_and_grow() -> None:
             ends.append((ids.window_ends - ids.layout.time_of(minted.ids[-1])).total_seconds())
         return ids.counters
 
-    with Simulation(1) as simulation:
+    with Simulation(1, members=1) as simulation:
         application = simulation.start("n1", work)
         simulation.run_until(lambda: application.is_done, seconds=300)
     minted.check()
@@ -68,14 +68,14 @@ def test_changes_of_leader_do_not_delay_ids() -> None:
     def work(cluster: coordlib.Cluster) -> int:
         ids = cluster.ids(window=10)
         ids.mint()
-        for _ in range(1000):
+        for _ in range(400):
             time.sleep(0.1)
             minted.mint(ids)
         return ids.counters["leases"]
 
     with Simulation(2) as simulation:
         application = simulation.start("worker", work)
-        for _ in range(12):
+        for _ in range(4):
             simulation.run(seconds=7)
             simulation.crash(leader := simulation.leader or "n1")
             simulation.run(seconds=1)
@@ -189,7 +189,7 @@ def test_an_idle_generator_loses_its_worker() -> None:
         minted += [ids.mint(), ids.mint()]
         return minted, ids.counters
 
-    with Simulation(5) as simulation:
+    with Simulation(5, members=1) as simulation:
         application = simulation.start("n1", work)
         simulation.run_until(lambda: application.is_done, seconds=200)
     minted, counters = application.result

@@ -18,13 +18,13 @@ from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import GossipReply, RequestKind
 
 LWW = LastWriterWins()
-MEMORY_MS = 60_000
+MEMORY_MS = 30_000
 SOON_MS = 100
 
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    """Five members that remember deletions for a minute. Gossip needs no heartbeats, so they are rare."""
+    """Five members that remember deletions for half a minute. Gossip needs no heartbeats, so they are rare."""
     timing = Timing(heartbeat_ms=300, election_ms_min=1200, election_ms_max=1800)
     with World(1, members=5, timing=timing, tuning=Tuning(eventual_memory_ms=MEMORY_MS)) as world:
         world.start_all()
@@ -478,13 +478,13 @@ def test_deletions_are_forgotten_everywhere(world: World) -> None:
 
 def test_a_deleted_key_stays_deleted_although_a_member_was_away_for_too_long(world: World) -> None:
     """It starts anew, and its new writes are kept."""
-    start_over(world, world.member("n5"), 5 * MEMORY_MS // 1000)
+    start_over(world, world.member("n5"), 4 * MEMORY_MS // 1000)
     assert everywhere(world) == {"b": "", "c": "", "mine": "", "new": ""}
     assert counters(world.member("n5"))["new_starts"] == 1
 
 
 def test_a_deleted_key_stays_deleted_although_a_client_was_away_for_too_long(world: World) -> None:
-    start_over(world, world.start_client("c1"), 5 * MEMORY_MS // 1000)
+    start_over(world, world.start_client("c1"), 4 * MEMORY_MS // 1000)
     assert everywhere(world) == {"b": "", "c": "", "mine": "", "new": ""}
 
 
@@ -502,7 +502,7 @@ def test_a_minority_forgets_nothing(world: World) -> None:
     minority = world.member("n5")
     world.isolate("n5")
     delete(minority, "a")
-    world.run(5 * MEMORY_MS)
+    world.run(4 * MEMORY_MS)
     assert states(minority) == 2
     world.heal()
     world.run(5000)

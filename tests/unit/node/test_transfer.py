@@ -23,6 +23,7 @@ from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import SnapshotAck, SnapshotChunk
 
 PATIENCE_MS = 15_000
+MANY = 40  # writes: more than `snapshot_entries`
 
 
 @pytest.fixture
@@ -51,7 +52,7 @@ def write(world: World, member: MemberProcess, count: int, start: int = 0) -> No
     def puts() -> Any:
         numbers = _MapBase(process, "m")
         for i in range(start, start + count):
-            yield from numbers._put_gen(i, "x" * 300, None)
+            yield from numbers._put_gen(i, "x" * 750, None)
 
     operation = process.start_operation(puts())
     assert world.run(60_000, lambda: operation.is_done)
@@ -91,7 +92,7 @@ def test_a_snapshot_of_its_own_is_written_one_piece_a_turn(world: World) -> None
 
     disk.carry_out = counted  # type: ignore[assignment,method-assign]  # looked at, not changed
     leader.take_turn = counted_turn  # type: ignore[method-assign]  # looked at, not changed
-    write(world, leader, 100)
+    write(world, leader, MANY)
     assert sum(pieces) > 10
     assert (max(pieces), max(sizes)) == (1, 2000)
 
@@ -111,7 +112,7 @@ def test_a_received_snapshot_replaces_one_that_is_being_written(world: World) ->
 
     away = follower_of(world)
     away.kill()
-    write(world, leader_of(world), 100)
+    write(world, leader_of(world), MANY)
     back = world.start_member(away.name)
     log, own = back.kernel.log, Endless()
     assert isinstance(log, ReplicatedLog)
@@ -138,7 +139,7 @@ def test_a_full_queue_holds_a_transfer_up_for_moments_and_nobody_else(seed: int)
         assert world.run(PATIENCE_MS, lambda: all(p.kernel.has_usable_leader for p in world.up_members))
         away = follower_of(world)
         away.kill()
-        write(world, leader_of(world), 100)
+        write(world, leader_of(world), MANY)
         refused = world.counts["frames_refused"]
         back = world.start_member(away.name)
         assert world.run(5000, lambda: is_level(world) and installed(back) > 0)
@@ -155,7 +156,7 @@ def test_one_lost_piece_or_answer_costs_moments_and_not_the_transfer(
     """A lost piece or answer is sent again before the transfer times out. Found by seed 1008."""
     away = follower_of(world)
     away.kill()
-    write(world, leader_of(world), 100)
+    write(world, leader_of(world), MANY)
     seen = 0
 
     def lose_one(process: MemberProcess) -> None:
@@ -184,7 +185,7 @@ def test_what_was_installed_survives_a_crash(world: World) -> None:
     """A member that installed a snapshot and crashed restarts from its own disk."""
     away = follower_of(world)
     away.kill()
-    write(world, leader_of(world), 100)
+    write(world, leader_of(world), MANY)
     back = world.start_member(away.name)
     assert world.run(PATIENCE_MS, lambda: is_level(world))
     back.crash()
@@ -197,7 +198,7 @@ def test_what_was_installed_survives_a_crash(world: World) -> None:
 
 def test_a_new_leader_sends_no_snapshot_to_those_who_have_everything(world: World) -> None:
     """Followers with a complete log get no snapshot, even if connections break during an election."""
-    write(world, leader_of(world), 100)
+    write(world, leader_of(world), MANY)
     assert world.run(PATIENCE_MS, lambda: is_level(world))
     for _ in range(6):
         leader = leader_of(world)
