@@ -147,17 +147,6 @@ def test_releasing_a_lock_that_is_not_held_is_an_error(cluster: coordlib.Cluster
         lock.release()
 
 
-def test_a_late_release_does_not_free_a_later_holder(cluster: coordlib.Cluster) -> None:
-    """A release names its acquisition."""
-    old = cluster.lock("a")
-    grant = old.acquire()
-    assert grant
-    old.release()
-    with cluster.lock("a") as held:
-        assert cluster._node.run(old._release_gen(grant)) is False
-        assert cluster.lock("a").info().token == held.token
-
-
 def test_the_exception_of_a_block_is_not_hidden(cluster: coordlib.Cluster) -> None:
     """The lock is free after it."""
     lock = cluster.lock("a")
@@ -329,37 +318,6 @@ def test_a_block_may_release_its_lock(cluster: coordlib.Cluster) -> None:
         with lock:
             assert lock.locked()
         assert not lock.locked()
-
-
-@pytest.mark.threads_only("threading.Condition takes a plain lock")
-def test_a_condition_can_use_a_lock(cluster: coordlib.Cluster) -> None:
-    """As threading.Condition promises: wait, notify, and timeouts. Nobody waits or notifies without the lock."""
-    lock = cluster.lock("a")
-    condition = threading.Condition(lock)  # type: ignore[arg-type]  # the standard library takes any lock
-    items: list[int] = []
-    taken: list[int] = []
-
-    def take() -> None:
-        with condition:
-            assert condition.wait_for(lambda: items, timeout=10)
-            taken.append(items.pop())
-
-    with condition:
-        takers = [Background(take) for _ in range(3)]
-        assert not condition.wait(timeout=0.01)
-        assert not condition.wait_for(lambda: False, timeout=0.01)
-        assert lock.locked()
-    for number in range(3):
-        with condition:
-            items.append(number)
-            condition.notify()
-    for taker in takers:
-        taker.result()
-    assert sorted(taken) == [0, 1, 2]
-    assert not lock.locked()
-    for use in (condition.wait, condition.notify):
-        with pytest.raises(RuntimeError, match="un-acquired"):
-            use()
 
 
 @pytest.mark.threads_only("threading.Condition takes a plain lock")

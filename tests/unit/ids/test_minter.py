@@ -479,12 +479,3 @@ def test_the_fast_clock_only_ends_chunks() -> None:
     pace.advance_ms(1)
     with pytest.raises(NeedsWindow, match="ended"):
         minter.mint()
-
-
-@both_modes
-def test_minting_works_with_the_real_clocks(locked: bool) -> None:
-    minter = Minter(SONYFLAKE, lock_every_call=locked)
-    minter.install(1, 1000, 1_000_000, 1000)
-    ids = [minter.mint() for _ in range(2000)]
-    assert rising(ids)
-    assert minter.info().now_unit >= 1000

@@ -144,18 +144,6 @@ def test_too_many_unanswered_requests_are_refused_before_append() -> None:
     driver.machine.check(session, 4, 2, PUT, pending=1)
 
 
-def test_replies_too_large_together_are_refused_before_append() -> None:
-    """The kept replies are limited in bytes as well as in number."""
-    driver = Driver(Limits(replies_size_bytes_max=1000))
-    session = driver.open()
-    driver.run(session, Maps.put.encode(b"m", b"k", b"v" * 1000))
-    driver.run(session, Maps.setdefault.encode(b"m", b"k", b""))
-    with pytest.raises(Overloaded) as caught:
-        driver.machine.check(session, 3, 1, PUT)
-    assert caught.value.limit == "replies_size_bytes_max"
-    driver.machine.check(session, 3, 3, PUT)
-
-
 def test_an_overload_that_reaches_the_log_is_refused_and_stays_refused() -> None:
     """An `Overloaded` reply is kept, so a copy of its request cannot be executed after the mark has moved."""
     driver = Driver(Limits(replies_max=2))

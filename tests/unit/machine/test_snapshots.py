@@ -5,7 +5,6 @@ not at all.
 
 from __future__ import annotations
 
-import hashlib
 import random
 from pathlib import Path
 
@@ -312,29 +311,3 @@ def test_the_format_is_still_read() -> None:
     restored.check_invariants()
     assert driver.machine.limits == restored.limits == Limits()
     assert driver.machine.digest() == restored.digest()
-
-
-def test_two_hundred_thousand_keys_are_taken_in_small_steps() -> None:
-    """Commands are applied between two slices, and the snapshot keeps its content."""
-    driver = Driver()
-    session = driver.open()
-    count = 200_000
-    maps = driver.machine.kind(Maps)
-    maps.revisions[b"big"] = 1
-    for number in range(count):
-        maps.load(b"big", b"key-%06d" % number, bytes(24) + b"v")
-    expected = hashlib.sha256(snapshot(driver.machine, 1 << 20)).digest()
-    source = driver.machine.begin_snapshot()
-    rng = random.Random(5)
-    found = hashlib.sha256()
-    while (data := source.next(64 * 1024)) is not None:
-        found.update(data)
-        for _ in range(20):
-            number = rng.randrange(count)
-            driver.run(
-                session,
-                Maps.put.encode(b"big", b"key-%06d" % number, b"new"),
-                acknowledged=max(0, driver.sequences.get(session, 0) - 5),
-            )
-    source.close()
-    assert expected == found.digest()

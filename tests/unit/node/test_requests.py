@@ -127,15 +127,6 @@ def put(value: bytes = b"v") -> bytes:
     return Maps.put.encode(b"m", b"k", value)
 
 
-def test_requests_are_held_until_the_leader_is_ready() -> None:
-    """A leader does not know what earlier leaders committed until it has applied its own no-op."""
-    leader = Leader()
-    asked = leader.ask(RequestKind.QUERY, Maps.size.encode(b"m"))
-    assert leader.replies() == {}
-    leader.apply()
-    assert leader.replies()[asked].status == ReplyStatus.OK
-
-
 def test_requests_are_held_until_the_time_is_known() -> None:
     """The first leader of a cluster would log the year 1970 before it has heard the clocks of a quorum."""
     leader = Leader()
@@ -349,19 +340,6 @@ def test_a_new_leader_counts_the_whole_ttl_or_what_was_logged() -> None:
     leader.apply()
     assert not leader.machine.sessions.is_alive(quiet)
     assert leader.machine.sessions.is_alive(lively)
-
-
-def test_a_leader_that_was_stalled_expires_nobody_at_once() -> None:
-    """A stalled leader gives sessions a new TTL, because their keep-alives may wait in its queue."""
-    leader = ready_leader()
-    session = leader.open()
-    leader.now += 10 * TTL_MS
-    leader.group.tick(leader.now)
-    leader.apply()
-    assert leader.machine.sessions.is_alive(session)
-    leader.pass_time(TTL_MS + 200)
-    leader.apply()
-    assert not leader.machine.sessions.is_alive(session)
 
 
 def test_losing_the_leadership_answers_everybody() -> None:

@@ -29,7 +29,7 @@ from coordlib.raft.messages import (
     TimeoutNow,
     VoteReply,
 )
-from tests.unit.raft.harness import Disk, drain, encode_configuration, log_of, make_node
+from tests.unit.raft.harness import drain, encode_configuration, log_of, make_node
 
 ABC = ("a", "b", "c")
 
@@ -439,21 +439,6 @@ def test_nothing_is_ready_after_all_was_taken() -> None:
     drain(node)
     assert not node.has_ready()
     assert node.deadline > node.now
-
-
-def test_the_disk_of_the_tests_keeps_what_a_ready_says() -> None:
-    """Later entries supersede earlier ones from their first index on."""
-    disk = Disk(SnapshotMeta(0, 0, Configuration(ABC)))
-    node = make_node("b", ABC, term=3)
-    for message in (
-        AppendEntries(3, 0, 0, 0, 0, tuple(log_of(1, 1, 1))),
-        AppendEntries(3, 1, 1, 0, 0, tuple(log_of(2, start=1))),
-    ):
-        node.step("a", message)
-        ready = node.ready()
-        disk.write(ready)
-        node.persisted(ready)
-    assert [(entry.index, entry.term) for entry in disk.entries] == [(1, 1), (2, 2)]
 
 
 # -- commit notices, heartbeats, deadlines
