@@ -10,15 +10,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 from coordlib.compiled import is_compiled
 from coordlib.testing.etcd import EtcdCluster
 from tests.clusters import Trio
 from tests.etcd.servers import servers
 
-# The same examples in each run, and no time limit for one: the machine may be busy.
-settings.register_profile("repeatable", settings(), derandomize=True, deadline=None)
+# The same examples in each run, and no limit of time: the machine may be busy.
+settings.register_profile(
+    "repeatable", settings(), derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+)
 settings.load_profile("repeatable")
 
 
