@@ -13,8 +13,11 @@ import coordlib
 from coordlib.errors import (
     ClusterClosed,
     IndeterminateError,
+    Overloaded,
     ServiceUnreachable,
+    UsageError,
 )
+from coordlib.machine import commands
 from coordlib.node.client.driver import ClientDriver
 from coordlib.node.common.driver import monotonic_ms
 from coordlib.node.common.effects import InboundCall
@@ -63,6 +66,32 @@ def test_members_and_clients_call_each_other(trio: Trio) -> None:
         assert ask(one, sessions[b"c2"], large) == b"c2" + large
         with pytest.raises(ServiceUnreachable):
             run(one._node.driver, call_gen(1 << 60, b"", 1000))
+
+
+def test_any_thread_can_answer_a_call(trio: Trio) -> None:
+    """An invalid answer raises in the thread that gives it, and the call still waits for a valid one."""
+    one, other = trio.nodes["n1"], trio.nodes["n2"]
+    driver = driver_of(other)
+    refused: list[UsageError] = []
+
+    def work(inbound: InboundCall) -> None:
+        if inbound.body == b"too much":
+            try:
+                driver.answer(inbound, CallStatus.OK, bytes(BODY_SIZE_BYTES_MAX + 1))
+            except UsageError as error:
+                refused.append(error)
+        answer = commands.encode_error(Overloaded(f"no room for {inbound.body.decode()}"))
+        driver.answer(inbound, CallStatus.ERROR, answer)
+
+    with ThreadPoolExecutor(2) as pool:
+
+        def hand_over(inbound: InboundCall) -> None:
+            pool.submit(work, inbound)
+
+        driver.set_call_handler(hand_over)
+        with pytest.raises(Overloaded, match="no room for too much"):
+            ask(one, driver.view.session_id, b"too much")
+    assert len(refused) == 1
 
 
 def test_closing_a_node_ends_its_calls(trio: Trio) -> None:
