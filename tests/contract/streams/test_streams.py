@@ -171,7 +171,7 @@ def test_a_long_stream_is_read_in_pages(cluster: coordlib.Cluster) -> None:
     assert len(list(reading)) == 699  # it ends where the stream ended when it began
 
 
-MISTAKES: list[tuple[Callable[[coordlib.Stream], object], str]] = [
+MISTAKES: list[tuple[Callable[[Any], object], str]] = [
     (lambda s: s.append([]), "no event"),
     (lambda s: s.append({"sku": "a"}), "an event is an object of a class"),
     (lambda s: s.append("Placed"), "an event is an object of a class"),
