@@ -23,7 +23,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final
 
-from apscheduler.events import EVENT_JOB_MISSED, JobExecutionEvent
+from apscheduler.events import EVENT_JOB_MISSED, EVENT_JOB_MODIFIED, JobExecutionEvent
 from apscheduler.executors.base import BaseExecutor, MaxInstancesReachedError
 from apscheduler.job import Job
 
@@ -47,6 +47,7 @@ class _Run:
 
     job: Job
     time: datetime
+    is_extra: bool  # asked for in this process, beside the runs of the trigger
     grace_seconds: float  # what was left of `misfire_grace_time` at the submission
     due_at: float  # the submission, or later if this host's clock is ahead
     busy_since: float = math.inf  # since when the real executor has no room for it
@@ -73,13 +74,19 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         self._runs = Runs(cluster._node, name)
         self._wait_seconds = cluster._node.request_timeout_ms / 1000
         self._given_executor = executor
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._thread = threading.Thread()
 
     def start(self, scheduler: Any, alias: str) -> None:
+        if self._thread.is_alive():  # after `shutdown(wait=False)`
+            self._thread.join()
+        self._loop: asyncio.AbstractEventLoop | None = None
         super().start(scheduler, alias)
         self._executor = self._given_executor or scheduler._create_default_executor()
         self._executor.start(scheduler, alias)
-        self._submitted: queue.SimpleQueue[list[_Run]] = queue.SimpleQueue()
+        self._alias = alias
+        self._extra_times: dict[str, datetime] = {}
+        scheduler.add_listener(self._note_extra_run, EVENT_JOB_MODIFIED)
+        self._submitted: queue.SimpleQueue[tuple[str, list[_Run]]] = queue.SimpleQueue()
         self._waiting: dict[str, list[_Run]] = {}  # by job; only the thread uses it
         self._stop_at = math.inf
         self._thread = threading.Thread(target=self._work, name="coordlib-apscheduler", daemon=True)
@@ -87,9 +94,10 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
 
     def shutdown(self, wait: bool = True) -> None:
         """With `wait`, submitted runs get another second to start. The others are missed."""
+        self._scheduler.remove_listener(self._note_extra_run)
         drains = wait and self._loop is None  # as with APScheduler's executor, an event loop does not wait
         self._stop_at = time.monotonic() + (RETRY_SECONDS if drains else 0)
-        self._submitted.put([])
+        self._submitted.put(("", []))
         if drains:
             self._thread.join()
         self._executor.shutdown(wait)
@@ -107,9 +115,23 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         with suppress(RuntimeError):
             self._loop = asyncio.get_running_loop()
         grace, now = job.misfire_grace_time or math.inf, datetime.now(UTC)
-        self._submitted.put(
-            [_Run(job, at, grace - (now - at).total_seconds(), time.monotonic()) for at in run_times]
-        )
+        extra = self._extra_times.pop(job.id, None)
+        runs = [
+            _Run(job, at, at == extra, grace - (now - at).total_seconds(), time.monotonic())
+            for at in run_times
+        ]
+        self._submitted.put((short(job.id), runs))
+
+    def _note_extra_run(self, event: Any) -> None:
+        """`job.modify(next_run_time=now)` asks for a run that the trigger does not know."""
+        job = self._scheduler.get_job(event.job_id, event.jobstore)
+        if (
+            job
+            and job.executor == self._alias
+            and job.next_run_time
+            and job.next_run_time <= datetime.now(UTC)
+        ):
+            self._extra_times[job.id] = job.next_run_time
 
     # -- the thread
 
@@ -129,8 +151,9 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         """Wait for a submission, and take all that are there."""
         with suppress(queue.Empty):
             while True:
-                for run in self._submitted.get(timeout=timeout):
-                    runs = self._waiting.setdefault(short(run.job.id), [])
+                key, submitted = self._submitted.get(timeout=timeout)
+                for run in submitted:
+                    runs = self._waiting.setdefault(key, [])
                     runs.append(run)
                     if len(runs) > WAITING_MAX:
                         self._miss(runs, runs[0], "too many runs of the job wait")
@@ -158,7 +181,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
             for run in runs.copy():
                 if (early := (run.time - date).total_seconds()) > 0:
                     run.due_at, pause = now + early, min(pause, early)
-                elif last is not None and not _follows(run.job.trigger, last.time, run.time):
+                elif last is not None and not _follows(run, last.time):
                     run.lost_at = min(run.lost_at, now)
                     if now - run.lost_at >= GIVE_BACK_SECONDS:
                         runs.remove(run)
@@ -240,15 +263,17 @@ def _without_grace_time(job: Job) -> Job:
     return patient
 
 
-def _follows(trigger: Any, last: datetime, time: datetime) -> bool:
-    """Whether `time` is a later run than `last`. With an interval or a jitter, each process has its own time for a run."""
-    local = last.astimezone(time.tzinfo)
-    earliest = _without_jitter(trigger).get_next_fire_time(local, local)
-    if earliest is None:
-        return time > last and not getattr(
-            trigger, "end_date", None
-        )  # a job with a new date, or the last run
-    return bool(time >= earliest.astimezone(UTC))
+def _follows(run: _Run, last: datetime) -> bool:
+    """Whether it is a later run than `last`. With an interval or a jitter, each process has its own time for a run."""
+    if run.is_extra:
+        return run.time > last
+    trigger, local = _without_jitter(run.job.trigger), last.astimezone(run.time.tzinfo)
+    earliest = trigger.get_next_fire_time(local, local)
+    if earliest is not None:
+        return bool(run.time >= earliest.astimezone(UTC))
+    # That was the trigger's last run, unless the job has a new date.
+    first = None if getattr(trigger, "end_date", None) else trigger.get_next_fire_time(None, local)
+    return bool(first and first > last and run.time > last)
 
 
 def _without_jitter(trigger: Any) -> Any:

@@ -127,6 +127,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             if not runs.replace(entry.name, record, None):
                 return 0
             record = None
+        is_new = record is None
         if record is None:
             age = 0 if start is None else time.monotonic() - start
             if age < 0:
@@ -136,17 +137,20 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
                 return 0
         self._starts[entry.name] = None
         is_due, seconds = self._is_due(entry, record.time)
+        left = seconds - (runs.now() - record.time).total_seconds()
+        if is_due and not is_new and left > 0 and self._is_due(entry, None)[0]:
+            return left  # a schedule that ignores the last run: Celery asks it again only after its pause
         if is_due:
             producer = self.producer  # first: without a broker, this raises
             new = Record.new(runs.now(), self._note)
             runs.claim(entry.name, record, new, lambda: self.apply_entry(entry, producer=producer))
         return seconds
 
-    def _is_due(self, entry: Any, last_run: datetime) -> tuple[bool, float]:
-        """Ask the entry's schedule, with the cluster's date as its clock."""
+    def _is_due(self, entry: Any, last_run: datetime | None) -> tuple[bool, float]:
+        """Ask the entry's schedule, with the cluster's date as its clock. None: the last run is now."""
         schedule, now = entry.schedule, self._runs.now()
         zone = entry.default_now().tzinfo or UTC
-        entry.last_run_at = last_run.astimezone(zone)
+        entry.last_run_at = (last_run or now).astimezone(zone)
         own_clock, schedule.nowfun = getattr(schedule, "nowfun", None), lambda: now.astimezone(zone)
         try:
             is_due, seconds = self.is_due(entry)

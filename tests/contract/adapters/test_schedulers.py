@@ -20,9 +20,11 @@ from apscheduler.executors.debug import DebugExecutor
 from apscheduler.executors.pool import ThreadPoolExecutor
 from apscheduler.schedulers.asyncio import AsyncIOScheduler
 from apscheduler.schedulers.background import BackgroundScheduler
+from apscheduler.triggers.combining import OrTrigger
+from apscheduler.triggers.date import DateTrigger
 from celery import Celery
 from celery.beat import PersistentScheduler
-from celery.schedules import crontab
+from celery.schedules import BaseSchedule, crontab
 
 import coordlib
 from coordlib.api.recipes.runs import RETRY_SECONDS, Record, Runs
@@ -146,6 +148,25 @@ def test_apscheduler_runs_each_date_once(cluster: coordlib.Cluster, start: Start
     assert len(done) == 2
 
 
+def test_the_last_run_of_a_trigger_with_a_jitter_happens_once(
+    cluster: coordlib.Cluster, start: Start
+) -> None:
+    done: list[int] = []
+    for jitter in (1, 2):
+        scheduler, trigger = start(OnceExecutor(cluster)), OrTrigger([DateTrigger(START)], jitter=60)
+        submit(scheduler.add_job(done.append, trigger, [jitter], id="job"), START + timedelta(seconds=jitter))
+        scheduler.shutdown()
+    assert done == [1]
+
+
+def test_a_job_that_is_modified_to_run_now_gets_an_extra_run(cluster: coordlib.Cluster, start: Start) -> None:
+    scheduler = start(OnceExecutor(cluster))
+    job = scheduler.add_job(int, "interval", days=1, id="job", max_instances=2)
+    for _ in range(2):
+        submit(job, job.modify(next_run_time=datetime.now(UTC)).next_run_time)
+        assert outcome(scheduler) == events.EVENT_JOB_EXECUTED
+
+
 @pytest.mark.parametrize("coalesce", [True, False])
 @pytest.mark.parametrize("grace", [None, 5400])
 def test_late_runs_are_coalesced_and_missed_as_by_apscheduler(
@@ -200,7 +221,7 @@ def test_a_process_that_cannot_start_a_run_leaves_it_to_another(
     executor = unable._lookup_executor("default")
     submit(unable.add_job(int, id="job"), START)
     executor._stop_at = 0  # it looks once more, and does not wait for the pool
-    executor._submitted.put([])
+    executor._submitted.put(("", []))
     executor._thread.join()
     may_end.set()
     submit(healthy.add_job(int, id="job"), START)
@@ -273,6 +294,14 @@ def site(cluster: coordlib.Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPa
     return site
 
 
+class AlwaysDue(BaseSchedule):  # type: ignore[misc]  # Celery has no types
+    def is_due(self, last_run_at: datetime) -> tuple[bool, float]:
+        return True, 3600
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return AlwaysDue, ()
+
+
 Deploy = tuple[dict[str, Any], dict[str, Any], int, int]  # schedules, settings, minutes up, minutes down
 DEPLOYS: dict[str, list[Deploy]] = {
     "summer time ends": [({"cron": crontab(minute=0), "interval": 3600}, {"timezone": BERLIN}, 300, 0)],
@@ -284,6 +313,7 @@ DEPLOYS: dict[str, list[Deploy]] = {
     "the time zone changes": [
         ({"cron": crontab(0, 23)}, {"timezone": zone}, 120, 600) for zone in ("UTC", "America/New_York")
     ],
+    "a schedule ignores its last run": [({"always": AlwaysDue()}, {}, 120, 0)],
     "a deadline passes": ([({"cron": crontab(0, 0)}, {"beat_cron_starting_deadline": 900}, 30, 600)] * 2),
 }
 
