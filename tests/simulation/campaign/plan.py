@@ -220,6 +220,7 @@ def draw_plan(seed: int) -> Plan:
     )
     if seed % SHARDED_EVERY == SHARDED_EVERY // 2:
         plan = _add_shards(Choices(seed).stream("shards"), plan)
+        plan = _separate_founders(Choices(seed).stream("founders"), plan)
         return _add_rare_faults(Choices(seed).stream("rare faults"), plan)
     plan = _keep_snapshots_open(Choices(seed).stream("open snapshots"), plan)
     plan = _add_rare_faults(Choices(seed).stream("rare faults"), plan)
@@ -247,12 +248,10 @@ def _add_shards(chance: Stream, plan: Plan) -> Plan:
         timings=(timing,),
         tunings=(Tuning(snapshot_entries=100, entries_retained=5),),
         limits=Limits(),
-        clock=plan.clock if plan.clock.is_bounded(timing.drift_percent) else ClockProfile(),
         faults=draw_faults(
             chance, members=3, clients=2, from_ms=FAULTS_FROM_MS, to_ms=SAFETY_MS, kinds=kinds
         ),
-        forming_faults=(),
-        bootstrap=(),
+        forming_faults=_draw_forming_faults(chance, 3),
     )
 
 

@@ -31,7 +31,7 @@ from coordlib.testing.simulation.standard import Standard
 from coordlib.testing.simulation.threads import Scheduler
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
-from tests.simulation.campaign.plan import Plan
+from tests.simulation.campaign.plan import FORMING_MS, Plan
 from tests.simulation.campaign.report import FAULTS_MIN, OPERATIONS_MIN, Report
 from tests.simulation.campaign.workload.sharded import Shop
 from tests.simulation.checks.invariants import Invariants
@@ -120,14 +120,16 @@ class ShardedRun:
         self._observers: list[Invariants] = []
         self._injectors: list[FaultInjector] = []
         for index, world in enumerate(self._worlds):
-            world.observer = Invariants(list(world.members), self._marks, are_clocks_bounded=True)
+            world.observer = Invariants(
+                list(world.members), self._marks, are_clocks_bounded=world.are_clocks_bounded
+            )
             self._observers.append(world.observer)
-            # In worlds that are alike, a fault picks the same target: a machine.
-            faults = [
-                fault for fault in plan.faults if fault.pick % (plan.shards + 1) in (index, plan.shards)
-            ]
-            self._injectors.append(FaultInjector(world, faults, marks=self._marks))
-            world.on_end = partial(self._ended, self._injectors[-1])
+            self._injectors.append(FaultInjector(world, self._share(plan.faults, index), marks=self._marks))
+
+    def _share(self, faults: Sequence[Fault], index: int) -> list[Fault]:
+        """The faults of one shard. In worlds that are alike, a fault of all picks the same target: a machine."""
+        count = self._plan.shards
+        return [fault for fault in faults if fault.pick % (count + 1) in (index, count)]
 
     def go(self) -> Report:
         plan, shop, standard = self._plan, self._shop, Standard()
@@ -136,8 +138,9 @@ class ShardedRun:
             stack.callback(standard.leave)
             self._scheduler.is_running = True
             for world in self._worlds:
-                stack.enter_context(world).start_all()
+                stack.enter_context(world)
             stack.callback(self._scheduler.end)
+            self._form()
             self._await_spread(list(self.world.members))
             self._try_older_client()
             for injector in self._injectors:
@@ -164,6 +167,21 @@ class ShardedRun:
                 checked_keys=verdict.keys,
                 trace=f"{zlib.crc32(repr([world.trace for world in self._worlds]).encode()):08x}",
             )
+
+    def _form(self) -> None:
+        plan, early = self._plan, []
+        for index, world in enumerate(self._worlds):
+            for name in world.members:
+                world.start_member(name, bootstrap=name in plan.bootstrap)
+            faults = self._share(plan.forming_faults, index)
+            early.append(FaultInjector(world, faults, marks=self._marks, hits_unformed=True))
+            early[-1].schedule()
+        if plan.forming_faults:
+            self.world.run(FORMING_MS)
+            for injector in early:
+                injector.heal()
+        for world, injector in zip(self._worlds, self._injectors, strict=True):
+            world.on_end = partial(self._ended, injector)
 
     def _try_older_client(self) -> None:
         """It would send all names to shard 0. It must not even get a session."""
