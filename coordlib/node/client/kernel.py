@@ -264,22 +264,26 @@ class ClientKernel:
         """
         Note the cluster of a member, and stop using members from before a restore. Returns False for such a member.
 
-        The same goes for a node of an unrelated cluster, while a member of the present one is connected. A wiped member whose
-        settings name only itself forms such a cluster.
+        The same goes for a node of an unrelated cluster, if this client has worked with the present one, or is connected to it.
+        Its tokens and revisions would mean nothing there. A wiped member whose settings name only itself forms such a cluster.
 
         Raises:
             FatalError: This client has used the cluster before the restore.
         """
-        has_used = (self._term and self._wants_session) or self._used_cluster
-        if has_used and replaces(cluster_uuid, self.cluster_uuid):
+        is_working = self._term and self._wants_session
+        if (is_working or self._used_cluster) and replaces(cluster_uuid, self.cluster_uuid):
             raise FatalError(
                 "the cluster was restored or repaired. This process may remember data that is lost, so its node stops. "
                 "Restart the process"
             )
         own = self.cluster_uuid
         is_other = bool(own) and cluster_uuid not in (b"", own) and not replaces(cluster_uuid, own)
-        if is_other and any(self._cluster_of.get(other) == own for other in self._up if other != name):
-            text = f"member {name!r} belongs to another cluster than the others, and is not used: check its data_dir"
+        is_connected = any(self._cluster_of.get(other) == own for other in self._up if other != name)
+        if is_other and (is_connected or (is_working and not replaces(own, cluster_uuid))):
+            text = (
+                f"member {name!r} belongs to another cluster of the same name, and is not used: check its data_dir. If "
+                "the cluster has begun anew on purpose, restart this process"
+            )
             self.out.say(logging.ERROR, "cluster.differs", text, peer=name)
             self.mismatches[name] = text
             self.peer_down(name)
@@ -287,12 +291,11 @@ class ClientKernel:
         if is_other and not replaces(own, cluster_uuid):
             text = (
                 f"member {name!r} belongs to another cluster of the same name, and no member of the former one answers. "
-                "This client uses it now, with a new session. Data and fencing tokens may have gone back: check the data_dir "
+                "This client uses it now. Data and fencing tokens may have gone back: check the data_dir "
                 "of the members, and restart this process"
             )
             self.out.say(logging.ERROR, "cluster.differs", text, peer=name)
             self._term, self._leader = 0, ""
-            self.session.abandon(self._now)
         self._cluster_of[name] = cluster_uuid
         if cluster_uuid and not replaces(self.cluster_uuid, cluster_uuid):
             self.cluster_uuid = cluster_uuid

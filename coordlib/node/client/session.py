@@ -601,11 +601,6 @@ class SessionClient:
         self.view.state = state
         self.changes.append((self.view, state))
 
-    def abandon(self, now: int) -> None:
-        """Another cluster answers now. There, the id of this session may belong to another process."""
-        if self.view.session_id:
-            self._lose(now)
-
     def _lose(self, now: int) -> None:
         """The session has ended: the cluster said so, or its time ran out here."""
         if self.view.state >= SessionState.LOST:

@@ -13,7 +13,6 @@ from coordlib.api.maps.map import _MapBase
 from coordlib.errors import NoQuorum
 from coordlib.node.client.kernel import DETOUR_MS, ClientKernel
 from coordlib.node.client.session import RESEND_MS
-from coordlib.ops.request import SessionState
 from coordlib.testing import Simulation
 from coordlib.testing.simulation.processes import ImpatientNode
 from coordlib.testing.simulation.world import World
@@ -102,16 +101,16 @@ def test_a_client_leaves_a_member_that_has_lost_the_others() -> None:
         sim.run_until(lambda: application.is_done, seconds=9)
 
 
-def test_a_client_that_finds_only_another_cluster_loses_its_session() -> None:
+def test_a_client_that_finds_only_another_cluster_does_not_use_it() -> None:
+    """Its watches and copies would wait there for revisions of the former cluster, and look fresh."""
     with Simulation(1, members=1) as sim:
         client = sim.world.start_client("c1", list(sim.world.members.values()))
         kernel = client.kernel
         assert isinstance(kernel, ClientKernel)
         sim.run_until(lambda: kernel.has_usable_leader, seconds=15)
-        view = kernel.session.view
         kernel.peer_messages("n1", [(0, LeaderInfo(1, "n1", (), b"x" * 16))], client.clock())
-        assert view.state is SessionState.LOST
-        assert "tokens may have gone back" in str(kernel.out.events)
+        assert kernel.connected == []
+        assert "belongs to another cluster" in str(kernel.out.events)
 
 
 @pytest.fixture
