@@ -85,7 +85,7 @@ class Copies:
         self._waiting: list[tuple[bytes, Request]] = []  # queries of the application, with their maps
         self._shown: set[bytes] = set()
         self._missing: list[bytes] = []  # maps whose loading has yet to begin
-        self._reloading: set[bytes] = set()  # maps that are shown, and are in no group
+        self._reloading: set[bytes] = set()  # maps that have left their group; the others wait for them
         self._loaded: list[
             tuple[int, bytes]
         ] = []  # revision and name of the maps that have yet to get a group
@@ -257,11 +257,14 @@ class Copies:
 
     def _drop(self, revision: int, lost: set[bytes]) -> None:
         """Take maps out of a group, because their next changes are no longer known. They are loaded anew."""
-        if others := [name for name in self._groups.pop(revision) if name not in lost]:
-            self._join(revision, others)
+        if not lost.isdisjoint(self._tables):
+            # Maps without history meet only if they are loaded at the same revision, so begin them together.
+            lost = lost | {name for names in self._groups.values() for name in names if name in self._tables}
+        groups = {at: [name for name in names if name not in lost] for at, names in self._groups.items()}
+        self._groups = {at: names for at, names in groups.items() if names}
         self._changes = [change for change in self._changes if change[0] not in lost]
         self._missing += sorted(lost)
-        self._reloading |= lost & self._shown
+        self._reloading |= lost
         self.reloads += 1
         self._warn(
             "copy.reloaded",

@@ -186,3 +186,26 @@ def test_watches_and_copies_follow_the_model(seed: int, monkeypatch: pytest.Monk
     assert {scene.shown, *[feed.since for feed in scene.feeds]} == {scene.leader.index}
     assert scene.copies._shown == set(NAMES)
     assert scene.copies.reloads and len(+scene.seen) == 3
+
+
+def test_a_copy_shows_several_maps_without_history_that_change_all_the_time() -> None:
+    """They are first loaded at different revisions, and neither can follow the log to that of the other."""
+    scene = Scene(0)
+
+    def run(command: bytes, state: State) -> None:
+        scene.leader.run(scene.session, command, acknowledged=scene.leader.sequences.get(scene.session, 0))
+        scene.past.append(state)
+
+    for name in NAMES:
+        run(Maps.keep_history.encode(name, 0, None), scene.past[-1])
+    for number in range(60):
+        for name in NAMES:
+            value = b"%d" % scene.leader.index
+            run(Maps.put.encode(name, KEYS[0], value), scene.past[-1] | {name: {KEYS[0]: value}})
+        for member in scene.members.values():
+            scene.catch_up(member)
+        if number < len(NAMES):
+            scene.read(NAMES[number])
+        scene.exchange(100)
+    assert scene.copies._shown == set(NAMES)
+    assert scene.shown > scene.leader.index // 2
