@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import NamedTuple
 
 from coordlib.errors import invariant
@@ -16,7 +16,7 @@ _RECORD = struct.Struct(">QQQ")
 _NAME_SIZE = struct.Struct(">I")
 EXPIRY_BYTES = _RECORD.size + _NAME_SIZE.size  # of an expiry, beside name and key
 _ORDER = struct.Struct(">BQ")
-_TIME, _SESSION = 0, 1
+_URGENT, _TIME, _SESSION = 0, 1, 2
 
 
 class KeyExpiry(NamedTuple):
@@ -31,11 +31,15 @@ class ExpiryIndex:
     """
     The expiries of all maps.
 
+    Args:
+        urgent: The maps whose keys are due before all others, however many those are.
+
     Attributes:
         table: Name and key -> expiry. For snapshots.
     """
 
-    def __init__(self, space: Space) -> None:
+    def __init__(self, space: Space, urgent: frozenset[bytes]) -> None:
+        self._urgent = urgent
         self.table = BytesTable(space)
         # Derived: time and session of each expiry, in order. It has a space of its own, for it is not in snapshots.
         self._order = BytesTable(Space(space.reclaimer))
@@ -57,7 +61,7 @@ class ExpiryIndex:
         self.table.put(place, record)
         _, deadline_ms, session = _RECORD.unpack(record)
         if deadline_ms:
-            self._order.put(_ORDER.pack(_TIME, deadline_ms) + place, b"")
+            self._order.put(_ORDER.pack(self._kind_of(place), deadline_ms) + place, b"")
         if session:
             self._order.put(_ORDER.pack(_SESSION, session) + place, b"")
             self._counts[session] = self._counts.get(session, 0) + 1
@@ -70,12 +74,16 @@ class ExpiryIndex:
             return
         _, deadline_ms, session = _RECORD.unpack(record)
         if deadline_ms:
-            self._order.delete(_ORDER.pack(_TIME, deadline_ms) + place)
+            self._order.delete(_ORDER.pack(self._kind_of(place), deadline_ms) + place)
         if session:
             self._order.delete(_ORDER.pack(_SESSION, session) + place)
             self._counts[session] -= 1
             if not self._counts[session]:
                 del self._counts[session]
+
+    def _kind_of(self, place: bytes) -> int:
+        (size,) = _NAME_SIZE.unpack_from(place)
+        return _URGENT if place[_NAME_SIZE.size : _NAME_SIZE.size + size] in self._urgent else _TIME
 
     def count_of(self, session: int) -> int:
         """How many keys end with a session."""
@@ -95,14 +103,17 @@ class ExpiryIndex:
 
     def due(self, now_ms: int, limit: int) -> list[tuple[bytes, bytes]]:
         """Map and key of the first keys whose ttl is over."""
-        return list(islice(self._places(b"", _ORDER.pack(_TIME, now_ms + 1)), limit))
+        due = [self._places(_ORDER.pack(kind, 0), _ORDER.pack(kind, now_ms + 1)) for kind in (_URGENT, _TIME)]
+        return list(islice(chain(*due), limit))
 
     def first_ms(self) -> int | None:
         """The earliest time at which a key expires."""
         if not len(self._order):
             return None
-        kind, deadline_ms = _ORDER.unpack_from(next(self._order.items())[0])
-        return deadline_ms if kind == _TIME else None
+        firsts = [
+            next(self._order.items(bytes([kind]), bytes([kind + 1])), None) for kind in (_URGENT, _TIME)
+        ]
+        return min([_ORDER.unpack_from(first[0])[1] for first in firsts if first is not None], default=None)
 
     def _places(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
         for entry, _ in self._order.items(start, stop):
@@ -112,7 +123,7 @@ class ExpiryIndex:
 
     def check_invariants(self) -> None:
         """For tests."""
-        other = ExpiryIndex(Space(self.table._space.reclaimer))
+        other = ExpiryIndex(Space(self.table._space.reclaimer), self._urgent)
         for place, record in self.table.items():
             other.load(place, record)
         invariant(dict(other._order.items()) == dict(self._order.items()), "the order of the expiries")

@@ -119,7 +119,7 @@ class Maps(Kind):
         self.revisions: dict[bytes, int] = {}  # of the last change of each map
         self.histories: dict[bytes, History] = {}  # also of maps that are empty now
         self.history_bytes = 0  # of all histories together
-        self.expiries = ExpiryIndex(context)
+        self.expiries = ExpiryIndex(context, RESERVED_MAPS)
         self.forgotten = 0  # the last revision at which a map was changed that has no history any more
         self.cleared: dict[bytes, bytes] = {}  # map -> the key from which on it may have obsolete expiries
         self.gaps: Gaps = []  # in revisions

@@ -545,10 +545,11 @@ class RequestService:
         log_time = Members.log_time.encode(date_offset_ms)
         if date_offset_ms != machine.date_offset_ms:
             return 0, log_time
-        kinds = (machine.kind(Maps), machine.kind(Locks))
-        due = [(due_ms, kind.tidy.encode()) for kind in kinds if (due_ms := kind.due_ms()) is not None]
-        first = min(due, default=(_NEVER, b""))
         logged_ms = machine.elapsed_ms
+        # Of all that is overdue, locks come first: many keys may be waiting.
+        kinds = (machine.kind(Locks), machine.kind(Maps))
+        due = [(due_ms, kind.tidy.encode()) for kind in kinds if (due_ms := kind.due_ms()) is not None]
+        first = min(due, key=lambda each: max(each[0], logged_ms), default=(_NEVER, b""))
         return (
             min(first, (logged_ms + logging_interval_ms(first[0] - logged_ms), log_time))
             if logged_ms

@@ -56,6 +56,18 @@ def test_a_key_ends_when_its_time_is_over_and_not_before() -> None:
     assert [(change[1], change[3], change[4]) for change in found] == [(driver.index, b"k", None)]
 
 
+def test_a_period_of_once_per_does_not_wait_for_the_keys_of_applications() -> None:
+    driver = Driver()
+    session = driver.open()
+    driver.run(session, Maps.update.encode(M, {b"%d" % n: b"" for n in range(ENDED_MAX)}, 10))
+    driver.run(session, Maps.put_expiring.encode(b"coordlib.once_per", b"k", b"", 20, False))
+    assert driver.machine.kind(Maps).due_ms() == driver.now_ms + 10
+    driver.now_ms += 20
+    driver.run(0, Maps.tidy.encode())
+    assert driver.ask(Maps.size.encode(b"coordlib.once_per")) == [0]
+    assert tidy(driver) == 1
+
+
 def test_a_key_ends_with_its_session() -> None:
     """Whether it is closed or expires. Keys of others stay."""
     driver = Driver()

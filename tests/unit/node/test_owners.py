@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from coordlib.api.locks.lock import _LockBase
+from coordlib.api.maps.map import _MapBase
 from coordlib.config import Timing
 from coordlib.machine.sessions import Sessions
 from coordlib.node.member.owners import REPORT_AGAIN_MS, SessionOwners
@@ -116,6 +117,21 @@ def test_a_client_cannot_report_the_end_of_a_session(world: World) -> None:
     leader.kernel.client_messages(b"route", [(0, SessionsEnded((session,)))], leader.clock())
     world.run(SOON_MS)
     assert is_alive(world, session)
+
+
+@pytest.mark.patches_core
+def test_the_delay_of_a_lock_does_not_wait_for_expired_keys(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coordlib.machine.maps.ENDED_MAX", 1)
+    application, _ = holder_on(follower_of(world), delay=0.1)
+    leader = leader_of(world)
+    other = leader.application
+    waiting = other.start_operation(_LockBase(other, "door")._acquire_gen(None))
+    run(other, _MapBase(other, "cache")._update_gen(dict.fromkeys(range(1000)), {}, ttl=0.001))
+    application.kill()
+    assert world.run(PATIENCE_MS, lambda: waiting.is_done)
+    assert leader.machine.counters["keys_ending"] > 0
 
 
 def test_the_delay_of_a_lock_counts_after_the_end_of_its_holder(world: World) -> None:
