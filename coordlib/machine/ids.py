@@ -420,19 +420,26 @@ class IdWindows(Kind):
         return units_left > layout.window(self.context.limits.ids_window_ms_max)
 
     def _choose(self, name: bytes, generator: _Generator, now: int) -> int:
-        """A worker that was never used, else the free one whose window ended longest ago."""
+        """
+        A worker that was never used, else the free one whose window ended longest ago.
+
+        From half of `id_workers_max` on it is the other way round. So restarts do not use up the room of new names.
+        """
         used, workers = len(generator.free_at), generator.layout.workers
         has_unused = used < workers
-        if has_unused and len(self.workers) < self.context.limits.id_workers_max:
+        maximum = self.context.limits.id_workers_max
+        if has_unused and 2 * len(self.workers) < maximum:
             return used
         first = generator.first_free()
         if first is not None and first[0] <= now:
             return first[1]
+        if has_unused and len(self.workers) < maximum:
+            return used
         last_at, last = max([(at, worker) for worker, at in generator.free_at.items()], default=(now, 0))
         if self._is_stranded(generator.layout, last_at - now):
             return last
         if has_unused:
-            raise exceeded("id_workers_max", self.context.limits.id_workers_max, len(self.workers) + 1)
+            raise exceeded("id_workers_max", maximum, len(self.workers) + 1)
         assert first is not None  # there is at least one worker, and all were used
         free_in_ms = (first[0] - now) * generator.layout.unit_ms
         raise QuotaExceeded(

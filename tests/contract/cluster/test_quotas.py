@@ -12,6 +12,7 @@ import coordlib
 from coordlib.eventual.replica import Replica
 from coordlib.machine import Limits
 from coordlib.monitoring.health import Survey
+from tests.programs import until
 
 SMALL = Limits(state_size_bytes_max=20_000, maps_max=3, counters_max=3, session_keys_max=3)
 
@@ -64,3 +65,20 @@ def test_coordination_goes_on_while_every_quota_is_full_and_deletes_make_room(
     cluster.map("new").put("key", bytes(10_000), ephemeral=True)
     cluster.counter("new").add()
     online["new"] = bytes(19_000)
+
+
+def test_the_log_and_the_metrics_say_how_full_a_quota_is(caplog: pytest.LogCaptureFixture) -> None:
+    with coordlib.local() as cluster:
+        for name in "abc":
+            cluster.counter(name).add()
+        cluster.map("a")["key"] = 1
+        values = {
+            (sample.name, sample.labels.get("limit")): sample.value
+            for family in cluster.metrics().collect()
+            for sample in family.samples
+        }
+        for limit, used in (("counters_max", 3), ("maps_max", 1)):
+            assert (values["coordlib_quota_used", limit], values["coordlib_quota_limit", limit]) == (used, 3)
+        until(lambda: "100 % of counters_max (3) are used" in caplog.text)
+    assert "set counters that are no longer needed to 0" in caplog.text
+    assert "maps_max" not in caplog.text

@@ -250,6 +250,15 @@ def test_workers_ever_used_are_limited_and_those_used_go_on() -> None:
     driver.machine.check_invariants()
 
 
+def test_processes_that_come_and_go_leave_workers_for_new_names() -> None:
+    driver, session = ready(Limits(id_workers_max=6))
+    wide = (41, 0, 20, 1, 1, 1)
+    for expected in (0, 1, 2, 0, 1, 2, 0):
+        assert lease(driver, session, 100, wide)[0] == expected
+        driver.now_ms += 100
+    assert [lease(driver, session, 100, wide, b"new")[0] for _ in range(3)] == [0, 1, 2]
+
+
 # --- skipping ---------------------------------------------------------------------------------------------
 
 
