@@ -15,6 +15,7 @@ import heapq
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, suppress
+from functools import lru_cache
 from itertools import takewhile
 from types import MappingProxyType
 from typing import Final, NamedTuple
@@ -25,7 +26,7 @@ from coordlib.eventual.log import Change, ChangeLog, Place, Row
 from coordlib.eventual.strategies import FOREVER_MS, STRATEGIES, Stamp, Strategy, strategy_number
 from coordlib.quotas import Quotas, exceeded
 
-__all__ = ["Change", "Changes", "Contents", "Replica", "Usage", "Watcher"]
+__all__ = ["Change", "Changes", "Contents", "Replica", "Usage", "Watcher", "with_all_strategies"]
 
 ENTRY_OVERHEAD_BYTES: Final = 300  # of a key in memory, measured
 STATE_SIZE_BYTES_MAX: Final = 256 * 1024  # that this process writes
@@ -85,6 +86,12 @@ def _size_of(key: bytes, state: bytes) -> int:
 
 def _nobody() -> None:
     """Nobody waits."""
+
+
+@lru_cache(maxsize=256)
+def with_all_strategies(maps: tuple[bytes, ...]) -> frozenset[bytes]:
+    """The ids of all maps that have the names of these. A client gets them all, to notice that its strategy is wrong."""
+    return frozenset(bytes([number]) + id[1:] for id in maps for number in STRATEGIES)
 
 
 class Contents:
@@ -177,22 +184,27 @@ class Replica:
 
     def open(self, name: str, strategy: str) -> Contents:
         """
-        The map of this name.
+        The map of this name and strategy.
 
         Raises:
-            UsageError: There is no such strategy, or the map has another one.
+            UsageError: There is no such strategy.
         """
-        id = bytes([strategy_number(strategy)]) + name.encode()
-        if id in self.maps:
-            return self.maps[id]
         with self._lock:
-            for other in self.maps.values():
-                if other.id[1:] == id[1:] and other.entries:
-                    raise UsageError(
-                        f"the eventual map {name!r} has resolve={other.strategy.name!r}, not {strategy!r}: use the same "
-                        "everywhere, or another name"
-                    )
-            return self._contents(id)
+            return self._contents(bytes([strategy_number(strategy)]) + name.encode())
+
+    def check_strategy(self, contents: Contents) -> None:
+        """
+        Raises:
+            UsageError: The map is empty, and one of the same name with another strategy is not.
+        """
+        if contents.entries:
+            return
+        for id in with_all_strategies((contents.id,)):
+            if id != contents.id and (other := self.maps.get(id)) is not None and other.entries:
+                raise UsageError(
+                    f"the eventual map {id[1:].decode()!r} has resolve={other.strategy.name!r}, not "
+                    f"{contents.strategy.name!r}: use the same everywhere, or another name"
+                )
 
     def _tell(self) -> None:
         if not self.has_news:

@@ -6,6 +6,7 @@ Nothing here waits for another node, except `flush`. So threads and tasks use th
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable, ItemsView, Iterator, KeysView, MutableMapping, ValuesView
 from contextlib import suppress
@@ -14,7 +15,7 @@ from functools import reduce
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from coordlib.api.core.base import ABSENT, Node, Revision, deadline_of
+from coordlib.api.core.base import Node, Revision, deadline_of
 from coordlib.api.core.codec import (
     EVERYTHING,
     Codec,
@@ -44,8 +45,10 @@ if TYPE_CHECKING:
 
     from coordlib.api.core.values import DefaultOrNone, DefaultOrNothing
 
+log = logging.getLogger("coordlib")
+
 FIRST_READ_MS: Final = 1000
-"""A process that cannot reach a member goes on after this time. It has only what it writes itself, until then."""
+"""The first use of a map goes on without its contents if no key has arrived for so long."""
 
 
 class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
@@ -86,11 +89,25 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         if opened is None or opened[0] is not replica:  # the first use in this runtime
             contents = replica.open(self.name, self._resolve)
             if not contents.was_awaited:
-                with suppress(CommitTimeout):
-                    run(self._node.driver, self._wait_gen(0, self._node.clock() + FIRST_READ_MS))
+                run(self._node.driver, self._first_read_gen(contents))
                 contents.was_awaited = True
             opened = self._opened = replica, contents
+        replica.check_strategy(opened[1])
         return opened
+
+    def _first_read_gen(self, contents: Contents) -> OpGen[None]:
+        """Wait while the keys of the map arrive, at most for about the request timeout."""
+        node, count = self._node, -1
+        deadline_ms = node.clock() + node.request_timeout_ms
+        while count < len(contents.entries) and node.clock() < deadline_ms:
+            count = len(contents.entries)
+            with suppress(CommitTimeout):
+                return (yield from self._wait_gen(0, node.clock() + FIRST_READ_MS))
+        log.warning(
+            "the eventual map %r is used before all of its keys have arrived; the others come later",
+            self.name,
+            extra={"event": "eventual.incomplete", "map": self.name},
+        )
 
     # -- reading
 
@@ -166,7 +183,8 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         Set a key. Returns at once; the others hear of it as soon as they can be reached.
 
         Args:
-            ttl: The value disappears everywhere after so many seconds, unless it is put again. Only with last-writer-wins.
+            ttl: The value disappears everywhere after so many seconds, unless it is put again. At most a day, and only with
+                last-writer-wins.
 
         Raises:
             QuotaExceeded: The eventual maps need too much memory. Deletions still work.
@@ -307,7 +325,7 @@ class _Following(_WatchBase[K, V]):
         if key is not NOT_GIVEN and prefix is not None:
             raise UsageError("a watch has a key or a prefix, not both")
         self._node, self._name = map._node, map.name
-        self._map = map
+        self._map, self._decode = map, map._value
         span = EVERYTHING
         if key is not NOT_GIVEN:
             span = only(encode_key(key))
@@ -376,12 +394,9 @@ class _Following(_WatchBase[K, V]):
         key: K = decode_key(key_data)
         strategy = self._contents.strategy
         new, _ = self._contents.entries.get(key_data, (b"", 0))
-        value, previous = [
-            self._map._value(key, state) if state and strategy.is_live(state) else ABSENT
-            for state in (new, old)
-        ]
+        states = [state if state and strategy.is_live(state) else None for state in (new, old)]
         time = datetime.fromtimestamp(milliseconds_of(strategy.time(new)) / 1000, UTC)
-        return Change(Revision(0), time, key, value, previous)
+        return Change(Revision(0), time, key, *self._values(key, *states))
 
 
 class _EventualWatch(_Following[K, V], Watch[K, V]):
@@ -406,8 +421,8 @@ class EventualMap(_EventualMapBase[K, V]):
     A write is safe when it is on the disk of a member (or in etcd, if the log is there). That takes a moment, and
     `flush` waits for it. `close()` waits until one member has it, for at most a second if it cannot reach a member.
 
-    The first use of a map gets the present contents from a member. A process that can reach none waits for one
-    second, once. Then it goes on with an empty copy, and the contents come later.
+    The first use of a map gets the present contents from a member. If no key arrives for a second, or after
+    `request_timeout`, it logs a warning and goes on with what it has. The rest comes later.
 
     .. versionadded:: 0.1
     """
@@ -443,6 +458,8 @@ class EventualMap(_EventualMapBase[K, V]):
 class AsyncEventualMap(_EventualMapBase[K, V]):
     """
     `EventualMap` for tasks. Only `flush` and watches have an `await`; reads and writes have none: `online["ada"] = 1`.
+
+    So the first use of a map blocks the event loop while its contents arrive. Use a large map once when the process starts.
 
     .. versionadded:: 0.1
     """

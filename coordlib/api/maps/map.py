@@ -564,6 +564,9 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
 
         Returns:
             The watch. It ends at its `close()`, or with its `with` block.
+
+        Raises:
+            UsageError: `since` is in the future.
         """
         return Watch(*self._watch_arguments(key, prefix, since))._begin(on_change, on_reload)
 

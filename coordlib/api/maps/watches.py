@@ -52,8 +52,8 @@ class Change(NamedTuple, Generic[K, V]):
     """
     A change of one key. `coordlib.ABSENT` stands for no value: the key was removed, or was not there before.
 
-    All changes of one command or transaction have the same revision. `time` is the cluster's, in UTC. It never goes back, but
-    may be up to a minute behind after the cluster was without a leader. It then catches up slowly.
+    All changes of one command or transaction have the same revision. `time` is the cluster's date, in UTC. It may go back,
+    so order by revision. `previous` is also ABSENT if it does not fit the map's `value_type` or codec: a warning says so.
     """
 
     revision: Revision
@@ -163,7 +163,8 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     ) -> None:
         if since is not None and (type(since) is not int or since < 0):
             raise UsageError(f"since is a revision, as `revision()` returns it; got {since!r}")
-        super().__init__(node, MapFeed(node, encode_name(name, "map"), span, since or 0), since is not None)
+        super().__init__(node, MapFeed(node, encode_name(name, "map"), span, since or 0), False)
+        self._since = since
         self._name = name
         self._decode = decode
 
@@ -198,16 +199,29 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
 
     def _now_gen(self, deadline_ms: int) -> OpGen[int]:
         reply = yield OrderedQuery(RequestKind.QUERY, Transactions.read.encode(), deadline_ms)
-        return int(commands.decode_reply(reply)[1])
+        present = int(commands.decode_reply(reply)[1])
+        if self._since is not None and self._since > present:
+            raise UsageError(
+                f"since={self._since} is in the future: the present revision is {present}. If it is from another cluster or "
+                "shard, read the map, and begin a new watch"
+            )
+        return present if self._since is None else self._since
 
     def _show(self, found: Any) -> Change[K, V]:
         _, revision, time_ms, key_data, *records = found
         key: K = decode_key(key_data)
-        value, previous = [
-            ABSENT if record is None else self._decode(key, record[VALUE_AT:]) for record in records
-        ]
+        new, old = [None if record is None else record[VALUE_AT:] for record in records]
         time = datetime.now(UTC) if time_ms is None else datetime.fromtimestamp(time_ms / 1000, UTC)
-        return Change(Revision(revision), time, key, value, previous)
+        return Change(Revision(revision), time, key, *self._values(key, new, old))
+
+    def _values(self, key: K, new: bytes | None, old: bytes | None) -> tuple[V | Absent, V | Absent]:
+        """The value and the previous one. The change that repairs or removes an unreadable value must not be lost."""
+        value = ABSENT if new is None else self._decode(key, new)
+        try:
+            return value, ABSENT if old is None else self._decode(key, old)
+        except ValueUnreadable as error:
+            self._warn("watch.unreadable", "a change comes without its previous value", error)
+            return value, ABSENT
 
     def _set_callbacks(
         self, on_change: Callable[[Change[K, V]], object] | None, on_reload: Callable[[], object] | None
@@ -276,7 +290,11 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         """Call the application. Its error does not end the watch."""
         try:
             yield Do(callback, partial(_call_in_task, callback))
-        except (Exception, SystemExit):  # on a thread, sys.exit() would end only the watch, without a word
+        except GeneratorExit:
+            raise
+        except BaseException as error:  # on a thread, sys.exit() or a cancellation would end only the watch
+            if self.needs_loop and not isinstance(error, Exception | SystemExit):
+                raise
             self._log("the callback failed")
 
     def _log(self, text: str) -> None:

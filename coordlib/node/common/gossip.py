@@ -43,7 +43,7 @@ from coordlib import cbor
 from coordlib.config import Tuning
 from coordlib.errors import CommitTimeout, CoordError
 from coordlib.eventual.log import Place
-from coordlib.eventual.replica import Replica, Usage
+from coordlib.eventual.replica import Replica, Usage, with_all_strategies
 from coordlib.node.common.calls import CallNode
 from coordlib.node.common.effects import Effects, SaveStates, Source
 from coordlib.ops.request import Request
@@ -503,7 +503,11 @@ class Gossip:
                 return
             coming = {other.run: peer.latest for name, other in self._peers.items() if isinstance(name, str)}
         changes = replica.changes(
-            peer.has, REPLY_SIZE_BYTES, maps=frozenset(query.maps), seen=dict(query.seen), coming=coming
+            peer.has,
+            REPLY_SIZE_BYTES,
+            maps=with_all_strategies(query.maps),
+            seen=dict(query.seen),
+            coming=coming,
         )
         # A client waits for the end of its first reading.
         is_awaited = isinstance(source, bytes) and (query.since == _NOTHING or peer.is_reading)

@@ -13,6 +13,7 @@ import pytest
 import coordlib
 from coordlib import ABSENT
 from coordlib.errors import CommitTimeout, ForkedError, KeyMissing, UsageError
+from coordlib.testing import Simulation
 from tests.contract.locks.test_locks import run_simulated
 from tests.forking import in_child
 
@@ -106,6 +107,47 @@ def test_wrong_use_is_refused(cluster: coordlib.Cluster) -> None:
         with pytest.raises((UsageError, coordlib.ConfigError), match=message):
             use(map)
         assert not map
+
+
+def run_one_after_the_other(first: Callable[..., None], second: Callable[..., None]) -> None:
+    """Each has a process of its own, in a simulation."""
+    with Simulation(1, members=1) as sim:
+        earlier = sim.start("first", first)
+        sim.run_until(lambda: earlier.is_done, seconds=60)
+        later = sim.start("second", second)
+        sim.run_until(lambda: later.is_done, seconds=60)
+
+
+def test_a_process_learns_the_strategy_that_others_use() -> None:
+    def count(cluster: coordlib.Cluster) -> None:
+        views = cluster.map("views", consistency="eventual", resolve="counter")
+        views.add("home")
+        views.flush()
+
+    def read(cluster: coordlib.Cluster) -> None:
+        views = cluster.map("views", consistency="eventual")
+        for _ in range(2):
+            with pytest.raises(UsageError, match="has resolve='counter', not 'last-writer-wins'"):
+                views.get("home")
+        assert cluster.map("views", consistency="eventual", resolve="counter")["home"] == 1
+
+    run_one_after_the_other(count, read)
+
+
+@pytest.mark.patches_core
+def test_the_first_use_waits_while_keys_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coordlib.eventual.replica.ROWS_MAX", 1)
+
+    def write(cluster: coordlib.Cluster) -> None:
+        eventual(cluster).update(dict.fromkeys(range(600)))
+        eventual(cluster).flush()
+
+    def read(cluster: coordlib.Cluster) -> None:
+        began = time.monotonic()
+        assert len(eventual(cluster)) == 600
+        assert time.monotonic() - began > 1  # simulated
+
+    run_one_after_the_other(write, read)
 
 
 def test_a_map_has_one_kind_and_one_strategy(cluster: coordlib.Cluster) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 import threading
 import time
 from collections.abc import Callable
@@ -65,6 +64,25 @@ def test_a_watch_begins_at_a_revision_and_says_where_to_go_on(cluster: coordlib.
     assert rest == [("a", 1, 0), ("b", 1, ABSENT), ("a", 2, 1)]
     take(watch, 2)
     assert take(m.watch("a", since=0), 1) == [("a", 0, ABSENT)]
+
+
+def test_a_watch_does_not_begin_in_the_future(cluster: coordlib.Cluster) -> None:
+    """A revision that was saved in another cluster would hide all changes up to it."""
+    with pytest.raises(coordlib.UsageError, match="in the future"):
+        next(cluster.map("m").watch(since=1 << 40))
+
+
+@pytest.mark.parametrize("consistency", ["linearizable", "eventual"])
+def test_the_repair_and_the_removal_of_an_unreadable_value_are_changes(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture, consistency: Any
+) -> None:
+    plain = cluster.map("m", consistency=consistency)
+    plain.update(a="one", b="two")
+    watch = cluster.map("m", consistency=consistency, value_type=int).watch()
+    plain["a"] = 1
+    del plain["b"]
+    assert take(watch, 2) == [("a", 1, ABSENT), ("b", ABSENT, ABSENT)]
+    assert "without its previous value" in caplog.text
 
 
 def test_close_ends_a_watch_that_waits_in_another_thread(cluster: coordlib.Cluster) -> None:
@@ -156,11 +174,18 @@ def test_a_callback_gets_the_present_state_after_lost_changes(
 
 
 @pytest.mark.threads_only("in a task, sys.exit() ends the event loop")
+@pytest.mark.parametrize("error", [SystemExit, asyncio.CancelledError])
 def test_a_callback_that_exits_is_called_again(
-    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture, error: type[BaseException]
 ) -> None:
     m, done = cluster.map("m"), threading.Event()
-    with m.watch(on_change=lambda change: done.set() if change.value else sys.exit()):
+
+    def on_change(change: coordlib.Change[str, bool]) -> None:
+        if not change.value:
+            raise error
+        done.set()
+
+    with m.watch(on_change=on_change):
         m.update(a=False, b=True)
         assert done.wait(30)
     assert "the callback failed" in caplog.text

@@ -422,7 +422,7 @@ def test_a_map_has_one_strategy() -> None:
     replica = new_replica()
     put(replica, b"a", b"1")
     with pytest.raises(UsageError, match="has resolve='last-writer-wins', not 'counter': use the same"):
-        replica.open("presence", "counter")
+        replica.check_strategy(replica.open("presence", "counter"))
     with pytest.raises(
         UsageError, match="resolve='newest' is not known; use one of 'last-writer-wins', 'keep-all'"
     ):
