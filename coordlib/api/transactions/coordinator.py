@@ -51,7 +51,9 @@ __all__ = ["Coordinator"]
 
 log = logging.getLogger("coordlib")
 
-SEARCH_EVERY_MS: Final = 10_000
+SEARCH_EVERY_MS: Final = 5_000
+"""A search may be the only way to find the branch of a dead process. It must end within 10 s, also if that takes two."""
+
 SEARCH_AGAIN_MS: Final = 2_000
 """The next search of a resource that has branches in doubt, or that could not be reached."""
 
@@ -506,13 +508,16 @@ class Coordinator:
             return False
         if recovered.in_doubt and not self._timed_session:
             self._node.run(self._learn_time_gen(self._session))  # for their age
+        # Under load, each search meets branches of other processes between their vote and the decision.
+        seen = {in_doubt.branch for in_doubt in self._in_doubt.get(resource.name, ())}
         self._in_doubt[resource.name] = recovered.in_doubt
         for in_doubt in recovered.in_doubt:
-            log.warning(
-                "transaction %s is in doubt in %r: %s",
-                text_of(in_doubt.branch.gtid),
-                resource.name,
-                in_doubt.why,
-                extra={"event": "transaction.in-doubt"},
-            )
+            if in_doubt.branch in seen:
+                log.warning(
+                    "transaction %s is in doubt in %r: %s",
+                    text_of(in_doubt.branch.gtid),
+                    resource.name,
+                    in_doubt.why,
+                    extra={"event": "transaction.in-doubt"},
+                )
         return not recovered.in_doubt

@@ -570,6 +570,7 @@ class _TransactionBase:
             if hooks:
                 yield from self._call_hook_gen(hooks.pop(0))
             elif step := next_before_vote(record.participants, "flush", "seal"):
+                self._open_buffer.check_open()  # the database closes the connection at the timeout
                 yield step
             else:
                 break

@@ -420,6 +420,9 @@ class PooledResource(ResourceBase, Generic[C, B]):
     def _work_on(self, connection: C, work: Callable[[C], T]) -> T:
         try:
             result = self._watched(connection, work)
+        except ResourceBusy:
+            self._give(connection)  # a search may meet many such branches, and connecting is slow
+            raise
         except BaseException:
             self._close(connection)
             raise

@@ -91,7 +91,8 @@ def _shut_down(watched: _Watched) -> None:
     ):  # OSError: it has ended already
         if system.identify_socket(connection.fileno()) == watched.identity:
             log.warning(
-                "a database does not answer after the transaction's timeout; its connection is shut down",
+                "a connection to a database is shut down after its transaction's timeout: the server does not answer, or the "
+                "branch still waits for its outcome",
                 extra={"event": "transaction.no-answer"},
             )
             connection.shutdown(socket.SHUT_RDWR)

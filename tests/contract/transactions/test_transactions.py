@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -785,6 +786,25 @@ def test_stats_count_branches_in_doubt(cluster: coordlib.Cluster) -> None:
     here = cluster.stats()["transactions_here"]
     assert (here["in_doubt"], here["in_doubt_oldest_ms"]) == (0, 0)
     assert here["counters"]["recovered"] >= 1  # the agent may search at the same time
+
+
+def test_only_a_branch_that_stays_in_doubt_is_logged(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each search also meets the branch of another worker, which is about to commit."""
+    store, numbers = Store("orders"), itertools.count(1)
+    now_ms, _, _ = commands.decode_reply(cluster._node.run(_ask(Transactions.clock.encode())))
+    session, bqual = cluster._node.driver.view.session_id, BranchName(store.tag, b"nn", 1).pack()
+
+    def prepared() -> list[PreparedBranch]:
+        return [PreparedBranch(join_gtid(now_ms, session, n), bqual, "") for n in (0, next(numbers))]
+
+    monkeypatch.setattr(store, "prepared", prepared)
+    cluster.resource(store)
+    cluster._coordinator.recover()
+    cluster._coordinator.recover()
+    logged = {text.split()[1] for text in caplog.messages if "is in doubt" in text}
+    assert logged == {join_gtid(now_ms, session, 0).hex()}
 
 
 def _resolve(gtid: bytes, to: Destination = ALL_OUTCOMES) -> OpGen[bytes]:

@@ -153,6 +153,20 @@ def test_a_cancelled_task_rolls_back(run: Run) -> None:
     assert run(scenario) == []
 
 
+def test_a_block_that_ends_after_its_timeout_raises_no_error_of_the_driver(run: Run) -> None:
+    """A slow callee has used up the time, and the server has closed the idle connection. Nothing is flushed to it."""
+
+    async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
+        with pytest.raises(TransactionAborted, match="deadline"):
+            async with cluster.transaction(timeout=60) as tx:
+                session = await tx.enlist(rows)
+                await session.execute(text("SET LOCAL idle_in_transaction_session_timeout = 1"))
+                session.add(Row(name="a", number=2**40))  # a flush fails even if the server is late
+                tx._open_buffer.expires_ms = 0
+
+    assert run(scenario) == []
+
+
 def test_an_async_service_uses_the_session_of_its_callers_transaction(run: Run) -> None:
     async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
         @cluster.participant("rows")

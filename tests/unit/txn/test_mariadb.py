@@ -268,9 +268,11 @@ def test_a_branch_on_an_open_connection_is_busy(stock: MariaDB, names: Names, lo
     branch = _written(stock, names)
     branch.prepare()
     (found,) = stock.prepared()
+    searching = stock._with_connection(lambda connection: connection)
     for commit in (True, False):
         with pytest.raises(ResourceBusy):
             stock.finish(found, commit)
+    assert searching.open  # for the next branch of the search
     branch.commit()
     assert stock.finish(found, True) is Finish.ALREADY
     assert stock.finish(found, False) is Finish.HEURISTIC_COMMIT
