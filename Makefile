@@ -13,7 +13,7 @@ RUN_pure := $(PY)
 RUN_compiled := cd build/compiled && PYTHONPATH="$$PWD:$$PWD/transports" "$(CURDIR)/$(PY)"
 RUN := $(RUN_$(CORE))
 
-.PHONY: pure compiled wheels demo test test-slow lint docs bench bench-peers simulate mutants conditions kill9 bank duplicates nemesis powercuts clean
+.PHONY: pure compiled wheels demo shop shop-faults test test-slow lint docs bench bench-peers simulate mutants conditions kill9 bank duplicates nemesis powercuts clean
 
 # LOG=etcd runs demo, test, kill9 or nemesis with the log in three etcd servers, from the installed program.
 LOG ?=
@@ -27,6 +27,10 @@ WITH_SHARDS := $(if $(SHARDS),--shards $(SHARDS))
 DB ?=
 demo: $(STAMP)
 	@$(PY) -m examples.demo $(WITH_SHARDS) $(WITH_LOG) $(if $(DB),--db $(DB))
+
+# Two web services with one transaction, until Ctrl-C. Needs installed PostgreSQL. See docs/web-services.md.
+shop: $(STAMP)
+	@$(PY) -m examples.shop
 
 # One process more than there are processors, because tests often wait. `.venv/bin/pytest` runs them one after another.
 WORKERS ?= $(shell expr $$(getconf _NPROCESSORS_ONLN) + 1)
@@ -93,6 +97,10 @@ duplicates: $(STAMP)
 # Transfers between databases, a service and maps, while processes are killed and cut off. Needs installed PostgreSQL.
 bank: $(STAMP)
 	$(PY) -m tests.faults.rig --minutes $(MINUTES) --workload bank
+
+# Orders in the shop, while its processes are killed, and its requests are lost, doubled and delayed. Needs installed PostgreSQL.
+shop-faults: $(STAMP)
+	$(PY) -m tests.faults.rig --minutes $(MINUTES) --workload shop
 
 # Cut the power of a real file system under the log. Needs root.
 CUTS ?= 1000

@@ -14,6 +14,7 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from itertools import pairwise
+from pathlib import Path
 from time import monotonic, sleep
 from typing import Any, Final
 
@@ -208,6 +209,22 @@ class Bench:
             )
             self.report.add(line)
 
+    def tx_shop(self) -> None:
+        """An order over two web services, compared with two-phase commit by hand, and with plain commits"""
+        # Justification: needs the drivers and an installed database server.
+        from benchmarks import shop
+
+        try:
+            samples = shop.measure(Path(self.directory), self.rounds * self.count(500, 10))
+        except ServerMissing as error:
+            print(f"tx_shop is skipped: {error}", flush=True)
+            return
+        ours = samples.pop("orders")
+        for way, times in samples.items():
+            other = quantile(times, 0.5)
+            limit = 1.5 if way == "by-hand" else None
+            self._latency(f"tx_shop_to_{way}", ours, to=other, at_most=limit, other_p50_us=other)
+
     # -- others --------------------------------------------------------------------------------------------
 
     def rolling_restart(self) -> None:
@@ -277,6 +294,7 @@ PARTS: Final = (
     "shards",
     "tx_map",
     "tx_databases",
+    "tx_shop",
 )
 
 

@@ -38,6 +38,11 @@ PAGES = {
 }
 BLOCK = re.compile(r"^ *(?:```py(?:thon)?\b[^\n]*|<!-- test)\n(.*?)^ *(?:```|-->)$", re.M | re.S)
 FILE_NAME = re.compile(r"# ([\w/]+\.py)\b")
+SHOP = {
+    f"# {path.relative_to(ROOT / 'examples')}\n{path.read_text('utf-8')}"
+    for pattern in ("orders.py", "shipping.py", "inventory/[!_]*.py")
+    for path in (ROOT / "examples/shop").glob(pattern)
+}
 STARTS_A_SERVER = re.compile(r'fixture\("(conninfo|etcd_url|\w+_server)"\)|PostgreSQLServer\(')
 
 
@@ -94,6 +99,10 @@ def _import_as(path: Path, source: str) -> None:
     importlib.import_module(".".join(path.with_suffix("").parts))
 
 
+def test_one_page_shows_the_shop_as_it_is() -> None:
+    assert SHOP - set(BLOCK.findall(PAGES[ROOT / "docs/web-services.md"])) == set()
+
+
 @pytest.mark.usefixtures("project")
 @pytest.mark.parametrize(
     "page",
@@ -124,6 +133,8 @@ def test_the_page_runs(
         )
         for block in BLOCK.finditer(PAGES[page]):
             source = dedent(block[1])
+            if source in SHOP:
+                continue  # its own tests run it
             if named := FILE_NAME.match(source):
                 _import_as(Path(named[1]), source)
                 continue

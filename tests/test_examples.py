@@ -12,6 +12,9 @@ from pathlib import Path
 import pytest
 
 from tests.cli.conftest import Members, start_members
+from tests.unit.txn.conftest import postgresql_server
+
+__all__ = ["postgresql_server"]  # a fixture
 
 ROOT = Path(__file__).resolve().parent.parent
 EXAMPLES = ROOT / "examples"
@@ -181,3 +184,33 @@ def test_order_service_reports_missing_configuration() -> None:
     )
     assert done.returncode == 2
     assert "Set COORDLIB_CLUSTER, COORDLIB_NODE, COORDLIB_MEMBERS" in done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("postgresql_server")  # it decides what happens without PostgreSQL
+def test_the_shop_passes_its_own_tests() -> None:
+    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider"]
+    done = subprocess.run(
+        command, cwd=EXAMPLES / "shop", env=environment(), capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("postgresql_server")
+def test_one_command_starts_the_shop_and_a_signal_ends_it() -> None:
+    command = [sys.executable, "-m", "examples.shop"]
+    with subprocess.Popen(command, env=environment(), stdout=subprocess.PIPE, text=True) as shop:
+        assert shop.stdout is not None
+        try:
+            placed, refused, *_ = [shop.stdout.readline() for _ in range(4)]
+        finally:
+            shop.terminate()
+    assert placed.startswith("2 apples: 201 ")
+    assert (refused, shop.returncode) == ('200 apples: 409 {"detail":"sold out"}\n', 0)
+
+
+@pytest.mark.parametrize("files", ["orders.py", "inventory/*.py", "shipping.py"])
+def test_at_most_ten_lines_of_a_service_in_the_shop_mention_coordlib(files: str) -> None:
+    text = "".join(path.read_text() for path in (EXAMPLES / "shop").glob(files))
+    assert 0 < len(re.findall(r"(?im)^.*(?:coordlib|cluster).*$", text)) <= 10

@@ -9,6 +9,7 @@ a run the histories and the contents of all members are checked. See docs/nemesi
     processes.py     one such process, or that of a member, seen from outside
     fleet.py         all processes of a run
     network.py       the faults of a network; netns.py and proxy.py implement them
+    http_proxy.py    the faults of HTTP requests
     disks.py         directories, or small filesystems that can be full and lose power
     shim.py, shim.c  a library in front of libc: fsync that fails or is slow, a wall clock that jumps
     faults.py        all faults: apply them, heal them, and observe their effect

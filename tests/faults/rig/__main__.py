@@ -47,7 +47,9 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
         epilog="faults:\n" + "\n".join(f"  {one.name:<17} {one.description}" for one in FAULTS.values()),
     )
-    parser.add_argument("--workload", choices=("registers", "bank", "ids", "aggregates"), default="registers")
+    parser.add_argument(
+        "--workload", choices=("registers", "bank", "shop", "ids", "aggregates"), default="registers"
+    )
     parser.add_argument("--minutes", type=float, default=1.0, help="duration of the faults in each run")
     parser.add_argument("--members", type=int, default=3, choices=(3, 5))
     parser.add_argument("--clients", type=int, default=2, choices=range(1, 9))
@@ -161,7 +163,7 @@ async def _main(options: argparse.Namespace, workspace: Workspace) -> int:
 def _report(settings: Settings, outcome: Outcome) -> None:
     _say(
         f"seed {settings.seed}, {settings.members} members, {settings.clients} clients, network {settings.network}: "
-        f"{outcome.seconds:.0f} s, {outcome.leaders} leaders"
+        f"{outcome.seconds:.0f} s, {outcome.leaders} leaders, {sum(map(len, outcome.effects.values()))} faults"
     )
     for line in outcome.lines():
         _say(f"  {line}")

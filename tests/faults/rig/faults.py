@@ -17,8 +17,10 @@ import re
 import shutil
 import signal
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from time import monotonic, time
 from typing import Final
 
@@ -28,7 +30,7 @@ from coordlib.storage.backups import read_backup
 from coordlib.storage.memory import MemoryEvents
 from tests.faults.rig.capabilities import DISKS, SHIM
 from tests.faults.rig.disks import LoopDisk
-from tests.faults.rig.fleet import Fleet
+from tests.faults.rig.fleet import Fleet, LivenessError
 from tests.faults.rig.network import Link, links_between
 from tests.faults.rig.processes import ApplicationError, MemberProcess, Process
 
@@ -53,6 +55,9 @@ JUMP_ERROR_SECONDS: Final = 5.0
 END_SECONDS_MAX: Final = 30.0
 DOWN_SECONDS: Final = (0.0, 0.1, 0.5, 1.0)
 FILLER_SIZE_BYTES: Final = 500_000
+WORKERS: Final = 2
+RELOAD_SECONDS_MAX: Final = 180.0
+SERVICE_QUIET_SECONDS: Final = 2.0  # so that most orders succeed
 
 
 @dataclass(frozen=True, slots=True)
@@ -272,7 +277,7 @@ async def _stops(fleet: Fleet, name: str, reason: str, member: MemberProcess | N
     """Wait until a member has ended, and its application has logged this reason. Anything else is a violation."""
     member, deadline = member or fleet.member_processes[name], monotonic() + END_SECONDS_MAX
     report = re.compile(f"the member of this host.* has stopped: .*{reason}")
-    while not (member.has_ended and report.search(fleet.processes[name].log_since_start())):
+    while not (member.has_ended and report.search(fleet.log_of(name))):
         if monotonic() > deadline:
             what = "ended without the report" if member.has_ended else "did not stop with"
             fleet.violations.append(f"the member of {name} {what} {reason!r}")
@@ -498,6 +503,62 @@ async def _cut_database(nemesis: Nemesis) -> Effect:
     return await nemesis.network(lambda: fleet.network.cut(links), DATABASE_CUT_SECONDS)
 
 
+# -- web services ------------------------------------------------------------------------------------------
+
+
+def _workers(server_pid: int) -> set[int]:
+    """The process ids of the workers of a web server."""
+    found = set()
+    for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
+        with suppress(OSError):  # it has ended
+            command = Path(f"/proc/{pid}/cmdline").read_bytes()
+            if os.getpgid(pid) == server_pid != pid and re.search(b"gunicorn|spawn_main", command):
+                found.add(pid)
+    return found
+
+
+async def _replace_workers(nemesis: Nemesis, *, by_reload: bool) -> Effect:
+    """Kill a worker of a web server, or send HUP to the server. Wait until it has replaced the workers."""
+    service = nemesis.rng.choice([one for one in nemesis.fleet.services.values() if one.port])
+    assert service.process is not None
+    deadline, old = monotonic() + RELOAD_SECONDS_MAX, set[int]()
+    while len(workers := _workers(service.process.pid)) != WORKERS or not old or workers & old:
+        if monotonic() > deadline:
+            raise LivenessError(f"{service.url} has the workers {workers}; {old} were to be replaced")
+        if len(workers) == WORKERS and not old:
+            old = workers if by_reload else {nemesis.rng.choice(sorted(workers))}
+            os.kill(*(service.process.pid, signal.SIGHUP) if by_reload else (*old, signal.SIGKILL))
+        await asyncio.sleep(0.1)
+    await asyncio.sleep(SERVICE_QUIET_SECONDS)
+    return Effect(True, {"workers replaced": len(old)})
+
+
+async def _kill_service(nemesis: Nemesis) -> Effect:
+    fleet = nemesis.fleet
+    name = nemesis.rng.choice(list(fleet.services))
+    process = fleet.services[name].process
+    assert process is not None
+    fleet.kill_service(name)
+    await asyncio.sleep(nemesis.rng.choice(DOWN_SECONDS))
+    await fleet.start_service(name)
+    if process.returncode != -signal.SIGKILL:
+        fleet.violations.append(f"the service of {name} ended by itself with {process.returncode}")
+    return Effect(True, {"services killed": 1})
+
+
+async def _disturb_requests(nemesis: Nemesis, how: str) -> Effect:
+    proxy, count = nemesis.fleet.http_proxy, nemesis.rng.randint(1, 3)
+    assert proxy is not None
+    proxy.due.extend([how] * count)
+    deadline = monotonic() + END_SECONDS_MAX
+    while proxy.due and monotonic() < deadline:
+        await asyncio.sleep(0.1)
+    count -= len(proxy.due)
+    proxy.due.clear()
+    await asyncio.sleep(SERVICE_QUIET_SECONDS)
+    return Effect(count > 0, {"requests": count})
+
+
 # -- clocks ------------------------------------------------------------------------------------------------
 
 
@@ -667,6 +728,14 @@ FAULTS: Final = {
         Fault("fork-client", NODES, "a client forks while it mints ids", _fork_client),
         Fault("kill-database", NODES, "kill -9 of a database server", _kill_database),
         Fault("cut-database", NETWORK, "cut off an application from a database", _cut_database),
+        Fault("kill-worker", NODES, "kill -9 of a web worker", partial(_replace_workers, by_reload=False)),
+        Fault("kill-service", NODES, "kill -9 of a service with all its workers", _kill_service),
+        Fault("reload-service", NODES, "HUP of a web server", partial(_replace_workers, by_reload=True)),
+        Fault("lose-http", NETWORK, "responses are lost", partial(_disturb_requests, how="lose")),
+        Fault("double-http", NETWORK, "requests arrive twice", partial(_disturb_requests, how="double")),
+        Fault(
+            "delay-http", NETWORK, "requests or responses are late", partial(_disturb_requests, how="delay")
+        ),
     )
 }
 
@@ -677,11 +746,14 @@ def faults_of(workload: str, *, has_etcd: bool, has_shards: bool) -> list[str]:
     """The names of the faults for a workload. With etcd there are no disks. With etcd or shards, members bypass the proxies."""
     if workload == "bank":
         return [*_KILLS, "kill-database", "cut-one-way", "isolate-leader", "cut-database"]
+    of_shop = [name for name in FAULTS if name.endswith(("-worker", "-service", "-http"))]
+    if workload == "shop":
+        return ["kill-leader", "kill-several", "kill-member", "kill-database", *of_shop]
     if workload == "aggregates":
         return [*_KILLS, "cut-one-way", "isolate-leader"]
     if workload == "ids":
         return [*_KILLS, "close-client", "pause-client", "fork-client", "clock"]
-    names = [name for name in FAULTS if not name.endswith(("-client", "-database"))]
+    names = [name for name in FAULTS if not name.endswith(("-client", "-database")) and name not in of_shop]
     if has_etcd:
         return [
             name

@@ -3,24 +3,30 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import random
 import signal
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any, Final
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Final
 
 from coordlib.sharding import directory_of
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.testing.etcd import EtcdCluster
 from coordlib.wire.keys import generate_secret
 from tests.faults.rig.disks import LoopDisk, PlainDisk
+from tests.faults.rig.http_proxy import HTTPProxy
 from tests.faults.rig.network import Network
 from tests.faults.rig.processes import ApplicationError, MemberProcess, Process
 from tests.faults.rig.proxy import ProxyNetwork
 from tests.faults.rig.shim import Shim
 from tests.faults.rig.workspace import members_in
+
+if TYPE_CHECKING:  # only the shop needs its packages
+    from examples.shop.programs import Program
 
 __all__ = ["CLUSTER", "Fleet", "LivenessError"]
 
@@ -46,6 +52,10 @@ class Fleet:
         shims: One for each process, or none.
         etcd: Keeps the log, in place of the disks.
         databases: The servers that the workload needs. The network must have proxies for them.
+
+    Attributes:
+        services: By host. A workload may add them before the start. Each is killed and started with its host.
+        http_proxy: It stands between these services.
     """
 
     def __init__(
@@ -76,11 +86,15 @@ class Fleet:
         self.clients = list(clients)
         self.processes: dict[str, Process] = {}
         self.shard_processes: dict[str, list[MemberProcess]] = {}
+        self.services: dict[str, Program] = {}
+        self.http_proxy: HTTPProxy | None = None
         self.violations: list[str] = []
+        self._host_up_since = dict.fromkeys(self.members, math.inf)
+        self._service_up_since: dict[str, float] = {}
         self.leader_by_term: dict[int, str] = {}
         self.errors: dict[str, int] = {}
         self._connections_lost: dict[MemberProcess, int] = {}  # each process counts from 0
-        self._rng = rng
+        self.rng = rng
         self._sabotage = list(sabotage)
         self._secret = generate_secret(os.urandom)
         self._incarnations = 0
@@ -117,6 +131,11 @@ class Fleet:
         """The processes of a host."""
         return [self.processes[name], *self.shard_processes.get(name, ())]
 
+    def log_of(self, name: str) -> str:
+        """The log of a host's application since its start, and that of its service. Either may supervise the member."""
+        path = self.services[name].log if name in self.services else None
+        return self.processes[name].log_since_start() + (path.read_text("utf-8", "replace") if path else "")
+
     def expect_end(self, *processes: Process | MemberProcess) -> None:
         """A fault is going to end these processes. An earlier end is a violation."""
         self._note_ends()
@@ -126,6 +145,8 @@ class Fleet:
     async def kill(self, name: str) -> int:
         """Kill all processes of a host at once, and wait for their end. Returns the exit code of the application."""
         self.expect_end(*self.host(name))
+        self._host_up_since[name] = math.inf
+        self.kill_service(name)
         for process in self.host(name):
             process.signal(signal.SIGKILL)
         code = await self.processes[name].wait_for_end()
@@ -133,6 +154,42 @@ class Fleet:
             for pid in self.running_members(name):
                 await MemberProcess(pid).kill()
         return code
+
+    def kill_service(self, name: str) -> None:
+        """Kill all processes of the service of a host, if it has one."""
+        self._service_up_since[name] = math.inf
+        if name in self.services:
+            self.services[name].kill()
+
+    async def start_service(self, name: str) -> None:
+        """
+        Start the service of a host, if it has one that does not run.
+
+        Raises:
+            LivenessError: It does not answer.
+        """
+        if name in self.services and self.services[name].process is None:
+            self.services[name].start()
+            try:
+                await asyncio.to_thread(self.services[name].wait_until_ready)
+            except RuntimeError as error:
+                raise LivenessError(str(error)) from error
+            self._service_up_since[name] = monotonic()
+
+    def seconds_up(self, name: str) -> float:
+        """For how long the service of a host has run, and with it the hosts of a quorum."""
+        quorum_since = sorted(self._host_up_since[member] for member in self.members)[len(self.members) // 2]
+        return max(0, monotonic() - max(quorum_since, self._service_up_since.get(name, math.inf)))
+
+    def variables(self, name: str) -> dict[str, str]:
+        """The environment in which `Cluster.from_env()` shares the member of a host. All times have their defaults."""
+        return {
+            "COORDLIB_CLUSTER": CLUSTER,
+            "COORDLIB_NODE": name,
+            "COORDLIB_MEMBERS": ",".join(map("=".join, self.network.endpoints(name).items())),
+            "COORDLIB_SECRET": self._secret,
+            "COORDLIB_DATA_DIR": str(self.disks[name].data_dir),
+        }
 
     def running_members(self, name: str) -> list[int]:
         """The ids of the member processes that a host has now."""
@@ -147,12 +204,13 @@ class Fleet:
         common = {
             "incarnation": incarnation,
             "workload": self._workload,
-            "seed": self._rng.randrange(1 << 31),
+            "seed": self.rng.randrange(1 << 31),
             "sabotage": self._sabotage,
             "hosts": len(self.members) + len(self.clients),
             "histories": str(self.histories),
             "home": str(self.directory / f"home-{name}"),  # for files that outlive the process
             "dsns": {database: self._dsn(name, database) for database in self.databases},
+            "urls": [service.url for service in self.services.values()],
         }
         arguments = {
             "secret": self._secret,
@@ -202,6 +260,8 @@ class Fleet:
             await process.do("start", timeout_seconds=START_SECONDS_MAX + 10)
             if name in self.members:
                 await self.await_member(name)
+                self._host_up_since[name] = monotonic()
+                await self.start_service(name)
             if self._is_loaded:
                 await process.do("load")
         except ApplicationError as error:

@@ -2,6 +2,7 @@
 
     registers   maps, locks, watches and eventual counters; registers_checks.py checks their histories
     bank        transfers between two databases, a service and maps
+    shop        orders over the two web services of examples/shop
     ids         ids from few worker numbers and short windows
     aggregates  updates of shared aggregates, with their caches and snapshots
 

@@ -10,11 +10,12 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import os
 import random
 import threading
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from time import monotonic
@@ -30,7 +31,7 @@ from tests.faults.rig.fleet import Fleet
 from tests.faults.rig.workloads import base
 from tests.faults.rig.workloads.base import UnderFaults, Verdict, read_notes
 
-__all__ = ["Vault", "Work", "prove", "verify"]
+__all__ = ["Vault", "Work", "prove", "query", "run_until_settled", "verify"]
 
 ACCOUNTS: Final = 20
 TELLERS: Final = 3
@@ -41,7 +42,7 @@ HELD_SECONDS_MAX: Final = 30.0
 """Longest time that a branch may stay prepared in a running database. See docs/transactions.md: session TTL, searches."""
 
 _HELD: Final = (
-    "SELECT gid, extract(epoch FROM clock_timestamp() - greatest(prepared, pg_postmaster_start_time())) "
+    "SELECT gid, database, extract(epoch FROM clock_timestamp() - greatest(prepared, pg_postmaster_start_time())) "
     "FROM pg_prepared_xacts"
 )
 
@@ -187,11 +188,32 @@ def prove(notes: Iterable[Mapping[str, Any]], stores: Mapping[str, Mapping[str, 
 async def verify(fleet: Fleet, under_faults: UnderFaults) -> Verdict:
     """Run the workload, wait until no branch is in doubt, and compare every store with the notes."""
     for server in fleet.databases.values():
-        await _query(server, "CREATE TABLE transfers (number text PRIMARY KEY, amount bigint NOT NULL)")
-        await _query(server, "CREATE TABLE accounts (id int PRIMARY KEY, balance bigint NOT NULL)")
-        await _query(server, f"INSERT INTO accounts SELECT i, 0 FROM generate_series(0, {ACCOUNTS - 1}) i")
+        await query(server, "CREATE TABLE transfers (number text PRIMARY KEY, amount bigint NOT NULL)")
+        await query(server, "CREATE TABLE accounts (id int PRIMARY KEY, balance bigint NOT NULL)")
+        await query(server, f"INSERT INTO accounts SELECT i, 0 FROM generate_series(0, {ACCOUNTS - 1}) i")
+    settled = await run_until_settled(fleet, under_faults, HELD_SECONDS_MAX)
+    stores, balances = await _books(fleet)
+    verdict = prove(read_notes(fleet.histories), stores)
+    for name, balance in balances.items():
+        if balance != (moved := sum(stores[name].values())):
+            verdict.violations.append(f"{name}: accounts sum to {balance}, transfers to {moved}")
+    return Verdict(verdict.violations + settled.violations, verdict.counts | settled.counts)
+
+
+async def run_until_settled(
+    fleet: Fleet,
+    under_faults: UnderFaults,
+    held_seconds_max: float,
+    seconds_up: Callable[[str], float] = lambda database: math.inf,
+) -> Verdict:
+    """
+    Run the workload, and wait until no branch is in doubt. Check how long branches stay prepared.
+
+    Args:
+        seconds_up: For how long the service of a database has run. The time before does not count.
+    """
     held: dict[str, float] = {}
-    watch = asyncio.create_task(_watch_branches(fleet, held))
+    watch = asyncio.create_task(_watch_branches(fleet, held, seconds_up))
     try:
         await under_faults()
         deadline = monotonic() + SETTLE_SECONDS_MAX
@@ -201,39 +223,39 @@ async def verify(fleet: Fleet, under_faults: UnderFaults) -> Verdict:
         watch.cancel()
     with suppress(asyncio.CancelledError):
         await watch
-    stores, balances = await _books(fleet)
-    verdict = prove(read_notes(fleet.histories), stores)
-    verdict.violations += [f"in doubt at the end: {one}" for one in in_doubt]
-    for name, balance in balances.items():
-        if balance != (moved := sum(stores[name].values())):
-            verdict.violations.append(f"{name}: accounts sum to {balance}, transfers to {moved}")
+    violations = [f"in doubt at the end: {one}" for one in in_doubt]
     for branch, seconds in held.items():
-        if seconds > HELD_SECONDS_MAX:
-            verdict.violations.append(f"{branch} was prepared for {seconds:.1f} s")
-    verdict.counts["ms for the longest prepared branch"] = round(1000 * max(held.values(), default=0))
-    return verdict
+        if seconds > held_seconds_max:
+            violations.append(f"{branch} was prepared for {seconds:.1f} s")
+    longest_ms = round(1000 * max(held.values(), default=0))
+    return Verdict(violations, {"ms for the longest prepared branch": longest_ms})
 
 
-async def _query(server: PostgreSQLServer, statement: str) -> list[Any]:
-    async with await psycopg.AsyncConnection.connect(server.dsn(), connect_timeout=5) as connection:
+async def query(server: PostgreSQLServer, statement: str, database: str = "postgres") -> list[Any]:
+    async with await psycopg.AsyncConnection.connect(server.dsn(database), connect_timeout=5) as connection:
         cursor = await connection.execute(statement)
         return await cursor.fetchall() if cursor.description else []
 
 
-async def _watch_branches(fleet: Fleet, held: dict[str, float]) -> None:
+async def _watch_branches(fleet: Fleet, held: dict[str, float], seconds_up: Callable[[str], float]) -> None:
     """Record how long branches have been prepared, until this is cancelled."""
+    down_at = dict.fromkeys(fleet.databases, 0.0)
     while True:
         for name, server in fleet.databases.items():
-            with suppress(psycopg.OperationalError):  # the server was killed
-                for gid, seconds in await _query(server, _HELD):
-                    held[f"{gid} in {name}"] = max(float(seconds), held.get(f"{gid} in {name}", 0))
+            try:
+                for gid, database, age in await query(server, _HELD):
+                    branch = f"{gid} in {name}/{database}"
+                    seconds = min(float(age), monotonic() - down_at[name], seconds_up(database))
+                    held[branch] = max(seconds, held.get(branch, 0))
+            except psycopg.OperationalError:  # the server was killed, or still replays its log
+                down_at[name] = monotonic()
         await asyncio.sleep(RETRY_SECONDS)
 
 
 async def _in_doubt(fleet: Fleet) -> list[str]:
     left: list[str] = []
     for name, server in fleet.databases.items():
-        left += [f"{name}: {gid} is prepared" for gid, _ in await _query(server, _HELD)]
+        left += [f"{name}: {gid} is prepared" for gid, _, _ in await query(server, _HELD)]
     for name in fleet.members:
         if pending := (await fleet.processes[name].do("stats"))["transactions"]["pending"]:
             left.append(f"{name} has {pending} transactions pending")
@@ -246,8 +268,8 @@ async def _books(fleet: Fleet) -> tuple[dict[str, dict[str, int]], dict[str, int
     stores = {"map": await member.do("items", name="transfers", timeout_seconds=120), "vault": {}}
     balances = {"map": sum((await member.do("items", name="balances")).values())}
     for name, server in fleet.databases.items():
-        stores[name] = dict(await _query(server, "SELECT number, amount FROM transfers"))
-        ((balances[name],),) = await _query(server, "SELECT sum(balance) FROM accounts")
+        stores[name] = dict(await query(server, "SELECT number, amount FROM transfers"))
+        ((balances[name],),) = await query(server, "SELECT sum(balance) FROM accounts")
     for path in fleet.directory.glob("home-*/vault"):
         for number, change in map(str.split, path.read_text().splitlines()):
             stores["vault"][number] = stores["vault"].get(number, 0) + int(

@@ -1,0 +1,38 @@
+"""The shop's inventory service, with the views to compare."""
+
+from __future__ import annotations
+
+import json
+from importlib import import_module
+from typing import Any
+
+from django.core.wsgi import get_wsgi_application
+from django.db import connection, transaction
+from django.http import JsonResponse
+from django.urls import path
+
+application = get_wsgi_application()
+views = import_module("shop.inventory.views")  # by the name that Django knows
+
+
+def prepare(request: Any) -> Any:
+    with connection.cursor() as cursor:
+        cursor.execute("BEGIN")
+        response = views.reserve(request)
+        cursor.execute("PREPARE TRANSACTION %s", [str(json.loads(request.body)["order"])])
+    return response
+
+
+def commit(request: Any, name: str) -> Any:
+    with connection.cursor() as cursor:
+        cursor.execute("COMMIT PREPARED %s", [name])
+    return JsonResponse({})
+
+
+views.urlpatterns.extend(
+    [
+        path("prepare", prepare),
+        path("commit/<name>", commit),
+        path("plain", transaction.atomic(views.reserve)),
+    ]
+)

@@ -1,0 +1,36 @@
+"""Start PostgreSQL and the shop's programs, place two orders, and run until Ctrl-C. All data is temporary."""
+
+import signal
+import sys
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import httpx
+
+from coordlib.testing.databases import ServerMissing
+
+from .programs import create_databases, database_server, running
+
+
+def main() -> None:
+    with database_server() as server, TemporaryDirectory(prefix="shop-") as directory:
+        create_databases(server, {"apple": 100})
+        with running(server, Path(directory)) as programs:
+            url = programs["orders"].url
+            for quantity in (2, 200):
+                order = {"customer": "ada", "sku": "apple", "quantity": quantity}
+                response = httpx.post(f"{url}/orders", json=order, timeout=30, trust_env=False)
+                print(f"{quantity} apples: {response.status_code} {response.text}")
+            print(f"Look at the orders: psql '{server.dsn('orders')}' -c 'TABLE orders'")
+            print(f"Place more of them: {url}/docs. Ctrl-C ends the shop.", flush=True)
+            signal.pause()
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        with suppress(KeyboardInterrupt):
+            main()
+    except ServerMissing as error:
+        sys.exit(str(error))

@@ -1,0 +1,3 @@
+from coordlib import Cluster
+
+cluster = Cluster.from_env()

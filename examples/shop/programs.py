@@ -1,0 +1,151 @@
+"""Create the shop's databases, and start and stop its programs. In production, systemd or Kubernetes does this."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+import httpx
+import psycopg
+
+from coordlib.testing.databases import PostgreSQLServer
+from coordlib.testing.ports import free_endpoints
+from coordlib.wire.keys import generate_secret
+
+ROOT: Final = Path(__file__).resolve().parent.parent
+COMMANDS: Final = {
+    "orders": "uvicorn shop.orders:app --workers 2 --port {port} --no-access-log --timeout-worker-healthcheck 60",
+    "inventory": "gunicorn shop.inventory.wsgi --workers 2 --threads 4 --bind 127.0.0.1:{port} --no-control-socket",
+    "shipping": "shop.shipping",
+}
+START_SECONDS: Final = 90.0
+STOP_SECONDS: Final = 40.0
+
+
+class Program:
+    """
+    A server with its workers, or the shipping worker.
+
+    Args:
+        command: For `python -m`.
+        port: For a server; else 0.
+        variables: They are added to the environment.
+        log: For its output. By default that of this process.
+    """
+
+    def __init__(
+        self, command: str, port: int, variables: Mapping[str, str], log: Path | None = None
+    ) -> None:
+        self.port = port
+        self.url = f"http://127.0.0.1:{port}"
+        self._command = command.format(port=port)
+        self._variables = variables
+        self.log = log
+        self.process: subprocess.Popen[bytes] | None = None
+
+    def start(self) -> subprocess.Popen[bytes]:
+        """Start it in a process group of its own. It gets SIGTERM if this thread dies."""
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith("COORDLIB_")}
+        paths = os.pathsep.join(filter(None, [str(ROOT), str(ROOT.parent), inherited.get("PYTHONPATH")]))
+        with ExitStack() as stack:
+            output = stack.enter_context(self.log.open("ab")) if self.log else None
+            self.process = subprocess.Popen(
+                ["setpriv", "--pdeathsig", "TERM", sys.executable, "-m", *self._command.split()],
+                env={**inherited, "PYTHONPATH": paths, **self._variables},
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
+        return self.process
+
+    def wait_until_ready(self) -> None:
+        """Wait until a server answers. Raises RuntimeError if it has ended, or takes too long."""
+        assert self.process is not None
+        deadline = time.monotonic() + START_SECONDS
+        while self.port:
+            with suppress(httpx.TransportError):
+                httpx.get(self.url, verify=False, trust_env=False)
+                return
+            if self.process.poll() is not None or time.monotonic() > deadline:
+                raise RuntimeError(f"{self._command} did not start")
+            time.sleep(0.1)
+
+    def kill(self) -> None:
+        """Kill all of its processes."""
+        if self.process is not None:
+            with suppress(ProcessLookupError):
+                os.killpg(self.process.pid, signal.SIGKILL)
+            self.process.wait()
+            self.process = None
+
+    def stop(self) -> None:
+        """Let it end regularly, or else kill it."""
+        if self.process is not None:
+            self.process.terminate()
+            with suppress(subprocess.TimeoutExpired):
+                self.process.wait(STOP_SECONDS)
+        self.kill()
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return int(probe.getsockname()[1])
+
+
+def database_server() -> PostgreSQLServer:
+    return PostgreSQLServer(fsync="on", max_prepared_transactions=100)
+
+
+def database_variables(server: PostgreSQLServer) -> dict[str, str]:
+    return {
+        "PGHOST": str(server.directory),
+        "PGUSER": "coordlib",
+        "DJANGO_SETTINGS_MODULE": "shop.inventory.settings",
+    }
+
+
+def create_databases(server: PostgreSQLServer, stock: Mapping[str, int]) -> None:
+    """Create both databases with their tables, and fill the inventory."""
+    with psycopg.connect(server.dsn(), autocommit=True) as connection:
+        connection.execute("CREATE DATABASE orders")
+        connection.execute("CREATE DATABASE inventory")
+    variables = {**database_variables(server), "COORDLIB_LOCAL_DIR": str(server.directory / "cluster")}
+    for command in ("shop.orders", "django migrate --verbosity 0"):
+        if Program(command, 0, variables).start().wait():
+            raise RuntimeError(f"{command} failed")
+    with psycopg.connect(server.dsn("inventory")) as connection:
+        connection.cursor().executemany("INSERT INTO inventory_stock VALUES (%s, %s)", stock.items())
+
+
+@contextmanager
+def running(
+    server: PostgreSQLServer, directory: Path, commands: Mapping[str, str] = COMMANDS, log: Path | None = None
+) -> Iterator[dict[str, Program]]:
+    """Run the three programs, as if on three hosts: each starts a member of the cluster, with files in `directory`."""
+    ports = {"orders": free_port(), "inventory": free_port(), "shipping": 0}
+    common = {
+        **database_variables(server),
+        "INVENTORY_URL": f"http://127.0.0.1:{ports['inventory']}",
+        "COORDLIB_CLUSTER": "shop",
+        "COORDLIB_MEMBERS": ",".join(map("=".join, free_endpoints(list(commands)).items())),
+        "COORDLIB_SECRET": generate_secret(os.urandom),
+    }
+    programs = {}
+    with ExitStack() as stack:
+        for name, command in commands.items():
+            own = {"COORDLIB_NODE": name, "COORDLIB_DATA_DIR": str(directory / name)}
+            programs[name] = Program(command, ports[name], common | own, log)
+            stack.callback(programs[name].stop)
+            programs[name].start()
+        for program in programs.values():
+            program.wait_until_ready()
+        yield programs

@@ -1,0 +1,119 @@
+"""The shop of examples/shop: each order is a transaction over two web services, which run under uvicorn and gunicorn.
+
+Its three programs run on the first three hosts, and share their members. The applications of all hosts are the customers.
+An order is a transfer from the inventory to the orders, so the notes and most checks are those of the bank.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import random
+import re
+from collections import Counter
+from functools import partial
+from typing import Final
+
+import httpx
+
+from examples.shop.programs import COMMANDS, Program, create_databases, database_variables, free_port
+from tests.faults.rig.fleet import Fleet
+from tests.faults.rig.http_proxy import HTTPProxy
+from tests.faults.rig.workloads import base
+from tests.faults.rig.workloads.bank import prove, query, run_until_settled
+from tests.faults.rig.workloads.base import UnderFaults, Verdict, read_notes
+
+__all__ = ["Work", "verify"]
+
+CUSTOMERS: Final = 2
+STOCK: Final = {"rare": 20} | {f"sku-{number}": 1_000_000 for number in range(200)}
+TIMEOUT_SECONDS: Final = 12.0
+HELD_SECONDS_MAX: Final = 10.0
+"""Longest time that a branch may stay prepared while its service, its database and a quorum run."""
+
+OUTCOMES: Final = {201: "done", 409: "aborted", 503: "aborted"}
+
+
+class Work(base.Work):
+    """The customers of one process."""
+
+    pause_seconds = 0.02
+    expected = (httpx.HTTPError,)
+
+    def start(self) -> None:
+        logging.getLogger("httpx").setLevel(logging.WARNING)
+        self._numbers = itertools.count(1)
+        self._client = httpx.Client(base_url=self._given["urls"][0], timeout=TIMEOUT_SECONDS, trust_env=False)
+        for rng in map(self._rng, range(CUSTOMERS)):
+            self._repeat(partial(self._order, rng), rng)
+
+    def _order(self, rng: random.Random) -> None:
+        number, quantity = f"{self._name}.{next(self._numbers)}", rng.randrange(1, 10)
+        order = {"customer": number, "sku": rng.choice(list(STOCK)), "quantity": quantity}
+        self._notes.note(begin=number, stores=["inventory", "orders"], amount=quantity)
+        outcome = "unknown"
+        try:
+            response = self._client.post("/orders", json=order)
+            outcome = OUTCOMES.get(response.status_code, outcome)
+            response.raise_for_status()
+        except httpx.ConnectError:
+            outcome = "aborted"
+            self._stopping.wait(0.5)  # the service is down
+            raise
+        finally:
+            self._notes.note(end=number, outcome=outcome)
+
+
+async def verify(fleet: Fleet, under_faults: UnderFaults) -> Verdict:
+    """Run the shop, wait until no branch is in doubt, and compare both databases with the notes."""
+    (server,) = fleet.databases.values()
+    create_databases(server, STOCK)
+    ports = {"orders": free_port(), "inventory": free_port(), "shipping": 0}
+    hosts = dict(zip(COMMANDS, fleet.members, strict=False))
+    fleet.http_proxy = HTTPProxy(ports["inventory"], random.Random(fleet.rng.random()))
+    proxy = await asyncio.start_server(fleet.http_proxy.serve, "127.0.0.1", 0)
+    common = database_variables(server)
+    common["INVENTORY_URL"] = f"http://127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+    for name, host in hosts.items():
+        log = fleet.directory / f"{name}.log"  # not among those of the hosts: a status of 500 has a traceback
+        fleet.services[host] = Program(COMMANDS[name], ports[name], common | fleet.variables(host), log)
+    try:
+        settled = await run_until_settled(
+            fleet, under_faults, HELD_SECONDS_MAX, lambda database: fleet.seconds_up(hosts[database])
+        )
+    finally:
+        proxy.close()
+    verdict = await _check_books(fleet)
+    for host in fleet.services:
+        bugs = re.findall(r".*(?:InvariantViolation|UsageError|Heuristic|a bug).*", fleet.log_of(host))
+        verdict.violations += [f"in a log of {host}: {line}" for line in bugs]
+    return Verdict(verdict.violations + settled.violations, verdict.counts | settled.counts)
+
+
+async def _check_books(fleet: Fleet) -> Verdict:
+    (server,) = fleet.databases.values()
+    orders = await query(server, "SELECT id, customer, quantity, parcel FROM orders", "orders")
+    reservations = await query(
+        server, "SELECT order_id, sku, quantity FROM inventory_reservation", "inventory"
+    )
+    available = await query(server, "SELECT sku, available FROM inventory_stock", "inventory")
+    numbers = {order: number for order, number, _, _ in orders}
+    stores: dict[str, Counter[str]] = {"orders": Counter(), "inventory": Counter()}
+    expected = Counter(STOCK)
+    for _, number, quantity, _ in orders:
+        stores["orders"][number] += quantity
+    for order, sku, quantity in reservations:
+        stores["inventory"][numbers.get(order, f"a reservation of order {order}")] -= quantity
+        expected[sku] -= quantity
+    verdict = prove(read_notes(fleet.histories), stores)
+    verdict.violations += [
+        f"{count} of {sku} are available, not {expected[sku]}"
+        for sku, count in available
+        if count != expected[sku]
+    ]
+    parcels = [parcel for *_, parcel in orders if parcel is not None]
+    if not parcels or len({*parcels, *numbers}) < len(parcels) + len(numbers):
+        verdict.violations.append("the shipping worker has minted no id, or one twice")
+    verdict.counts["parcels"] = len(parcels)
+    return verdict
