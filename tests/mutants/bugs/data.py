@@ -75,8 +75,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.machine.streams:Streams.feed",
-                "after = position + len(events) - 1",
-                "after = position + len(events) - 1 + _mutant_hit(len(events) % 3 == 2)",
+                "position + len(events) - 1",
+                "position + len(events) - 1 + _mutant_hit(len(events) % 3 == 2)",
             )
         ],
     ),
