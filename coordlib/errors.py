@@ -8,7 +8,7 @@
     │  └─ ResourceNotTwoPhase · TooManyLastResources
     ├─ DefiniteError              did not happen and will not
     │  ├─ NotLeader · NoQuorum · Overloaded · QuotaExceeded · StartError · WaitTimeout · UpgradeNeeded
-    │  ├─ ConditionFailed > VersionConflict · KeyMissing · KeyExists · RevisionCompacted
+    │  ├─ ConditionFailed > VersionConflict · KeyMissing · KeyExists · RevisionCompacted · EventDamaged
     │  ├─ LockTimeout · LockCancelled · StaleGrant · NotHolder · UpgradeConflict
     │  ├─ SessionExpired · IdLeaseExpired · IdOverflow
     │  └─ ServiceUnreachable · TransactionAborted > TransactionConflict
@@ -38,6 +38,7 @@ __all__ = [
     "ConfigError",
     "CoordError",
     "DefiniteError",
+    "EventDamaged",
     "FatalError",
     "FlavourError",
     "ForkedError",
@@ -207,7 +208,7 @@ class Overloaded(DefiniteError):
 
 
 class QuotaExceeded(DefiniteError):
-    """The request would exceed a replicated limit, named by `limit`. Deletes and releases still work."""
+    """The request would exceed a replicated limit, or fill a disk: see `limit`. Deletes and releases still work."""
 
     code = "quota"
 
@@ -256,6 +257,13 @@ class RevisionCompacted(DefiniteError):
     def is_lost(self) -> bool:
         """Whether a restore has lost it. Then the caller has seen writes that are gone."""
         return "kept" in self.details
+
+
+class EventDamaged(DefiniteError):
+    """An event is damaged on a member's disk, and that member has failed to repair it."""
+
+    code = "event-damaged"
+    retryable = True
 
 
 class WaitTimeout(DefiniteError, TimeoutError):

@@ -7,12 +7,14 @@ from typing import Final, TypeAlias
 
 from coordlib.errors import QuotaExceeded
 
-__all__ = ["REMEDIES", "Quotas", "exceeded", "warnings_of"]
+__all__ = ["DISK_REMEDY", "REMEDIES", "Quotas", "exceeded", "warnings_of"]
 
 Quotas: TypeAlias = dict[str, tuple[int, int]]
 """The name of a limit -> how much of it is used, and its value."""
 
 WARNING_SHARE: Final = 0.8
+
+DISK_REMEDY: Final = "drop old events with `keep_events`, or free space on the volume of data_dir"
 
 REMEDIES: Final = {
     "state_size_bytes_max": "delete keys (`coordlib map ls` shows the sizes), counters or streams",

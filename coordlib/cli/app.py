@@ -129,6 +129,11 @@ def _parser() -> argparse.ArgumentParser:
         "doctor", "check this machine, the settings of a member, and its running cluster", epilog=_ENVIRONMENT
     )
     _setting_arguments(doctor)
+    doctor.add_argument(
+        "--events",
+        action="store_true",
+        help="let all members read all their events now, and repair damaged files; waits for that",
+    )
 
     check = command(
         "check",

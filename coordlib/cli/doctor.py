@@ -61,7 +61,10 @@ def run(arguments: argparse.Namespace) -> int:
     """Return 1 if a check failed, else 0."""
     findings: list[Finding] = [_core(), _curve(), *_open_files()]
     try:
-        findings += _client() if _is_client(arguments) else _member(member_arguments(arguments))
+        if _is_client(arguments):
+            findings += _client(arguments.events)
+        else:
+            findings += _member(member_arguments(arguments), arguments.events)
     except CoordError as error:
         findings.append((FAIL, f"settings: {error}"))
     for level, text in findings:
@@ -79,22 +82,25 @@ def _is_client(arguments: argparse.Namespace) -> bool:
     )
 
 
-def _client() -> list[Finding]:
+def _client(checks_events: bool) -> list[Finding]:
     arguments = argparse.Namespace(config=None, timeout=CONNECT_SECONDS)
     settings = client_settings(arguments, f"doctor-{os.getpid()}")
     with closing(Observer(settings)) as observer:
+        events = _events(observer) if checks_events else []
         survey, *others = observer.surveys()
     head = (OK, f"settings: a client of cluster {settings.cluster!r}, because COORDLIB_NODE is not set")
     if not survey.statuses:
         return [head, *((FAIL, f"cluster: {text}") for text in (survey.headline, *survey.problems()))]
-    return [head, *_cluster([survey, *others])]
+    return [head, *_cluster([survey, *others]), *events]
 
 
-def _member(values: dict[str, Any]) -> list[Finding]:
+def _member(values: dict[str, Any], checks_events: bool) -> list[Finding]:
     cluster = Cluster(**values)  # checks all settings and starts nothing
     if values.get("log"):
         return _member_with_etcd(cluster, values)
-    node, surveys = values["node"], _surveys(cluster, values)
+    with closing(_observer(cluster, values)) as observer:
+        events = _events(observer) if checks_events else []
+        node, surveys = values["node"], observer.surveys()
     findings = [(OK, f"settings: member {node!r} of {len(values['members'])} in cluster {values['name']!r}")]
     findings += _members(values, surveys[0])
     if len(surveys) > (cores := os.cpu_count() or 1):
@@ -108,7 +114,7 @@ def _member(values: dict[str, Any]) -> list[Finding]:
         if node not in survey.statuses:  # a running member has taken its port
             findings += _listening(endpoint_of(values.get("bind") or values["members"][node], index))
         findings += _peers(values, survey, index)
-    return [*findings, *_disk(values, surveys), *_cluster(surveys, node)]
+    return [*findings, *_disk(values, surveys), *_cluster(surveys, node), *events]
 
 
 def _member_with_etcd(cluster: Cluster, values: dict[str, Any]) -> list[Finding]:
@@ -150,7 +156,8 @@ def _member_with_etcd(cluster: Cluster, values: dict[str, Any]) -> list[Finding]
         )
     if not endpoints:
         return [*findings, (WARN, "cluster: no member runs")]
-    return [*findings, *_cluster(_surveys(cluster, {"members": dict(enumerate(endpoints))}))]
+    with closing(_observer(cluster, {"members": dict(enumerate(endpoints))})) as observer:
+        return [*findings, *_cluster(observer.surveys())]
 
 
 def _core() -> Finding:
@@ -174,7 +181,7 @@ def _open_files() -> list[Finding]:
     return []
 
 
-def _surveys(cluster: Cluster, values: dict[str, Any]) -> list[Survey]:
+def _observer(cluster: Cluster, values: dict[str, Any]) -> Observer:
     timing = Timing(request_timeout_ms=round(CONNECT_SECONDS * 1000))
     shards = []
     for index, shard in enumerate(cluster._node.shards):
@@ -185,8 +192,25 @@ def _surveys(cluster: Cluster, values: dict[str, Any]) -> list[Survey]:
         if os.path.exists(settings.endpoints[0].removeprefix("ipc://")):
             endpoints.append(settings.endpoints[0])
         shards.append(replace(settings, endpoints=tuple(endpoints), timing=timing))
-    with closing(Observer(*shards)) as observer:
-        return observer.surveys()
+    return Observer(*shards)
+
+
+def _events(observer: Observer) -> list[Finding]:
+    """Let the members check their events, one shard after the other."""
+    names = dict.fromkeys(name for survey in observer.surveys() for name in survey.endpoints)
+    if not names:
+        return [(FAIL, "events: not checked, because no member answers")]
+    shards = [shard.check_events().statuses for shard in observer.shards]
+    findings: list[Finding] = []
+    for name in names:
+        checks = [statuses[name]["events"] for statuses in shards if name in statuses]
+        problems = [text for check in checks for text in check["damage"]]
+        if len(checks) < len(shards):
+            problems.append("not checked, because it does not answer or has restarted")
+        findings += [(FAIL, f"events of {name}: {text}") for text in problems]
+        if not problems:
+            findings.append((OK, f"events of {name}: all are intact"))
+    return findings
 
 
 def _cluster(surveys: list[Survey], node: str = "") -> list[Finding]:

@@ -15,7 +15,7 @@ from coordlib.machine.ledger import Ledger
 from coordlib.machine.limits import Limits, exceeded
 from coordlib.machine.table import Reclaimer, Space, Table
 
-__all__ = ["BEGINNING", "Contacts", "Context", "EventSource", "Kind", "Progress"]
+__all__ = ["BEGINNING", "Contacts", "Context", "EventSource", "EventUnavailable", "Kind", "Progress"]
 
 
 Contacts = Callable[[], dict[str, tuple[str, bool]]]
@@ -31,6 +31,10 @@ class Progress(NamedTuple):
 BEGINNING: Final = Progress(0, 0)
 
 
+class EventUnavailable(Exception):
+    """This member is fetching an event from another one. The query has to be asked again."""
+
+
 class EventSource(Protocol):
     """Where this member keeps the events of streams."""
 
@@ -43,6 +47,7 @@ class EventSource(Protocol):
         Events from `position` on, which must be there. The first one comes whatever its size.
 
         Raises:
+            EventUnavailable, EventDamaged: The first one is damaged.
             FatalError: They cannot be read: stop the node.
         """
 
@@ -59,6 +64,7 @@ class Context(Space):
         session, sequence: The request that the command belongs to. 0: it was sent outside of sessions.
         effects: What the command has made true, for the node.
         pending_bytes: Size of the commands that are in the log and not applied yet. 0 while a command is applied.
+        admit_events: Takes the size of new events, and raises if a disk has no room. None while a command is applied.
         leader_clock: What the leader would log as the elapsed time now. None on other members.
         news: What has changed since the node last looked: topic -> its keys that have changed, in any order. The topics are
             those of `Query.topics`. None: nobody waits for news.
@@ -95,6 +101,7 @@ class Context(Space):
         self.sequence = 0
         self.effects: list[Effect] = []
         self.pending_bytes = 0
+        self.admit_events: Callable[[int], None] | None = None
         self.leader_clock: Callable[[], int] | None = None
         self.news: dict[object, list[bytes]] | None = None
         self.quiet = BEGINNING

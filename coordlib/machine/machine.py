@@ -38,7 +38,7 @@ from coordlib.machine.commands import (
 from coordlib.machine.counters import Counters
 from coordlib.machine.effects import Applied
 from coordlib.machine.ids import IdWindows
-from coordlib.machine.kind import BEGINNING, Contacts, Context, EventSource, Kind, Progress
+from coordlib.machine.kind import BEGINNING, Contacts, Context, EventSource, EventUnavailable, Kind, Progress
 from coordlib.machine.ledger import Ledger
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
@@ -104,6 +104,7 @@ class Machine:
         applied_index: The last entry that was applied.
         applied_commands: Numbers of the commands that this process has executed. Not replicated.
         refused_queries: Kind -> why this member answers no query of it. Not replicated.
+        admit_events: See `Context`. Not replicated, so only `check` uses it.
         lookup: See `Sessions.lookup`.
     """
 
@@ -120,6 +121,7 @@ class Machine:
         self.applied_index = 0
         self.applied_commands: set[int] = set()
         self.refused_queries: dict[type[Kind], str] = {}
+        self.admit_events: Callable[[int], None] | None = None
         self._reclaimer = Reclaimer()
         # The latest commands that were checked here: a leader decodes a command once, and a repeated one not again.
         self._decoded: dict[bytes, tuple[Command[...], list[Any], Guard]] = {}
@@ -210,6 +212,7 @@ class Machine:
         if declared.check is not None:
             context = self._context
             context.session, context.pending_bytes = session, pending_bytes
+            context.admit_events = self.admit_events
             declared.check(context.kinds[declared.kind], *args)
 
     def is_out_of_range(self, command: bytes) -> bool:
@@ -247,6 +250,7 @@ class Machine:
         if entry_ms > context.now_ms:
             context.now_ms = entry_ms
         context.session, context.sequence, context.pending_bytes = session, sequence, 0
+        context.admit_events = None
         context.effects = []
         if session:
             try:
@@ -291,7 +295,7 @@ class Machine:
         self, query: bytes, leader_clock: Callable[[], int] | None = None, quiet: Progress = BEGINNING
     ) -> bytes:
         """
-        The reply to a query; errors are replies, too. Changes nothing that is replicated.
+        The reply to a query; errors are replies, too. Empty: this member cannot tell now. Changes nothing that is replicated.
 
         Args:
             leader_clock: What the leader would log as the time now. See `Context`.
@@ -304,6 +308,8 @@ class Machine:
             if declared.kind in self.refused_queries:
                 raise UsageError(self.refused_queries[declared.kind])
             return encode((0, *declared.function(context.kinds[declared.kind], *args)))
+        except EventUnavailable:
+            return b""
         except FatalError:
             raise
         except CoordError as error:

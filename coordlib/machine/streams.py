@@ -256,6 +256,14 @@ class Streams(Kind):
         self._drop_old()
         return (with_gaps(self.gaps, self.first),)
 
+    @command(91, is_internal=True)
+    def tidy(self) -> Reply:
+        """Drop the events that have become too old, as an append does. The leader logs this while a disk is nearly full."""
+        if self.next not in self.times:
+            self._note_time()
+        self._drop_old()
+        return ()
+
     # --- in transactions ----------------------------------------------------------------------------------
 
     @condition(8)
@@ -280,10 +288,13 @@ class Streams(Kind):
         changes.setdefault(stream, ((), []))[1].append((id, digest, last))
 
     def growth(self, changes: Changes) -> int:
-        size = 0
+        size, admit = 0, self.context.admit_events
         for name, (events, appends) in changes.items():
             if not events:
                 raise malformed("no event to append")
+            if admit is not None:
+                overhead = _EVENT.size + _END_BYTES + len(name)
+                admit(sum([overhead + len(type) + len(data) + len(meta) for _, type, data, meta in events]))
             if name not in self.streams:
                 size += ENTRY_OVERHEAD_BYTES + len(name) + _END_BYTES
             if appends and not {last for _, _, last in appends} <= {event[0] for event in events}:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
-from coordlib.quotas import warnings_of
+from coordlib.quotas import DISK_REMEDY, warnings_of
 
 __all__ = [
     "IN_DOUBT_MS_MAX",
@@ -149,6 +149,8 @@ class Survey:
                         f"{name}: {count:,} connections refused ({code.removeprefix('refused-')}): a wrong secret, "
                         "another cluster, or a port probe"
                     )
+            if count := status.get("events", {}).get("repaired_files"):
+                yield f"{name}: has repaired {count:,} damaged files of events. Check its disk"
             if status.get("late_ms_max", 0) > LATE_MS_MAX:
                 causes = (
                     "a CPU limit, or busy threads in its process (then make it a client)"
@@ -169,7 +171,10 @@ class Survey:
             yield "lets others lead, because it keeps stalling or is closing. Look at its disk and its CPU"
         if self.lag(name) > LAG_MAX:
             yield f"{self.lag(name):,} entries behind. If this number does not fall, its disk or network is too slow"
+        yield from status.get("events", {}).get("damage", ())
         free_bytes = status.get("disk", {}).get("free_bytes")
+        if status.get("events", {}).get("room_bytes") == 0:
+            yield f"its disk has no room for events, so appends are refused: {DISK_REMEDY}"
         if free_bytes is not None and (
             text := disk_problem(free_bytes, status.get("state", {}).get("state_bytes", 0))
         ):

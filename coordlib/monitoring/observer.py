@@ -20,6 +20,9 @@ __all__ = ["Observer"]
 SETTLE_MS: Final = 1000
 """A new observer waits so long for its connections. After that, a member without one counts as silent."""
 
+SILENCES_MAX: Final = 10
+"""The check of a member's events is given up when it has answered none of so many queries in a row."""
+
 
 class Observer:
     """
@@ -89,6 +92,29 @@ class Observer:
             if (survey.newest.get("is_formed") and not survey.silent) or begin_ms >= self._settled_ms:
                 return survey
             time.sleep(0.05)
+
+    def check_events(self) -> Survey:
+        """
+        Let the members read all their events in this shard, and repair what they can. Waits while any of them is at it.
+
+        The survey has only the members that have finished.
+        """
+        self.survey()  # waits for the connections
+        statuses = self.driver.ask_status(self._timeout_ms / 1000, checks_events=True)
+        finished, silences = {}, dict.fromkeys(statuses, 0)
+        while True:
+            for name in list(silences):
+                events = statuses.get(name, {}).get("events")
+                silences[name] = 0 if events else silences[name] + 1
+                if events and not events["is_checking"] and events["checks"]:
+                    finished[name] = statuses[name]
+                # Without a check, the member has restarted.
+                if name in finished or silences[name] > SILENCES_MAX or (events and not events["checks"]):
+                    del silences[name]
+            if not silences:
+                return Survey(self._settings.cluster, finished)
+            time.sleep(0.1)
+            statuses = self.driver.ask_status(self._timeout_ms / 1000)
 
     def query(self, bodies: Sequence[bytes], *, may_be_stale: bool) -> list[Any]:
         """

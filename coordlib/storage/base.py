@@ -16,7 +16,7 @@ Every implementation promises:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol, runtime_checkable
 
 from coordlib.errors import StartError
@@ -164,6 +164,17 @@ class EventStorage(Protocol):
     def next(self) -> int:
         """The position after the last event."""
 
+    @property
+    def free_bytes(self) -> int:
+        """The free space of the disk."""
+
+    @property
+    def damage(self) -> Mapping[int, str]:
+        """The damaged files that reads have found: the position at which each begins -> what is wrong, for people."""
+
+    def end_of(self, position: int) -> int:
+        """The position after the file that has this event. Only whole files are dropped."""
+
     def resume(self, first: int, next: int) -> None:
         """
         Go on with the events that the state has, after a start or after a received snapshot. Forget those from `next` on.
@@ -171,7 +182,7 @@ class EventStorage(Protocol):
         Call it before any other method.
 
         Raises:
-            StorageCorrupt: An event from `first` to `next` is missing.
+            StorageCorrupt: An event from `first` to `next` is missing. If `damage` names its file, the storage can be used.
         """
 
     def append(self, position: int, events: Sequence[bytes]) -> None:
@@ -187,8 +198,22 @@ class EventStorage(Protocol):
         Return events from `position` on. The first one comes whatever its size, and perhaps fewer than there would be room for.
 
         Raises:
-            StorageCorrupt: One of them is damaged or missing.
+            StorageCorrupt: The first one is damaged or missing. The detail `file` is its key in `damage`.
         """
+
+    def repair(self, file: int, position: int = 0, events: Sequence[bytes] = ()) -> int:
+        """
+        Take one short step in the repair of a file. The repair is complete and durable when `damage` no longer has it.
+
+        Args:
+            position, events: From another member. They are used if the repair needs just these.
+
+        Returns:
+            The position of the event that must come from another member now, or 0.
+        """
+
+    def cancel_repair(self) -> None:
+        """Free the space of an unfinished repair."""
 
     def sync(self) -> None:
         """Make everything that was appended durable."""

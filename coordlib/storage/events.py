@@ -20,13 +20,17 @@ a snapshot says it, too. A file `<group>-<position>.events` holds events from th
                4  payload
 
 The event at a position is found with two reads, and nothing has to be kept in memory for it.
+
+A repair writes a copy of a damaged file, with `.tmp` after its name, and renames it. So a crash leaves the damage as it was.
 """
 
 from __future__ import annotations
 
+import errno
 import struct
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import NamedTuple, NoReturn
 from zlib import crc32
 
@@ -42,6 +46,10 @@ BUFFER_SIZE = 64 << 10
 SYNC_SIZE = 1 << 20
 """Bytes between two fdatasyncs, so that `sync` never takes long."""
 
+GROWTH_STEPS = 16
+"""The first files are smaller, by so many steps. Only whole files are dropped, so a small disk must hold several."""
+
+COPY_SIZE = 256 << 10  # of the intact events that one step of a repair copies
 READ_EVENTS_MAX = 4096
 OPEN_FILES_MAX = 4
 REMOVALS_MAX = 1
@@ -49,6 +57,7 @@ REMOVALS_MAX = 1
 
 EVENTS = "events"
 DROPPED = "dropped"
+_TEMPORARY = ".tmp"
 _MAGIC = b"coordevt"
 _HEADER = struct.Struct("<8sII16sQI")
 _CHECKSUM = _OFFSET = struct.Struct("<I")
@@ -82,6 +91,7 @@ class EventFiles:
         slots: Nor does one with so many events.
         check: Raises if the storage has failed or was closed.
         on_error: Receives every OSError; records the failure and raises.
+        is_copy: These files are to replace a damaged one.
     """
 
     def __init__(
@@ -95,6 +105,7 @@ class EventFiles:
         slots: int,
         check: Callable[[], None],
         on_error: Callable[[OSError], NoReturn],
+        is_copy: bool = False,
     ) -> None:
         self._fs = fs
         self._directory = directory
@@ -104,6 +115,10 @@ class EventFiles:
         self._slots = slots
         self._check = check
         self._on_error = on_error
+        self._is_copy = is_copy
+        self.damage: dict[int, str] = {}
+        self._copy: EventFiles | None = None  # of the damaged file that is being repaired
+        self._needed = 1  # no restart and no reader needs the events before it
         self._firsts: list[int] = []  # position of the first event of each file, ascending
         self._files: dict[int, _OpenFile] = {}  # open ones, by that position
         self._is_directory_synced = True
@@ -120,6 +135,7 @@ class EventFiles:
         self._check()
         try:
             self._sync_last()
+            self.cancel_repair()
             known = [parse_events_name(name) for name in self._fs.names(self._directory)]
             mine = [(position, kind) for group, position, kind in filter(None, known) if group == self._group]
             for position in [position for position, kind in mine if kind == DROPPED]:
@@ -135,14 +151,24 @@ class EventFiles:
                     self._unlink(position)
                     # If a later one came back, it would hide events that are written from now on.
                     self._is_directory_synced = False
-            self._last, self.next = None, next
+            self.damage = {file: text for file, text in self.damage.items() if file in self._firsts}
+            self._last, self.next, self._needed = None, next, first
             if first == next:
                 return
+            if self.first > first:
+                self._firsts.insert(0, first)  # a lost file counts as a damaged one
             # The last event of each file shows that none is missing. The others are checked when they are read.
+            errors = []
             for position in (first, *[following - 1 for following in later], next - 1):
-                self.read(position, 1, 0)
-            self._last = self._open(self._firsts[-1])
-            (self._end,) = self._read_offsets(self._last, next, 1)
+                try:
+                    self.read(position, 1, 0)
+                except StorageCorrupt as error:
+                    errors.append(error)
+            if self._firsts[-1] not in self.damage:
+                self._last = self._open(self._firsts[-1])
+                (self._end,) = self._read_offsets(self._last, next, 1)
+            if errors:
+                raise errors[0]
         except OSError as exc:
             self._on_error(exc)
 
@@ -157,6 +183,8 @@ class EventFiles:
 
     def close(self) -> None:
         """Close all files. Never raises. What was not synced may be lost."""
+        if self._copy is not None:
+            self._copy.close()
         files, self._files = self._files, {}
         for opened in files.values():
             try:
@@ -168,6 +196,10 @@ class EventFiles:
     def first(self) -> int:
         return self._firsts[0] if self._firsts else self.next
 
+    @property
+    def free_bytes(self) -> int:
+        return self._fs.free_bytes(self._directory)
+
     # -- writing -----------------------------------------------------------------------------------
 
     def append(self, position: int, events: Sequence[bytes]) -> None:
@@ -177,7 +209,7 @@ class EventFiles:
                 self._begin_at(position)
             while rest := events[self.next - position :]:
                 last = self._last
-                if last is None or self._end >= self._file_size or self.next - last.first >= last.slots:
+                if last is None or self._end >= self._last_size_max or self.next - last.first >= last.slots:
                     last = self._last = self._start_file()
                 self._fill(last, rest)
             if self._buffered_size >= BUFFER_SIZE:
@@ -185,16 +217,21 @@ class EventFiles:
         except OSError as exc:
             self._on_error(exc)
 
+    @property
+    def _last_size_max(self) -> int:
+        steps = GROWTH_STEPS if self._is_copy else min(len(self._firsts), GROWTH_STEPS)
+        return self._file_size * steps // GROWTH_STEPS
+
     def _fill(self, last: _OpenFile, events: Sequence[bytes]) -> None:
         """Put events into the buffer, until the last file is full."""
         buffer, offsets, pack = self._buffer, self._offsets, _CHECKSUM.pack
-        end, seed = self._end, last.seed + self.next
+        end, seed, size_max = self._end, last.seed + self.next, self._last_size_max
         for event in events[: last.first + last.slots - self.next]:
             buffer += (pack(crc32(event, seed)), event)  # crc32 takes its start mod 2^32
             seed += 1
             end += 4 + len(event)
             offsets.append(end)
-            if end >= self._file_size:
+            if end >= size_max:
                 break
         self._buffered_size += end - self._end
         self._end, self.next = end, seed - last.seed
@@ -242,41 +279,127 @@ class EventFiles:
 
     def drop(self, position: int) -> None:
         self._check()
+        self._needed = max(self._needed, position)
         try:
             for _ in range(REMOVALS_MAX):
-                if len(self._firsts) < 2 or self._firsts[1] > position:
-                    return
-                # No sync: if a crash brings the file back, nobody asks for its events.
-                self._unlink(self._firsts.pop(0))
+                if self._firsts and self.end_of(self.first) <= position:
+                    if len(self._firsts) == 1:
+                        self._end_last()
+                    # No sync: if a crash brings the file back, nobody asks for its events.
+                    self._unlink(self._firsts.pop(0))
         except OSError as exc:
             self._on_error(exc)
 
+    def _end_last(self) -> None:
+        """Let the next event begin a new file."""
+        self._sync_last()
+        self._last = None
+
+    def end_of(self, position: int) -> int:
+        following = bisect_right(self._firsts, position)
+        return self._firsts[following] if following < len(self._firsts) else self.next
+
     def _unlink(self, first: int) -> None:
+        if first in self.damage:
+            self.cancel_repair()
+        self._forget(first)
+        with suppress(FileNotFoundError):
+            self._fs.unlink(self._path(first))
+
+    def _forget(self, first: int) -> None:
+        self.damage.pop(first, None)
         opened = self._files.pop(first, None)
         if opened is not None:
             opened.file.close()
-        self._fs.unlink(self._path(first))
+
+    # -- repairing ---------------------------------------------------------------------------------
+
+    def repair(self, file: int, position: int = 0, events: Sequence[bytes] = ()) -> int:
+        self._check()
+        first, end = max(file, self._needed), self.end_of(file)
+        try:
+            if file == self._firsts[-1]:
+                self._end_last()
+            if first >= end:
+                self.drop(first)
+                return 0
+            copy = self._copy
+            if copy is None or not file <= copy.first <= first <= copy.next < end:
+                self.cancel_repair()
+                copy = self._copy = self._begin_copy(first)
+            if position != copy.next or not events:
+                try:
+                    events = self.read(copy.next, READ_EVENTS_MAX, COPY_SIZE)
+                except StorageCorrupt:
+                    return copy.next
+            copy.append(copy.next, events[: end - copy.next])
+            if copy.next == end:
+                self._replace(file, copy)
+        except OSError as exc:
+            self._on_error(exc)
+        return 0
+
+    def _begin_copy(self, first: int) -> EventFiles:
+        copy = EventFiles(
+            self._fs,
+            self._directory,
+            self._group,
+            self._disk_id,
+            file_size_bytes=self._file_size,
+            slots=self._slots,
+            check=self._check,
+            on_error=self._on_error,
+            is_copy=True,
+        )
+        copy.next = first
+        return copy
+
+    def _replace(self, file: int, copy: EventFiles) -> None:
+        """Put a copy in the place of a file. It has several files if the files after this one were lost."""
+        copy.sync()
+        copy.close()
+        self._copy = None
+        self._forget(file)
+        for first in reversed(copy._firsts):  # the damaged file keeps its other events until the end
+            self._fs.rename(copy._path(first), self._path(first))
+            self._fs.sync_directory(self._directory)
+        if copy.first != file:
+            self._unlink(file)
+        place = self._firsts.index(file)
+        self._firsts[place : place + 1] = copy._firsts
+
+    def cancel_repair(self) -> None:
+        copy, self._copy = self._copy, None
+        try:
+            while copy is not None and copy._firsts:
+                copy._unlink(copy._firsts.pop())
+        except OSError as exc:
+            self._on_error(exc)
 
     # -- reading -----------------------------------------------------------------------------------
 
     def read(self, position: int, count_max: int, size_bytes_max: int) -> list[bytes]:
         self._check()
-        number = bisect_right(self._firsts, position) - 1
-        if number < 0 or position >= self.next:
-            raise self._damaged(position, "no file has it")
-        end = self._firsts[number + 1] if number + 1 < len(self._firsts) else self.next
-        count = min(count_max, end - position, READ_EVENTS_MAX)
+        if not self.first <= position < self.next:
+            raise StorageCorrupt(f"{self._directory}: no file has the event at position {position}")
+        first = self._firsts[bisect_right(self._firsts, position) - 1]
+        count = min(count_max, self.end_of(position) - position, READ_EVENTS_MAX)
         try:
             self._flush()
-            opened = self._open(self._firsts[number])
+        except OSError as exc:
+            self._on_error(exc)
+        try:
+            opened = self._open(first)
             offsets = self._read_offsets(opened, position, count + 1)
             start = offsets[0]
             count = max(1, bisect_right(offsets, start + size_bytes_max) - 1)
-            if not _INDEX < start < offsets[count] <= opened.file.size():
-                raise self._damaged(position, "its place in the index is wrong")
-            data = opened.file.pread(offsets[count] - start, start)
+            # The index has no checksum: with a wrong offset, an event fails its own.
+            stop = min(max(offsets[1], offsets[count]), opened.file.size())
+            data = opened.file.pread(max(0, stop - start), start)
         except OSError as exc:
-            self._on_error(exc)
+            if exc.errno not in (errno.EIO, errno.ENOENT):
+                self._on_error(exc)
+            raise self._damaged(position, f"it cannot be read ({exc.strerror})") from exc
         events: list[bytes] = []
         begin = 0
         for seed, end in enumerate(offsets[1 : count + 1], opened.seed + position):
@@ -284,17 +407,19 @@ class EventFiles:
             event = data[begin + 4 : end]
             checksum = crc32(event, seed)
             if data[begin : begin + 4] != _CHECKSUM.pack(checksum):
-                raise self._damaged(position + len(events), "it fails its checksum")
+                error = self._damaged(position + len(events), "it fails its checksum")
+                if events:
+                    break
+                raise error
             events.append(event)
             begin = end
         return events
 
     def _read_offsets(self, opened: _OpenFile, position: int, count: int) -> tuple[int, ...]:
-        """Where `count` events begin, from `position` on."""
+        """Where `count` events begin, from `position` on. 0 for those that the file does not have."""
         slot = position - opened.first
-        if slot + count > opened.slots + 1:
-            raise self._damaged(position, "no file has it")
-        data = opened.file.pread(_OFFSET.size * count, _INDEX + _OFFSET.size * slot)
+        size = _OFFSET.size * max(0, min(count, opened.slots + 1 - slot))
+        data = opened.file.pread(size, _INDEX + _OFFSET.size * slot)
         return struct.unpack(f"<{count}I", data.ljust(_OFFSET.size * count, b"\0"))
 
     def _open(self, first: int) -> _OpenFile:
@@ -303,16 +428,18 @@ class EventFiles:
             return opened
         path = self._path(first)
         file = self._fs.open(path)
-        data = file.pread(_INDEX, 0)
-        header, checksum = data[: _HEADER.size], data[_HEADER.size :]
-        if checksum != _CHECKSUM.pack(crc32(header)):
+        try:
+            data = file.pread(_INDEX, 0)
+            header, checksum = data[: _HEADER.size], data[_HEADER.size :]
+            if checksum != _CHECKSUM.pack(crc32(header)):
+                raise self._damaged(first, "the header of its file is wrong")
+            _, version, group, disk_id, found, slots = _HEADER.unpack(header)
+            check_format(path, version)
+            if (group, disk_id, found) != (self._group, self._disk_id, first):
+                raise self._damaged(first, "its file is of another disk or was renamed")
+        except BaseException:
             file.close()
-            raise self._damaged(first, "the header of its file is damaged")
-        _, version, group, disk_id, found, slots = _HEADER.unpack(header)
-        check_format(path, version)
-        if (group, disk_id, found) != (self._group, self._disk_id, first):
-            file.close()
-            raise self._damaged(first, "its file is of another disk or was renamed")
+            raise
         return self._keep_open(_OpenFile(file, first, slots, crc32(header)))
 
     def _keep_open(self, opened: _OpenFile) -> _OpenFile:
@@ -323,11 +450,12 @@ class EventFiles:
         return opened
 
     def _path(self, position: int, kind: str = EVENTS) -> str:
-        return f"{self._directory}/{self._group:08x}-{position:016x}.{kind}"
+        path = f"{self._directory}/{self._group:08x}-{position:016x}.{kind}"
+        return path + _TEMPORARY if self._is_copy else path
 
     def _damaged(self, position: int, problem: str) -> StorageCorrupt:
-        return StorageCorrupt(
-            f"{self._directory}: the event at position {position} is damaged: {problem}; {CORRUPT_REMEDY}",
-            path=self._directory,
-            position=position,
-        )
+        """Note the damage, and return the error."""
+        file = self._firsts[bisect_right(self._firsts, position) - 1]
+        text = f"{self._path(file)}: event number {position} is damaged: {problem}"
+        self.damage.setdefault(file, text)
+        return StorageCorrupt(f"{text}; {CORRUPT_REMEDY}", path=self._directory, position=position, file=file)

@@ -17,6 +17,7 @@ from typing import Protocol, TypeAlias
 from coordlib import fork, system
 
 __all__ = [
+    "UNLIMITED_BYTES",
     "DirectoryLock",
     "DirectoryLocked",
     "File",
@@ -29,6 +30,8 @@ __all__ = [
 ]
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
+
+UNLIMITED_BYTES = 1 << 60
 
 LARGE_FILE_BYTES = 32 << 20
 """Freeing a file takes ext4 a millisecond for every 4 MiB."""
@@ -93,6 +96,9 @@ class FileSystem(Protocol):
 
     def sync_directory(self, path: str) -> None:
         """Make creates, renames and unlinks in the directory durable."""
+
+    def free_bytes(self, directory: str) -> int:
+        """Return the space that this user can still fill, or UNLIMITED_BYTES if that is unknown. Never raises."""
 
     def lock(self, path: str) -> DirectoryLock:
         """
@@ -335,6 +341,13 @@ class PosixFileSystem:
 
     def sync_directory(self, path: str) -> None:
         system.sync_directory(path)
+
+    def free_bytes(self, directory: str) -> int:
+        try:
+            found = os.statvfs(directory)
+        except OSError:
+            return UNLIMITED_BYTES  # a write reports the problem
+        return found.f_bavail * found.f_frsize if found.f_blocks else UNLIMITED_BYTES
 
     def lock(self, path: str) -> PosixLock:
         if self._held is not None:

@@ -20,6 +20,7 @@ from coordlib.storage.base import (
     SnapshotWriter,
     check_identity,
 )
+from coordlib.storage.files import UNLIMITED_BYTES
 
 __all__ = ["MemoryEvents", "MemoryStorage"]
 
@@ -87,6 +88,8 @@ class MemoryEvents:
         self.first = 1
         self._dropped = 1  # the cluster has dropped the events before it
         self._events: list[bytes] = []
+        self.free_bytes = UNLIMITED_BYTES
+        self.damage: dict[int, str] = {}
 
     @property
     def next(self) -> int:
@@ -116,6 +119,15 @@ class MemoryEvents:
                 break
             found.append(event)
         return found
+
+    def end_of(self, position: int) -> int:
+        return self.next
+
+    def repair(self, file: int, position: int = 0, events: Sequence[bytes] = ()) -> int:
+        return 0
+
+    def cancel_repair(self) -> None:
+        """Memory is never damaged."""
 
     def sync(self) -> None:
         """There is no disk."""

@@ -182,6 +182,7 @@ class SimulatedFileSystem:
         capacity: Most bytes of all files together; None is no limit. Tests may change it at any time.
 
     Attributes:
+        size_bytes: Of the volume, for `free_bytes`. `capacity` strikes without warning, as a quota does.
         counts: Number of calls of each operation.
         effects: Number of operations begun that change something.
         crash_at: Raise `CrashNow` before the effect with this number; None is never.
@@ -190,6 +191,7 @@ class SimulatedFileSystem:
 
     def __init__(self, *, capacity: int | None = None) -> None:
         self.capacity = capacity
+        self.size_bytes = 1 << 40
         self.counts: Counter[str] = Counter()
         self.effects = 0
         self.crash_at: int | None = None
@@ -276,6 +278,9 @@ class SimulatedFileSystem:
             del names[change.removed]
         if change.added:
             names[change.added] = change.inode
+
+    def free_bytes(self, directory: str) -> int:
+        return max(0, self.size_bytes - self.used())
 
     def lock(self, path: str) -> _SimulatedLock:
         if path in self._locks:

@@ -25,6 +25,8 @@ __all__ = [
     "CallStatus",
     "ClientInfo",
     "EventsChunk",
+    "EventsQuery",
+    "EventsReply",
     "Form",
     "GossipQuery",
     "GossipReply",
@@ -209,11 +211,12 @@ class Refusal(NamedTuple):
 
 
 class MemberStatus(NamedTuple):
-    """Sent by each member to the leader about once a second, for status, lag and the date."""
+    """Sent by each member to the leader about once a second, for status, lag, the date and free space."""
 
     applied_index: int
     wall_ms: int
     late_ms: int  # longest delay of the node thread since the last report
+    room_bytes: int  # for new events on its disk
 
 
 class SnapshotChunk(NamedTuple):
@@ -245,8 +248,20 @@ class EventsChunk(NamedTuple):
     events: tuple[bytes, ...]
 
 
+class EventsQuery(NamedTuple):
+    """A member asks another one for events that are damaged on its own disk."""
+
+    position: int
+
+
+class EventsReply(NamedTuple):
+    position: int
+    events: tuple[bytes, ...]  # none: the sender has no intact event at this position
+
+
 class StatusQuery(NamedTuple):
     request_id: int
+    checks_events: bool = False  # the member first begins to check all its events, at full speed
 
 
 class StatusReply(NamedTuple):
@@ -329,6 +344,8 @@ NodeMessage: TypeAlias = (
     | SnapshotChunk
     | SnapshotAck
     | EventsChunk
+    | EventsQuery
+    | EventsReply
     | Requests
     | Replies
     | LeaderInfo

@@ -42,6 +42,8 @@ from coordlib.wire.messages import (
     Announce,
     ClientInfo,
     EventsChunk,
+    EventsQuery,
+    EventsReply,
     Form,
     GossipQuery,
     GossipReply,
@@ -120,6 +122,8 @@ KINDS: dict[type[Any], int] = {
     LogLine: 30,
     MemberList: 31,
     Profile: 32,
+    EventsQuery: 33,
+    EventsReply: 34,
 }
 
 _KIB = 1024
@@ -175,6 +179,8 @@ LIMITS: dict[tuple[str, str], int] = {
     ("SnapshotChunk", "data"): 256 * _KIB,
     ("EventsChunk", "events"): 16_384,
     ("EventsChunk", "events[]"): 4 * _MIB,
+    ("EventsReply", "events"): 16_384,
+    ("EventsReply", "events[]"): 4 * _MIB,
     ("StatusReply", "body"): 4 * _MIB,
     ("ServiceCall", "body"): 4 * _MIB,
     ("ServiceReply", "body"): 4 * _MIB,

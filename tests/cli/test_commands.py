@@ -111,6 +111,29 @@ def test_doctor_examines_a_running_member(
         assert words in out
 
 
+def test_doctor_lets_the_members_check_their_events(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    main(["keys", "new"])
+    secret, endpoint = capsys.readouterr().out.strip(), free_endpoint()
+    for name, value in {"CLUSTER": "shop", "SECRET": secret, "ENDPOINTS": endpoint}.items():
+        monkeypatch.setenv(f"COORDLIB_{name}", value)
+    with coordlib.Cluster(
+        "shop", node="a", members={"a": endpoint}, secret=secret, data_dir=tmp_path / "a", isolation="thread"
+    ) as cluster:
+        cluster.stream("prices").append(("Set", {"tea": "costs 100"}))
+        assert main(["doctor", "--events"]) == 0
+        assert "ok   events of a: all are intact" in capsys.readouterr().out
+        (path,) = tmp_path.rglob("*.events")
+        with path.open("r+b") as file:
+            file.seek(file.read().index(b"100"))
+            file.write(b"9")
+        assert main(["doctor", "--events"]) == 1
+        assert f"FAIL events of a: {path}: event number 1 is damaged" in capsys.readouterr().out
+        with pytest.raises(coordlib.EventDamaged):
+            list(cluster.stream("prices").read())
+
+
 def test_doctor_examines_a_client(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], solo: Members
 ) -> None:

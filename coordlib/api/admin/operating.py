@@ -64,7 +64,7 @@ def _file_gen(node: Node, path: str) -> OpGen[Revision]:
 
 
 def pieces_gen(node: Node, write: Callable[[bytes], None], shard: int = 0) -> OpGen[Revision]:
-    """Fetch all pieces of one backup, and return its revision. Raises ConditionFailed if the leader changes."""
+    """Fetch all pieces of one backup, and return its revision. Raises ConditionFailed if the leader gives it up."""
 
     def piece_gen(number: int, name: str) -> OpGen[list[Any]]:
         return ask_gen(node, RequestKind.BACKUP, cbor.encode_interruptibly((number, name)), to=shard)

@@ -405,8 +405,8 @@ class Cluster(ClusterBase):
         """
         Keep only the newest events of all streams. By default all events are kept.
 
-        Others are dropped when events are appended. Streams keep their versions, and a reader that needs a dropped event
-        gets RevisionCompacted.
+        Others are dropped when events are appended, or when a disk is nearly full. Streams keep their versions, and a reader
+        that needs a dropped event gets RevisionCompacted.
 
         Args:
             count: Only the newest ones are kept, so many.

@@ -368,7 +368,8 @@ class Stream(_StreamBase):
     A stream of events. It begins with its first event, and need not be created.
 
     Every method may raise NoQuorum and Overloaded: nothing happened. `append` and `delete` may raise CommitTimeout and
-    LeadershipLost: it may have happened, or still may.
+    LeadershipLost: it may have happened, or still may. `append` raises QuotaExceeded if a member's disk is nearly full, and a
+    read raises EventDamaged if the members cannot repair an event.
 
     In a transaction of the same handle (see `Cluster.transaction`) `append` waits for the commit. The transaction conflicts
     with others that append to a stream which it has read, or whose version it has expected.

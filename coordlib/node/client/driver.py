@@ -245,7 +245,9 @@ class ClientDriver(Driver[ClientKernel]):
         assert self.supervisor is not None
         return f"the member of this host does not answer: {self.supervisor.problem}"
 
-    def ask_status(self, timeout_seconds: float, *, only: str = "") -> dict[str, dict[str, Any]]:
+    def ask_status(
+        self, timeout_seconds: float, *, only: str = "", checks_events: bool = False
+    ) -> dict[str, dict[str, Any]]:
         """The status of each connected member that answers in time, by name. `only`: ask just this one."""
         answers: dict[str, dict[str, Any]] = {}
         done = Flag()
@@ -261,7 +263,7 @@ class ClientDriver(Driver[ClientKernel]):
                     done.set()
 
             for name in names:
-                kernel.ask_status(name, answer)
+                kernel.ask_status(name, answer, checks_events)
             if not names:
                 done.set()
 

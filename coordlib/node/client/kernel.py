@@ -309,12 +309,14 @@ class ClientKernel:
             self.peer_down(other)
         return name not in outdated
 
-    def ask_status(self, name: str, answer: Callable[[str, dict[str, Any]], None]) -> None:
-        """Ask a connected member for its status. `answer` is called in the node thread."""
+    def ask_status(
+        self, name: str, answer: Callable[[str, dict[str, Any]], None], checks_events: bool = False
+    ) -> None:
+        """Ask a connected member for its status: see `StatusQuery`. `answer` is called in the node thread."""
         self._status_id += 1
         self._status_calls[self._status_id] = answer
         self._status_calls.pop(self._status_id - STATUS_CALLS_MAX, None)
-        self.out.send(name, StatusQuery(self._status_id))
+        self.out.send(name, StatusQuery(self._status_id, checks_events))
 
     @property
     def connected(self) -> list[str]:

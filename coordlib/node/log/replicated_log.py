@@ -45,6 +45,9 @@ __all__ = ["ReplicatedLog"]
 RETAINED_SIZE_BYTES: Final = 64 * 1024 * 1024
 """Of the entries that stay behind a small snapshot. They are in memory, too."""
 
+RETAINED_SIZE_BYTES_LOW: Final = 4 * 1024 * 1024
+"""The same while the disk is nearly full."""
+
 
 class ReplicatedLog:
     """
@@ -129,6 +132,7 @@ class ReplicatedLog:
         self.snapshot_index = meta.index
         self.snapshot_size_bytes = 0
         self.is_saving_snapshot = False
+        self.is_disk_low = False
         # The core's own methods: there is nothing to add.
         self.propose = raft.propose
         self.confirm_read = raft.request_read
@@ -287,6 +291,8 @@ class ReplicatedLog:
             return
         log = self.raft.log
         size_bytes_max = max(RETAINED_SIZE_BYTES, self._saver.size_bytes)
+        if self.is_disk_low:
+            size_bytes_max = RETAINED_SIZE_BYTES_LOW
         retained = log.count_before(meta.index, self.tuning.entries_retained, size_bytes_max)
         self.raft.compact(meta.index, retained)
         self.is_saving_snapshot = False

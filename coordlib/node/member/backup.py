@@ -19,9 +19,9 @@ from coordlib.cbor import encode
 from coordlib.errors import ConditionFailed
 from coordlib.eventual.replica import Replica
 from coordlib.machine.commands import Reply
+from coordlib.machine.kind import EventSource, EventUnavailable
 from coordlib.machine.streams import Streams
 from coordlib.node.member.group import ConsensusGroup
-from coordlib.storage.base import EventStorage
 
 __all__ = ["Backups", "Piece"]
 
@@ -53,7 +53,7 @@ class _Backup:
 class Backups:
     """The backups that this leader is handing out."""
 
-    def __init__(self, events: EventStorage, replica: Replica, piece_size_bytes: int) -> None:
+    def __init__(self, events: EventSource, replica: Replica, piece_size_bytes: int) -> None:
         self._events = events
         self._replica = replica
         self._size_bytes = piece_size_bytes
@@ -66,6 +66,7 @@ class Backups:
 
         Raises:
             ConditionFailed: This leader does not have the backup any more. Begin another one.
+            EventDamaged: No backup can be made until the event is repaired.
         """
         if not name:
             if len(self._open) >= OPEN_MAX:
@@ -79,7 +80,14 @@ class Backups:
                 "the leader has changed, or has given the backup up. No backup was made; try again"
             )
         if number > backup.number:
-            backup.number, backup.last = number, next(backup.pieces, b"")
+            del self._open[name]  # after an error, the generator would look complete
+            try:
+                backup.number, backup.last = number, next(backup.pieces, b"")
+            except EventUnavailable:
+                raise ConditionFailed(
+                    "the leader is repairing a damaged file of events. No backup was made; try again"
+                ) from None
+            self._open[name] = backup
         backup.used_ms = now
         return name, backup.last
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from coordlib.errors import StorageCorrupt
 from coordlib.node.common.effects import (
     AbortSnapshot,
     BeginSnapshot,
@@ -111,7 +112,11 @@ class DiskAgent:
         if effect.position < events.first:
             log.transfer_outdated(effect.peer)
             return
-        found = events.read(effect.position, EVENTS_MAX, effect.size)
+        try:
+            found = events.read(effect.position, EVENTS_MAX, effect.size)
+        except StorageCorrupt:
+            log.chunk_failed(effect.peer, now)  # the `Scrubber` repairs the file meanwhile
+            return
         chunk = EventsChunk(effect.term, effect.index, effect.position, tuple(found))
         if not links.send(effect.peer, [(self._group, chunk)], is_bulk=True):
             log.chunk_failed(effect.peer, now)

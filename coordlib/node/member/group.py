@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from coordlib.config import Timing, Tuning
-from coordlib.errors import invariant
+from coordlib.errors import StorageCorrupt, invariant
 from coordlib.machine import Machine
 from coordlib.machine.effects import (
     Applied,
@@ -110,11 +110,15 @@ class ConsensusGroup:
             machine.applied_index,
         )
         streams = machine.kind(Streams)
-        self._events.resume(streams.first, streams.next)
+        self._learn_members()
+        try:
+            self._events.resume(streams.first, streams.next)
+        except StorageCorrupt:
+            if not self._events.damage or len(self._membership.records) == 1:
+                raise  # no other member can repair it
         self._saved_events = (log.snapshot_index, streams.first)
         self._log_size_bytes = 0
         self._apply_at = _NEVER
-        self._learn_members()
         self.local.settle(is_restored=True)
 
     def apply(self, now: int) -> bool:
@@ -177,16 +181,26 @@ class ConsensusGroup:
         if (
             machine.applied_index - log.snapshot_index >= tuning.snapshot_entries
             or self._log_size_bytes >= max(tuning.snapshot_log_size_bytes, log.snapshot_size_bytes)
-        ) and not log.is_saving_snapshot:
-            self._log_size_bytes = 0
-            log.save_snapshot(machine.applied_index, machine.begin_snapshot())
-            self._saved_events = (machine.applied_index, machine.kind(Streams).first)
+        ):
+            self._save_snapshot()
         if self._has_garbage or now >= self._next_housekeeping:
             self._next_housekeeping = now + HOUSEKEEPING_EVERY_MS
             self._has_garbage = machine.free_slice()
             index, first = self._saved_events
             if log.snapshot_index == index:  # it is durable: a restart needs no older events
                 self._events.drop(min([first, *self._kept_events]))
+
+    def _save_snapshot(self) -> None:
+        log, machine = self.log, self.machine
+        if not log.is_saving_snapshot:
+            self._log_size_bytes = 0
+            log.save_snapshot(machine.applied_index, machine.begin_snapshot())
+            self._saved_events = (machine.applied_index, machine.kind(Streams).first)
+
+    def release_events(self, before: int) -> None:
+        """Save a snapshot early, if only the last one still needs events before this position."""
+        if self._saved_events[1] < before <= self.machine.kind(Streams).first:
+            self._save_snapshot()
 
     @contextmanager
     def keeping_events(self) -> Iterator[None]:

@@ -38,11 +38,13 @@ from coordlib.node.log.own_disk import OwnDisk
 from coordlib.node.log.peers import Peers
 from coordlib.node.log.replicated_log import ReplicatedLog
 from coordlib.node.member.backup import Backups
+from coordlib.node.member.disk_space import DiskSpace
 from coordlib.node.member.group import AppliedListener, ConsensusGroup
 from coordlib.node.member.leadership import Leadership
 from coordlib.node.member.owners import SessionOwners
 from coordlib.node.member.profiles import Profiles
 from coordlib.node.member.reconfiguration import Reconfiguration
+from coordlib.node.member.scrubber import Scrubber
 from coordlib.quotas import Quotas, warnings_of
 from coordlib.raft import RawNode
 from coordlib.sharding import mismatch
@@ -50,6 +52,8 @@ from coordlib.storage.base import DiskIdentity, EventStorage, RecoveredGroup
 from coordlib.wire.messages import (
     Announce,
     ClientInfo,
+    EventsQuery,
+    EventsReply,
     GossipQuery,
     GossipReply,
     LeaderInfo,
@@ -134,7 +138,9 @@ class MemberKernel:
         self.owners = SessionOwners(watch_process)
         self.profiles = Profiles(self.peers, self.out, tuning.priority)
         self._leadership = Leadership(self.profiles, self._is_staying, timing, self.out)
-        self._backups = Backups(events, replica, tuning.chunk_size_bytes)
+        self._scrubber = Scrubber(events, self.out, self.reachable_members)
+        self._space = DiskSpace(node_id, events, self.out, self.can_reach)
+        self._backups = Backups(self._scrubber, replica, tuning.chunk_size_bytes)
         self.gossip = Gossip(
             self,
             self.out,
@@ -211,14 +217,16 @@ class MemberKernel:
 
     def _make_machine(self, members: tuple[tuple[str, str, bytes], ...]) -> Machine:
         tuning = self._tuning
-        return Machine(
+        machine = Machine(
             self._limits,
             scan_items_max=tuning.scan_items_max,
             scans_max=tuning.scans_max,
             initial_members=members,
             contacts=self._contacts,
-            events=self._events,
+            events=self._scrubber,
         )
+        machine.admit_events = self._space.admit
+        return machine
 
     def _make_group(self, log: MemberLog, machine: Machine) -> ConsensusGroup:
         return ConsensusGroup(
@@ -341,6 +349,7 @@ class MemberKernel:
 
     def _link_up(self, name: str) -> None:
         self.gossip.link_up(name, self._now)
+        self._scrubber.link_up()
 
     def peer_down(self, name: str) -> None:
         if name in self.peers.known:
@@ -385,6 +394,7 @@ class MemberKernel:
             elif kind is MemberStatus:
                 peer.status = message
                 peer.status_ms = now
+                self._space.reported(name, message.room_bytes)
                 if name in self.membership.voters:
                     self.group.service.observe_clock(name, message.wall_ms, now)
             elif kind is MemberList:
@@ -405,6 +415,8 @@ class MemberKernel:
                 self.calls.receive(name, message, now)
             elif kind in (GossipQuery, GossipReply) and peer.is_trusted:
                 self.gossip.receive(name, message, now)
+            elif kind in (EventsQuery, EventsReply) and peer.is_trusted:
+                self._scrubber.receive(name, message, now)
             else:
                 was_trusted = peer.is_trusted
                 if not self.log.receive(name, message, now):
@@ -449,6 +461,8 @@ class MemberKernel:
             elif isinstance(message, LocalQuery):
                 self.group.local.ask(route, message, now)
             elif isinstance(message, StatusQuery):
+                if message.checks_events:
+                    self._scrubber.check_all()
                 self.out.send_client(route, StatusReply(message.request_id, cbor.encode(self.status(now))))
             elif isinstance(message, Serving | ServiceCall | ServiceReply):
                 self.calls.receive(route, message, now)
@@ -554,6 +568,7 @@ class MemberKernel:
             self.calls.next_ms,
             self.owners.next_ms,
             self.gossip.deadline,
+            self._scrubber.deadline,
             self._next_status,
             self._close_deadline,
         )
@@ -575,7 +590,12 @@ class MemberKernel:
             self.calls.tick(now)
         if now >= self.gossip.deadline:
             self.gossip.tick(now)
+        if now >= self._scrubber.deadline:
+            self._scrubber.tick(self.group, now, wall_ms)
         if now >= self._next_status:
+            self._space.tick(self.group, now)
+            if isinstance(self.log, ReplicatedLog):
+                self.log.is_disk_low = self._space.is_low
             self._tell_status(now)
             self.log.remind()
             self.peers.search()
@@ -611,7 +631,9 @@ class MemberKernel:
             service.observe_clock(self.node_id, wall_ms, now)
             self._record_disks(now)
         elif log.leader:
-            status = MemberStatus(self.group.machine.applied_index, wall_ms, self._late_ms)
+            status = MemberStatus(
+                self.group.machine.applied_index, wall_ms, self._late_ms, self._space.measure()
+            )
             self.out.send(log.leader, status)
             self.profiles.tell(log.leader)
             self._late_ms = 0
@@ -702,6 +724,7 @@ class MemberKernel:
             "clients": len(self._clients),
             "application_calls": {**self.calls.sizes, **self.calls.counters},
             "eventual": self.gossip.status(),
+            "events": {**self._scrubber.status(), "room_bytes": self._space.measure()},
             **log.status(),
         }
         if not self.has_usable_leader:

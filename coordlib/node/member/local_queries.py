@@ -51,7 +51,7 @@ class LocalService:
 
     Attributes:
         replies: By route. The sender removes them. One without a body says that this member cannot tell: it has not
-            applied the index that the query names, or knows no leader who could have news.
+            applied the index that the query names, knows no leader who could have news, or is repairing an event.
         next_ms: When `tick` must be called at the latest.
     """
 

@@ -394,7 +394,10 @@ class RequestService:
         if request.kind == RequestKind.QUERY:
             self.counters["queries"] += 1
             reply = self._machine.query(request.body, lambda: self.log_clock.read(now))
-            self._reply(source, request.request_id, ReplyStatus.OK, reply)
+            # Without a reply, the client asks again after a backoff.
+            self._reply(
+                source, request.request_id, ReplyStatus.OK if reply else ReplyStatus.NOT_LEADER, reply
+            )
         elif request.kind == RequestKind.COMMAND:
             self.handle(source, (request,), now, is_confirmed=True)
         elif request.kind == RequestKind.WAIT:

@@ -22,7 +22,7 @@ from tests.faults.rig.workspace import command
 
 __all__ = ["DiskError", "LoopDisk", "PlainDisk"]
 
-SIZE_BYTES: Final = 96 << 20
+SIZE_BYTES: Final = 128 << 20
 _SHUTDOWN: Final = 0x8004587D
 _WITHOUT_FLUSH: Final = struct.pack("=I", 2)
 _FILLER: Final = "filler"

@@ -732,7 +732,10 @@ class Invariants:
         if is_any_disk_spoiled:
             return
         for event in process.events:
-            if event.name in ALARMS:
+            # A read that fails counts as damage, too.
+            if event.name in ALARMS or (
+                event.name == "events.damaged" and "Input/output" not in event.message
+            ):
                 raise Violation("false alarm", f"{process.name} reports without a cause: {event.message}")
 
 

@@ -98,6 +98,7 @@ COMMANDS: dict[commands.Command[...], bytes] = {
     Streams.append: Streams.append.encode(b"order-1", EXISTS, [(NONCE, "Placed", b"data", b"")]),
     Streams.delete: Streams.delete.encode(b"order-1", 3),
     Streams.retain: Streams.retain.encode(1000, 0),
+    Streams.tidy: Streams.tidy.encode(),
 }
 QUERIES: dict[commands.Query[...], bytes] = {
     Maps.get: Maps.get.encode(b"m", b"k"),
@@ -214,6 +215,7 @@ def test_only_the_leaders_own_commands_are_internal() -> None:
         Locks.begin_epoch,
         Locks.tidy,
         Maps.tidy,
+        Streams.tidy,
     } == internal
     machine = Machine()
     for declared in internal:

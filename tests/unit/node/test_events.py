@@ -8,9 +8,14 @@ from typing import Any
 import pytest
 
 from coordlib.api.core.base import ask_gen
+from coordlib.cbor import encode
 from coordlib.config import Tuning
+from coordlib.errors import CoordError, EventDamaged, QuotaExceeded
+from coordlib.machine.counters import Counters
 from coordlib.machine.streams import ANY, StoredEvent, Streams
+from coordlib.machine.transactions import Transactions
 from coordlib.node.common.effects import SendEvents
+from coordlib.node.member.disk_space import RESERVE_BYTES
 from coordlib.storage.base import EventStorage
 from coordlib.testing.simulation.processes import MemberProcess
 from coordlib.testing.simulation.world import World
@@ -192,3 +197,140 @@ def test_a_transfer_begins_anew_when_its_events_were_dropped(world: World) -> No
     assert world.run(PATIENCE_MS, lambda: is_level(world))
     assert sum(event.name == "snapshot.send" for event in leader.events) == 2
     assert positions(back) == list(range(1, 101))
+
+
+def ask(world: World, member: MemberProcess, kind: RequestKind, body: bytes) -> Any:
+    """The reply, or the error."""
+    operation = member.application.start_operation(ask_gen(member.application, kind, body))
+    assert world.run(60_000, lambda: operation.is_done)
+    return operation.error or operation.result
+
+
+# -- a full disk
+
+SCAN = [(bytes(16), "Scanned", bytes(10_000), b"")]
+APPEND_SCAN = Streams.append.encode(b"scans", ANY, SCAN)
+
+
+def fill(world: World, member: MemberProcess) -> CoordError:
+    """Give a member little room, and append until that is refused."""
+    member.fs.size_bytes = member.fs.used() + RESERVE_BYTES + 400_000
+    world.run(2000)
+    for _ in range(100):
+        if isinstance(error := ask(world, member, RequestKind.COMMAND, APPEND_SCAN), CoordError):
+            world.run(1100)  # until the next report, the leader assumes the worst
+            if isinstance(ask(world, member, RequestKind.COMMAND, APPEND_SCAN), CoordError):
+                return error
+    raise AssertionError("no append was refused")
+
+
+@pytest.mark.parametrize("choose", [leader_of, follower_of])
+def test_appends_are_refused_before_the_disk_of_any_member_is_full(world: World, choose: Any) -> None:
+    """So are transactions with events. Other writes go on, and a member that is down does not count."""
+    full = choose(world)
+    error = fill(world, full)
+    assert isinstance(error, QuotaExceeded)
+    assert f"disk of member {full.name!r}" in error.message
+    assert full.fs.free_bytes("/data") > RESERVE_BYTES - 100_000
+    decide = Transactions.decide.encode(b"", writes=[Streams.append_events.part(b"scans", SCAN)])
+    assert isinstance(ask(world, full, RequestKind.COMMAND, decide), QuotaExceeded)
+    run(world, full, Counters.add.encode(b"hits"))
+    assert "disk.nearly-full" in [event.name for event in full.events]
+    full.kill()
+    world.run(PATIENCE_MS)
+    run(world, leader_of(world), APPEND_SCAN)
+
+
+@pytest.mark.parametrize("retention", [(1, 0), (0, 10_000)], ids=["count", "age"])
+def test_retention_frees_a_full_disk_without_further_writes(world: World, retention: tuple[int, int]) -> None:
+    full = follower_of(world)
+    fill(world, full)
+    free_bytes = full.fs.free_bytes("/data")
+    run(world, full, Streams.retain.encode(*retention))
+    assert world.run(30_000, lambda: full.fs.free_bytes("/data") > free_bytes + 150_000)
+    world.run(1100)
+    run(world, full, APPEND_SCAN)
+
+
+# -- damaged files
+
+
+def append_and_save(world: World) -> None:
+    """Append 100 events. The log no longer has the first ones."""
+    append(world, leader_of(world), 100)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+
+
+def flip(member: MemberProcess, position: int) -> None:
+    data = b"%0300d" % position
+    (path,) = [
+        path for path in member.fs.paths() if path.endswith(".events") and data in member.fs.content(path)
+    ]
+    member.fs.flip_bit(path, member.fs.content(path).index(data), 0)
+
+
+def is_repaired(world: World, *members: MemberProcess) -> bool:
+    return world.run(30_000, lambda: all("events.repaired" in [e.name for e in m.events] for m in members))
+
+
+def test_members_find_damage_in_the_background_and_repair_each_other(world: World) -> None:
+    """None of them has the whole file."""
+    append_and_save(world)
+    for position, member in enumerate(world.up_members, 5):
+        flip(member, position)
+    assert is_repaired(world, *world.up_members)
+    for member in world.up_members:
+        assert positions(member) == list(range(1, 101))
+
+
+@pytest.mark.parametrize("kind", [RequestKind.QUERY, RequestKind.LOCAL_QUERY])
+def test_a_reader_waits_for_the_repair(world: World, kind: RequestKind) -> None:
+    append_and_save(world)
+    flip(leader_of(world), 7)
+    *_, events = ask(world, leader_of(world), kind, Streams.read.encode(b"order-0"))
+    assert [StoredEvent.unpack(event).position for event in events] == list(range(7, 101, 7))
+    assert world.fatal == []
+
+
+def test_a_leader_repairs_the_events_that_it_sends_with_a_snapshot(world: World) -> None:
+    away = follower_of(world)
+    away.kill()
+    append(world, leader_of(world), 100)
+    flip(leader_of(world), 7)
+    back = world.start_member(away.name)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert positions(back) == list(range(1, 101))
+    assert world.fatal == []
+
+
+def test_a_member_starts_without_its_files_of_events_and_fetches_them(world: World) -> None:
+    append_and_save(world)
+    member = follower_of(world)
+    member.kill()
+    for path in member.fs.paths():
+        if path.endswith(".events"):
+            member.fs.unlink(path)
+    member = world.start_member(member.name)
+    assert is_repaired(world, member)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert positions(member) == list(range(1, 101))
+
+
+def test_an_event_that_no_member_has_fails_only_its_readers_until_it_is_dropped(world: World) -> None:
+    """A backup that is asked again for the failed piece does not look complete."""
+    append_and_save(world)
+    leader = leader_of(world)
+    for member in world.up_members:
+        flip(member, 7)
+    error = ask(world, leader, RequestKind.QUERY, Streams.read.encode(b"order-0"))
+    assert isinstance(error, EventDamaged)
+    assert "event number 7 is damaged" in error.message
+    assert len(ask(world, leader, RequestKind.QUERY, Streams.read.encode(b"order-1"))[-1]) == 15
+    number, (name, _) = 1, ask(world, leader, RequestKind.BACKUP, encode((0, "")))
+    while not isinstance(ask(world, leader, RequestKind.BACKUP, encode((number, name))), EventDamaged):
+        number += 1
+    assert isinstance(ask(world, leader, RequestKind.BACKUP, encode((number, name))), CoordError)
+    run(world, leader, Streams.retain.encode(90, 0))
+    assert is_repaired(world, leader)
+    assert positions(leader) == list(range(11, 101))
+    assert world.fatal == []

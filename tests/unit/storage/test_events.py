@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from contextlib import suppress
 from random import Random
 
 import pytest
@@ -197,6 +198,67 @@ def test_a_lost_file_is_noticed_at_the_start() -> None:
                 survivor.fs.damage(path, content)
             with pytest.raises(StorageCorrupt):
                 survivor.start()
+
+
+def damaged_disk(path_index: int, damage: str) -> SimulatedFileSystem:
+    """The disk of a stopped member that needs the events from 3 to 99."""
+    member = Member(SimulatedFileSystem(), seed=2)
+    member.start()
+    member.storage.events(0).append(1, [event(position) for position in range(1, 100)])
+    write_snapshot(member.storage, 0, make_meta(1), b"3 100")
+    member.storage.close()
+    fs = member.fs
+    paths = [path for path in fs.paths() if path.endswith(".events")]
+    content = fs.content(path := paths[path_index])
+    if damage == "all lost":
+        for path in paths:
+            fs.unlink(path)
+    elif damage == "lost":
+        fs.unlink(path)
+    elif damage == "cut":
+        fs.damage(path, content[:-30])
+    else:
+        fs.flip_bit(path, {"header": 20, "index": 48 + 4 * 2, "event": len(content) - 1}[damage], 6)
+    return fs
+
+
+def start_and_repair(member: Member) -> None:
+    """Meanwhile one more event is appended."""
+    with suppress(StorageCorrupt):
+        member.start()
+    events = member.storage.events(0)
+    events.append(100, [event(100)])
+    for position in range(3, 100):
+        with suppress(StorageCorrupt):
+            events.read(position, 1, 0)
+    while events.damage:
+        file = min(events.damage)
+        if wanted := events.repair(file):
+            events.repair(file, wanted, [event(position) for position in range(wanted, wanted + 9)])
+    member.next = 101
+    member.check()
+
+
+@pytest.mark.parametrize("path_index", [0, -2, -1])
+@pytest.mark.parametrize("damage", ["event", "index", "header", "cut", "lost", "all lost"])
+def test_a_damaged_file_is_repaired_for_good(path_index: int, damage: str) -> None:
+    member = Member(damaged_disk(path_index, damage), 0)
+    start_and_repair(member)
+    member.fs.crash_with(lambda change: [], lambda: False)
+    member.start()
+
+
+def test_a_repair_begins_again_after_a_crash_before_any_effect() -> None:
+    damaged = damaged_disk(0, "cut")
+    for effects in range(1000):
+        member = Member(damaged.clone(), effects)
+        member.fs.crash_at = member.fs.effects + effects
+        with suppress(CrashNow):
+            start_and_repair(member)
+            break
+        member.fs.crash(member.rng)
+        start_and_repair(member)
+    assert 10 < effects < 999
 
 
 def test_a_full_disk_stops_the_member() -> None:

@@ -36,6 +36,8 @@ from coordlib.wire.messages import (
     CallStatus,
     ClientInfo,
     EventsChunk,
+    EventsQuery,
+    EventsReply,
     Form,
     GossipQuery,
     GossipReply,
@@ -99,7 +101,7 @@ EXAMPLES: list[Message] = [
         b"u" * 16, b"d" * 16, b"m" * 32, False, 103, 3, (("a", b"d" * 16), ("b", b"")), 2, 100, True, ""
     ),
     Form(b"u" * 16, (("a", b"d" * 16),)),
-    MemberStatus(103, 1_700_000_000_000, 12),
+    MemberStatus(103, 1_700_000_000_000, 12, 1 << 30),
     SnapshotChunk(3, META, 1000, 256, b"x" * 500),
     SnapshotAck(3, 100, 756, False),
     SnapshotAck(3, 100, 1000, False, 17),
@@ -110,6 +112,8 @@ EXAMPLES: list[Message] = [
     SessionsEnded((7, 9)),
     LogLine(30, "n1: the disk is slow", b"\xa0"),
     EventsChunk(3, 100, 17, (b"one", b"two")),
+    EventsQuery(17),
+    EventsReply(17, (b"one", b"two")),
     Serving(44),
     ServiceCall(7, 44, 45, 30_000, b"order"),
     ServiceReply(7, CallStatus.OK, b"done"),
@@ -185,6 +189,8 @@ def test_numbers_of_kinds_do_not_change() -> None:
         "LogLine": 30,
         "MemberList": 31,
         "Profile": 32,
+        "EventsQuery": 33,
+        "EventsReply": 34,
     }
 
 
@@ -400,6 +406,8 @@ def longer(where: tuple[str, str], by: int) -> Message:
         ("SessionsEnded", "sessions"): lambda: SessionsEnded((1,) * size),
         ("LogLine", "text"): lambda: LogLine(10, "t" * size, b""),
         ("LogLine", "fields"): lambda: LogLine(10, "", bytes(size)),
+        ("EventsReply", "events"): lambda: EventsReply(1, (b"",) * size),
+        ("EventsReply", "events[]"): lambda: EventsReply(1, (bytes(size),)),
         ("StatusReply", "body"): lambda: StatusReply(1, bytes(size)),
         ("ServiceCall", "body"): lambda: ServiceCall(1, 2, 3, 4, bytes(size)),
         ("ServiceReply", "body"): lambda: ServiceReply(1, 0, bytes(size)),
@@ -465,7 +473,7 @@ def test_invalid_cbor_of_an_authenticated_peer_has_its_own_code(data: str, why: 
 
 def test_integers_may_have_a_longer_encoding() -> None:
     """It is not canonical, but unambiguous. A check would cost a second encoding of every message."""
-    assert decode_messages(bytes.fromhex("81830c001b0000000000000001")) == [(0, StatusQuery(1))]
+    assert decode_messages(bytes.fromhex("81840c001b0000000000000001f4")) == [(0, StatusQuery(1))]
 
 
 @fuzz

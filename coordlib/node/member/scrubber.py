@@ -1,0 +1,216 @@
+"""
+Finds damaged events before a reader or a new member needs them, and repairs their files from other members. Sans-I/O.
+
+A member reads all its events slowly, again and again. An event is the same on every member, so any intact copy will do.
+A repair keeps the intact events of a file, and fetches the others. So two members can repair each other, even in the same file.
+
+The log and the snapshot need none of this: each start reads them, and they are soon replaced.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from coordlib.errors import EventDamaged, StorageCorrupt
+from coordlib.machine.kind import EventUnavailable
+from coordlib.machine.streams import Streams
+from coordlib.node.common.effects import Effects
+from coordlib.node.member.group import ConsensusGroup
+from coordlib.storage.base import EventStorage
+from coordlib.wire.messages import EventsQuery, EventsReply
+
+__all__ = ["Scrubber"]
+
+# A step takes the node thread about a millisecond.
+STEP_EVENTS: Final = 1024
+STEP_BYTES: Final = 1 << 20
+STEP_EVERY_MS: Final = 250
+PAUSE_MS: Final = 5000  # between two passes
+
+REPLY_BYTES: Final = 256 << 10
+REPLY_MS: Final = 3000  # then the next peer is asked
+RETRY_MS: Final = 10_000  # after a repair has failed
+FREE_BYTES_MIN: Final = 16 << 20  # a repair leaves this much for the log
+DAMAGE_SHOWN_MAX: Final = 10
+
+_REMEDY: Final = (
+    "Its repair needs another member that has it, and free space for one file. If no member has it, restore a backup, or "
+    "drop it with `keep_events`"
+)
+
+
+@dataclass(slots=True)
+class _Repair:
+    file: int
+    wanted: int = 0  # position of the event that the last of `asked` is asked for; 0: none
+    asked: list[str] = field(default_factory=list)
+
+
+class Scrubber:
+    """
+    See the module's docstring. Queries and backups read events through it, as their `EventSource`.
+
+    Args:
+        peers: Returns the other members that are connected.
+    """
+
+    def __init__(self, events: EventStorage, out: Effects, peers: Callable[[], list[str]]) -> None:
+        self._events = events
+        self._out = out
+        self._peers = peers
+        self._position = 0  # of the next event to check; 0: the first pass has not begun
+        self._check_ms = 0
+        self._is_hurried = False  # an operator waits for this pass
+        self._checks = self._repaired = 0
+        self._repair: _Repair | None = None
+        self._repair_ms = 0
+        self._retry_ms: dict[int, int] = {}  # by file, if its repair has failed
+        self._reported: set[tuple[int, str]] = set()  # file and name of a log line
+
+    # -- for readers
+
+    @property
+    def first(self) -> int:
+        return self._events.first
+
+    def read(self, position: int, count_max: int, size_bytes_max: int) -> list[bytes]:
+        try:
+            return self._events.read(position, count_max, size_bytes_max)
+        except StorageCorrupt as error:
+            file = error.details.get("file")
+            if file is None:
+                raise
+            if file not in self._retry_ms:
+                raise EventUnavailable from error
+            raise EventDamaged(f"{self._events.damage[file]}. {_REMEDY}") from error
+
+    # -- time
+
+    @property
+    def deadline(self) -> int:
+        """When `tick` must be called at the latest."""
+        return min(self._check_ms, self._repair_ms) if self._events.damage else self._check_ms
+
+    def tick(self, group: ConsensusGroup, now: int, wall_ms: int) -> None:
+        """Check some events, and go on with a repair."""
+        if now >= self._check_ms:
+            streams = group.machine.kind(Streams)
+            self._check(max(streams.first, self._events.first), streams.next, now, wall_ms)
+        if self._events.damage and now >= self._repair_ms:
+            repair = self._repair or self._begin_repair(now)
+            if repair is not None:
+                self._go_on(repair, now)
+                # The others may have dropped the event. Then this member needs a snapshot without it.
+                group.release_events(repair.wanted + 1)
+
+    # -- checking
+
+    def check_all(self) -> None:
+        """Begin a pass at full speed, and try all repairs again."""
+        self._position, self._check_ms, self._is_hurried = 1, 0, True
+        self._checks += 1
+        self.link_up()
+
+    def _check(self, first: int, end: int, now: int, wall_ms: int) -> None:
+        if not self._position and first < end:
+            # Anywhere: a member that is often restarted would never get to its newest events.
+            self._position = first + wall_ms % (end - first)
+        position = max(self._position, first)
+        if position >= end:
+            self._position, self._check_ms, self._is_hurried = 1, now + PAUSE_MS, False
+            return
+        try:
+            self._position = position + len(self._events.read(position, STEP_EVENTS, STEP_BYTES))
+        except StorageCorrupt:
+            self._position = self._events.end_of(position)  # the repair reads the rest of this file
+        self._check_ms = now + (1 if self._is_hurried else STEP_EVERY_MS)
+
+    # -- repairing
+
+    def link_up(self) -> None:
+        """A peer is connected that may have the missing events."""
+        self._retry_ms.clear()
+        if self._repair is None:
+            self._repair_ms = 0
+
+    def _begin_repair(self, now: int) -> _Repair | None:
+        due_ms, file = min((self._retry_ms.get(file, 0), file) for file in self._events.damage)
+        if due_ms > now:
+            self._repair_ms = now + STEP_EVERY_MS  # another file may be found meanwhile
+            return None
+        self._say(logging.WARNING, "events.damaged", file, "It is being repaired. Check the disk")
+        self._repair = _Repair(file)
+        return self._repair
+
+    def _go_on(self, repair: _Repair, now: int, events: Sequence[bytes] = ()) -> None:
+        """Copy some events, or ask the next peer for them. `events` are those that were wanted."""
+        file, storage = repair.file, self._events
+        self._repair_ms = now + 1
+        if file not in storage.damage:  # it was dropped
+            self._end_repair(file)
+            return
+        if storage.free_bytes < FREE_BYTES_MIN:
+            storage.cancel_repair()
+            self._put_off(file, now)
+            return
+        wanted = storage.repair(file, repair.wanted, events)
+        if wanted != repair.wanted:
+            repair.wanted, repair.asked = wanted, []
+        if file not in storage.damage:
+            self._end_repair(file)
+            self._repaired += 1
+            self._out.say(logging.INFO, "events.repaired", f"repaired the file that begins with event number {file}")
+        elif wanted:
+            peer = next((name for name in self._peers() if name not in repair.asked), None)
+            if peer is None:
+                self._put_off(file, now)
+            else:
+                repair.asked.append(peer)
+                self._repair_ms = now + REPLY_MS
+                self._out.send(peer, EventsQuery(wanted))
+
+    def _end_repair(self, file: int) -> None:
+        self._repair = None
+        self._retry_ms.pop(file, None)
+        self._reported = {line for line in self._reported if line[0] != file}
+
+    def _put_off(self, file: int, now: int) -> None:
+        self._repair = None
+        self._retry_ms[file] = now + RETRY_MS
+        self._say(logging.ERROR, "events.unrepaired", file, _REMEDY)
+
+    def receive(self, name: str, message: EventsQuery | EventsReply, now: int) -> None:
+        """Take a message of a trusted member."""
+        repair = self._repair
+        if isinstance(message, EventsQuery):
+            events: list[bytes] = []
+            with suppress(StorageCorrupt):
+                events = self._events.read(message.position, STEP_EVENTS, REPLY_BYTES)
+            self._out.send(name, EventsReply(message.position, tuple(events)))
+        elif repair is not None and (repair.wanted, repair.asked[-1:]) == (message.position, [name]):
+            self._go_on(repair, now, message.events)
+
+    # -- for people
+
+    def _say(self, level: int, name: str, file: int, advice: str) -> None:
+        """Log the damage of a file once."""
+        if (file, name) not in self._reported:
+            self._reported.add((file, name))
+            self._out.say(level, name, f"{self._events.damage[file]}. {advice}")
+
+    def status(self) -> dict[str, Any]:
+        damage = self._events.damage
+        return {
+            "checks": self._checks,
+            "is_checking": self._is_hurried or not damage.keys() <= self._retry_ms.keys(),
+            "repaired_files": self._repaired,
+            "damaged_files": len(damage),
+            "damage": [
+                f"{text}. {_REMEDY if file in self._retry_ms else 'It is being repaired'}"
+                for file, text in list(damage.items())[:DAMAGE_SHOWN_MAX]
+            ],
+        }
