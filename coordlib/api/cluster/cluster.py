@@ -469,12 +469,14 @@ class Cluster(ClusterBase):
         A view that follows the events of all streams. It runs in a `with` block. This alone sends nothing.
 
         Args:
-            name: Under it the cluster or the database keeps the position. Another name begins with the first event.
+            name: Under it the cluster or the database keeps the position. Another name, or another map, begins with the first
+                event. Projections with the same name take turns, so give each database its own name.
             handlers: A function for each type of events: `{Account.deposited: on_deposited}`. The type can also be a class or
                 a name. The function gets the event, and what `into` says.
             into: A function that connects with psycopg 3, PyMySQL or sqlite3: each event counts exactly once, and the functions
                 get a cursor. A map of this handle: the same, and they get the map. None: for side effects, at least once.
-            on_live: Called once, as soon as the view has all events, in the same transaction: to switch from an older view.
+            on_live: Called once, in a transaction, as soon as the view has all events that are older than a second: to switch
+                from an older view.
             timeout: Seconds for one transaction. One event must fit in it. The row locks of a frozen process last as long.
         """
         with fork.importing:

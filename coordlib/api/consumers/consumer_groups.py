@@ -115,6 +115,13 @@ def partition_of(stream: str) -> str:
     return str(crc32(stream.encode()) % PARTITIONS)
 
 
+def _text_of(error: Exception) -> str:
+    try:
+        return f"{error!a:.500}"
+    except Exception:  # of the application's `__repr__`
+        return type(error).__name__
+
+
 ALL: Final = tuple(map(str, range(PARTITIONS)))
 
 
@@ -391,7 +398,7 @@ class Worker:
                 self.current = None
         self._attempts[partition][event.position] = attempt
         if attempt >= group._attempts:
-            parked = {str(event.position): encode_value([event.stream, event.type, f"{failure!a:.500}"])}
+            parked = {str(event.position): encode_value([event.stream, event.type, _text_of(failure)])}
             if (yield from self._write_gen(group._parked, parked, [partition])):
                 log.error("consumer group %r has parked %r", group.name, event, exc_info=failure)
                 return True

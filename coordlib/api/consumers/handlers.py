@@ -12,7 +12,7 @@ from coordlib.api.streams.events import reader_of
 from coordlib.api.streams.stream import Event
 from coordlib.errors import FlavourError, UsageError
 
-__all__ = ["Handler", "Handlers", "call"]
+__all__ = ["Handler", "Handlers", "call", "check_handler"]
 
 Handler: TypeAlias = Callable[..., object]
 
@@ -23,13 +23,25 @@ def _not_awaited(handler: Handler) -> FlavourError:
     )
 
 
+def check_handler(handler: Handler, *, awaits: bool = False) -> None:
+    """Refuse a function whose body would never run."""
+    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+        raise UsageError(
+            f"{handler!r} has a `yield`, and nothing would iterate it. Use a function without one"
+        )
+    if inspect.iscoroutinefunction(handler) and not awaits:
+        raise _not_awaited(handler)
+
+
 def call(handler: Handler, *arguments: Any) -> None:
     """Call a plain function. Whatever it raises, it does not end a worker's thread."""
     try:
         result = handler(*arguments)
-    except (SystemExit, KeyboardInterrupt, CancelledError) as error:
-        if threading.current_thread() is threading.main_thread():
-            raise  # it may come from a signal, and it ends the program
+    except Exception:
+        raise
+    except BaseException as error:
+        if threading.current_thread() is threading.main_thread() or type(error).__name__ == "GreenletExit":
+            raise  # a signal may end the program, or gevent kills the worker
         raise RuntimeError(f"the function has raised {error!r}") from error
     if inspect.iscoroutine(result):
         result.close()
@@ -48,10 +60,15 @@ class Handlers:
         if not isinstance(handlers, Mapping) or not handlers or not all(map(callable, handlers.values())):
             raise UsageError(f"handlers is a dict with a function for each type of events; got {handlers!r}")
         for handler in handlers.values():
-            if inspect.iscoroutinefunction(handler) and not awaits:
-                raise _not_awaited(handler)
+            check_handler(handler, awaits=awaits)
         self.types = list(handlers)
-        self._by_name = {name: handler for kind, handler in handlers.items() for name in reader_of(kind)[0]}
+        self._by_name: dict[str, Handler] = {}
+        for kind, handler in handlers.items():
+            for name in reader_of(kind)[0]:
+                if self._by_name.setdefault(name, handler) != handler:
+                    raise UsageError(
+                        f"handlers has two functions for events of type {name!r}: make one of them"
+                    )
 
     def call(self, event: Event, *view: Any) -> None:
         call(self._by_name[event.type], event, *view)
@@ -66,3 +83,7 @@ class Handlers:
                 raise
             # Nobody has cancelled the worker, so it must not end.
             raise RuntimeError("the function has awaited something that was cancelled") from error
+        except (Exception, GeneratorExit, KeyboardInterrupt, SystemExit):
+            raise
+        except BaseException as error:
+            raise RuntimeError(f"the function has raised {error!r}") from error

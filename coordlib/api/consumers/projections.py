@@ -17,7 +17,7 @@ from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Any, Final, Protocol, cast
 
-from coordlib.api.consumers.handlers import Handler, Handlers, call
+from coordlib.api.consumers.handlers import Handler, Handlers, call, check_handler
 from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner, Worker, in_thread
 from coordlib.api.consumers.tables import DatabaseView, Mark, overtaken
 from coordlib.api.core.base import Node, deadline_of, look_gen
@@ -30,7 +30,14 @@ from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import Event
 from coordlib.api.streams.subscriptions import Subscription
 from coordlib.api.transactions.transaction import Options, Transaction
-from coordlib.errors import CoordError, FlavourError, RevisionCompacted, UsageError
+from coordlib.errors import (
+    ClusterClosed,
+    CoordError,
+    FlavourError,
+    ForkedError,
+    RevisionCompacted,
+    UsageError,
+)
 from coordlib.ops.request import Do, OpGen
 
 __all__ = ["AsyncProjection", "Projection"]
@@ -49,6 +56,9 @@ GROWTH_AFTER_FAILURE: Final = 1.1
 
 NOTE_SECONDS: Final = 1.0
 """While there are only events that the projection does not want, their position is stored so often."""
+
+LIVE_SECONDS: Final = 1.0
+"""While events keep coming, a view never has all of them. It is live when it is behind by no more than this."""
 
 LOCK_SECONDS: Final = 1.0
 """So long `close` may take while another process has the lock."""
@@ -101,11 +111,14 @@ class MapView:
         self._options = options
         self._node = node
         self._name = name
+        self._key = (
+            name if view is None else f"{name}@{view.name}"
+        )  # Disk: another map begins with the first event
         self._view = view
         self._marks: Map[str, list[Any]] = Map(node, "coordlib.projections")
 
     def read(self) -> Mark:
-        position, is_live = self._marks.get(self._name, Mark())
+        position, is_live = self._marks.get(self._key, Mark())
         return Mark(int(position), bool(is_live))
 
     def prepare(self) -> None:
@@ -116,7 +129,7 @@ class MapView:
             if self.read() != before:
                 raise overtaken(self._name)
             change(self._view)
-            self._marks.put(self._name, [storable(after.position), after.is_live], guard=grant)
+            self._marks.put(self._key, [storable(after.position), after.is_live], guard=grant)
 
     def close(self) -> None:
         """There is nothing to do."""
@@ -130,7 +143,7 @@ class NoView(MapView):
     def advance(self, before: Mark, after: Mark, change: Callable[..., object], grant: Grant) -> None:
         grant.ensure_held()
         change()
-        self._marks.put(self._name, [storable(after.position), after.is_live], guard=grant)
+        self._marks.put(self._key, [storable(after.position), after.is_live], guard=grant)
 
 
 class _ProjectionBase(Runner):
@@ -157,6 +170,8 @@ class _ProjectionBase(Runner):
             )
         if inspect.iscoroutinefunction(on_live):
             raise FlavourError("on_live is async, and nothing would await it. Use a plain function")
+        if on_live is not None:
+            check_handler(on_live)
         super().__init__(node, name)
         self._options = Options.of(timeout)
         self._timeout_seconds = self._blocked_seconds = self._options.timeout_ms / 1000
@@ -234,7 +249,8 @@ class _Worker:
         self._mark = Mark()
         self._events: list[Event] = []  # fetched, and not applied yet
         self._size, self._growth = 1, GROWTH  # of the next batch
-        self._noted = 0.0  # when the mark was last stored without events
+        self._noted = 0.0  # when the mark was last stored or read without events
+        self._newest = 0, -LIVE_SECONDS  # the position of the newest event, and when it was
 
     def stop(self) -> None:
         self.is_stopped = True
@@ -307,12 +323,23 @@ class _Worker:
         if self._events or self.is_stopped or self._own is None:
             return
         position, mark = subscription.position, self._mark
-        if projection._on_live and not mark.is_live and reaches(position, projection._newest()):
+        if projection._on_live and not mark.is_live and self._has_caught_up(position):
             self.current = "on_live"
             self._advance(grant, view, Mark(position, True), partial(call, projection._on_live))
-        elif position > mark.position and time.monotonic() - self._noted > NOTE_SECONDS:
-            self._advance(grant, view, Mark(position, mark.is_live), lambda *_: None)
+        elif time.monotonic() - self._noted > NOTE_SECONDS:
+            if position > mark.position:
+                self._advance(grant, view, Mark(position, mark.is_live), lambda *_: None)
+            elif projection._into is not None and view.read() != mark:  # somebody has reset the view
+                self._leave()
             self._noted = time.monotonic()
+
+    def _has_caught_up(self, position: int) -> bool:
+        newest, seen = self._newest
+        if not reaches(position, newest):
+            return False
+        now = time.monotonic()
+        self._newest = self._projection._newest(), now
+        return now - seen < LIVE_SECONDS or reaches(position, self._newest[0])
 
     def _advance(self, grant: Grant, view: View, mark: Mark, change: Callable[..., object]) -> None:
         view.advance(self._mark, mark, change, grant)
@@ -347,7 +374,13 @@ class _Worker:
         handlers = self._projection._handlers
         for event in events:
             self.current = event
-            handlers.call(event, *view)
+            try:
+                handlers.call(event, *view)
+            except (
+                ClusterClosed,
+                ForkedError,
+            ) as error:  # perhaps of another cluster: the runner checks its own
+                raise RuntimeError(f"the function has raised {error!r}") from error
 
 
 class Projection(_ProjectionBase, ThreadRunner):

@@ -30,6 +30,7 @@ from coordlib.errors import (
     ValueUnreadable,
     VersionConflict,
 )
+from coordlib.machine.limits import Limits
 from coordlib.ops.request import OpGen
 
 __all__ = ["Aggregate", "Aggregates", "AsyncAggregates", "methods_of", "replay"]
@@ -162,6 +163,13 @@ def replay(aggregate: A, events: Iterable[NewEvent | RecordedEvent]) -> A:
     return aggregate
 
 
+def _fits_well(events: list[NewEvent]) -> bool:
+    """Whether one append can have these events, with room for their metadata."""
+    limits = Limits()
+    size_bytes = sum(len(event.data) for event in events)
+    return len(events) <= limits.append_events_max and size_bytes <= limits.entry_size_bytes_max // 2
+
+
 class _State(NamedTuple):
     """An aggregate after an event of its stream."""
 
@@ -255,6 +263,8 @@ class _AggregatesBase(Generic[A]):
         aggregate._refusal = _LOADED
         if aggregate._caused:
             events = [*aggregate._snapshot, *aggregate._caused]
+            if not _fits_well(events):
+                events = aggregate._caused  # a smaller append takes the snapshot
             aggregate.version, aggregate.position = yield from streams_of(
                 self._shard(aggregate.id)
             ).append_gen(self._stream(aggregate.id), aggregate.version, events, None, metadata or {})

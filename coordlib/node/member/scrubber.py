@@ -163,7 +163,9 @@ class Scrubber:
         if file not in storage.damage:
             self._end_repair(file)
             self._repaired += 1
-            self._out.say(logging.INFO, "events.repaired", f"repaired the file that begins with event number {file}")
+            self._out.say(
+                logging.INFO, "events.repaired", f"repaired the file that begins with event number {file}"
+            )
         elif wanted:
             peer = next((name for name in self._peers() if name not in repair.asked), None)
             if peer is None:

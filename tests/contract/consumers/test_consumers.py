@@ -14,6 +14,7 @@ import coordlib
 from coordlib.api.consumers import runner
 from coordlib.api.consumers.consumer_groups import Worker
 from coordlib.testing import Simulation
+from tests.contract.streams.test_aggregates import Account
 
 
 def pay(cluster: coordlib.Cluster, *orders: int) -> int:
@@ -225,6 +226,28 @@ async def test_a_function_that_awaits_something_cancelled_has_failed(cluster: co
         assert [parked.position for parked in await group.parked()] == [1]
 
 
+class Interrupt(BaseException):
+    """As the Timeout of gevent."""
+
+
+class Unprintable(Exception):
+    def __repr__(self) -> str:
+        raise AttributeError
+
+
+@pytest.mark.refused_on("etcd")
+@pytest.mark.parametrize("error", [Interrupt, Unprintable])
+def test_any_error_of_a_function_parks_its_event(
+    cluster: coordlib.Cluster, error: type[BaseException]
+) -> None:
+    def fail(event: coordlib.Event) -> None:
+        raise error
+
+    with cluster.consumer_group("mails", {"Paid": fail}, attempts=1) as group:
+        assert group.wait(pay(cluster, 1))
+        assert [error.__name__ in parked.error for parked in group.parked()] == [True]
+
+
 @pytest.mark.refused_on("etcd")
 @pytest.mark.threads_only("the worker is a thread")
 def test_a_closed_worker_ends_although_its_handle_starts_again(cluster: coordlib.Cluster) -> None:
@@ -248,6 +271,8 @@ def test_a_closed_worker_ends_although_its_handle_starts_again(cluster: coordlib
     ("how", "text"),
     [
         ({"handlers": {}}, "a function for each type"),
+        ({"handlers": {"Paid": lambda event: (yield)}}, "nothing would iterate it"),
+        ({"handlers": {"Account.deposited": print, Account.deposited: id}}, "two functions"),
         ({"attempts": 0}, "attempts is"),
         ({"after": None}, "after is"),
         ({"retry_delay": -1}, "retry_delay"),

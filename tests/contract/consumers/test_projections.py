@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import coordlib
-from coordlib import Aggregates
+from coordlib import Aggregates, Stream
 from coordlib.api.consumers import projections as module
 from coordlib.api.consumers.tables import DatabaseView, Mark
 from coordlib.errors import UsageError
@@ -211,6 +211,51 @@ def test_a_new_view_is_built_beside_the_old_one_and_switched(
             assert new.wait(deposit(accounts, 1))
     assert calls == [300]
     assert balances(connect, "present") == {"Account-alice": 302}
+
+
+@pytest.mark.refused_on("etcd")
+def test_a_view_becomes_live_although_events_keep_coming(cluster: coordlib.Cluster, connect: Any) -> None:
+    """Each event causes the next one, so the view never has all of them."""
+    ticks, is_live = Stream(cluster._node, "ticks"), threading.Event()  # the function runs on a thread
+    cluster.stream("ticks").append(("Tick", {}))
+    handlers = {"Tick": lambda event, view: ticks.append(("Tick", {}))}
+    projection = cluster.projection("ticks", handlers, into=connect, on_live=lambda view: is_live.set())
+    with projection:
+        until(is_live.is_set)
+
+
+@pytest.mark.refused_on("etcd")
+def test_a_view_that_is_reset_is_rebuilt_without_a_new_event(
+    cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "NOTE_SECONDS", 0)
+    with cluster.projection("balances", {Account.deposited: deposited}, into=connect) as projection:
+        assert projection.wait(position := deposit(accounts, 5))
+        with closing(connect()) as connection:
+            connection.executescript("BEGIN; DELETE FROM balances; DELETE FROM coordlib_projections; COMMIT")
+        assert projection.wait(position)
+    assert balances(connect) == {"Account-alice": 5}
+
+
+@pytest.mark.refused_on("etcd")
+def test_another_map_gets_all_events_under_the_same_name(cluster: coordlib.Cluster) -> None:
+    position = cluster.stream("order-1").append(("Paid", {})).position
+    for name in ("old", "new"):
+        with cluster.projection("p", {"Paid": lambda _, view: view.add("n", 1)}, into=cluster.map(name)) as p:
+            assert p.wait(position)
+        assert cluster.map(name).get("n") == 1
+
+
+@pytest.mark.refused_on("etcd")
+def test_the_end_of_another_cluster_does_not_end_a_projection(cluster: coordlib.Cluster) -> None:
+    errors = [coordlib.ClusterClosed("another one")]
+
+    def handle(event: coordlib.Event) -> None:
+        if errors:
+            raise errors.pop()
+
+    with cluster.projection("mails", {"Paid": handle}) as projection:
+        assert projection.wait(cluster.stream("order-1").append(("Paid", {})).position)
 
 
 @pytest.mark.refused_on("etcd")

@@ -248,6 +248,16 @@ def test_a_snapshot_is_written_every_n_events(cluster: coordlib.Cluster, reads: 
 
 
 @pytest.mark.refused_on("etcd")
+def test_a_snapshot_does_not_make_an_append_too_large(cluster: coordlib.Cluster) -> None:
+    accounts = cluster.aggregates(Account, snapshot_every=1)
+    for count in (1, 4):
+        with accounts.edit("alice") as account:
+            for _ in range(count):
+                account.deposited(1, "x" * 900_000)
+    assert account.version == 5
+
+
+@pytest.mark.refused_on("etcd")
 def test_a_cached_state_catches_up(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], reads: list[int]
 ) -> None:

@@ -24,7 +24,7 @@ class _ConsumerGroup(consumers._GroupBase):
     """Its function is an operation."""
 
     def __init__(self, worker: Worker, type: str, after: int, call: Callable[[Event], OpGen[None]]) -> None:
-        super().__init__(worker.process, "mails", {type: call}, after=after, attempts=2)
+        super().__init__(worker.process, "mails", {type: id}, after=after, attempts=2)
         self._call = call
 
     def _call_gen(self, event: Event) -> OpGen[None]:
