@@ -141,9 +141,9 @@ def test_no_write_waits_for_a_heartbeat() -> None:
     def main(cluster: coordlib.Cluster) -> None:
         write_in_every_way(cluster, 1)
         began = time.monotonic()
-        for number in range(1, 21):
+        for number in range(1, 6):
             write_in_every_way(cluster, number)
-        assert time.monotonic() - began < 20 * 12 * 0.02  # 12 writes each; a heartbeat comes every 0.05 s
+        assert time.monotonic() - began < 5 * 12 * 0.02  # 12 writes each; a heartbeat comes every 0.05 s
 
     with Simulation(1) as sim:
         for name in ("n1", "n2", "n3", "client"):

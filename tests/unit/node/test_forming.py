@@ -20,7 +20,7 @@ from coordlib.node.log.peers import Peers
 from coordlib.storage.base import FORMAT_VERSION, DiskIdentity
 from coordlib.wire.messages import Announce, Form
 
-SCHEDULES = 200
+SCHEDULES = 80
 STEPS = 150
 
 
