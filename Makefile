@@ -40,7 +40,7 @@ CELLS ?= $(or $(LOG),$(if $(SHARDS),shards))
 test: $(CORE)
 	$(RUN) -m pytest --numprocesses $(WORKERS) --dist worksteal -m "not slow" $(if $(CELLS),--cells $(CELLS) tests/contract) $(ARGS)
 
-# The tests that take many seconds each: real servers and browsers.
+# The tests that take many seconds each: real servers, browsers, and long runs under faults.
 test-slow: $(CORE)
 	$(RUN) -m pytest --numprocesses $(WORKERS) --dist worksteal -m slow
 

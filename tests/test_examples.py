@@ -85,6 +85,7 @@ def by_time(program: str) -> list[str]:
     return re.findall(r"^\w.*\n((?:  .*\n)+)", run(program), flags=re.M)
 
 
+@pytest.mark.slow
 def test_feature_flags_are_served_in_a_cut_off_data_centre() -> None:
     """The third member answers with its old flags, and with the new ones when it is back."""
     connected, cut_off, back = by_time("feature_flags.py")

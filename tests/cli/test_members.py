@@ -14,6 +14,7 @@ from tests.cli.conftest import Members, free_endpoint
 from tests.programs import until
 
 
+@pytest.mark.slow
 def test_an_operator_changes_the_members(
     three: Members, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

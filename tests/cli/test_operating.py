@@ -109,6 +109,7 @@ def test_every_damage_of_a_file_is_noticed_before_it_is_used(tmp_path: Path) -> 
                 read_backup(str(path))
 
 
+@pytest.mark.slow
 def test_a_repair_is_refused_until_a_majority_is_lost(three: Members, command: Command) -> None:
     assert command(three, "a", "transfer", "a") == "a leads\n"
     fill(three.clusters["a"])

@@ -13,6 +13,8 @@ import pytest
 
 from tests.faults.rig.workspace import members_in
 
+pytestmark = pytest.mark.slow
+
 COMMAND = (sys.executable, "-m", "tests.faults.rig", "--network", "proxy", "--minutes", "0.01")
 RUNS: dict[str, tuple[str, ...]] = {
     # A seed with a short pause.
@@ -100,7 +102,6 @@ def test_a_power_cut_finds_an_fsync_that_does_nothing(runs: dict[str, _Done]) ->
     assert "was acknowledged to" in text
 
 
-@pytest.mark.slow
 def test_a_child_that_keeps_the_lease_of_its_parent_mints_duplicates(tmp_path: Path) -> None:
     arguments = ("--workload", "ids", "--faults", "fork-client", "--sabotage", "fork-keeps-lease")
     command = [*COMMAND, *arguments, "--dir", str(tmp_path)]

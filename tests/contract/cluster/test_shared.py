@@ -327,6 +327,7 @@ def test_a_member_on_a_thread_stays_down_after_a_failed_write(
     assert "restart this process" in cluster.stats()["problems"][0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("whose", ["leader", "follower"])
 def test_an_application_goes_on_while_its_member_hangs(make_trio: Callable[..., Trio], whose: str) -> None:
     """As it does when its disk hangs. A new worker starts, too."""

@@ -289,6 +289,7 @@ def test_a_plain_cluster_refuses_an_async_function() -> None:
         coordlib.local().consumer_group("mails", {"Paid": asyncio.sleep})
 
 
+@pytest.mark.slow
 @pytest.mark.coordlib(seeds=2, faults="all", session_ttl=3)
 def test_each_stream_is_handled_in_order_under_faults(sim: Simulation) -> None:
     """The real threads, in processes that pause, die and lose their connections."""

@@ -44,6 +44,7 @@ def check(cluster: coordlib.Cluster, found: list[Any]) -> None:
     found += [{f"Account-{a.id}": a.balance for a in accounts if a.version}, cluster.map("totals").snapshot()]
 
 
+@pytest.mark.slow
 @pytest.mark.coordlib(seeds=2, faults="all", session_ttl=3)
 def test_each_event_counts_once(sim: Simulation) -> None:
     """In the aggregates, and in a map that a projection keeps. Every acknowledged deposit is in both."""

@@ -231,6 +231,7 @@ def test_minting_too_fast_waits_and_then_fails() -> None:
     assert "Mint less" in str(refused[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_no_id_comes_twice_under_faults(seed: int) -> None:
     """Crashes, cuts, pauses, bad disks and wrong clocks, with few workers and short windows."""

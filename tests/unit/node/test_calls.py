@@ -762,6 +762,7 @@ def test_a_cluster_without_calls_sends_no_messages_for_them() -> None:
             assert not any(calls.sizes.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_every_call_has_a_correct_outcome_under_faults(seed: int) -> None:
     """

@@ -115,9 +115,8 @@ def test_all_members_are_exchanged_without_a_pause(tuning: Tuning) -> None:
         assert site.fatal == []
 
 
-@pytest.mark.parametrize(
-    "victim", ["n1", *(pytest.param(name, marks=pytest.mark.slow) for name in ("n2", "n3", "n4"))]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("victim", ["n1", "n2", "n3", "n4"])
 def test_no_single_death_during_a_change_costs_the_quorum(victim: str) -> None:
     """Three become five, and five three, without the leader n1. One member is killed after each entry in turn."""
     for entries in range(1, 100):

@@ -210,6 +210,7 @@ def test_a_torn_write_stays_cut_although_the_fsync_of_the_cut_has_failed() -> No
         "unlink",
     ],
 )
+@pytest.mark.slow
 def test_a_start_on_a_full_disk_says_so_and_can_be_repeated(operation: str) -> None:
     """Whatever the last process has left, and whichever call finds the disk full."""
     total = SimulatedFileSystem()

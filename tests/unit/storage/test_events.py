@@ -83,6 +83,7 @@ def event(position: int) -> bytes:
     return make_event(position, position * 7919 % 300)
 
 
+@pytest.mark.slow
 def test_a_crash_before_any_effect_loses_no_event_of_a_snapshot() -> None:
     """Stop the machine, or the process alone, before each write, sync, create and unlink."""
     for crash_at in range(400):

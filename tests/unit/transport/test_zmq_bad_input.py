@@ -52,6 +52,7 @@ with cluster:
 """
 
 
+@pytest.mark.slow
 def test_strangers_who_hold_connections_stop_nobody(tmp_path: Path) -> None:
     """
     They open 400 a second, and hold more than the process can have. The log opens new files, and clients connect.
