@@ -174,3 +174,43 @@ def test_celery_may_replace_its_workers(tmp_path: Path) -> None:
     with serving(command, tmp_path) as server:
         assert sorted(server.visits()) == list(range(1, 21))
         server.stop()
+
+
+MANAGE = """
+import sys
+from django.conf import settings
+from django.core.management import execute_from_command_line
+
+settings.configure(DEBUG=True, ROOT_URLCONF="urls", WSGI_APPLICATION="wsgi.application")
+import shop  # also in the process of the autoreloader, as models are
+execute_from_command_line(sys.argv)
+"""
+
+HOSTING = """
+cluster.start(wait=False)
+cluster.participant("shop")(type("Shop", (), {"visit": staticmethod(visit)}))
+"""
+
+RELOADING = """
+import os
+from shop import cluster
+
+cluster.start()
+host, number = map(int, cluster.service("shop").visit().split())
+print("visit", number, host == os.getpid(), flush=True)
+cluster.close()
+os._exit(3 if number == 1 else 0)  # with 3, the autoreloader starts the server again
+"""
+
+
+@pytest.mark.slow
+def test_runserver_hosts_services_and_keeps_a_local_cluster_over_a_reload(tmp_path: Path) -> None:
+    files = {"manage": MANAGE, "shop": APPLICATION + HOSTING, "wsgi": RELOADING, "urls": "urlpatterns = []"}
+    for name, text in files.items():
+        (tmp_path / f"{name}.py").write_text(text)
+    environment = {"PYTHONPATH": f"{HERE}{os.pathsep}{HERE / 'transports'}", "COORDLIB_LOCAL_DIR": "local"}
+    command = [sys.executable, "manage.py", "runserver"]
+    lines = subprocess.check_output(
+        command, cwd=tmp_path, env=environment, text=True, timeout=100
+    ).splitlines()
+    assert [line for line in lines if line.startswith("visit")] == ["visit 1 True", "visit 2 True"]

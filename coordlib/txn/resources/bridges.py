@@ -13,12 +13,16 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Self
 
-import psycopg
+from coordlib.txn.resources.common import CONNECT_S, missing_driver
+
+try:
+    import psycopg
+except ImportError as exc:  # pragma: no cover - the test environment has it
+    raise missing_driver(__name__, "psycopg 3 (also with asyncpg)", "postgresql") from exc
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 from sqlalchemy.util import await_only, greenlet_spawn
 
-from coordlib.txn.resources.common import CONNECT_S
 from coordlib.txn.resources.postgresql import PostgreSQL
 
 __all__ = ["BridgedPostgreSQL"]
