@@ -60,7 +60,7 @@ class BranchFailed(Exception):
     A vote of NO: the branch is not committed. It has rolled back, or does so when its connection closes.
 
     Attributes:
-        for_caller: An error of an ORM that the commit raises instead of TransactionAborted, as the ORM's own commit would.
+        for_caller: An error that the commit raises instead of TransactionAborted, such as the one of an ORM's own commit.
     """
 
     for_caller: Exception | None = None

@@ -17,7 +17,7 @@ from coordlib.api.consumers.projections import AsyncProjection
 from coordlib.api.core.base import AsyncBlock
 from coordlib.api.core.codec import Codec
 from coordlib.api.core.routing import shard_for
-from coordlib.api.core.values import K, V
+from coordlib.api.core.values import NOT_GIVEN, K, V
 from coordlib.api.core.write_buffer import enclosing
 from coordlib.api.ids import AsyncIds, Generators
 from coordlib.api.locks.cache import AsyncKeptLock
@@ -77,7 +77,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
                 raise
             await asyncio.to_thread(self._node.register_due)
 
-    async def close(self, *, timeout: float | None = None) -> None:
+    async def close(self, *, timeout: float | None = NOT_GIVEN) -> None:
         """See `Cluster.close`."""
         await asyncio.shield(asyncio.to_thread(self._node.close, timeout))
 

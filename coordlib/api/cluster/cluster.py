@@ -25,6 +25,7 @@ from coordlib import fork
 from coordlib.api.cluster.base import ClusterBase
 from coordlib.api.cluster.signals import stopped_by_signals
 from coordlib.api.core.routing import shard_for
+from coordlib.api.core.values import NOT_GIVEN
 from coordlib.api.locks.cache import KeptLock
 from coordlib.api.locks.grants import GrantCallback
 from coordlib.api.locks.kinds import RLock, RWLock, Semaphore
@@ -98,7 +99,7 @@ class Cluster(ClusterBase):
                 raise
             self._node.register_due()
 
-    def close(self, *, timeout: float | None = None) -> None:
+    def close(self, *, timeout: float | None = NOT_GIVEN) -> None:
         """
         Release all locks, and stop the handle. Idempotent. If it is interrupted, call it again.
 
@@ -110,7 +111,7 @@ class Cluster(ClusterBase):
 
         Args:
             timeout: Seconds for all of it. Then the handle stops in any case. By default 25 for the services, and 5 for
-                the session.
+                the session. None: no limit.
 
         Raises:
             ConfigError: The timeout is no number of seconds. Nothing was closed.
@@ -307,7 +308,8 @@ class Cluster(ClusterBase):
         Decorate a function, `def` or `async def`, to run only in the process that leads the election `name`.
 
         In other processes a call returns None. If nobody leads, the caller's process becomes the leader, and stays it. Each
-        call asks the cluster first, and may raise NoQuorum. A later loss of the leadership does not stop the function.
+        call asks the cluster first, and may raise NoQuorum. A later loss of the leadership does not stop the function, but its
+        transactions no longer commit.
         """
         with fork.importing:
             from coordlib.api.recipes.elections import LeaderOnly

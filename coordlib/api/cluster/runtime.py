@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
 from coordlib import fork
 from coordlib.api.core.base import AnyPart, Background, LastingPart, Node, NodeDriver, Part
 from coordlib.api.core.routing import Router, sender
+from coordlib.api.core.values import NOT_GIVEN
 from coordlib.api.locks.grants import Grant, GrantCallbacks
 from coordlib.backoff import backoff
 from coordlib.config import ClientSettings, Timing, milliseconds
@@ -51,6 +52,7 @@ L = TypeVar("L", bound=LastingPart)
 log = logging.getLogger("coordlib")
 _CLOSED: Final = "this handle was closed, or this process is ending; call start() if it goes on"
 CLOSE_TIMEOUT_SECONDS: Final = 5.0
+NO_LIMIT_SECONDS: Final = 365 * 86400.0
 DRAIN_SECONDS: Final = 25.0
 """How long `close` waits for the work of services. With the time above, it fits the 30 s of gunicorn and Kubernetes."""
 
@@ -418,7 +420,7 @@ class ClusterNode:
         """`launch`, because the application has asked for it: also after `close`, and with the services that were held back."""
         runtime = self._current()
         if runtime.is_closed:
-            self.close(None)  # the first one may have been interrupted
+            self.close()  # the first one may have been interrupted
             with runtime.lock:
                 if self._runtime is runtime:
                     for shard in reversed(self.shards):
@@ -514,14 +516,16 @@ class ClusterNode:
             log.warning("not ready: %s", error, extra={"event": "node.not-ready"})
             return False
 
-    def close(self, timeout: float | None) -> None:
+    def close(self, timeout: float | None = NOT_GIVEN) -> None:
         """Drain and close all parts, within the timeout, and stop the node. After an interrupt, another call does the rest."""
-        timeout_ms = milliseconds(CLOSE_TIMEOUT_SECONDS if timeout is None else timeout, "timeout", low=0)
+        is_given = timeout is not NOT_GIVEN
+        seconds = NO_LIMIT_SECONDS if timeout is None else timeout if is_given else CLOSE_TIMEOUT_SECONDS
+        timeout_ms = round(seconds * 1000) if timeout is None else milliseconds(seconds, "timeout", low=0)
         runtime = self._current(may_raise=False)  # the parent closes its own
-        drained_ms = self._drain(runtime, DRAIN_SECONDS if timeout is None else DRAIN_SHARE * timeout)
+        drained_ms = self._drain(runtime, DRAIN_SHARE * seconds if is_given else DRAIN_SECONDS)
         driver = runtime.driver
         if driver is not None and not runtime.has_stopped:
-            deadline_ms = self.clock() + timeout_ms - (0 if timeout is None else drained_ms)
+            deadline_ms = self.clock() + timeout_ms - (drained_ms if is_given else 0)
 
             router = Router(self, lambda: self)
 
@@ -552,15 +556,15 @@ class ClusterNode:
         return self.clock() - began_ms
 
 
-def _at_exit(close: Callable[[None], None]) -> Callable[[], object]:
+def _at_exit(close: Callable[[], None]) -> Callable[[], object]:
     """Let this process call `close` at its end. The returned function takes that back."""
     process = sys.modules.get("multiprocessing.process")
     if process is None or process.parent_process() is None:
-        atexit.register(close, None)
+        atexit.register(close)
         return partial(atexit.unregister, close)
     from multiprocessing.util import Finalize  # a child of it does not call the functions of `atexit`
 
-    return Finalize(None, close, (None,), exitpriority=-1).cancel
+    return Finalize(None, close, exitpriority=-1).cancel
 
 
 @cache

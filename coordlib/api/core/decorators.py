@@ -33,6 +33,10 @@ def check_function(function: Callable[..., Any], example: str, *, needs_async: b
         UsageError: It is no function.
         FlavourError: It is a generator, or a plain function that would block the event loop.
     """
+    if inspect.isclass(function) and inspect.getmembers(function, inspect.isfunction):
+        raise UsageError(
+            f"{function.__name__} is a class, whose methods would not be protected: decorate each method"
+        )
     if not callable(function):
         raise UsageError(f"this decorates a function; got {function!r}. Write it like {example}")
     called = function

@@ -13,7 +13,7 @@ from __future__ import annotations
 import sys
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextvars import ContextVar, Token
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -187,6 +187,23 @@ def scan_gen(
     raise AssertionError("unreachable")
 
 
+class Savepoint:
+    """
+    The writes of a transaction at an earlier moment.
+
+    Attributes:
+        has_other_work: A task that is not inside of the savepoint has changed the transaction since then.
+    """
+
+    def __init__(self, *writes: dict[Any, Any]) -> None:
+        self.writes = [dict(each) for each in writes]
+        self.has_other_work = False
+
+
+_savepoints: ContextVar[Iterable[Savepoint]] = ContextVar("coordlib_savepoints", default=())
+"""The savepoints that this context has begun, as long as their blocks refer to them."""
+
+
 class WriteBuffer:
     """
     One transaction's view of the replicated state. For one thread or task at a time.
@@ -210,6 +227,7 @@ class WriteBuffer:
         self.expires_ms = FOREVER_MS  # the end of the transaction's timeout
         self.shard = node  # of its names, as soon as it has one
         self.turn: Turn | None = None  # only of a decorated function
+        self.savepoints: set[Savepoint] = set()  # that have not ended
         self._subject: Part | None = None  # of the conflict that a read has met
         self._node = node
         self._why_read_only = why_read_only
@@ -416,11 +434,13 @@ class WriteBuffer:
         self.check_open()
         if self.is_read_only:
             raise UsageError(self._why_read_only)
+        self.note_change()
         if guard is not None:
             self._guards[guard] = None
 
     def guard(self, guard: tuple[bytes, int]) -> None:
         self.check_open()
+        self.note_change()
         self._guards[guard] = None
 
     def release(self, lock: bytes, sequence: int, session: int) -> None:
@@ -451,12 +471,23 @@ class WriteBuffer:
 
     # -- savepoints and the end
 
-    def save(self) -> Any:
-        return dict(self._writes), dict(self._expiries), dict(self._guards), dict(self._parts)
+    def save(self) -> Savepoint:
+        """Begin a savepoint. To end it, remove it from `savepoints`."""
+        savepoint = Savepoint(self._writes, self._expiries, self._guards, self._parts)
+        _savepoints.set(weakref.WeakSet([savepoint, *_savepoints.get()]))
+        self.savepoints.add(savepoint)
+        return savepoint
 
-    def restore(self, saved: Any) -> None:
+    def restore(self, savepoint: Savepoint) -> None:
         """Undo the writes since `save`. Reads stay, and stay conditions of the commit."""
-        self._writes, self._expiries, self._guards, self._parts = (dict(part) for part in saved)
+        self._writes, self._expiries, self._guards, self._parts = savepoint.writes
+        self.note_change()
+
+    def note_change(self) -> None:
+        """The caller changes something that a savepoint would undo. A thread with `tx.map` counts as inside of them all."""
+        if self.savepoints and current_transaction.get() is not None:
+            for savepoint in self.savepoints.difference(_savepoints.get()):
+                savepoint.has_other_work = True
 
     @property
     def is_used(self) -> bool:

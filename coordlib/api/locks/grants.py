@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
@@ -337,7 +337,9 @@ class GrantCallbacks:
 
 def _call_back(callback: GrantCallback, grant: Grant) -> None:
     try:
-        callback(grant)
+        if isinstance(result := callback(grant), Coroutine):
+            result.close()
+            raise FlavourError("it returned a coroutine, which has not run: callbacks are called on a thread")
     except BaseException:
         log.exception("lock %r: the callback failed", grant.name, extra={"event": "lock.callback-failed"})
 

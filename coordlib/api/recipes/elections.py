@@ -9,9 +9,9 @@ Invariant: the tokens of the announcements of an election never fall.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
-from typing import Any, ClassVar, Final, NamedTuple, ParamSpec, TypeVar, overload
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, ClassVar, Final, Literal, NamedTuple, ParamSpec, TypeVar, overload
 
 from coordlib.api.core.base import AsyncBlock, Node, Token, ask_gen
 from coordlib.api.core.blocks import watched_exit
@@ -20,7 +20,7 @@ from coordlib.api.core.decorators import check_function, check_result
 from coordlib.api.core.guards import guard_of
 from coordlib.api.core.routing import shard_for
 from coordlib.api.locks.grants import Grant, GrantCallback, cancel_task, check_callback
-from coordlib.api.locks.holds import Hold
+from coordlib.api.locks.holds import Hold, Holds
 from coordlib.api.locks.lock import AsyncLock, Lock, _Attempt, _LockBase
 from coordlib.api.maps.backends import ReplicatedMap, encode_ttl
 from coordlib.api.recipes.prefixes import AsyncObserver, EphemeralKey, Items, KeyPrefix, Observer
@@ -35,7 +35,7 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine.locks import Locks
-from coordlib.ops.request import OpGen
+from coordlib.ops.request import OpGen, Pause
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncElection", "Election", "Leader", "LeaderOnly", "once_per_gen"]
@@ -43,6 +43,8 @@ __all__ = ["AsyncElection", "Election", "Leader", "LeaderOnly", "once_per_gen"]
 P = ParamSpec("P")
 T = TypeVar("T")
 _LEADER: Final = "leader"
+_LOOKS_MAX: Final = 200
+_LOOK_PAUSE_SECONDS: Final = 0.01
 
 
 class Leader(NamedTuple):
@@ -180,12 +182,19 @@ class _ElectionBase:
             return None  # an announcement may outlast its grant for a moment
         return leader
 
-    def _leads_here_gen(self) -> OpGen[bool | None]:
-        """Whether any candidate of this process leads. None: nobody leads."""
-        node = self._node
-        holder, *_ = yield from ask_gen(node, RequestKind.QUERY, Locks.info.encode(self._lock.name.encode()))
-        view = node.driver.view
-        return None if holder is None else holder[0] == view.session_id and view.is_valid(node.clock())
+    def _leadership_gen(self) -> OpGen[Grant | Literal[False] | None]:
+        """The grant of the candidate of this process that leads. False: another one leads. None: nobody leads."""
+        node, body = self._node, Locks.info.encode(self._lock.name.encode())
+        for _ in range(_LOOKS_MAX):
+            holder, *_ = yield from ask_gen(node, RequestKind.QUERY, body)
+            view = node.driver.view
+            if holder is None or holder[0] != view.session_id:
+                return None if holder is None else False
+            for grant in list(view.grants.values()):
+                if grant.name == self._lock.name and grant._holds:
+                    return False if grant.lost or grant._is_left else grant
+            yield Pause(_LOOK_PAUSE_SECONDS)  # another thread or task is just winning, or resigning
+        return False
 
 
 class Election(_ElectionBase):
@@ -325,21 +334,21 @@ class LeaderOnly:
         self._node = node = shard_for(node, name)
         self._name = plain_name(name)
         self._is_async = is_async
-        self._leads_here_gen = Election(node, name)._leads_here_gen
+        self._leadership_gen = Election(node, name)._leadership_gen
 
-    def _leads(self) -> bool | None:
-        leads = self._node.run(self._leads_here_gen())
-        if leads is None:
+    def _lead(self) -> Grant | None:
+        grant = self._node.run(self._leadership_gen())
+        if grant is None:
             Election(self._node, self._name).campaign(blocking=False)
-            leads = self._node.run(self._leads_here_gen())  # another thread of this process may have won
-        return leads
+            grant = self._node.run(self._leadership_gen())  # another thread of this process may have won
+        return grant or None
 
-    async def _aleads(self) -> bool | None:
-        leads = await self._node.arun(self._leads_here_gen())
-        if leads is None:
+    async def _alead(self) -> Grant | None:
+        grant = await self._node.arun(self._leadership_gen())
+        if grant is None:
             await AsyncElection(self._node, self._name).campaign(blocking=False)
-            leads = await self._node.arun(self._leads_here_gen())
-        return leads
+            grant = await self._node.arun(self._leadership_gen())
+        return grant or None
 
     @overload
     def __call__(
@@ -354,17 +363,32 @@ class LeaderOnly:
 
             @functools.wraps(function)
             async def awrapper(*args: Any, **kwargs: Any) -> Any:
-                return (
-                    check_result(function, await function(*args, **kwargs)) if await self._aleads() else None
-                )
+                if (grant := await self._alead()) is None:
+                    return None
+                with _holding(grant):
+                    return check_result(function, await function(*args, **kwargs))
 
             return awrapper
 
         @functools.wraps(function)
         def wrapper(*args: Any, **kwargs: Any) -> Any:
-            return check_result(function, function(*args, **kwargs)) if self._leads() else None
+            if (grant := self._lead()) is None:
+                return None
+            with _holding(grant):
+                return check_result(function, function(*args, **kwargs))
 
         return wrapper
+
+
+@contextmanager
+def _holding(grant: Grant) -> Iterator[None]:
+    """A further block of the grant. So the transactions in it check the grant, and a resignation waits for its end."""
+    hold = Hold(Holds(grant.name, counts=False), None, is_block=True)
+    try:
+        hold.begin(grant)
+        yield
+    finally:
+        hold.abandon()
 
 
 def once_per_gen(node: Node, name: str, seconds: float) -> OpGen[bool]:

@@ -196,6 +196,8 @@ class Coordinator:
         """Whether another transaction had changed or locked the same data. Then a second run may succeed."""
         if isinstance(error, IndeterminateError):
             return False  # it may have committed: a second run could do it twice
+        if isinstance(error, BaseExceptionGroup):  # of a TaskGroup, whose other tasks may fail as a result
+            return error.subgroup(IndeterminateError) is None and any(map(self.is_conflict, error.exceptions))
         resources = list(self.resources.values())
         cause: BaseException | None = error
         for _ in range(8):

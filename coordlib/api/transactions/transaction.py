@@ -20,7 +20,7 @@ import logging
 import operator
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Final, NamedTuple, Self, TypedDict, TypeVar, cast, overload
 
 from coordlib import fork
@@ -273,11 +273,12 @@ class _TransactionBase:
 
     def _doom_by_inner(self, error: BaseException) -> None:
         """An exception left an inner block. Its work may be half done, so the outer transaction must not commit."""
-        try:
+        self._doom_if_active(f"an inner block raised {type(error).__name__}")
+
+    def _doom_if_active(self, reason: str) -> None:
+        with suppress(UsageError):
             record = self._active
-        except UsageError:
-            return  # it has ended
-        record.doomed = record.doomed or f"an inner block raised {type(error).__name__}"
+            record.doomed = record.doomed or reason
 
     def guard(self, grant: Guard) -> None:
         """
@@ -328,19 +329,24 @@ class _TransactionBase:
         A block that can fail alone. An exception that leaves it undoes its changes of replicated state, drops its hooks,
         and is raised.
 
-        It has no effect on databases: use their own savepoints.
+        It has no effect on databases: use their own savepoints. If a task outside of it has written meanwhile, the exception
+        dooms the transaction, because that work is undone, too.
         """
         buffer = self._open_buffer
-        saved = buffer.save()
+        savepoint = buffer.save()
         lists: list[list[Any]] = [self._outermost._holds, *self._outermost._hooks.values()]
         counts = [len(items) for items in lists]
         try:
             yield
         except BaseException:
-            buffer.restore(saved)
+            buffer.restore(savepoint)
             for items, count in zip(lists, counts, strict=True):
                 del items[count:]
+            if savepoint.has_other_work:
+                self._doom_if_active("a savepoint has undone the work of a task that ran beside it")
             raise
+        finally:
+            buffer.savepoints.discard(savepoint)
 
     def before_commit(self, hook: Hook) -> None:
         """Called at the end of the outermost block. It may still read and write. If it raises, the transaction aborts."""
@@ -361,7 +367,10 @@ class _TransactionBase:
 
     def _add_hook(self, when: str, hook: Hook) -> None:
         self._active  # noqa: B018  # raises if it has ended
+        if not callable(hook) or inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):
+            raise UsageError(f"{when}() takes a function without `yield`, which it calls later; got {hook!r}")
         self._outermost._keep_hook(when, hook)
+        cast(WriteBuffer, self._outermost._buffer).note_change()
 
     def _keep_hook(self, when: str, hook: Hook) -> None:
         self._hooks[when].append(hook)
@@ -700,6 +709,11 @@ class _TransactionBase:
         """Call the hooks for the outcome; none if it is not known. They are no longer in the transaction."""
         if record.outcome is not None:
             yield from self._run_hooks_gen("on_commit" if record.outcome is State.COMMITTED else "on_abort")
+        elif self._hooks["on_commit"] or self._hooks["on_abort"]:
+            log.warning(
+                "the hooks of a transaction are not called, because its outcome is not known yet",
+                extra={"event": "transaction.hook-failed"},
+            )
 
     def _run_hooks_gen(self, when: str) -> OpGen[None]:
         for hook in self._hooks.get(when, ()):
@@ -800,7 +814,12 @@ class Transaction(_TransactionBase):
         run(self._driver, end)
 
     def _call_hook_gen(self, hook: Hook) -> OpGen[None]:
-        yield Do(hook)  # with `async with`, on a thread: it may block
+        result = yield Do(hook)  # with `async with`, on a thread: it may block
+        if inspect.iscoroutine(result):
+            result.close()
+            raise FlavourError(
+                "a hook of a plain transaction returned a coroutine, which has not run: use an AsyncCluster"
+            )
 
     def _keep_hook(self, when: str, hook: Hook) -> None:
         if inspect.iscoroutinefunction(hook):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 import re
 import threading
 import time
@@ -44,7 +43,6 @@ __all__ = [
     "run",
 ]
 
-log = logging.getLogger("coordlib")
 HAS_ENDED: Final = "this connection was lent to a transaction that has ended"
 CONNECT_S: Final = 5
 """Time to connect, if the application sets none."""
@@ -395,8 +393,7 @@ class PooledResource(ResourceBase, Generic[C, B]):
             except self._driver.Error:
                 self._close(connection)  # the server had closed it while it was idle
             except UsageError:
-                self._warn_of_late_use()  # it is in a transaction
-                self._close(connection)
+                self._close(connection)  # a thread has begun a statement just as the last transaction ended
             except BaseException:
                 self._close(connection)
                 raise
@@ -436,11 +433,3 @@ class PooledResource(ResourceBase, Generic[C, B]):
             return work(connection)
         finally:
             watchdog.get().unwatch(watched)
-
-    def _warn_of_late_use(self) -> None:
-        """An idle connection is in a transaction: the application has kept it, and used it after its transaction."""
-        log.warning(
-            "a connection to %r was used after its transaction had ended; those statements are rolled back",
-            self.name,
-            extra={"event": "transaction.late-use"},
-        )

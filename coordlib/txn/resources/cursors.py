@@ -1,7 +1,7 @@
 """psycopg cursors that notice statements which may have written. They read it from the tags of the server's answers.
 
 This is a cheap heuristic: a SELECT that calls a writing function looks read-only. So a caller must also work with a wrong
-guess. The cursors also refuse a connection that is idle in the pool, if the application has kept it.
+guess.
 """
 
 from __future__ import annotations
@@ -11,15 +11,13 @@ from typing import Any, Final, Self
 
 import psycopg
 
-from coordlib.txn.resources.common import HAS_ENDED
-
-__all__ = ["AsyncCursor", "Cursor", "begin_watch", "has_written", "install", "mark_idle", "mark_lent"]
+__all__ = ["AsyncCursor", "Cursor", "begin_watch", "has_written", "install"]
 
 _READS: Final = frozenset(
     ("SELECT", "SHOW", "SET", "FETCH", "DECLARE", "CLOSE", "SAVEPOINT", "RELEASE", "EXPLAIN")
 )
 _HAS_WRITTEN: Final = "_coordlib_has_written"
-"""Attribute of a connection: True or False; None while it is idle in the pool."""
+"""An attribute of a connection."""
 
 
 def install(connection: Any) -> None:
@@ -40,20 +38,6 @@ def has_written(connection: Any) -> bool:
     return bool(connection.__dict__.get(_HAS_WRITTEN, True))
 
 
-def mark_idle(connection: Any) -> None:
-    """Refuse statements until `mark_lent`."""
-    connection.__dict__[_HAS_WRITTEN] = None
-
-
-def mark_lent(connection: Any) -> None:
-    connection.__dict__.pop(_HAS_WRITTEN, None)
-
-
-def _check_lent(cursor: Any) -> None:
-    if cursor.connection.__dict__.get(_HAS_WRITTEN, True) is None:
-        raise psycopg.ProgrammingError(HAS_ENDED)
-
-
 def _note(cursor: Any) -> None:
     message = cursor.statusmessage  # None in a pipeline, where it is not known yet
     if message is None or message.partition(" ")[0] not in _READS:
@@ -68,18 +52,15 @@ class Cursor(psycopg.Cursor[Any]):
     """See `psycopg.Cursor`."""
 
     def execute(self, query: Any, params: Any = None, **options: Any) -> Self:
-        _check_lent(self)
         super().execute(query, params, **options)
         _note(self)
         return self
 
     def executemany(self, query: Any, params_seq: Iterable[Any], **options: Any) -> None:
-        _check_lent(self)
         _note_written(self)
         super().executemany(query, params_seq, **options)
 
     def copy(self, *args: Any, **options: Any) -> Any:
-        _check_lent(self)
         _note_written(self)
         return super().copy(*args, **options)
 
@@ -88,17 +69,14 @@ class AsyncCursor(psycopg.AsyncCursor[Any]):
     """See `psycopg.AsyncCursor`."""
 
     async def execute(self, query: Any, params: Any = None, **options: Any) -> Self:
-        _check_lent(self)
         await super().execute(query, params, **options)
         _note(self)
         return self
 
     async def executemany(self, query: Any, params_seq: Iterable[Any], **options: Any) -> None:
-        _check_lent(self)
         _note_written(self)
         await super().executemany(query, params_seq, **options)
 
     def copy(self, *args: Any, **options: Any) -> Any:
-        _check_lent(self)
         _note_written(self)
         return super().copy(*args, **options)

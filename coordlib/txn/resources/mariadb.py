@@ -22,6 +22,7 @@ Traps, and how this adapter avoids them:
 from __future__ import annotations
 
 import contextlib
+import copy
 import hashlib
 import math
 import re
@@ -245,7 +246,11 @@ class MariaDB(PooledResource[_Connection, "MariaDBBranch"], Enlistable[_Connecti
 
     def is_conflict(self, error: BaseException) -> bool:
         """Whether the same transaction may succeed the next time: after a deadlock, or a wait that was too long."""
-        return _code(error_of(pymysql.MySQLError, error)) in _CONFLICTS
+        found = error_of(pymysql.MySQLError, error)
+        if found is not None and _code(found) == ER.SP_DOES_NOT_EXIST and found.__context__ is not None:
+            # A deadlock also ends the savepoints. So the rollback to one fails, and hides the deadlock.
+            return self.is_conflict(found.__context__)
+        return _code(found) in _CONFLICTS
 
     # -- branches
 
@@ -364,15 +369,10 @@ class MariaDB(PooledResource[_Connection, "MariaDBBranch"], Enlistable[_Connecti
         return connection
 
     def _give(self, connection: _Connection) -> None:
-        # The application may have kept the connection, and its statements would commit at once.
-        connection.query = _refuse  # type: ignore[method-assign]
         self._idle.give(connection)
 
     def _take(self) -> _Connection | None:
-        connection = self._idle.take()
-        if connection is not None:
-            connection.__dict__.pop("query", None)
-        return connection
+        return self._idle.take()
 
     def _close(self, connection: _Connection) -> None:
         if connection.open:
@@ -593,7 +593,7 @@ class MariaDBBranch(BranchBase[MariaDB, _Connection]):
                     try:
                         _execute(connection, f"XA END {self._xid}")
                     except pymysql.MySQLError as exc:
-                        if _code(exc) not in _ROLLED_BACK:  # this error says: XA ROLLBACK is next
+                        if _code(exc) not in (*_ROLLED_BACK, _RMFAIL):  # these say: XA ROLLBACK is next
                             raise
                 _execute(connection, f"XA ROLLBACK {self._xid}")
             except pymysql.MySQLError:
@@ -621,7 +621,8 @@ class MariaDBBranch(BranchBase[MariaDB, _Connection]):
             self._owns_connection = False
             if self.connection.open:
                 self._restore_options()
-                self.resource._give(self.connection)
+                self.resource._give(_take_back(self.connection))
+            self.connection.query = _refuse  # type: ignore[method-assign]
 
 
 _READS: Final = re.compile(
@@ -631,8 +632,22 @@ _READS: Final = re.compile(
 _WITHOUT_TABLES: Final = re.compile(r"\s*(?:SAVEPOINT|SET)\b[^(;]*$", re.IGNORECASE)
 
 
+def _take_back(lent: _Connection) -> _Connection:
+    """Move the socket to a new object, for the pool. The application may have kept the old one, or its cursors."""
+    connection = copy.copy(lent)
+    vars(lent).update(_sock=None, _rfile=None)
+    return connection
+
+
 def _refuse(sql: str | bytes, unbuffered: bool = False) -> NoReturn:
     raise pymysql.ProgrammingError(HAS_ENDED)
+
+
+def _refuse_to_reconnect(sock: object = None) -> NoReturn:
+    """For `ping(reconnect=True)`. On a new connection, each statement would commit at once."""
+    raise pymysql.OperationalError(
+        2006, "the connection is lost with its transaction, so it cannot reconnect"
+    )
 
 
 class _StatementWatch:
@@ -653,10 +668,11 @@ class _StatementWatch:
         self._failures = Failures()
         connection.query = self._watched_query  # type: ignore[method-assign]
         connection.next_result = self._watched_next_result  # type: ignore[method-assign]
+        connection.connect = _refuse_to_reconnect  # type: ignore[method-assign]
 
     def end(self) -> None:
         """Restore the connection's own methods."""
-        for name in ("query", "next_result"):
+        for name in ("query", "next_result", "connect"):
             self._connection.__dict__.pop(name, None)
 
     @property

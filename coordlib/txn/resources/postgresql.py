@@ -25,10 +25,10 @@ import os
 import struct
 import time
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 from weakref import WeakKeyDictionary
 
-from coordlib.errors import ConfigError, FlavourError, UsageError, invariant
+from coordlib.errors import ConfigError, FlavourError, HeuristicOutcome, UsageError, invariant
 from coordlib.txn.branches import (
     BranchFailed,
     BranchHeuristic,
@@ -42,6 +42,7 @@ from coordlib.txn.gtid import FORMAT_ID, BranchName, parse_postgresql_gid, postg
 from coordlib.txn.resources.common import (
     ATTEMPT_PAUSE_S,
     CONNECT_S,
+    HAS_ENDED,
     BranchBase,
     Flow,
     IdleConnections,
@@ -62,7 +63,7 @@ except ImportError as exc:  # pragma: no cover - the test environment has it
     raise missing_driver(__name__, "psycopg 3", "postgresql") from exc
 import psycopg.conninfo
 from psycopg import errors as pg
-from psycopg.pq import TransactionStatus
+from psycopg.pq import PGconn, TransactionStatus
 from psycopg.rows import tuple_row
 
 from coordlib.txn.resources import cursors, statements
@@ -71,6 +72,7 @@ from coordlib.txn.resources.watchdog import GRACE_SECONDS, watchdog
 __all__ = ["AsyncPostgreSQLBranch", "PostgreSQL", "PostgreSQLBranch"]
 
 _AnyConnection = psycopg.Connection[Any] | psycopg.AsyncConnection[Any]
+C = TypeVar("C", bound=_AnyConnection)
 
 _VERSION_MIN: Final = 130000
 _TRANSACTION_TIMEOUT_VERSION: Final = 170000
@@ -240,9 +242,6 @@ class PostgreSQL(
                 "a conninfo and parameters, such as options='-c search_path=shop', or enlist your own connection with using=..."
             )
         while (idle := self._async_idle.take(asyncio.get_running_loop())) is not None:
-            if self._was_used_late(idle):
-                await idle.close()
-                continue
             idle.lock = asyncio.Lock()  # the old one may belong to a loop that was closed since
             try:
                 return await _abegin_branch(self, idle, gtid, bqual, remaining_s, owns_connection=True)
@@ -363,32 +362,30 @@ class PostgreSQL(
         return connection
 
     def _take(self) -> psycopg.Connection[Any] | None:
-        while (idle := self._idle.take()) is not None:
-            if not self._was_used_late(idle):
-                return idle
-            idle.close()
-        return None
+        return self._idle.take()
 
-    def _was_used_late(self, idle: _AnyConnection) -> bool:
-        """Whether the application has used an idle connection, with cursors of its own. If not, mark it as lent."""
-        if idle.closed or idle.pgconn.transaction_status == TransactionStatus.IDLE:
-            cursors.mark_lent(idle)
-            return False
-        self._warn_of_late_use()
-        return True
+    def _take_back(self, lent: C) -> C:
+        """
+        Move the session of a connection to a new object, for the pool.
+
+        The application may have kept the old one, or its cursors. They must not work in the next transaction.
+        """
+        connection = type(lent)(lent.pgconn)
+        vars(connection).update(vars(lent))
+        vars(lent).update(pgconn=_CLOSED, cursor=_refuse, wait=_refuse)  # each cursor sends by `wait`
+        self._infos[connection] = self._infos.pop(lent)
+        return connection
 
     def _give(self, connection: psycopg.Connection[Any]) -> None:
         if _is_usable(connection):
             if connection.pgconn.transaction_status == TransactionStatus.INTRANS:
                 connection.rollback()
-            cursors.mark_idle(connection)
             self._idle.give(connection)
         else:
             connection.close()
 
     def _agive(self, connection: psycopg.AsyncConnection[Any], loop: asyncio.AbstractEventLoop) -> None:
         if _is_usable(connection) and connection.info.transaction_status is TransactionStatus.IDLE:
-            cursors.mark_idle(connection)
             self._async_idle.give(connection, loop)
         else:
             _close_at_once(connection)
@@ -403,11 +400,14 @@ class PostgreSQL(
         time.sleep(seconds)
 
 
+_ENDED_IN_SQL: Final = (
+    "the application ended the transaction itself; what it committed stays committed. Leave COMMIT and ROLLBACK to the block "
+    "that enlisted the connection"
+)
 _PROBLEMS: Final[dict[int, str]] = {
     TransactionStatus.INERROR: "a statement failed in it, and the application went on. To ignore an error, run the "
     "statement in a savepoint (`with connection.transaction():`)",
-    TransactionStatus.IDLE: "the application ended the transaction itself; what it committed stays committed. Leave COMMIT "
-    "and ROLLBACK to the block that enlisted the connection",
+    TransactionStatus.IDLE: _ENDED_IN_SQL,
     TransactionStatus.ACTIVE: "a statement is still running on its connection",
     TransactionStatus.UNKNOWN: "its connection is lost",
 }
@@ -529,12 +529,16 @@ class _Branch(BranchBase[PostgreSQL, Any]):
             if setting == self._setting:
                 assert timeline is not None
                 return None if xid is None else _Evidence(int(xid), self._system, int(timeline, 16))
-            problem = (
-                "the application ended the transaction itself and began another one; what it committed stays committed. "
-                "Leave COMMIT and ROLLBACK to the block that enlisted the connection"
-            )
+            problem = _ENDED_IN_SQL  # and began another one
         yield from self._rollback_unprepared_gen()
-        raise BranchFailed(f"the branch in {name!r} was rolled back: {problem}")
+        failed = BranchFailed(f"the branch in {name!r} was rolled back: {problem}")
+        if problem is _ENDED_IN_SQL:  # TransactionAborted would say that nothing has happened
+            failed.for_caller = HeuristicOutcome(
+                f"the transaction is aborted, but in {name!r} {problem}",
+                gtid=self._gtid,
+                branches=[self.bqual.hex()],
+            )
+        raise failed
 
     def _has_snapshot_gen(self) -> Flow[bool]:
         connection = self.connection
@@ -747,7 +751,7 @@ class PostgreSQLBranch(_Branch):
         return self.resource._connect()
 
     def _release(self) -> None:
-        self.resource._give(self.connection)
+        self.resource._give(self.resource._take_back(self.connection))
 
 
 class AsyncPostgreSQLBranch(_Branch, LoopBranch):
@@ -781,7 +785,7 @@ class AsyncPostgreSQLBranch(_Branch, LoopBranch):
         return await psycopg.AsyncConnection.connect(self.resource._conninfo, **self.resource._parameters)
 
     def _release(self) -> None:
-        self.resource._agive(self.connection, asyncio.get_running_loop())
+        self.resource._agive(self.resource._take_back(self.connection), asyncio.get_running_loop())
 
 
 def _begin_branch(*arguments: Any, **options: Any) -> PostgreSQLBranch:
@@ -853,6 +857,14 @@ def _is_usable(connection: Any) -> bool:
 
 
 _USABLE: Final = (TransactionStatus.IDLE, TransactionStatus.INTRANS)
+
+
+_CLOSED: Final = PGconn.connect_start(b"?")  # it is malformed, so nothing is opened
+_CLOSED.finish()
+
+
+def _refuse(*arguments: object, **options: object) -> NoReturn:
+    raise psycopg.ProgrammingError(HAS_ENDED)
 
 
 def _close_at_once(connection: psycopg.AsyncConnection[Any]) -> None:

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
-from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeVar
 from weakref import WeakKeyDictionary
 
 from coordlib.errors import ConfigError, FlavourError, UsageError
@@ -48,6 +48,12 @@ __all__ = ["AsyncSQLAlchemy", "AsyncSQLAlchemyBranch", "SQLAlchemy", "SQLAlchemy
 T = TypeVar("T")
 
 log = logging.getLogger("coordlib")
+
+_SESSION_OPTIONS: Final[dict[str, Any]] = {
+    "twophase": True,
+    "expire_on_commit": False,
+    "close_resets_only": False,  # or a late statement would begin a transaction that nobody ends
+}
 
 _beginning: ContextVar[SQLAlchemyBranch | None] = ContextVar("coordlib_beginning", default=None)
 """The branch for which SQLAlchemy is beginning a transaction now."""
@@ -159,7 +165,7 @@ class SQLAlchemy(_EngineResource, Enlistable[Session, Session]):
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> SQLAlchemyBranch:
         """Begin a branch with a new session (`session`). It is closed when the branch has ended; its objects stay loaded."""
-        session = Session(self.engine, twophase=True, expire_on_commit=False)
+        session = Session(self.engine, **_SESSION_OPTIONS)
         try:
             return SQLAlchemyBranch(self, session, gtid, bqual, remaining_s, owns_session=True)
         except BaseException:
@@ -224,7 +230,7 @@ class AsyncSQLAlchemy(_EngineResource, Enlistable[NoReturn, "AsyncSession"]):
         """See `SQLAlchemy.begin`."""
         from sqlalchemy.ext.asyncio import AsyncSession
 
-        session = AsyncSession(self.engine, twophase=True, expire_on_commit=False)
+        session = AsyncSession(self.engine, **_SESSION_OPTIONS)
         try:
             branch = await greenlet_spawn(
                 SQLAlchemyBranch, self, session.sync_session, gtid, bqual, remaining_s, owns_session=True
@@ -372,11 +378,14 @@ class SQLAlchemyBranch:
         self._target: Any = self.session if self.session is not None else transaction
 
     def _refuse_another(self, session: Session, transaction: object, connection: Connection) -> None:
-        """Refuse a second engine. SQLAlchemy would prepare its transaction under a name that recovery does not know."""
-        if connection is not self.connection and not self._has_ended:
-            raise UsageError(
-                f"a session enlisted with {self.resource.name!r} used another engine: use one session for each engine"
-            )
+        """Refuse a second connection. SQLAlchemy would prepare its transaction under a name that recovery does not know."""
+        if connection is self.connection or self._has_ended:
+            return
+        if self._branch._state == "ended":
+            why = "was committed, rolled back or closed: leave that to the transaction, or use begin_nested()"
+        else:
+            why = "used another engine: use one session for each engine"
+        raise UsageError(f"a session enlisted with {self.resource.name!r} {why}")
 
     def begin_on(self, pooled: Any) -> None:
         """Begin the adapter's branch on a connection of the pool. SQLAlchemy calls this."""

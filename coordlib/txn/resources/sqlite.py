@@ -24,7 +24,7 @@ import sqlite3
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from coordlib.config import milliseconds
 from coordlib.errors import ConfigError, UsageError, invariant
@@ -65,7 +65,7 @@ class _Connection(sqlite3.Connection):
 
     failures: Failures
     allows_all = True  # statements of the resource itself
-    is_lent = False  # to a live branch
+    lent_as: _Proxy | None = None  # to a live branch
 
     def authorize(self, action: int, argument: str | None, value: str | None, *_: str | None) -> int:
         if self.allows_all:
@@ -81,7 +81,10 @@ class _Connection(sqlite3.Connection):
         return sqlite3.SQLITE_OK
 
     def cursor(self, factory: Any = None) -> Any:
-        return super().cursor(factory or _Cursor)
+        cursor = super().cursor(factory or _Cursor)
+        if isinstance(cursor, _Cursor):
+            cursor.lent_as = self.lent_as
+        return cursor
 
     def execute(self, *arguments: Any) -> Any:
         return self.cursor().execute(*arguments)
@@ -104,7 +107,35 @@ class _Connection(sqlite3.Connection):
             self.row_factory, self.text_factory = factories
 
 
+class _Proxy(sqlite3.Connection):
+    """What the application gets. It may keep this, or a cursor. They must not work in the next transaction."""
+
+    def __init__(self, connection: _Connection) -> None:
+        vars(self)["connection"] = connection
+
+    def __getattribute__(self, name: str) -> Any:
+        if name.startswith("__"):
+            return super().__getattribute__(name)
+        return getattr(_Proxy._target(self), name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(_Proxy._target(self), name, value)
+
+    def __enter__(self) -> NoReturn:
+        raise sqlite3.ProgrammingError(
+            f"`with connection` commits, which is {_NOT_AUTHORIZED} {_NOT_AUTHORIZED_WHY}"
+        )
+
+    def _target(self) -> _Connection:
+        connection: _Connection = vars(self)["connection"]
+        if connection.lent_as is not self:
+            raise sqlite3.ProgrammingError(HAS_ENDED)
+        return connection
+
+
 class _Cursor(sqlite3.Cursor):
+    lent_as: _Proxy | None = None  # that of its connection when it was made
+
     def execute(self, *arguments: Any) -> Any:
         return self._watched(super().execute, arguments)
 
@@ -117,7 +148,7 @@ class _Cursor(sqlite3.Cursor):
     def _watched(self, execute: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
         connection = self.connection
         assert isinstance(connection, _Connection)
-        if not (connection.is_lent or connection.allows_all):
+        if not (connection.allows_all or self.lent_as is connection.lent_as is not None):
             raise sqlite3.ProgrammingError(HAS_ENDED)
         try:
             result = execute(*arguments)
@@ -350,7 +381,12 @@ class SQLite(ResourceBase, Enlistable[sqlite3.Connection, sqlite3.Connection]):
 
 
 class SQLiteBranch(BranchBase[SQLite, _Connection]):
-    """A branch of a last resource."""
+    """
+    A branch of a last resource.
+
+    Attributes:
+        session: The connection for the application.
+    """
 
     is_last_resource = True
     OPTIONS = ("row_factory", "text_factory")
@@ -365,7 +401,7 @@ class SQLiteBranch(BranchBase[SQLite, _Connection]):
     ) -> None:
         super().__init__(resource, connection, gtid, bqual, remaining_s)  # states: active, ended
         connection.failures = Failures()
-        connection.is_lent = True
+        self.session = connection.lent_as = _Proxy(connection)
         with connection.own_statements():
             self._limit_waiting()
             # Lock for writing at once. A transaction that reads first cannot write any more after another one has written.
@@ -438,7 +474,7 @@ class SQLiteBranch(BranchBase[SQLite, _Connection]):
         self._state = "ended"
         connection = self.connection
         self._restore_options()
-        connection.is_lent = False
+        connection.lent_as = None
         self.resource._idle.give(connection)
 
 

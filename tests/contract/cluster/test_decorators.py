@@ -75,3 +75,26 @@ def test_locked_refuses_wrong_arguments_at_once() -> None:
     for arguments in wrong:
         with pytest.raises(coordlib.UsageError):
             coordlib.local().locked(**arguments)
+
+
+@every_decorator
+def test_a_class_is_refused(decorator: Any) -> None:
+    """Only its constructor would be protected."""
+    for cluster in (coordlib.local(), coordlib.AsyncCluster.local()):
+        with pytest.raises(coordlib.UsageError, match="decorate each method"):
+            decorator(cluster)(contextlib.ExitStack)
+
+
+def test_the_transactions_of_a_former_leader_do_not_commit(cluster: coordlib.Cluster) -> None:
+    @cluster.leader_only("a")
+    def work(is_deposed: bool) -> None:
+        if is_deposed:
+            cluster.lock("coordlib.election.a").break_()
+        with cluster.transaction():
+            cluster.map("m").add("runs")
+
+    work(False)
+    with pytest.raises(coordlib.TransactionAborted, match="lock-lost"):
+        work(True)
+    work(False)
+    assert cluster.map("m")["runs"] == 2

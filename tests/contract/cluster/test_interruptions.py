@@ -56,7 +56,7 @@ def test_a_timeout_that_is_none_is_refused_before_anything_is_changed(cluster: c
 
 @pytest.mark.parametrize("timeout", [None, 0, 0.5, 3])
 def test_close_takes_every_number_of_seconds(timeout: float | None) -> None:
-    """None stands for the default."""
+    """None has no limit."""
     cluster = coordlib.local()
     cluster.start()
     cluster.close(timeout=timeout)

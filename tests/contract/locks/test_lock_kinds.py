@@ -18,6 +18,7 @@ from coordlib.node.member.requests import RequestService
 from coordlib.testing import Simulation
 from tests.clusters import LOCAL_OWNER, entries, node_of
 from tests.contract.locks.test_locks import Background, lose_session, run_simulated, wait_for_waiters
+from tests.programs import until
 
 Make = Callable[..., Any]
 KINDS: dict[str, Make] = {
@@ -515,3 +516,11 @@ def test_the_wrong_kind_of_block_says_what_to_do() -> None:
             pass
 
     run_simulated(main)
+
+
+def test_a_callback_that_returns_a_coroutine_is_logged(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert cluster.lock("a", on_lost=lambda grant: asyncio.sleep(0)).acquire()
+    cluster.lock("a").break_()
+    until(lambda: "returned a coroutine" in caplog.text)

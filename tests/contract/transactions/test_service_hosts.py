@@ -300,3 +300,14 @@ def test_an_import_does_not_make_a_process_serve(connect: Connect, tmp_path: Pat
         shell.service("who").name()
     shell.start()
     assert shell.service("who").name() == "imported"
+
+
+def test_close_without_a_limit_gives_services_all_their_time(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """None does not stand for the default limits."""
+    old = hosting_who(connect(), "old")
+    limits: list[float] = []
+    monkeypatch.setattr(old._node.part(Host), "drain", limits.append)
+    old.close(timeout=None)
+    assert limits[0] > 86400

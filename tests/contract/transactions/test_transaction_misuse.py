@@ -428,6 +428,48 @@ def test_savepoints_can_be_nested(cluster: coordlib.Cluster) -> None:
     assert stock.snapshot() == {"a": 1, "c": 3}
 
 
+@pytest.mark.parametrize("is_inside", [True, False])
+def test_a_savepoint_does_not_drop_the_write_of_another_task(
+    cluster: coordlib.Cluster, is_inside: bool
+) -> None:
+    """A task that began inside of it is undone with it. After the write of another one, nothing commits."""
+    stock = cluster.map("stock")
+    with suppress(TransactionAborted), cluster.transaction() as tx:
+        stock["a"] = 1
+        before = contextvars.copy_context()
+        with pytest.raises(ValueError, match="no"), tx.savepoint():
+            (contextvars.copy_context() if is_inside else before).run(stock.put, "b", 1)
+            raise ValueError("no")
+    assert stock.snapshot() == ({"a": 1} if is_inside else {})
+
+
+@pytest.mark.threads_only("an AsyncCluster awaits what a hook returns")
+def test_a_hook_that_would_not_run_is_refused(cluster: coordlib.Cluster) -> None:
+    def generator() -> Iterator[None]:
+        yield
+
+    with pytest.raises(FlavourError, match="coroutine"), cluster.transaction() as tx:
+        cluster.map("stock")["a"] = 1
+        for hook in (generator, None):
+            with pytest.raises(UsageError, match="takes a function"):
+                tx.on_commit(hook)  # type: ignore[arg-type]
+        tx.before_commit(lambda: asyncio.sleep(0))
+    assert "a" not in cluster.map("stock")
+
+
+def test_a_conflict_in_a_task_group_runs_the_function_again(cluster: coordlib.Cluster) -> None:
+    """Unless another task has an error that may have taken effect."""
+    others = [ValueError(), coordlib.CommitTimeout("late")]
+
+    @cluster.transactional
+    def work() -> None:
+        raise ExceptionGroup("tasks", [others.pop(0), TransactionConflict("changed")])
+
+    with pytest.raises(ExceptionGroup):
+        work()
+    assert others == []
+
+
 def test_a_savepoint_undoes_the_release_of_a_lock(cluster: coordlib.Cluster) -> None:
     """The grant is still held."""
     lock = cluster.lock("sku")

@@ -53,12 +53,15 @@ class Database:
     def rows(self) -> list[str]:
         return [name for (name,) in sql(self.look, "SELECT name FROM item ORDER BY name")]
 
-    def disconnect(self, connection: Any) -> None:
+    def session_of(self, connection: Any) -> int:
+        """The server's number for a connection."""
+        is_postgresql = isinstance(self.resource, PostgreSQL)
+        return int(connection.info.backend_pid if is_postgresql else connection.thread_id())
+
+    def disconnect(self, session: int) -> None:
         """Let the server end a connection."""
-        if isinstance(self.resource, PostgreSQL):
-            sql(self.look, "SELECT pg_terminate_backend(%s, 10000)", connection.info.backend_pid)
-        else:
-            sql(self.look, "KILL %s", connection.thread_id())
+        is_postgresql = isinstance(self.resource, PostgreSQL)
+        sql(self.look, "SELECT pg_terminate_backend(%s, 10000)" if is_postgresql else "KILL %s", session)
 
     def cut(self, branch: Any, step: str, monkeypatch: pytest.MonkeyPatch, *, is_done: bool) -> None:
         """End the branch's connection in this step: before the server gets the statement, or after it has run."""
@@ -120,11 +123,11 @@ def test_one_phase_commit_prepares_nothing(database: Database) -> None:
 def test_a_branch_is_rolled_back_before_its_vote(database: Database) -> None:
     """Its connection serves the next branch."""
     branch = database.written()
-    connection = branch.connection
+    session = database.session_of(branch.connection)
     branch.rollback()
     assert database.rows() == []
     again = database.begin()
-    assert again.connection is connection
+    assert database.session_of(again.connection) == session
     again.rollback()
 
 
@@ -145,8 +148,9 @@ def test_waiting_for_a_lock_ends_at_the_timeout(database: Database) -> None:
 
 def test_an_idle_connection_that_the_server_closed_is_replaced(database: Database) -> None:
     branch = database.begin()
+    session = database.session_of(branch.connection)
     branch.rollback()
-    database.disconnect(branch.connection)
+    database.disconnect(session)
     database.written().commit_one_phase()
     assert database.rows() == ["a"]
 
@@ -154,7 +158,7 @@ def test_an_idle_connection_that_the_server_closed_is_replaced(database: Databas
 def test_a_lost_connection_before_the_vote_is_a_no(database: Database) -> None:
     """The server has rolled the branch back."""
     branch = database.written()
-    database.disconnect(branch.connection)
+    database.disconnect(database.session_of(branch.connection))
     with pytest.raises(BranchFailed):
         branch.prepare()
     branch.rollback()

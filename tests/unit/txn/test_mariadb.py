@@ -590,21 +590,18 @@ def test_missing_settings_and_privileges_are_named(
 
 
 def test_a_connection_is_useless_after_its_transaction(
-    stock: MariaDB, names: Names, look: Connection, caplog: pytest.LogCaptureFixture
+    stock: MariaDB, names: Names, look: Connection
 ) -> None:
-    """Its statements would commit at once, so they are refused. Those that bypass this are rolled back, with a warning."""
+    """It and its cursors refuse statements, also while the next transaction has the same session."""
     branch = _begin(stock, names)
-    kept = branch.connection
+    kept, cursor = branch.connection, branch.connection.cursor()
+    session = _sql(kept, "SELECT CONNECTION_ID()")
     branch.rollback()
-    with pytest.raises(pymysql.ProgrammingError, match="lent to a transaction that has ended"):
-        _sql(kept, "INSERT INTO account VALUES ('late', 1)")
-    kept.begin()
     second = _written(stock, names, "in time")
-    assert second.connection is not kept
-    assert not kept.open
+    assert _sql(second.connection, "SELECT CONNECTION_ID()") == session
+    for late in (kept.cursor(), cursor):
+        with pytest.raises(pymysql.ProgrammingError, match="lent to a transaction that has ended"):
+            late.execute("INSERT INTO account VALUES ('late', 1)")
+    kept.close()
     second.commit_one_phase()
     assert _rows(look) == ["in time"]
-    assert [record.event for record in caplog.records if hasattr(record, "event")] == ["transaction.late-use"]
-    third = _begin(stock, names)
-    assert third.connection is second.connection
-    third.rollback()

@@ -202,7 +202,7 @@ def test_a_branch_sets_its_timeouts_in_one_message(
     monkeypatch.setattr(statements, "_HAS_START_COMMAND", is_known)
     monkeypatch.setattr(statements, "exchange", noted)
     branch = _begin(orders, names)
-    connection = branch.connection
+    connection, session = branch.connection, branch.connection.pgconn
     (first,) = messages
     assert first.startswith("BEGIN; SET LOCAL" if is_known else "SET LOCAL")
     with pytest.raises(psycopg.ProgrammingError, match="two-phase"):
@@ -215,7 +215,7 @@ def test_a_branch_sets_its_timeouts_in_one_message(
     branch.commit()
     assert _rows(look) == ["a"]
     again = _begin(orders, names)
-    assert again.connection is connection  # it was given back to the pool
+    assert again.connection.pgconn is session  # it was given back to the pool
     again.rollback()
 
 
@@ -264,9 +264,7 @@ def test_a_shorter_statement_timeout_of_the_application_stays(orders: PostgreSQL
     connection = branch.connection
     assert connection.execute("SHOW statement_timeout").fetchone() == ("30s",)
     branch.rollback()
-    past_us = psycopg.Cursor(connection)
-    assert past_us.execute("SHOW statement_timeout").fetchone() == ("0",)
-    connection.rollback()
+    assert orders._with_connection(lambda idle: idle.execute("SHOW statement_timeout").fetchone()) == ("0",)
     with psycopg.connect(orders._conninfo, options="-c statement_timeout=250") as own:
         enlisted = orders.enlist(own, names.gtid(), names.bqual("orders"), names.remaining_s)
         assert own.execute("SHOW statement_timeout").fetchone() == ("250ms",)
@@ -741,13 +739,14 @@ def test_an_asynchronous_branch(orders: PostgreSQL, names: Names, look: psycopg.
     async def scenario() -> None:
         first = await begin()
         assert isinstance(first, AsyncBranch)
+        session = first.connection.pgconn
         await first.connection.execute("INSERT INTO account VALUES ('a', 1)")
         assert await first.aprepare() is Vote.YES
         assert [found.bqual for found in orders.prepared()] == [first.bqual]
         await first.acommit()
         await first.acommit()
         second = await begin()
-        assert second.connection is first.connection
+        assert second.connection.pgconn is session
         await second.connection.execute("INSERT INTO account VALUES ('b', 1)")
         await second.acommit_one_phase()
         third = await begin()
@@ -799,23 +798,19 @@ def test_a_task_is_cancelled_while_it_prepares(
 
 
 def test_a_connection_is_useless_after_its_transaction(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any], caplog: pytest.LogCaptureFixture
+    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
 ) -> None:
-    """Its statements are refused. Those that bypass our cursors are rolled back, with a warning."""
+    """It and its cursors refuse statements, also while the next transaction has the same session."""
     branch = _begin(orders, names)
-    kept = branch.connection
+    kept, session = branch.connection, branch.connection.info.backend_pid
+    cursors = kept.cursor(), psycopg.ClientCursor(kept)
     branch.rollback()
-    with pytest.raises(psycopg.ProgrammingError, match="lent to a transaction that has ended"):
-        kept.execute("INSERT INTO account VALUES ('late', 1)")
-    psycopg.Cursor(kept).execute("INSERT INTO account VALUES ('late', 1)")
     second = _written(orders, names, "in time")
-    assert second.connection is not kept
-    assert kept.closed
+    assert second.connection.info.backend_pid == session
+    for late in (kept, *cursors):
+        with pytest.raises(psycopg.ProgrammingError, match="lent to a transaction that has ended"):
+            late.execute("INSERT INTO account VALUES ('late', 1)")
+    kept.close()
     second.commit_one_phase()
     assert _rows(look) == ["in time"]
-    assert [record.event for record in caplog.records if hasattr(record, "event")] == ["transaction.late-use"]
-    # Recovery does not use it either.
-    psycopg.Cursor(second.connection).execute("INSERT INTO account VALUES ('later', 1)")
-    assert orders.prepared() == []
-    assert second.connection.closed
     assert _rows(look) == ["in time"]

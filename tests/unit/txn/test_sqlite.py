@@ -359,14 +359,17 @@ def test_each_file_has_its_own_tag(ledger: SQLite, tmp_path: Path, names: Names)
 
 
 def test_a_connection_is_useless_after_its_transaction(ledger: SQLite, path: Path, names: Names) -> None:
-    """Its statements would commit at once, so they are refused. The next transaction on it is not disturbed."""
+    """It and its cursors refuse statements, also while the next transaction has the connection."""
     branch = _begin(ledger, names)
-    kept = branch.connection
+    kept, cursor = branch.session, branch.session.cursor()
     branch.rollback()
     with pytest.raises(sqlite3.ProgrammingError, match="lent to a transaction that has ended"):
-        kept.execute("INSERT INTO entry VALUES ('late')")
+        cursor.connection.execute("INSERT INTO entry VALUES ('late')")
     second = _written(ledger, names)
-    assert second.connection is kept
+    assert second.connection is branch.connection
+    for late in (kept, cursor):
+        with pytest.raises(sqlite3.ProgrammingError, match="lent to a transaction that has ended"):
+            late.execute("INSERT INTO entry VALUES ('late')")
     second.commit_one_phase()
     assert _rows(path) == ["a"]
 

@@ -17,7 +17,7 @@ import pytest
 from psycopg.rows import dict_row, tuple_row
 from pymysql.cursors import Cursor, DictCursor
 from sqlalchemy import create_engine, event, text
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy.exc import IntegrityError, InvalidRequestError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
@@ -129,8 +129,9 @@ def test_an_async_service_enlists_databases(conninfo: str, caplog: pytest.LogCap
             class Shop:
                 async def order(self, name: str) -> None:
                     async with cluster.transaction() as tx:
-                        connections.append(await tx.enlist(orders))
-                        await connections[-1].execute("INSERT INTO api_row VALUES (%s)", (name,))
+                        connection = await tx.enlist(orders)
+                        connections.append(connection.pgconn)
+                        await connection.execute("INSERT INTO api_row VALUES (%s)", (name,))
 
             shop, stock = cluster.service("shop"), cluster.map("stock")
             async with cluster.transaction():
@@ -151,7 +152,7 @@ def test_an_async_service_enlists_databases(conninfo: str, caplog: pytest.LogCap
             assert service_branches is not None
             while service_branches.live:
                 await asyncio.sleep(0.05)
-            assert connections[3].closed  # the server had ended it, too
+            assert connections[3].status == psycopg.pq.ConnStatus.BAD  # the server had ended it, too
 
     with contextlib.closing(PostgreSQL("orders", conninfo, is_durable=False)) as orders:
         asyncio.run(main(orders))
@@ -529,7 +530,64 @@ def test_an_interrupted_commit_of_sqlite_frees_the_file(cluster: coordlib.Cluste
 
     with contextlib.closing(cluster.resource(SQLite("db", tmp_path / "db"))) as resource, cluster:
         with pytest.raises(coordlib.TransactionOutcomeUnknown), cluster.transaction() as tx:
-            connection: Any = tx.enlist(resource)
+            connection: Any = tx.enlist(resource).cursor().connection
             connection.commit = interrupt
         with cluster.transaction(timeout=30) as tx:
             tx.enlist(resource)
+
+
+def test_a_commit_in_sql_is_no_definite_error(
+    cluster: coordlib.Cluster, orders: PostgreSQL, conninfo: str
+) -> None:
+    """A caller that repeats the work after a definite error would do it twice."""
+    with pytest.raises(coordlib.HeuristicOutcome, match="stays committed"), cluster.transaction() as tx:
+        insert(tx.enlist(orders), "a")
+        tx.enlist(orders).execute("COMMIT")
+        cluster.map("m")["a"] = 1
+    assert (pg_names(conninfo), cluster.map("m").snapshot()) == (["a"], {})
+
+
+def test_a_session_is_useless_after_its_transaction(cluster: coordlib.Cluster, conninfo: str) -> None:
+    """Or it would begin a transaction that keeps its rows locked, and never commits."""
+    engine = create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(conninfo))
+    with contextlib.closing(SQLAlchemy("orm", engine, is_durable=False)) as resource:
+        cluster.resource(resource)
+        with cluster.transaction() as tx:
+            session = tx.enlist(resource)
+        with pytest.raises(InvalidRequestError, match="closed"):
+            session.execute(text("INSERT INTO api_row VALUES ('late')"))
+        with pytest.raises(UsageError, match="rolled back or closed"), cluster.transaction() as tx:
+            tx.enlist(resource).rollback()
+            tx.enlist(resource).execute(text("SELECT 1"))
+    engine.dispose()
+
+
+def test_a_deadlock_that_a_lost_savepoint_hides_is_a_conflict(
+    cluster: coordlib.Cluster, bills: MariaDB
+) -> None:
+    """After a deadlock, MariaDB has no savepoint to roll back to."""
+    errors = [1213, 1062]  # a deadlock; a duplicate key
+
+    @cluster.transactional
+    def work() -> None:
+        cursor = cluster.current_transaction().enlist(bills).cursor()
+        try:
+            cursor.execute(f"SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = {errors.pop(0)}")
+        finally:
+            cursor.execute("ROLLBACK TO SAVEPOINT lost")
+
+    with pytest.raises(pymysql.OperationalError, match="SAVEPOINT"):
+        work()
+    assert errors == []
+
+
+def test_a_lost_connection_does_not_reconnect_in_its_transaction(
+    cluster: coordlib.Cluster, bills: MariaDB, options: dict[str, Any]
+) -> None:
+    """`ping(reconnect=True)` would do that, and the next statement would commit at once."""
+    with pytest.raises(pymysql.OperationalError, match="reconnect"), cluster.transaction() as tx:
+        connection = tx.enlist(bills)
+        connection.close()
+        connection.connect()
+        insert(connection, "alone")
+    assert maria_names(options) == []
