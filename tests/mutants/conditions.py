@@ -12,6 +12,7 @@ import gc
 import os
 import pickle
 import signal
+import sys
 import tempfile
 import time
 from collections import Counter
@@ -24,6 +25,7 @@ from typing import Any
 
 import hypothesis
 import pytest
+from _pytest.assertion.rewrite import AssertionRewritingHook
 from _pytest.runner import runtestprotocol
 
 Report = Callable[[object], None]
@@ -72,6 +74,8 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     codes = {os.path.abspath(path): with_probes(path) for path in early_config.known_args_namespace.mutate}
     patch, load = pytest.MonkeyPatch(), SourceFileLoader.get_code
     patch.setattr(SourceFileLoader, "get_code", lambda self, name: codes.get(self.path) or load(self, name))
+    # coordlib has a plugin for pytest, so pytest would load its modules itself, to rewrite their asserts.
+    sys.meta_path[:] = [finder for finder in sys.meta_path if not isinstance(finder, AssertionRewritingHook)]
     patch.setattr("builtins._probe", probe, raising=False)
     # No time for shrinking.
     hypothesis.settings.register_profile("mutants", phases=["explicit", "generate"])
@@ -125,6 +129,8 @@ def pytest_runtestloop(session: pytest.Session) -> bool:
     traces = in_child(partial(trace, items))
     for number in set(range(len(items))) - {number for number, *_ in traces}:
         say("left out, because it fails without a mutant:", items[number].nodeid)
+    if not any(seen for *_, seen in traces):
+        raise pytest.UsageError("these tests reach no condition of the modules to mutate")
     kills: Counter[str] = Counter()
     for mutant in mutants:
         text = f"{mutant[0]} -> {mutant[1]}"
