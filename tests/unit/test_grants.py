@@ -13,7 +13,15 @@ from coordlib.api.locks.grants import Grant, GrantCallbacks, cancel_task
 from coordlib.api.locks.holds import LOST_HOLDS_MAX, Hold
 from coordlib.api.locks.lock import AsyncLock, Lock
 from coordlib.cbor import encode
-from coordlib.errors import CommitTimeout, ForkedError, LockLost, NoQuorum, SessionExpired, UsageError
+from coordlib.errors import (
+    CommitTimeout,
+    ForkedError,
+    LockLost,
+    LockTimeout,
+    NoQuorum,
+    SessionExpired,
+    UsageError,
+)
 from coordlib.machine.locks import Demand, Locks
 from coordlib.ops.request import FOREVER_MS, Expiry, OpGen, Pause, Request, SessionState, SessionView
 
@@ -45,7 +53,9 @@ class Node:
         answer: Any = None
         while True:
             try:
-                step = operation.throw(answer) if isinstance(answer, Exception) else operation.send(answer)
+                step = (
+                    operation.throw(answer) if isinstance(answer, BaseException) else operation.send(answer)
+                )
             except StopIteration as end:
                 return end.value
             answer = self._answer(step)
@@ -63,7 +73,7 @@ class Node:
             step.view, step.sequence = self.view, step.sequence or len(self.asked)
             answer = self.script.pop(0)
             answer = answer(self) if callable(answer) else answer
-            step.reply = None if isinstance(answer, Exception) else encode((0, *answer))
+            step.reply = None if isinstance(answer, BaseException) else encode((0, *answer))
             return step.reply or answer
         return None
 
@@ -109,6 +119,14 @@ def test_a_grant_ends_with_its_session_and_sends_no_release_in_it(state: Session
     with pytest.raises(ForkedError if state is SessionState.INHERITED else LockLost):
         node.lock.release(wait=False)
     assert node.background == []
+
+
+def test_a_child_process_does_not_ask_for_the_release_of_its_parent() -> None:
+    node = Node(GRANTED)
+    node.grant()
+    node.view.state = SessionState.INHERITED
+    with pytest.raises(ForkedError):
+        node.lock.release()
 
 
 @pytest.mark.parametrize(
@@ -173,11 +191,24 @@ def test_a_grant_that_ends_before_its_caller_has_it_is_given_back(
     assert (node.lock.grant, node.view.grants, len(node.background)) == (None, {}, 1)
 
 
+def test_a_break_just_after_the_look_for_notices_is_no_end_of_the_session() -> None:
+    class Notices(dict[int, Any]):
+        def get(self, sequence: int, default: Any = None) -> Any:
+            node.view.grants[sequence]._demanded(Demand.BREAK)
+            return default
+
+    node = Node(GRANTED)
+    node.view.notices = Notices()
+    with pytest.raises(LockLost):
+        node.lock.acquire(blocking=False)
+
+
 @pytest.mark.parametrize(
     ("script", "error"),
     [
         ([("none", 0, 0)], LockLost),
         ([lambda node: node.pause() or NoQuorum("late"), NoQuorum("cut off")], CommitTimeout),
+        ([NoQuorum("late"), asyncio.CancelledError()], asyncio.CancelledError),
     ],
 )
 def test_a_wait_can_end_without_a_grant_or_a_confirmed_withdrawal(
@@ -186,7 +217,16 @@ def test_a_wait_can_end_without_a_grant_or_a_confirmed_withdrawal(
     node = Node(QUEUED, *script)
     with pytest.raises(error):
         node.lock.acquire(timeout=1)
-    assert len(node.background) == (error is CommitTimeout)
+    assert bool(node.background) == (error is not LockLost)
+
+
+@pytest.mark.parametrize(
+    ("blocking", "timeout", "within"), [(True, -1, 3), (True, None, None), (True, 1, 1), (False, None, 0)]
+)
+def test_only_a_timeout_of_minus_one_means_that_of_the_handle(
+    blocking: bool, timeout: Any, within: Any
+) -> None:
+    assert Node(timeout=3).lock._timeout_of(blocking, timeout) == within
 
 
 def test_a_cancel_before_the_wait_begins_ends_it() -> None:
@@ -209,6 +249,17 @@ def test_a_caller_that_does_not_block_asks_once_more_if_the_lock_is_kept(
     node = Node(*script, ttl=1)
     assert (bool(node.lock.acquire(blocking=False)), node.script) == (is_granted, [])
     assert sum(cast(Expiry, each).hold_until(0) != FOREVER_MS for each in node.background) == is_granted
+
+
+@pytest.mark.parametrize(("name", "holder"), [("a", "this process$"), ("b", "another process")])
+def test_a_caller_that_does_not_block_recalls_no_lock_that_its_own_process_uses(
+    name: str, holder: str
+) -> None:
+    node = Node(GRANTED, QUEUED, QUEUED, NoQuorum("late"), ("queued",))
+    node.grant()._owner = None  # as if only a transaction held it
+    with pytest.raises(LockTimeout, match=holder), Lock(cast(Any, node), name, timeout=0):
+        pass
+    assert bool(node.script) == (name == "a")
 
 
 @pytest.mark.parametrize("end", ["released", "broken", "timed out"])
@@ -268,7 +319,8 @@ def test_a_forced_break_waits_for_nobody() -> None:
 
 
 @pytest.mark.parametrize(
-    ("meanwhile", "error"), [("", LockLost), ("cancel", asyncio.CancelledError), ("release", None)]
+    ("meanwhile", "error"),
+    [("", LockLost), ("cancel", asyncio.CancelledError), ("release", None), ("fail", KeyError)],
 )
 def test_cancel_task_spares_a_task_that_has_released_and_keeps_another_cancellation(
     meanwhile: str, error: Any
@@ -282,9 +334,23 @@ def test_cancel_task_spares_a_task_that_has_released_and_keeps_another_cancellat
                 task.cancel()
             if meanwhile == "release":
                 grant._give_back()
-            await asyncio.sleep(0)
+            try:
+                await asyncio.sleep(0)
+            finally:
+                if meanwhile == "fail":
+                    raise KeyError
 
     with pytest.raises(error) if error else nullcontext():
+        asyncio.run(hold())
+
+
+def test_a_lost_lock_does_not_hide_a_cancellation_that_it_has_not_caused() -> None:
+    async def hold() -> None:
+        async with AsyncLock(cast(Any, Node(GRANTED, ("none",))), "a") as grant:
+            grant._demanded(Demand.BREAK)
+            raise asyncio.CancelledError
+
+    with pytest.raises(asyncio.CancelledError):
         asyncio.run(hold())
 
 
@@ -305,6 +371,21 @@ def test_an_interrupt_between_two_steps_leaves_no_lock_behind(
             node.lock.release()
     assert (node.view.grants, node.lock._holds.all()) == ({}, [])
     assert node.background[0].body == Locks.release.encode(b"a", 1)
+
+
+def test_an_interrupted_block_leaves_the_grant_to_its_other_holds() -> None:
+    node = Node(GRANTED)
+    grant, inner = node.grant(), node.lock._holds.for_block(threading.current_thread())
+    inner.begin(grant)
+    inner.abandon()
+    assert (grant.state, node.background) == ("held", [])
+
+
+def test_only_the_first_block_of_its_own_handle_takes_the_hold_of_a_statement() -> None:
+    """An `ExitStack` enters a lock without a `with` statement of that lock."""
+    own, other, owner = Node().lock._holds, Node().lock._holds, threading.current_thread()
+    hold = own.for_statement()
+    assert [holds.for_block(owner) is hold for holds in (other, own, own)] == [False, True, False]
 
 
 def test_a_lost_lock_does_not_hide_the_error_of_its_block() -> None:

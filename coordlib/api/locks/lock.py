@@ -483,9 +483,9 @@ class _LockBase:
                 return False
         elif not grant._uses:
             grant._owner = None  # only a transaction holds it: `cancel_task` has no block to end
-        was_lost = grant._has_ended()
-        if was_lost and grant._view.state is SessionState.INHERITED:
+        if grant._view.state is SessionState.INHERITED:
             raise ForkedError(grant._whose())
+        was_lost = grant._has_ended()
         if not grant._holds:
             grant._give_back()
         self._check_release(grant, not was_lost)

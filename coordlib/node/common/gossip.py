@@ -462,7 +462,7 @@ class Gossip:
         if reply.is_complete:
             if self._is_member:
                 self._synced[source] = reply.time_ms
-            elif self._read != self._maps:
+            else:
                 self._read = self._maps
                 self._end_flushes()
             # Whoever has all that a member has is as much in sync as that one.
@@ -612,7 +612,7 @@ class Gossip:
     @property
     def deadline(self) -> int:
         """When `tick` must be called at the latest."""
-        if not (self.replica.maps or self._timers or self._due or self._must_save):
+        if not (self.replica.maps or self._timers):
             return _NEVER  # nobody uses eventual maps
         expiry = self.replica.next_ms
         return min(
@@ -635,7 +635,7 @@ class Gossip:
                 self._ask_for_maps()
             self._ask_members(now)
             self._due.update(dict.fromkeys(self._peers))
-        if self._due and now >= self._quiet_until:
+        if now >= self._quiet_until:
             for source in list(islice(self._due, ANSWERS_MAX)):
                 del self._due[source]
                 if source in self._peers:
@@ -756,7 +756,7 @@ class Gossip:
 
     def _forget(self) -> None:
         """Forget one batch of old deletions. The next tick forgets the next batch."""
-        gone = self.replica.forget(self._forgettable) if self._forgettable else []
+        gone = self.replica.forget(self._forgettable)
         if not gone:
             self._forgettable = 0
         gone += self.replica.forget_expired()

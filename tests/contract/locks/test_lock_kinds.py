@@ -114,6 +114,7 @@ def test_a_lost_reentrant_lock_is_not_entered_again(cluster: coordlib.Cluster) -
     "wrong",
     [
         lambda cluster: cluster.multilock("ab"),
+        lambda cluster: cluster.multilock(None),
         lambda cluster: cluster.multilock([]),
         lambda cluster: cluster.multilock([1]),
         lambda cluster: cluster.semaphore("a", 0),

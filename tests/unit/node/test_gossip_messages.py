@@ -16,6 +16,8 @@ from coordlib.eventual.strategies import LastWriterWins, Stamp
 from coordlib.node.common.effects import SaveStates, Source
 from coordlib.node.common.gossip import (
     BATCH_MS,
+    CHECKPOINTS,
+    CLIENT_MS,
     ROUND_MS,
     SAVE_AGAIN_MS,
     SAVE_MS,
@@ -33,6 +35,10 @@ LWW = LastWriterWins()
 MEMORY_MS = 8000
 HORIZON_MS = WALL_MS + MEMORY_MS
 NOTHING, THEIRS = Place(0, 0), Place(2, 9)
+
+
+def run_of(source: Source) -> int:
+    return THEIRS.run if isinstance(source, str) else 3
 
 
 class Node:
@@ -84,7 +90,7 @@ class Node:
     def hear_query(self, source: Source, has: int = 0) -> GossipReply | None:
         """Returns the reply, if it comes soon."""
         self.gossip.receive(
-            source, GossipQuery(1, 1000, 2, Place(1, has) if has else NOTHING, (), ()), self.now
+            source, GossipQuery(1, 1000, run_of(source), Place(1, has) if has else NOTHING, (), ()), self.now
         )
         self.run(BATCH_MS)
         return self.replies.pop(source, None)
@@ -120,6 +126,14 @@ def test_a_new_start_ends_only_with_the_last_piece_of_its_own_member() -> None:
     assert node.keys() == "xz", "a peer with a lower horizon may have missed a deletion"
 
 
+def test_a_new_start_still_answers_a_query_after_its_round() -> None:
+    """With its old horizon, so that a peer with the new one takes none of its keys."""
+    node = starting_anew()
+    node.hear_query("b")
+    node.run(2 * ROUND_MS)
+    assert node.replies["b"].horizon_ms == 0
+
+
 def test_a_new_start_begins_again_with_another_member_if_its_own_is_gone() -> None:
     node = starting_anew()
     node.gossip.source_gone("a", node.now)
@@ -140,6 +154,71 @@ def test_a_replica_that_is_empty_or_in_sync_takes_over_the_horizon_of_a_member(
     node.hear_reply("b", is_complete=is_in_sync)
     node.hear_reply("a", horizon_ms=HORIZON_MS)
     assert (node.keys(), node.replica.horizon_ms, node.gossip.counters["new_starts"]) == (keys, HORIZON_MS, 0)
+
+
+@pytest.mark.parametrize("keys", ["", "xy"])
+def test_only_the_first_query_of_a_client_is_answered_without_news(keys: str) -> None:
+    """A later one waits for its round, also at a member that has no maps."""
+    node = Node(keys)
+    if not keys:
+        node.replica.maps.clear()
+    assert node.hear_query(b"client") is not None
+    assert node.hear_query(b"client", has=2) is None
+    node.run(3 * ROUND_MS)
+    assert node.replies[b"client"].changes == ()
+
+
+@pytest.mark.parametrize(("writer", "reader"), [(b"client", "a"), ("a", b"client")])
+def test_a_change_passes_at_once_between_a_client_and_another_member(writer: Source, reader: Source) -> None:
+    node = Node()
+    for source in (writer, reader):
+        node.hear_query(source, has=2)
+    node.hear_reply(writer, "z", since=Place(run_of(writer), 9))
+    node.run(BATCH_MS)
+    assert [change.key for change in node.replies[reader].changes] == [b"z"]
+
+
+def test_a_change_passes_between_two_other_members_only_after_a_round() -> None:
+    """The reader gets it from the writer, unless their connection is broken."""
+    node = Node()
+    node.hear_query("a", has=2)
+    node.hear_query("b", has=2)
+    node.hear_reply("b", "z")
+    node.run(ROUND_MS // 2)
+    assert "a" not in node.replies
+    node.run(ROUND_MS)
+    assert node.replies.pop("a").changes == ()
+    reply = node.hear_query("a", has=2)
+    assert reply is not None and [change.key for change in reply.changes] == [b"z"]
+
+
+def test_a_piece_without_wanted_changes_is_sent_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise each such piece would delay the changes behind it by a round."""
+    monkeypatch.setattr("coordlib.eventual.replica.ROWS_MAX", 1)
+    node = Node("xyz")
+    node.gossip.receive(b"client", GossipQuery(1, 1000, 2, Place(1, 1), (b"\1other",), ()), node.now)
+    assert node.replies[b"client"].since == Place(1, 2)
+
+
+def test_the_rounds_between_a_member_and_a_client_grow_with_the_number_of_peers() -> None:
+    member, client = Node(), Node(is_member=False)
+    member.gossip.receive("a", client.queries["b"]._replace(wait_ms=1), 0)
+    member.hear_query(b"client")
+    member.run(ROUND_MS)
+    member.hear_reply(b"client")
+    client.gossip.receive("b", member.queries[b"client"], 0)
+    client.hear_reply("b")
+    assert client.queries["b"].wait_ms == ROUND_MS + 3 * CLIENT_MS
+    member.hear_reply("a")
+    assert member.queries["a"].wait_ms == ROUND_MS
+
+
+def test_a_client_that_writes_does_not_read_its_map_again() -> None:
+    node = Node(is_member=False)
+    node.hear_reply("b")
+    node.put("z")
+    node.run(BATCH_MS)
+    assert node.queries["b"].since == THEIRS
 
 
 def test_a_reply_from_before_a_new_connection_is_ignored() -> None:
@@ -178,15 +257,33 @@ def test_a_closing_member_without_a_disk_takes_no_changes_and_asks_again_who_has
     node.hear_reply("a", "z")
     assert (node.keys(), node.gossip.is_kept_by("a")) == ("xy", False)
     node.run(BATCH_MS)
-    assert "a" in node.replies
+    assert node.replies.pop("a", None)
     node.hear_query("a", has=2)
     node.gossip.seal()
-    assert node.gossip.is_kept_by("a")
+    assert (node.gossip.is_kept_by("a"), node.hear_query("a", has=2)) == (True, None)
+
+
+def test_a_closing_member_still_ends_a_flush_with_the_disk_of_another() -> None:
+    node = Node()
+    node.hear_query(b"client", has=2)
+    node.hear_reply(b"client", "z", is_flushing=True)
+    node.gossip.seal()
+    node.hear_reply("a", safe=Place(1, 3))
+    node.run(BATCH_MS)
+    assert node.replies[b"client"].safe == THEIRS
 
 
 @pytest.mark.parametrize(("keys", "has_all"), [("", True), ("x", False)])
 def test_a_newcomer_that_has_not_asked_yet_has_all_only_of_an_empty_replica(keys: str, has_all: bool) -> None:
     assert Node(keys).gossip.has_read_all("new") == has_all
+
+
+def test_a_member_that_replies_is_not_silent() -> None:
+    node = Node(is_member=False)
+    node.run(SILENT_MS - 1)
+    node.hear_reply("b")
+    node.run(SILENT_MS - 1)
+    assert "a" not in node.queries
 
 
 def test_a_client_takes_turns_among_silent_members_and_counts_on_no_former_one() -> None:
@@ -241,6 +338,33 @@ def test_each_flush_has_its_own_deadline() -> None:
     assert second.error is third.error is error
 
 
+def test_a_member_saves_only_news_and_hurries_only_while_a_flush_waits() -> None:
+    node = Node(saved=SavedMaps((), b""))
+    node.save()
+    node.run(SAVE_MS)
+    assert node.out.save is None
+    node.hear_query(b"client", has=2)
+    node.hear_reply(b"client", "v", is_flushing=True)
+    node.run(0)
+    node.save()
+    node.hear_reply(b"client", "w")
+    reply = node.hear_query("a")
+    assert reply is not None and not reply.is_flushing and node.out.save is None
+
+
+def test_a_member_without_peers_or_a_disk_forgets_a_deletion_and_keeps_nothing_of_it() -> None:
+    node = Node(quorum=1)
+    node.members.clear()
+    for name in "ab":
+        node.gossip.source_gone(name, node.now)
+    node.replica.write(node.map, b"y", LWW.remove)
+    node.run(2 * MEMORY_MS)
+    assert (list(node.map.entries), node.gossip._gone, node.out.save) == ([b"x"], [], None)
+    node.put("z")
+    node.run(BATCH_MS)
+    assert len(node.gossip.checkpoints) == CHECKPOINTS
+
+
 def test_a_save_that_fails_is_repeated_with_its_forgotten_deletions() -> None:
     node = Node(quorum=1, saved=SavedMaps((), b""))
     node.replica.write(node.map, b"y", LWW.remove)
@@ -283,6 +407,13 @@ def test_a_horizon_rises_only_in_sync_with_a_majority_and_after_etcd_has_it() ->
     node.hear_reply("a")
     node.run(MEMORY_MS // 8)
     assert node.gossip.wanted_horizon_ms > WALL_MS and node.replica.horizon_ms == 0
+
+
+def test_a_horizon_from_another_member_may_pass_all_checkpoints() -> None:
+    node = Node("")
+    node.hear_reply("a", horizon_ms=HORIZON_MS)
+    node.gossip.saved_elsewhere(0)
+    assert node.gossip.checkpoints == ()
 
 
 def test_a_new_deletion_is_remembered_while_the_clock_is_behind_the_horizon() -> None:
