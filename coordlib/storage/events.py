@@ -380,16 +380,18 @@ class EventFiles:
 
     def read(self, position: int, count_max: int, size_bytes_max: int) -> list[bytes]:
         self._check()
-        if not self.first <= position < self.next:
+        firsts = self._firsts
+        following = bisect_right(firsts, position)
+        if not following or position >= self.next:
             raise StorageCorrupt(f"{self._directory}: no file has the event at position {position}")
-        first = self._firsts[bisect_right(self._firsts, position) - 1]
-        count = min(count_max, self.end_of(position) - position, READ_EVENTS_MAX)
+        end = firsts[following] if following < len(firsts) else self.next
+        count = min(count_max, end - position, READ_EVENTS_MAX)
         try:
             self._flush()
         except OSError as exc:
             self._on_error(exc)
         try:
-            opened = self._open(first)
+            opened = self._open(firsts[following - 1])
             offsets = self._read_offsets(opened, position, count + 1)
             start = offsets[0]
             count = max(1, bisect_right(offsets, start + size_bytes_max) - 1)
