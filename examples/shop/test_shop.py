@@ -56,7 +56,7 @@ def test_an_order_that_is_sold_out_leaves_nothing(shop: TestClient) -> None:
 
 
 def test_a_failure_after_the_reservation_takes_it_back(shop: TestClient) -> None:
-    """PostgreSQL refuses this name when the order is flushed. By then the inventory has answered."""
+    """The driver refuses this name when the order is flushed. By then the inventory has answered."""
     response = shop.post("/orders", json={"customer": "\0", "sku": "plum", "quantity": 3})
     assert (response.status_code, books("plum")) == (500, (0, 10))
     assert query("inventory", "SELECT * FROM pg_prepared_xacts") == []

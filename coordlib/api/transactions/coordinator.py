@@ -285,6 +285,8 @@ class Coordinator:
             try:
                 self._is_forgetting = True
                 self._node.run_in_background(self._forget_gen(FOREVER_MS))
+            except ClusterClosed:
+                self._is_forgetting = False  # the handle closes its other parts first; `close` sends the rest
             except BaseException:
                 self._is_forgetting = False  # or no branch would be forgotten again
                 raise

@@ -86,7 +86,9 @@ async def verify(fleet: Fleet, under_faults: UnderFaults) -> Verdict:
         proxy.close()
     verdict = await _check_books(fleet)
     for host in fleet.services:
-        bugs = re.findall(r".*(?:InvariantViolation|UsageError|Heuristic|a bug).*", fleet.log_of(host))
+        bugs = re.findall(
+            r".*(?:InvariantViolation|UsageError|Heuristic|in thread coordlib|a bug).*", fleet.log_of(host)
+        )
         verdict.violations += [f"in a log of {host}: {line}" for line in bugs]
     return Verdict(verdict.violations + settled.violations, verdict.counts | settled.counts)
 
