@@ -15,7 +15,7 @@ from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.ids import deconstruct_default
 from coordlib.api.locks.lock import Lock
 from coordlib.contrib.common import cluster_of
-from coordlib.contrib.web import ENVIRON_KEY, VOTE_HEADER, Answer, call_name, note_status
+from coordlib.contrib.web import ENVIRON_KEY, VOTE_HEADER, Answer, call_name, note_response
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted
 from coordlib.ids.layout import DEFAULT, Layout
 from coordlib.txn.resources.django import Django, aliases_of
@@ -116,7 +116,7 @@ class TransactionMiddleware:
         try:
             with transaction:
                 response = get_response(request)
-                note_status(transaction, response.status_code)
+                note_response(transaction, response.status_code, response.get(VOTE_HEADER, "").split())
         except Exception as error:
             response = response_for_exception(request, error)
         response[VOTE_HEADER] = transaction.vote

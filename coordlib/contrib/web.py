@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator, MutableMapping
 from contextlib import AsyncExitStack
 from http import HTTPStatus
@@ -38,6 +39,7 @@ ENVIRON_KEY: Final = "HTTP_COORDLIB_TRANSACTION"
 _ASGI_HEADER: Final = HEADER.lower().encode()
 _ASGI_VOTE_HEADER: Final = VOTE_HEADER.lower().encode()
 _PORTS: Final = {"http": 80, "https": 443}
+_HOST: Final = re.compile(r"[a-z0-9._:-]+")  # as clients send it: any other one would never match
 
 Message = MutableMapping[str, Any]
 Send = Callable[[Message], Awaitable[None]]
@@ -65,7 +67,7 @@ class Origins:
         urls = [origins] if isinstance(origins, str) else list(origins)
         if not urls or not all(map(_is_origin, urls)):
             raise ConfigError(
-                "list the origins that take part in transactions, each with a scheme and a host and without a path, "
+                "list the origins that take part in transactions, each with a scheme and an ASCII host and without a path, "
                 f"as in ['http://inventory:8000']; got {urls!r}"
             )
         self._origins = set(map(_origin_of, urls))
@@ -86,7 +88,9 @@ def _is_origin(url: str) -> bool:
         parts, (scheme, host, _) = urlsplit(url), _origin_of(url)
     except (ValueError, AttributeError):
         return False
-    return scheme in _PORTS and "*" not in (host or "*") and parts.path in ("", "/") and not parts.query
+    return (
+        scheme in _PORTS and bool(_HOST.fullmatch(host or "")) and parts.path in ("", "/") and not parts.query
+    )
 
 
 def _name_of(method: str, url: str) -> str:
@@ -130,7 +134,12 @@ class Answer(NamedTuple):
         return [self.text.encode()]
 
 
-def note_status(transaction: CalleeTransaction | AsyncCalleeTransaction, status: int) -> None:
+def note_response(
+    transaction: CalleeTransaction | AsyncCalleeTransaction, status: int, votes: list[str]
+) -> None:
+    """Let the application's response count for the vote. `votes` are those that it has already, which the new one replaces."""
+    for vote in votes:
+        transaction._include(vote)
     if status >= HTTPStatus.BAD_REQUEST:
         transaction.fail(f"it answered with status {status}")
 
@@ -164,9 +173,11 @@ class ASGIMiddleware:
         async def send_with_vote(message: Message) -> None:
             nonlocal has_started
             if message["type"] == "http.response.start":
-                note_status(transaction, message["status"])
+                given = list(message.get("headers", ()))
+                votes = [value.decode("latin-1") for key, value in given if key.lower() == _ASGI_VOTE_HEADER]
+                note_response(transaction, message["status"], votes)
                 await block.aclose()
-                others = [pair for pair in message.get("headers", ()) if pair[0].lower() != _ASGI_VOTE_HEADER]
+                others = [pair for pair in given if pair[0].lower() != _ASGI_VOTE_HEADER]
                 message = {**message, "headers": [*others, (_ASGI_VOTE_HEADER, transaction.vote.encode())]}
                 has_started = True
             await send(message)
@@ -214,7 +225,7 @@ class WSGIMiddleware:
         try:
             with transaction:
                 response.run(self.app, environ)
-                note_status(transaction, int(response.status[:3]))
+                note_response(transaction, int(response.status[:3]), response.votes)
         except BaseException as error:
             response.close()
             if not isinstance(error, Exception) or not transaction._vote:
@@ -230,6 +241,7 @@ class _HeldResponse:
 
     def __init__(self) -> None:
         self.status = ""
+        self.votes: list[str] = []
         self._headers: list[tuple[str, str]] = []
         self._body: Iterable[bytes] = ()
         self._chunks: list[bytes] = []
@@ -248,6 +260,7 @@ class _HeldResponse:
         if self._is_released and error is not None:
             raise error[1]  # too late for another status, as PEP 3333 says
         self.status = status
+        self.votes += [value for key, value in headers if key.lower() == VOTE_HEADER.lower()]
         self._headers = [pair for pair in headers if pair[0].lower() != VOTE_HEADER.lower()]
         return self._chunks.append
 

@@ -275,7 +275,7 @@ class ClusterBase:
                 self._node.part(Host).answer_for(resource)
 
         if hasattr(resource, "attach"):
-            resource.attach(self._find_transaction)
+            resource.attach(self._find_transaction, lambda: innermost() is not None)
         self._node.register(resource, register)
         return resource
 

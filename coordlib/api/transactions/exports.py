@@ -225,6 +225,33 @@ class _CalleeBase(RemoteTransaction):
             why = f"{type(why).__name__}: {text_of_error(why)}"
         self._failure = self._failure or why or "it failed"
 
+    def _include(self, vote: str) -> None:
+        """
+        Take a vote for the same header into this one. Any other text is ignored.
+
+        A second middleware further in has made it, or a service to which the handler has forwarded the request. Without this
+        its branches would be rolled back while the caller commits.
+        """
+        try:
+            unseal(self._node.part(_Keys).all, CalleeVote, vote, self._header)
+        except AuthenticationError:
+            return
+        call = ExportedCall(self, self._active, "the forwarded request")
+        call.header = self._header
+        try:
+            call.receive(vote)
+        except CoordError as error:
+            self.fail(error)
+        if call._callee.vote is not None and call._callee.vote.error is not None:
+            self.fail(str(call._callee.vote.error))  # it says more than the status of the response
+
+    def _check_other_handle(self) -> None:
+        if not self.has_ended:
+            raise UsageError(
+                "this request is part of its caller's transaction, which another handle has joined. A transaction of this "
+                "handle would commit by itself: use the handle of the middleware, or propagation='requires_new'"
+            )
+
     def _doom_by_inner(self, error: BaseException) -> None:
         if not self.has_ended:
             self.fail(error)

@@ -413,6 +413,9 @@ class _TransactionBase:
             self._enclosing.enter()
             del vars(self)["_finalize"]
             return
+        other = innermost() if found is None and is_implicit and propagation == "join" else None
+        if other is not None and other.transaction is not None:
+            other.transaction._check_other_handle()
         if is_implicit and is_context_dropped():
             raise UsageError(
                 f"this block begins in a thread of its own, as a plain `def` dependency does. {_OUTSIDE}"
@@ -746,6 +749,9 @@ class _TransactionBase:
             await arun(self._driver, self._node.measured(self._end_gen(error)))
 
     # -- databases
+
+    def _check_other_handle(self) -> None:
+        """Raise UsageError if no block of another handle may begin inside of this transaction by default."""
 
     def _connection_to(self, resource: Any, *, may_enlist: bool) -> Any:
         """For a resource that takes part by itself, as Django does."""

@@ -214,6 +214,8 @@ class _Asyncpg(_Bridge):
                 self._begin()  # or the server would log a warning
             self._has_begun = False
             self._adapted.rollback()
+            if self._driver.is_in_transaction():  # SQLAlchemy had rolled back before, so it sent nothing
+                await_only(self._driver.execute("ROLLBACK"))
 
     def tpc_commit(self, gid: str, verb: str = "COMMIT") -> None:
         self.rollback()

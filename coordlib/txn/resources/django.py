@@ -92,6 +92,7 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         self.alias = alias
         super().__init__(name or "{}:{NAME}@{HOST}:{PORT}".format(alias, **self._settings))
         self._current: Callable[[], Any] = lambda: None
+        self._is_in_any: Callable[[], bool] = lambda: False
         self._adapter = self._make_adapter(is_durable, has_markers)
         self._opened: tuple[bytes, str] | None = None  # the cluster and database of the adapter
         self._idle: IdleConnections[Any] = IdleConnections(8, _close)  # connections without a thread
@@ -155,16 +156,18 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
             if self._is_test_database:
                 self._adapter.close()
 
-    def attach(self, current: Callable[[], Any]) -> None:
+    def attach(self, current: Callable[[], Any], is_in_any: Callable[[], bool]) -> None:
         """
         Let the ORM take part in the transactions of a handle. `current` returns the caller's transaction, or None.
+
+        `is_in_any` tells whether the caller is in a transaction of any handle.
 
         Raises:
             UsageError: The handle has another resource for this alias.
         """
         if self not in _attached and self.alias in aliases_of(current):
             raise UsageError(f"the database {self.alias!r} is registered already")
-        self._current = current
+        self._current, self._is_in_any = current, is_in_any
         _attached.add(self)
         ConnectionHandler.__getitem__ = _look_up
         ConnectionHandler.all = _look_up_all
@@ -491,9 +494,18 @@ def _guarded(wrapper: Any) -> Any:
     return wrapper
 
 
+def _refuse_other_handles(alias: str) -> None:
+    if any(resource.alias == alias and resource._is_in_any() for resource in list(_attached)):
+        raise UsageError(
+            f"the database {alias!r} is registered with another handle than that of this transaction, so the statement "
+            "would commit by itself: use one handle, and name it in the setting COORDLIB_HANDLE"
+        )
+
+
 def _guard(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
     """See each statement. The application may have kept a connection or a cursor, and so has bypassed the lookup."""
     wrapper = context["connection"]
+    may_write = not (isinstance(sql, str) and _READS.match(sql))
     if _may_enlist.get():
         enlisted = _enlisted(wrapper.alias)
         if enlisted is None and vars(wrapper).get(_IS_TAKEN):
@@ -504,6 +516,8 @@ def _guard(execute: Callable[..., Any], sql: Any, params: Any, many: bool, conte
             raise UsageError(
                 "this connection is not that of the current transaction: look it up again in django.db.connections"
             )
-    if wrapper.atomic_blocks and not (isinstance(sql, str) and _READS.match(sql)):
+        if enlisted is None and may_write:
+            _refuse_other_handles(wrapper.alias)
+    if wrapper.atomic_blocks and may_write:
         vars(wrapper)[_WRITTEN_IN] = wrapper.atomic_blocks[0]
     return execute(sql, params, many, context)

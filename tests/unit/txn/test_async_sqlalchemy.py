@@ -119,6 +119,22 @@ def test_the_application_gives_its_session_or_connection(run: Run) -> None:
     assert run(scenario) == ["a"]
 
 
+def test_an_application_that_ends_the_branch_itself_is_told_and_leaves_the_pool_usable(run: Run) -> None:
+    async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
+        with pytest.raises(UsageError, match="leave that to the transaction"):
+            async with cluster.transaction() as tx:
+                await (await (await tx.enlist(rows)).connection()).commit()
+        with pytest.raises(UsageError, match="rolled back or closed"):
+            async with cluster.transaction() as tx:
+                session = await tx.enlist(rows)
+                await session.rollback()
+                await session.execute(text("INSERT INTO async_row VALUES ('a')"))
+        async with cluster.transaction() as tx:
+            (await tx.enlist(rows)).add(Row(name="b"))
+
+    assert run(scenario, pool_size=1, max_overflow=0) == ["b"]
+
+
 def test_a_conflict_runs_the_function_again(run: Run) -> None:
     async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
         runs = 0

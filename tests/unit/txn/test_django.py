@@ -236,6 +236,14 @@ def test_the_connection_follows_the_transaction_and_not_the_thread(
     assert rows() == ["new"]
 
 
+def test_a_write_in_a_transaction_of_another_handle_is_refused(register: Register) -> None:
+    register()
+    with coordlib.local() as other, other.transaction():
+        with pytest.raises(UsageError, match="COORDLIB_HANDLE"):
+            add("a")
+        assert rows() == []
+
+
 def test_a_block_of_atomic_around_the_transaction_is_refused(
     cluster: coordlib.Cluster, register: Register
 ) -> None:

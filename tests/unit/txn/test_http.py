@@ -316,7 +316,17 @@ def test_a_header_is_refused_for_another_call_before_the_handler_runs(shop: Shop
 
 
 @pytest.mark.parametrize(
-    "origins", [[], ["inventory:8000"], ["http://a/b"], ["http://*.a"], ["http://a:b"], [None]]
+    "origins",
+    [
+        [],
+        ["inventory:8000"],
+        ["http://a/b"],
+        ["http://*.a"],
+        ["http://a:b"],
+        ["http://a "],
+        ["http://ü"],
+        [None],
+    ],
 )
 def test_a_wrong_list_of_origins_is_refused(origins: Any) -> None:
     with pytest.raises(coordlib.ConfigError):
@@ -367,6 +377,30 @@ def test_only_listed_origins_take_part_also_after_a_redirect(shop: Shop, library
     assert shop.names() == ["a b", "café", "payment"]
 
 
+def test_a_vote_from_further_in_is_a_part_of_the_vote(shop: Shop) -> None:
+    """A second middleware makes it, or a service behind a gateway."""
+    client = shop.client(httpx.WSGITransport(WSGIMiddleware(shop.app, shop.cluster)))
+    with shop.transaction():
+        client.post("/stock/200")
+        client.post("/nothing/404")
+    with pytest.raises(coordlib.TransactionAborted, match="status 409"), shop.transaction():
+        client.post("/undone/409")
+    assert shop.names() == ["stock"]
+
+
+def test_a_handler_cannot_leave_the_transaction_by_mistake_with_another_handle(shop: Shop) -> None:
+    def use_other(tx: Any) -> None:
+        with pytest.raises(coordlib.UsageError, match="handle of the middleware"), other.transaction():
+            pass
+        with other.transaction(propagation="requires_new"):
+            other.map("audit")["seen"] = True
+
+    shop.also = use_other
+    with coordlib.local() as other, shop.transaction():
+        shop.client().post("/stock/200").raise_for_status()
+        assert other.map("audit")["seen"]
+
+
 def test_a_wsgi_generator_takes_part_until_its_first_chunk(shop: Shop) -> None:
     def app(environ: Any, start_response: Any) -> Iterator[bytes]:
         for name in ("first", "second"):
@@ -388,10 +422,14 @@ def test_a_wsgi_generator_takes_part_until_its_first_chunk(shop: Shop) -> None:
 # --- ASGI -------------------------------------------------------------------------------------------------
 
 
-def test_fastapi_with_chains_parallel_calls_hooks_streams_and_background_tasks(shop: Shop) -> None:
+@pytest.mark.parametrize("layers", [1, 2])
+def test_fastapi_with_chains_parallel_calls_hooks_streams_and_background_tasks(
+    shop: Shop, layers: int
+) -> None:
     cluster, app = coordlib.AsyncCluster.local(), FastAPI()
     database = PostgreSQL("shop", shop.conninfo, is_durable=False)
-    app.add_middleware(ASGIMiddleware, cluster=cluster)
+    for _ in range(layers):  # two, if it is mounted in another application
+        app.add_middleware(ASGIMiddleware, cluster=cluster)
 
     async def server(*arguments: Any) -> None:
         await asyncio.create_task(app(*arguments), context=Context())
@@ -486,7 +524,7 @@ def view(request, name):
 urlpatterns = [path("<name>", view)]
 settings.configure(
     COORDLIB_HANDLE=cluster, ROOT_URLCONF=__name__, ALLOWED_HOSTS=["a"], SECRET_KEY="x",
-    MIDDLEWARE=["coordlib.contrib.django.TransactionMiddleware"],
+    MIDDLEWARE=["coordlib.contrib.django.TransactionMiddleware"] * 2,  # the outer one keeps the inner one's vote
 )
 client = httpx.Client(transport=Transport("http://a", transport=httpx.WSGITransport(get_wsgi_application())))
 tasks = httpx.AsyncClient(transport=AsyncTransport("http://a", transport=httpx.ASGITransport(get_asgi_application())))
