@@ -29,6 +29,18 @@ def state(driver: Driver, session: int, sequence: int, lock: bytes = LOCK) -> li
     return driver.ask(Locks.acquisition.encode(lock, session, sequence))
 
 
+def test_waiters_are_granted_in_the_order_of_the_log() -> None:
+    """Locks are granted first come, first served, and an effect tells each waiter."""
+    driver = Driver()
+    sessions = [driver.open() for _ in range(4)]
+    replies = [driver.run(session, ACQUIRE) for session in sessions]
+    assert replies == [[True, 1, 0], [False, 0, 1], [False, 0, 2], [False, 0, 3]]
+    for number, session in enumerate(sessions[:-1]):
+        effects = driver.effects(session, Locks.release.encode(LOCK, 1))
+        assert [LockGranted(sessions[number + 1], 1, LOCK, number + 2)] == effects
+    assert state(driver, sessions[3], 1) == ["held", 4, 0]
+
+
 def test_a_late_release_does_not_free_a_later_acquisition() -> None:
     """A release names the acquisition that it ends (etcd #22082)."""
     driver = Driver()
@@ -40,6 +52,24 @@ def test_a_late_release_does_not_free_a_later_acquisition() -> None:
     assert driver.run(other, Locks.release.encode(LOCK, second)) == ["none"]
     assert driver.run(session, Locks.release.encode(b"another lock", second)) == ["none"]
     assert ["held", token, 0] == state(driver, session, second)
+
+
+def test_a_release_withdraws_a_waiting_acquisition() -> None:
+    """A release removes a waiter from the queue, and those behind it move up."""
+    driver = Driver()
+    sessions = [driver.open() for _ in range(3)]
+    for session in sessions:
+        driver.run(session, ACQUIRE)
+    assert state(driver, sessions[2], 1) == ["queued", 0, 2]
+    applied = driver.apply(sessions[1], Locks.release.encode(LOCK, 1))
+    assert (commands.decode_reply(applied.reply), applied.effects) == (
+        ["queued"],
+        (LockWithdrawn(sessions[1], 1),),
+    )
+    assert state(driver, sessions[2], 1) == ["queued", 0, 1]
+    assert [LockGranted(sessions[2], 1, LOCK, 2)] == driver.effects(
+        sessions[0], Locks.release.encode(LOCK, 1)
+    )
 
 
 def test_an_acquisition_released_before_it_arrived_is_refused_when_it_does() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coordlib.cbor import encode
-from coordlib.errors import CoordError, QuotaExceeded, RevisionCompacted
+from coordlib.errors import CoordError, KeyExists, QuotaExceeded, RevisionCompacted
 from coordlib.machine import Limits, commands
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES
 from coordlib.machine.locks import Locks
@@ -66,6 +66,15 @@ def test_an_empty_value_is_a_value() -> None:
     driver.run(session, Maps.put.encode(M, b"", b""))
     assert driver.ask(Maps.get.encode(M, b"")) == [b""]
     assert driver.run(session, Maps.pop.encode(M, b"")) == [b"", 3]
+
+
+def test_insert_refuses_an_existing_key() -> None:
+    """`KeyExists` has the revision at which the key was created."""
+    driver, session = ready()
+    assert driver.run(session, Maps.insert.encode(M, b"k", b"1")) == [2]
+    with pytest.raises(KeyExists) as caught:
+        driver.run(session, Maps.insert.encode(M, b"k", b"2"))
+    assert caught.value.revision == 2
 
 
 def test_update_is_all_or_nothing() -> None:

@@ -23,6 +23,7 @@ from coordlib.wire.messages import Requests, Serving, StatusQuery, StatusReply
 from coordlib.wire.schema import BATCH_BYTES_MAX, decode_messages, encode_messages
 
 KEYS = ClusterKeys.from_secrets((generate_secret(bytes),), "shop")
+OTHER_KEYS = ClusterKeys.from_secrets((generate_secret(lambda size: b"x" * size),), "shop")
 
 
 class Wires:
@@ -178,6 +179,15 @@ def test_without_room_only_new_clients_are_refused(bench: Bench) -> None:
     assert [source for source, _ in bench.ears.heard] == [b"r1", b"r2", "n2", b"r1"]
     assert bench.wires.dropped == [b"r3"]
     assert "too many" in bench.warnings[0]
+
+
+def test_another_secret_is_told_in_words(bench: Bench) -> None:
+    """Both nodes can log that their secrets differ."""
+    stranger = Initiator(OTHER_KEYS, identity("n2"), expected_peer="n1", random_bytes=os.urandom)
+    answer = bench.arrive(b"r1", stranger.hello())
+    assert "secret" in bench.warnings[0]
+    assert "secret" in getattr(stranger.receive(answer), "message", "")
+    assert bench.ears.heard == []
 
 
 def test_a_member_without_a_record_is_heard_as_a_stranger(bench: Bench) -> None:
