@@ -11,6 +11,7 @@ import pytest
 from django.core.wsgi import get_wsgi_application
 from fastapi.testclient import TestClient
 
+from .inventory.coordination import cluster
 from .programs import create_databases, database_server, database_variables
 
 
@@ -27,6 +28,7 @@ def shop() -> Iterator[TestClient]:
             with TestClient(app, raise_server_exceptions=False) as client:
                 yield client
             inventory.shutdown()
+        cluster.close()  # before its database is gone
 
 
 def query(database: str, statement: str, *values: object) -> list[Any]:
