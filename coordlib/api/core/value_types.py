@@ -136,8 +136,11 @@ def _convert(kind: Any, value: Any, *, is_stored: bool) -> Any:
     """
     if kind is type(value) and kind in _PLAIN:
         return value
-    kind = _resolve(kind)
-    origin, arguments = get_origin(kind) or kind, get_args(kind)
+    if type(kind) is type and kind is not object:  # a plain class. To ask `typing` takes a fifth of a replay
+        origin, arguments = kind, ()
+    else:
+        kind = _resolve(kind)
+        origin, arguments = get_origin(kind) or kind, get_args(kind)
     if kind is Any:
         return value
     if origin in (Union, UnionType):

@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from copy import deepcopy
 from dataclasses import MISSING, dataclass, fields
 from functools import cache
+from itertools import chain
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar, dataclass_transform
 
 from coordlib.api.core.base import Node
@@ -40,6 +41,7 @@ T = TypeVar("T")
 log = logging.getLogger("coordlib")
 
 _LOADED: Final = "the aggregate can be changed only in `with aggregates.edit(id)`, or in `update`"
+_IMMUTABLE: Final = frozenset([type(None), bool, int, float, str, bytes])
 SNAPSHOT: Final = "$snapshot"
 """The type of the events that are snapshots. No method has such a name."""
 
@@ -170,6 +172,17 @@ def _fits_well(events: list[NewEvent]) -> bool:
     return len(events) <= limits.append_events_max and size_bytes <= limits.entry_size_bytes_max // 2
 
 
+def _copy(aggregate: A) -> A:
+    """`deepcopy`, which is slow for each item. So lists and dicts of immutable items are copied beforehand."""
+    copies = {
+        id(part): part.copy()
+        for part in vars(aggregate).values()
+        if type(part) in (list, dict)
+        and _IMMUTABLE.issuperset(map(type, chain(part, part.values()) if type(part) is dict else part))
+    }
+    return deepcopy(aggregate, copies)
+
+
 class _State(NamedTuple):
     """An aggregate after an event of its stream."""
 
@@ -219,7 +232,7 @@ class _AggregatesBase(Generic[A]):
             for event in page.events:
                 if cached and event == cached.event:
                     return self._build(
-                        id, cached._replace(aggregate=deepcopy(cached.aggregate)), events, refusal
+                        id, cached._replace(aggregate=_copy(cached.aggregate)), events, refusal
                     )
                 if event.type == SNAPSHOT and (found := self._snapshots.read(event)) is not None:
                     return self._build(id, _State(event, event.version, found), events, refusal)
@@ -239,7 +252,7 @@ class _AggregatesBase(Generic[A]):
             # Without a position it is from a transaction, which may abort.
             if len(events) >= CACHE_AFTER_EVENTS and last.position:
                 with suppress(Exception):  # it cannot be copied, so the next load applies the events again
-                    self._keep(id, _State(last, snapshot, deepcopy(aggregate)))
+                    self._keep(id, _State(last, snapshot, _copy(aggregate)))
             if last.version - snapshot >= self._snapshot_every and not refusal:
                 try:
                     data = self._snapshots.write(aggregate)
