@@ -136,9 +136,8 @@ def _convert(kind: Any, value: Any, *, is_stored: bool) -> Any:
     """
     if kind is type(value) and kind in _PLAIN:
         return value
-    if type(kind) is type and kind is not object:  # a plain class. To ask `typing` takes a fifth of a replay
-        origin, arguments = kind, ()
-    else:
+    origin, arguments = kind, ()
+    if type(kind) is not type or kind is object:  # not for plain classes: it would take a fifth of a replay
         kind = _resolve(kind)
         origin, arguments = get_origin(kind) or kind, get_args(kind)
     if kind is Any:

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 import coordlib
 from coordlib.errors import CoordError, DefiniteError, FatalError, IndeterminateError
-from tests.faults.rig.workloads import ids
+from tests.faults.rig.workloads import aggregates, ids
 from tests.faults.rig.workloads.base import Work
 from tests.faults.rig.workloads.registers import MAPS, OWN, VISITS
 
@@ -109,6 +109,10 @@ class _Application:
     def fork(self, _: dict[str, Any]) -> dict[str, Any]:
         assert isinstance(self._work, ids.Work)
         return {"exit": self._work.fork()}
+
+    def counts(self, _: dict[str, Any]) -> dict[str, Any]:
+        assert isinstance(self._work, aggregates.Work)
+        return self._work.counts()
 
     def versions(self, _: dict[str, Any]) -> dict[str, Any]:
         """Return how often each key of `own` was written, by the cluster's count."""

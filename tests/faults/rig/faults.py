@@ -750,7 +750,7 @@ def faults_of(workload: str, *, has_etcd: bool, has_shards: bool) -> list[str]:
     if workload == "shop":
         return ["kill-leader", "kill-several", "kill-member", "kill-database", *of_shop]
     if workload == "aggregates":
-        return [*_KILLS, "cut-one-way", "isolate-leader"]
+        return [*_KILLS, "pause-client", "cut-one-way", "isolate-leader"]
     if workload == "ids":
         return [*_KILLS, "close-client", "pause-client", "fork-client", "clock"]
     names = [name for name in FAULTS if not name.endswith(("-client", "-database")) and name not in of_shop]

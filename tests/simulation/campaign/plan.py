@@ -220,13 +220,12 @@ def draw_plan(seed: int) -> Plan:
     )
     if seed % SHARDED_EVERY == SHARDED_EVERY // 2:
         plan = _add_shards(Choices(seed).stream("shards"), plan)
-        plan = _separate_founders(Choices(seed).stream("founders"), plan)
-        return _add_rare_faults(Choices(seed).stream("rare faults"), plan)
     plan = _keep_snapshots_open(Choices(seed).stream("open snapshots"), plan)
     plan = _add_rare_faults(Choices(seed).stream("rare faults"), plan)
     if seed in ETCD_SEEDS:
         return _move_to_etcd(Choices(seed).stream("etcd plan"), plan)
-    plan = _add_operator(Choices(seed).stream("has operator"), plan)
+    if plan.shards == 1:
+        plan = _add_operator(Choices(seed).stream("has operator"), plan)
     return _separate_founders(Choices(seed).stream("founders"), plan)
 
 
@@ -261,7 +260,9 @@ def _keep_snapshots_open(chance: Stream, plan: Plan) -> Plan:
 
     Each turn then takes 40 ms longer. With small sizes besides, members could not keep up with the load.
     """
-    if plan.load.padding_size_bytes or chance.random() >= OPEN_SNAPSHOTS_SHARE:
+    # Few seeds have shards, and only they send some commands.
+    share = OPEN_SNAPSHOTS_SHARE * (2 if plan.shards > 1 else 1)
+    if plan.load.padding_size_bytes or chance.random() >= share:
         return plan
     tuning = Tuning(snapshot_entries=3, chunk_size_bytes=200)
     return replace(plan, tunings=(tuning,), disk=replace(plan.disk, piece_ms=40))

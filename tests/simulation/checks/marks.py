@@ -12,12 +12,11 @@ from collections.abc import Iterable
 from coordlib.machine.commands import COMMANDS
 from coordlib.machine.locks import Locks
 from coordlib.machine.streams import Streams
-from coordlib.machine.transactions import Transactions
 from coordlib.testing.simulation.fault_kinds import MINORITY_KINDS
 
 __all__ = ["SOMETIMES", "Marks", "during_snapshot"]
 
-UNUSED = (Locks.begin_epoch, Transactions.catch_up, Transactions.pin, Streams.tidy)
+UNUSED = (Locks.begin_epoch, Streams.tidy)
 """
 Commands that the workload sends too rarely to meet a snapshot, or never.
 

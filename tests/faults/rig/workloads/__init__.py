@@ -4,7 +4,7 @@
     bank        transfers between two databases, a service and maps
     shop        orders over the two web services of examples/shop
     ids         ids from few worker numbers and short windows
-    aggregates  updates of shared aggregates, with their caches and snapshots
+    aggregates  updates of shared aggregates, with their caches and snapshots; and a projection
 
 A workload has a subclass of `base.Work`, which runs in each application, and a function `verify`, which runs in the rig.
 """

@@ -1,11 +1,15 @@
 """Aggregates: all applications add unique values to the same aggregate, and go on to a new one every few seconds.
 
+All of them also run a projection, which counts the events of each aggregate in a map.
+
 The notes are {"id", "values", "began_ns", "ended_ns"} for the state after an update, and {"refused"} for the value of an update
 that has raised a definite error.
 """
 
 from __future__ import annotations
 
+import logging
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import field
 from itertools import count
@@ -20,6 +24,8 @@ from tests.faults.rig.workloads.base import UnderFaults, Verdict, read_notes
 __all__ = ["Work", "judge", "verify"]
 
 LIFE_NS: Final = 5_000_000_000
+CATCH_UP_SECONDS: Final = 60.0
+EXPECTED: Final = (coordlib.DefiniteError, coordlib.IndeterminateError, TimeoutError)
 
 
 class Queue(coordlib.Aggregate):
@@ -32,10 +38,26 @@ class Queue(coordlib.Aggregate):
         )
 
 
+def _count(event: coordlib.Event, counts: coordlib.Map) -> None:
+    counts[event.stream] = counts.get(event.stream, 0) + 1
+
+
+def _drop_expected_traceback(record: logging.LogRecord) -> bool:
+    """A traceback in the log is a violation. The projection logs one for each error, also for those that faults may cause."""
+    error = record.exc_info and record.exc_info[1]
+    if getattr(record, "event", "") == "consumer.stuck" and isinstance(error, EXPECTED):
+        record.exc_info = None
+    return True
+
+
 class Work(base.Work):
-    """A thread that updates."""
+    """A thread that updates, and the projection."""
 
     def start(self) -> None:
+        logging.getLogger("coordlib").addFilter(_drop_expected_traceback)
+        self._counts = self._cluster.map("counts")
+        self._projection = self._cluster.projection("counts", {Queue.joined: _count}, into=self._counts)
+        self._projection.start()
         self._queues = self._cluster.aggregates(Queue, snapshot_every=25)
         self._numbers = count()
         self._repeat(self._update, self._rng(0))
@@ -54,6 +76,13 @@ class Work(base.Work):
             self._notes.note(refused=value)
             raise
         self._notes.note(id=id, values=values, began_ns=began_ns, ended_ns=monotonic_ns())
+
+    def counts(self) -> dict[str, Any]:
+        """The number of events of each aggregate: in the streams, and in the view once it has caught up."""
+        events = list(self._cluster.events(types=[Queue.joined]))
+        if events:
+            self._projection.wait(events[-1].position, timeout=CATCH_UP_SECONDS)
+        return {"streams": Counter(event.stream for event in events), "view": self._counts.snapshot()}
 
 
 def judge(notes: Sequence[dict[str, Any]]) -> Verdict:
@@ -77,6 +106,11 @@ def judge(notes: Sequence[dict[str, Any]]) -> Verdict:
 
 
 async def verify(fleet: Fleet, under_faults: UnderFaults) -> Verdict:
-    """Run the workload, and compare the notes of all processes, also of killed ones."""
+    """Run the workload, and compare the notes of all processes, also of killed ones. The view has each event once."""
     await under_faults()
-    return judge(read_notes(fleet.histories))
+    verdict = judge(read_notes(fleet.histories))
+    found = await fleet.processes[fleet.members[0]].do("counts", timeout_seconds=2 * CATCH_UP_SECONDS)
+    if found["streams"] != found["view"]:
+        verdict.violations.append(f"the projection has counted {found['view']} of {found['streams']}")
+    verdict.counts["projected events"] = sum(found["view"].values())
+    return verdict

@@ -3,9 +3,11 @@
 * A name is on one shard, whoever asks, and also if that process has only just started.
 * Names with one tag work together: a lock guards a map, and a transaction writes a map and a stream.
 * A subscription returns the events of all shards once and in order, and another one goes on after any of them.
+* Aggregates on all shards have each acknowledged update once. A projection, which every process runs, has their totals.
 * A key with a ttl ends on time.
 * An atomic step with two tags is refused.
-* A transaction has one outcome in its shard and in a database, although recovery does not know the shard.
+* A transaction has one outcome in its shard and in a database, although recovery does not know the shard. It may
+  hold a lock of another shard.
 """
 
 from __future__ import annotations
@@ -14,11 +16,16 @@ import itertools
 import threading
 import time
 from collections import Counter
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any, Final, NoReturn
 from uuid import UUID
 
 from coordlib.api.cluster.cluster import Cluster
+from coordlib.api.consumers.projections import Projection
+from coordlib.api.maps.map import Map
+from coordlib.api.streams.aggregates import Aggregate
+from coordlib.api.streams.events import event as declare
+from coordlib.api.streams.stream import Event
 from coordlib.errors import DefiniteError, IndeterminateError, NoQuorum, UsageError
 from coordlib.sharding import shard_of, tag_of
 from coordlib.testing.checkers import Verdict, check
@@ -66,6 +73,22 @@ class _Branch(BookBranch):
         return super().prepare()
 
 
+class Till(Aggregate):
+    total: int = 0
+
+    @declare
+    def paid(self, amount: int) -> None:
+        self.total += amount
+
+
+def _add_up(event: Event, totals: Map) -> None:
+    totals[event.stream] = totals.get(event.stream, 0) + event.data.amount
+
+
+def _totals(cluster: Cluster) -> Projection:
+    return cluster.projection("totals", {Till.paid: _add_up}, into=cluster.map("totals"))
+
+
 class Shop:
     """Run `work` in each application. At the end call `stop`, run `read_back` in one more, and call `judge`."""
 
@@ -84,6 +107,8 @@ class Shop:
         self._numbers = itertools.count()
         self._in_maps: list[Any] = []
         self._in_streams: list[str] = []
+        self._begun: Counter[str] = Counter()  # payments that were not refused, by tag
+        self._paid: Counter[str] = Counter()  # acknowledged ones
 
     # -- for the database, see `Judge`
 
@@ -108,7 +133,9 @@ class Shop:
         database = cluster.resource(_Database(self._book, process))
 
         def order(cluster: Cluster, tag: str) -> None:
-            self._order(cluster, tag, database)
+            number = next(self._numbers)
+            with cluster.lock(f"clerk-{number}", timeout=1) if number % 2 else nullcontext():
+                self._order(cluster, tag, database)
 
         def repeat() -> None:
             actions = (
@@ -119,6 +146,7 @@ class Shop:
                 self._count,
                 self._mix,
                 self._expire,
+                self._pay,
                 order,
                 order,
             )
@@ -135,6 +163,7 @@ class Shop:
             threading.Thread(target=repeat).start()
 
         threading.Thread(target=self._follow, args=(cluster,), daemon=True).start()
+        _totals(cluster).start()
 
     def _follow(self, cluster: Cluster, count: int = -1) -> None:
         """Read so many events, or for ever."""
@@ -187,6 +216,15 @@ class Shop:
             if not before < count <= seen:
                 self.broken("counters", f"{name} was {before}, then a holder wrote {count}, and read {seen}")
 
+    def _pay(self, cluster: Cluster, tag: str) -> None:
+        self._begun[tag] += 1
+        try:
+            cluster.aggregates(Till, snapshot_every=3).update(tag, lambda till: till.paid(1))
+        except DefiniteError:
+            self._begun[tag] -= 1
+            raise
+        self._paid[tag] += 1
+
     def _mix(self, cluster: Cluster, tag: str) -> None:
         other = self._chance.choice([each for each in TAGS if each != tag])
         with suppress(UsageError):
@@ -234,8 +272,25 @@ class Shop:
                 self._in_streams = [
                     event.data["order"] for tag in TAGS for event in cluster.stream(f"{tag}-events").read()
                 ]
-                self._follow(cluster, len(self._in_streams))
+                count = len(self._in_streams) + self._check_tills(cluster)
+                self._follow(cluster, count)
                 self.is_read = True
+
+    def _check_tills(self, cluster: Cluster) -> int:
+        """Returns the number of their events."""
+        tills = [cluster.aggregates(Till).get(tag) for tag in TAGS]
+        with _totals(cluster) as projection:  # the others may be backing off
+            for till in tills:
+                projection.wait(till.position, timeout=None)
+        for till in tills:
+            total = cluster.map("totals").get(f"Till-{till.id}", 0)
+            if not self._paid[till.id] <= till.total == total <= self._begun[till.id]:
+                self.broken(
+                    "projections",
+                    f"{till.id} has {till.total}, and {total} in the view. {self._paid[till.id]} payments were "
+                    f"acknowledged, and {self._begun[till.id]} were not refused",
+                )
+        return sum(till.version for till in tills)
 
     def judge(self) -> Verdict:
         for order, count in self._book.accounts.items():
