@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol, cast
 from coordlib.api.consumers.handlers import Handler, Handlers, call, check_handler
 from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner, Worker, in_thread
 from coordlib.api.consumers.tables import DatabaseView, Mark, overtaken
-from coordlib.api.core.base import Node, deadline_of, look_gen
+from coordlib.api.core.base import Node, deadline_of, ensure_running, look_gen
 from coordlib.api.core.positions import distance, latest, reaches, storable
 from coordlib.api.core.routing import root_of, shard_for
 from coordlib.api.locks.grants import Grant
@@ -355,7 +355,7 @@ class _Worker:
         try:
             self._advance(grant, view, Mark(position, self._mark.is_live), partial(self._apply, batch))
         except Exception as error:
-            self._node.driver  # noqa: B018  # raises ClusterClosed
+            ensure_running(self._node)
             self._size, self._growth = max(1, len(batch) // 2), GROWTH_AFTER_FAILURE
             if len(batch) == 1:
                 error.add_note(f"It was raised for {batch[0]!r}.")

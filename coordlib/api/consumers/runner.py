@@ -18,7 +18,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Final, Protocol, Self, TypeVar
 
-from coordlib.api.core.base import AsyncBlock, Node, Stalls
+from coordlib.api.core.base import AsyncBlock, Node, Stalls, ensure_running
 from coordlib.api.core.routing import root_of
 from coordlib.backoff import backoff
 from coordlib.config import plain_name
@@ -117,7 +117,7 @@ class Runner:
             try:
                 yield from worker.round_gen()
             except Exception:
-                self._node.driver  # noqa: B018  # raises ClusterClosed, which explains all other errors
+                ensure_running(self._node)  # ClusterClosed explains all other errors
                 raise
         except (ClusterClosed, ForkedError) as error:
             self._failure = error
@@ -133,7 +133,7 @@ class Runner:
         end_ms = self._node.clock() + pause_ms
         while self._node.clock() < end_ms and not worker.is_stopped:
             yield Pause(CHECK_SECONDS)
-            self._node.driver  # noqa: B018  # raises ClusterClosed
+            ensure_running(self._node)
 
     def _warn(self, text: str, error: Exception) -> None:
         extra = {"event": "consumer.stuck"}

@@ -49,6 +49,7 @@ __all__ = [
     "Token",
     "ask_gen",
     "deadline_of",
+    "ensure_running",
     "look_gen",
 ]
 
@@ -280,6 +281,11 @@ class Background(Protocol):
 
 
 AnyPart = TypeVar("AnyPart", bound=Part)
+
+
+def ensure_running(node: Node) -> NodeDriver:
+    """Start the node, unless it runs. Raises as `Node.driver` does."""
+    return node.driver
 
 
 def ask_gen(

@@ -13,7 +13,16 @@ from functools import lru_cache, partial
 from inspect import isawaitable, iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Self, TypeVar, cast
 
-from coordlib.api.core.base import ABSENT, Absent, Node, Revision, ask_gen, deadline_of, look_gen
+from coordlib.api.core.base import (
+    ABSENT,
+    Absent,
+    Node,
+    Revision,
+    ask_gen,
+    deadline_of,
+    ensure_running,
+    look_gen,
+)
 from coordlib.api.core.codec import Span, decode_key, encode_key, encode_name
 from coordlib.api.core.feed import RETRY_SECONDS, AsyncFeedIterator, Feed, FeedIterator, FeedIteratorBase
 from coordlib.api.core.write_buffer import scan_gen
@@ -389,7 +398,7 @@ class AsyncWatch(_WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
         self._set_callbacks(on_change, on_reload)
         self._begin_soon()
         if on_change is not None:
-            self._node.driver  # noqa: B018  # starts the handle, which would resume the watch a second time
+            ensure_running(self._node)  # a later start would resume the watch a second time
             self.resume()
             self._node.background[self] = None
         return self

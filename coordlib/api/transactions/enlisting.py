@@ -39,7 +39,7 @@ def current_as(kind: type[X], node: Node) -> X:
         raise UsageError(
             "there is no transaction here: call this inside of one, and on the handle that began it"
         )
-    found._active  # noqa: B018  # raises if it has ended
+    found._require_active()
     if isinstance(found, kind):
         return found
     # A service's `async def` is in a transaction for threads.
@@ -85,7 +85,7 @@ def connection_to(tx: Any, resource: Any, *, may_enlist: bool) -> Any:
     """The connection of a resource that takes part by itself. None: it does not take part yet, and must not begin to."""
     if tx.has_ended and not may_enlist:
         return None
-    known = _find_enlisted(tx._active, resource, ..., read_only=True)
+    known = _find_enlisted(tx._require_active(), resource, ..., read_only=True)
     return enlist(tx, resource, ..., read_only=False) if known is None and may_enlist else known
 
 
@@ -141,7 +141,7 @@ def _add_branch(tx: Any, record: Record, branch: Branch, read_only: bool) -> Non
     Raises:
         UsageError: The transaction has ended meanwhile, or has too many branches.
     """
-    tx._active  # noqa: B018  # raises if it has ended
+    tx._require_active()
     record.enlist(branch, expects_read_only=read_only)
 
 

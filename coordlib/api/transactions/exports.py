@@ -136,7 +136,7 @@ class ExportedCall:
         if found.status == Status.UNSURE:
             record.missing_vote = found.payload
             raise VoteMissing.of(found.payload, record.gtid)
-        self._transaction._active  # noqa: B018  # raises if it has ended
+        self._transaction._require_active()
         result = callee.take(found)
         if found.status == Status.LATE or self._is_late:
             raise self._too_late()
@@ -236,7 +236,7 @@ class _CalleeBase(RemoteTransaction):
             unseal(self._node.part(_Keys).all, CalleeVote, vote, self._header)
         except AuthenticationError:
             return
-        call = ExportedCall(self, self._active, "the forwarded request")
+        call = ExportedCall(self, self._require_active(), "the forwarded request")
         call.header = self._header
         try:
             call.receive(vote)

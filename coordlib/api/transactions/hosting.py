@@ -117,8 +117,7 @@ class RemoteTransaction(_TransactionBase):
     def state(self) -> str:
         return self._service_branch.state.value
 
-    @property
-    def _active(self) -> Record:
+    def _require_active(self) -> Record:
         if self._process is not fork.process():
             raise ForkedError("this transaction belongs to the parent process")
         if self._has_returned:
@@ -134,7 +133,7 @@ class RemoteTransaction(_TransactionBase):
         branch = self._service_branch
         # Changes of maps would have to be sent back to the caller. So they are refused.
         buffer = WriteBuffer(self._node, is_read_only=True, is_serializable=True, why_read_only=_NO_CHANGES)
-        buffer.locks = branch.locks = branch.locks or TransactionLocks(self._node, self._active)
+        buffer.locks = branch.locks = branch.locks or TransactionLocks(self._node, self._require_active())
         buffer.expires_ms = branch.expires_ms
         self._buffer, self._enclosing = buffer, Enclosing(self._node, buffer, self, outer)
         self._enclosing.enter()
@@ -144,7 +143,7 @@ class RemoteTransaction(_TransactionBase):
         super()._leave()
 
     def _name_gen(self) -> OpGen[Record]:
-        return self._active
+        return self._require_active()
         yield  # never reached: it makes this function a generator, like the others
 
     def _new_branch(self, record: Record, resource: Any) -> bytes:

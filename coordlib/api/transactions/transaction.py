@@ -24,7 +24,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final, NamedTuple, Self, TypedDict, TypeVar, cast, overload
 
 from coordlib import fork
-from coordlib.api.core.base import AsyncBlock, Node, Revision, ask_gen
+from coordlib.api.core.base import AsyncBlock, Node, Revision, ask_gen, ensure_running
 from coordlib.api.core.blocks import is_context_dropped, watched_exit
 from coordlib.api.core.codec import Codec
 from coordlib.api.core.guards import Guard, guard_of
@@ -245,16 +245,17 @@ class _TransactionBase:
 
     def remaining(self) -> float:
         """Seconds until the timeout. A transaction that is not decided by then is aborted."""
-        return max(0, self._active.expires_ms - self._node.clock()) / 1000
+        return max(0, self._require_active().expires_ms - self._node.clock()) / 1000
 
-    @property
-    def _active(self) -> Record:
+    def _require_active(self) -> Record:
         """
+        Return its record.
+
         Raises:
             UsageError: It has not begun, or has ended.
         """
         if self._joined is not None:
-            return self._joined._active
+            return self._joined._require_active()
         record = self._record
         if self._process is not fork.process():
             raise ForkedError("this transaction belongs to the parent process")
@@ -269,7 +270,7 @@ class _TransactionBase:
 
     def doom(self, reason: str = "doom() was called") -> None:
         """Make sure that it does not commit: the end of the block raises TransactionAborted."""
-        self._active.doomed = str(reason) or "doom() was called"
+        self._require_active().doomed = str(reason) or "doom() was called"
 
     def _doom_by_inner(self, error: BaseException) -> None:
         """An exception left an inner block. Its work may be half done, so the outer transaction must not commit."""
@@ -277,7 +278,7 @@ class _TransactionBase:
 
     def _doom_if_active(self, reason: str) -> None:
         with suppress(UsageError):
-            record = self._active
+            record = self._require_active()
             record.doomed = record.doomed or reason
 
     def guard(self, grant: Guard) -> None:
@@ -366,7 +367,7 @@ class _TransactionBase:
         self._add_hook("on_abort", hook)
 
     def _add_hook(self, when: str, hook: Hook) -> None:
-        self._active  # noqa: B018  # raises if it has ended
+        self._require_active()
         if not callable(hook) or inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):
             raise UsageError(f"{when}() takes a function without `yield`, which it calls later; got {hook!r}")
         self._outermost._keep_hook(when, hook)
@@ -377,7 +378,7 @@ class _TransactionBase:
 
     def _bind(self, handle: H) -> H:
         """Let a new handle belong to this transaction, in every thread and task."""
-        self._active  # noqa: B018  # raises if it has ended
+        self._require_active()
         handle._within = self._outermost._enclosing
         cast(Enclosing, handle._within).buffer.use(handle._node)
         return handle
@@ -438,7 +439,7 @@ class _TransactionBase:
 
     def _name_gen(self) -> OpGen[Record]:
         """Give it a gtid, by which participants ask for its outcome."""
-        record = self._active
+        record = self._require_active()
         if not record.gtid:
             if self._turn is not None:
                 self._turn.may_wait = False  # a participant may lock rows
@@ -558,7 +559,7 @@ class _TransactionBase:
                 return
             try:
                 self._check_was_entered()
-                self._node.driver  # noqa: B018  # raises if the cluster was closed meanwhile
+                ensure_running(self._node)  # it may have been closed meanwhile
                 yield from self._before_commit_gen()
                 yield from self._commit_gen()
             except GeneratorExit:
@@ -577,7 +578,7 @@ class _TransactionBase:
 
     def _before_commit_gen(self) -> OpGen[None]:
         """Run the application's last code in the transaction: hooks, and the flushes of an ORM. Each may cause more."""
-        record, hooks = self._active, self._hooks["before_commit"]
+        record, hooks = self._require_active(), self._hooks["before_commit"]
         while True:
             if hooks:
                 yield from self._call_hook_gen(hooks.pop(0))
@@ -851,7 +852,7 @@ class Transaction(_TransactionBase):
         Raises:
             UsageError: It was not begun by `begin`, has ended, or was begun in another thread.
         """
-        self._outermost._active  # noqa: B018  # raises if it is not begun, or has ended
+        self._outermost._require_active()
         self._check_mine_to_end("commit")
         self.__exit__(None, None, None)
 
@@ -931,7 +932,7 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
 
     async def commit(self) -> None:
         """See `Transaction.commit`."""
-        self._outermost._active  # noqa: B018  # raises if it is not begun, or has ended
+        self._outermost._require_active()
         self._check_mine_to_end("commit")
         await self.__aexit__(None, None, None)
 

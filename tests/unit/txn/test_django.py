@@ -343,7 +343,7 @@ def test_another_process_finishes_a_prepared_branch(cluster: coordlib.Cluster, r
     resource, own = register(), connections["default"]
     with pytest.raises(RuntimeError), cluster.transaction() as tx:
         add("a")
-        (participant,) = tx._active.participants
+        (participant,) = tx._require_active().participants
         participant.prepare(0).run()  # type: ignore[union-attr]
         assert not own.in_atomic_block
         (found,) = resource.prepared()

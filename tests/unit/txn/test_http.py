@@ -194,7 +194,7 @@ def test_a_wait_for_a_row_of_an_earlier_call_ends_in_a_clear_error(shop: Shop) -
         shop.transaction() as tx,
     ):
         shop.client().post("/stock/200")
-        tx._active.expires_ms = shop.cluster._node.clock() + 200
+        tx._require_active().expires_ms = shop.cluster._node.clock() + 200
         call = shop.cluster.export_transaction("POST /stock/200")
         response = httpx.Client(transport=httpx.WSGITransport(shop.app)).post(
             f"{ORIGIN}/stock/200", headers={HEADER: call.header}
@@ -246,7 +246,7 @@ def test_a_lost_response_aborts_even_if_the_error_is_ignored(shop: Shop) -> None
 def test_the_timeout_of_the_transaction_limits_a_request_and_aborts(shop: Shop) -> None:
     def time_out(request: httpx.Request) -> httpx.Response:
         assert 0 < request.extensions["timeout"]["read"] < 2 * LONG
-        tx._active.expires_ms = 0
+        tx._require_active().expires_ms = 0
         raise httpx.ReadTimeout("late")
 
     with pytest.raises(coordlib.TransactionAborted, match="deadline"), shop.transaction() as tx:
@@ -285,7 +285,7 @@ def test_a_callee_that_was_not_told_learns_that_another_process_has_committed_it
     )
     with shop.transaction() as tx:
         shop.client().post("/stock/200")
-        (callee,) = tx._active.participants
+        (callee,) = tx._require_active().participants
         monkeypatch.setattr("coordlib.txn.commit.finish_gen", lambda tx, context: iter(()))
     for branch in shop.database.prepared():
         shop.database.finish(branch, True)
