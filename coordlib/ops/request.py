@@ -196,7 +196,7 @@ class Request:
 
     def give_up(self) -> CoordError:
         """The error for a caller whose node does not answer. The node thread may still send the request: it is stalled."""
-        if self.kind == RequestKind.COMMAND:
+        if self.kind in (RequestKind.COMMAND, RequestKind.FLUSH):
             return CommitTimeout(
                 "the node did not answer in time: the request may have taken effect",
                 request_id=self.request_id,

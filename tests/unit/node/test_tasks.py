@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
-from coordlib.errors import NoQuorum
+from coordlib.errors import CommitTimeout, NoQuorum
 from coordlib.node.common.driver import monotonic_ms
 from coordlib.ops import tasks
 from coordlib.ops.request import OpGen, Request, wake_all
@@ -86,3 +86,14 @@ def test_an_event_loop_is_woken_once_for_all_its_tasks(monkeypatch: pytest.Monke
 
     asyncio.run(use())
     assert wakes == 1
+
+
+def test_a_flush_that_the_node_does_not_answer_is_indeterminate(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its writes may still reach a disk."""
+    monkeypatch.setattr(tasks, "WATCH_SECONDS", 0.0)
+
+    def flush() -> OpGen[None]:
+        yield Request(RequestKind.FLUSH, b"", 0)
+
+    with pytest.raises(CommitTimeout):
+        asyncio.run(arun(Node(stall), flush()))
