@@ -34,7 +34,11 @@ _PREFIXES: Final = {
     "transactions/transaction": "transactions",
 }
 # And these operations have another name than their generator.
-_NAMES: Final = {"consumers.supervise": "consumers.patient_round", "maps.put_expiring": "maps.put_ending"}
+_NAMES: Final = {
+    "consumers.supervise": "consumers.patient_round",
+    "elections.leadership": "elections.leads_here",
+    "maps.put_expiring": "maps.put_ending",
+}
 
 
 class MonitoredNode(Protocol):

@@ -270,6 +270,8 @@ def test_corruption_is_reported_once_and_not_retried(
     environment["COORDLIB_REQUEST_TIMEOUT"] = "1"
     make = partial(coordlib.Cluster.from_env, environment)
     with make() as cluster, make() as other:
+        # A handle that has not yet seen the member counts as new, and logs the problem for itself.
+        until(lambda: other._node.driver.supervisor.has_run)  # type: ignore[attr-defined]
         identity = tmp_path / "d" / "identity"
         identity.write_bytes(bytes(identity.stat().st_size))
         os.kill(host_of(tmp_path / "d"), signal.SIGKILL)
