@@ -51,10 +51,6 @@ __all__ = ["RawNode", "Ready", "Role"]
 
 _COMMAND = int(EntryKind.COMMAND)
 
-COMPACTION_HOLD_FACTOR = 8
-"""While a snapshot is being sent, up to this many times `retain` entries are kept, so that its receiver can
-go on from it (openraft #1706: else it may never catch up). Bounded, because a receiver may be very slow."""
-
 
 class Role(IntEnum):
     FOLLOWER = 0
@@ -260,11 +256,14 @@ class RawNode:
         """
         return self._as_leader is not None and self._as_leader.transfer_to(target)
 
-    def compact(self, index: int, retain: int) -> None:
+    def compact(self, index: int, retain: int, hold_bytes_max: int = 0) -> None:
         """
         Note that the machine's snapshot at `index` is durable; drop the log up to `index - retain`.
 
         Older snapshots than the newest are ignored. Storage may forget what is below `log.start_index`.
+
+        While a snapshot is being sent, the entries after it stay, too, up to `hold_bytes_max`. Without them its receiver needs
+        another snapshot, and may never catch up (openraft #1706). The bound is for a receiver that is very slow.
         """
         log = self.log
         if index <= log.snapshot.index:
@@ -274,8 +273,9 @@ class RawNode:
         start_index = index - retain
         for progress in self._as_leader.tracker.peers if self._as_leader is not None else ():
             if progress.state is ProgressState.SNAPSHOT:
-                start_index = min(start_index, progress.pending_snapshot)
-        log.compact(meta, max(start_index, index - COMPACTION_HOLD_FACTOR * retain))
+                held = log.count_before(index, index - progress.pending_snapshot, hold_bytes_max)
+                start_index = min(start_index, index - held)
+        log.compact(meta, start_index)
 
     def report_snapshot(self, follower: str, status: SnapshotStatus) -> None:
         """Note that the transfer to `follower` ended. Every transfer that was wanted must be reported."""

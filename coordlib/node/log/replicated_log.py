@@ -294,7 +294,7 @@ class ReplicatedLog:
         if self.is_disk_low:
             size_bytes_max = RETAINED_SIZE_BYTES_LOW
         retained = log.count_before(meta.index, self.tuning.entries_retained, size_bytes_max)
-        self.raft.compact(meta.index, retained)
+        self.raft.compact(meta.index, retained, hold_bytes_max=2 * size_bytes_max)
         self.is_saving_snapshot = False
         self.snapshot_index = log.snapshot.index
         self.snapshot_size_bytes = self._saver.size_bytes

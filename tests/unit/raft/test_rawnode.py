@@ -299,9 +299,10 @@ def test_a_receiver_of_a_snapshot_finds_the_log_to_go_on_with() -> None:
     node.step("c", HeartbeatReply(1, 0))
     node.step("c", AppendReply(1, 0, False, 0, 0, 0, 0))
     assert node.ready().snapshots_wanted == ["c"]
-    node.compact(20, 2)
+    sixteen_entries = 16 * (len(b"x") + ENTRY_OVERHEAD_BYTES)
+    node.compact(20, 0, sixteen_entries)
     assert node.log.start_index == 10
-    node.compact(40, 2)
+    node.compact(40, 2, sixteen_entries)
     assert node.log.start_index == 24
     node.report_snapshot("c", SnapshotStatus(10, True))
     assert node.ready().snapshots_wanted == ["c"], "too slow: the log has moved on, so there is another one"
