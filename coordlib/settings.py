@@ -216,7 +216,8 @@ def _load(
         hidden = {name for group in groups if stronger.keys() & group for name in group}
         values = {name: value for name, value in values.items() if name not in hidden} | stronger
     if "local_dir" in values:
-        # A stray `local_dir` in production would give each host its own locks. So it hides no other setting.
+        # A stray `local_dir` in production would give each host its own locks.
+        # So it is refused beside the settings of a real cluster.
         if others := [name for name in NOT_WITH_LOCAL_DIR if name in values]:
             raise ConfigError(
                 f"local_dir (COORDLIB_LOCAL_DIR) makes a cluster for development, but these settings name another one: "

@@ -526,7 +526,7 @@ class Streams(Kind):
         return visible
 
     def _following(self, after: int, is_whole: bool = False) -> int:
-        """Where the files have the event after a position of an application. Raises as `feed` does."""
+        """The index in the files of the first event after this position. Raises as `feed` does."""
         check_not_lost(self.gaps, "position", after)
         first, following = self._oldest, without_gaps(self.gaps, after) + 1
         if following < first and (after or is_whole):

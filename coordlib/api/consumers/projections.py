@@ -310,7 +310,8 @@ class _Worker:
             if self._projection._into is not None:
                 error.add_note(_REBUILD)
                 raise
-            # The mark is on another shard than the events, and was copied later. There is no view to rebuild.
+            # The backup copied the shard with the stored position later than the shard with the events.
+            # This projection has no view that could be rebuilt.
             self._projection._warn("has handled events that are lost, and goes on with the new ones", error)
             return self._resumable(error.oldest - 1)
         return position

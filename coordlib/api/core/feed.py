@@ -98,7 +98,7 @@ class Feed:
         Fetch what comes next to `found`, which is empty. Waits until there is something, but not for ever.
 
         Raises:
-            RevisionCompacted: Some of it is no longer kept, or a restore has lost the place.
+            RevisionCompacted: Some of it is no longer kept, or a restore has lost its revision or position.
             NoQuorum: No member has answered within the request timeout. The next call goes on.
         """
         body, deadline_ms = self._next_question(), self._deadline_ms()

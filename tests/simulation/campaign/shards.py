@@ -127,7 +127,7 @@ class ShardedRun:
             self._injectors.append(FaultInjector(world, self._share(plan.faults, index), marks=self._marks))
 
     def _share(self, faults: Sequence[Fault], index: int) -> list[Fault]:
-        """The faults of one shard. In worlds that are alike, a fault of all picks the same target: a machine."""
+        """The faults of one shard. A fault that all shards get hits the same machine in each."""
         count = self._plan.shards
         return [fault for fault in faults if fault.pick % (count + 1) in (index, count)]
 
