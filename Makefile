@@ -28,7 +28,7 @@ DB ?=
 demo: $(STAMP)
 	@$(PY) -m examples.demo $(WITH_SHARDS) $(WITH_LOG) $(if $(DB),--db $(DB))
 
-# Two web services with one transaction, until Ctrl-C. Needs installed PostgreSQL. See docs/web-services.md.
+# Two web services with one transaction, until Ctrl-C. Needs installed PostgreSQL. See docs/guide/web-services.md.
 shop: $(STAMP)
 	@$(PY) -m examples.shop
 
@@ -73,7 +73,7 @@ TWICE ?= 40
 simulate: $(CORE)
 	$(RUN) -m tests.simulation.campaign --seeds $(SEEDS) --twice $(TWICE)
 
-# Do the tests find planted bugs? See docs/planted-bugs.md.
+# Do the tests find planted bugs? See docs/internals/planted-bugs.md.
 mutants: $(STAMP)
 	$(PY) -m tests.mutants $(ARGS)
 
@@ -81,7 +81,7 @@ mutants: $(STAMP)
 conditions: $(STAMP)
 	$(PY) -m pytest -q -p tests.mutants.conditions -m "not slow" $(ARGS)
 
-# Workloads of the rig for real faults. See docs/nemesis.md.
+# Workloads of the rig for real faults. See docs/internals/nemesis.md.
 MINUTES ?= 3
 
 # Members are killed and paused under load. No acknowledged write may be lost.
@@ -107,7 +107,7 @@ CUTS ?= 1000
 powercuts: $(STAMP)
 	$(PY) -m tests.faults.powercuts --cuts $(CUTS)
 
-# Real faults on real processes. Some of them need root. See docs/nemesis.md.
+# Real faults on real processes. Some of them need root. See docs/internals/nemesis.md.
 nemesis: $(CORE)
 	$(RUN) -m tests.faults.rig $(WITH_LOG) --members 3
 	$(RUN) -m tests.faults.rig $(WITH_LOG) --members 5

@@ -65,83 +65,83 @@ plugins:
 nav:
   - Start:
       - Overview: index.md
-      - tutorial.md
-      - guarantees.md
-      - questions.md
-      - Comparison: comparison.md
-  - How to:
+      - start/tutorial.md
+      - start/guarantees.md
+      - start/questions.md
+      - Comparison: start/comparison.md
+  - Guide:
       - Coordinate:
-          - locks.md
-          - Elections: elections.md
-          - groups.md
+          - guide/locks.md
+          - Elections: guide/elections.md
+          - guide/groups.md
       - Share state:
-          - maps.md
-          - counters.md
-          - eventual.md
-          - ids.md
+          - guide/maps.md
+          - guide/counters.md
+          - guide/eventual.md
+          - guide/ids.md
       - Transactions:
-          - transactions.md
-          - databases.md
+          - guide/transactions.md
+          - guide/databases.md
       - Events:
-          - events.md
-          - consumers.md
-          - eventsourcing.md
+          - guide/events.md
+          - guide/consumers.md
+          - guide/eventsourcing.md
       - In your application:
-          - web-services.md
-          - frameworks.md
-          - adapters.md
-          - asyncio.md
-          - errors.md
-          - testing-your-application.md
-  - Concepts:
-      - how-it-works.md
-      - sessions.md
-      - time.md
-      - fencing.md
-      - linearizability.md
-      - consistency.md
-      - two-phase-commit.md
-  - Operations:
+          - guide/web-services.md
+          - guide/frameworks.md
+          - guide/adapters.md
+          - guide/asyncio.md
+          - guide/errors.md
+          - guide/testing-your-application.md
+      - Concepts:
+          - guide/how-it-works.md
+          - guide/sessions.md
+          - guide/time.md
+          - guide/fencing.md
+          - guide/linearizability.md
+          - guide/consistency.md
+          - guide/two-phase-commit.md
+  - Operate:
       - Set up:
-          - deployment.md
-          - sizing.md
-          - shards.md
-          - operating-shards.md
-          - monitoring.md
-          - secrets.md
+          - operate/deployment.md
+          - operate/sizing.md
+          - operate/shards.md
+          - operate/operating-shards.md
+          - operate/monitoring.md
+          - operate/secrets.md
       - Maintain:
-          - Members: members.md
-          - leadership.md
-          - upgrades.md
-          - backups.md
-          - etcd.md
+          - Members: operate/members.md
+          - operate/leadership.md
+          - operate/upgrades.md
+          - operate/backups.md
+          - operate/etcd.md
       - Fix:
-          - incidents.md
-          - recovery.md
-          - stuck-transactions.md
+          - operate/incidents.md
+          - operate/recovery.md
+          - operate/stuck-transactions.md
   - Reference:
-      - glossary.md
-      - configuration.md
+      - reference/glossary.md
+      - reference/configuration.md
       - reference/command.md
-      - stability.md
-      - changelog.md
+      - reference/stability.md
+      - reference/changelog.md
       - Python API: []
   - Internals:
-      - architecture.md
-      - divergence.md
-      - speed.md
-      - transaction-protocol.md
+      - internals/architecture.md
+      - internals/divergence.md
+      - internals/speed.md
+      - internals/transaction-protocol.md
       - Formats:
-          - formats.md
-          - formats-disk.md
-          - formats-machine.md
-          - formats-eventual.md
+          - internals/formats.md
+          - internals/formats-disk.md
+          - internals/formats-machine.md
+          - internals/formats-eventual.md
       - Tests:
-          - contributing.md
-          - simulation.md
-          - scenarios.md
-          - planted-bugs.md
-          - nemesis.md
-          - histories.md
-          - bugs-found.md
+          - internals/contributing.md
+          - internals/simulation.md
+          - internals/scenarios.md
+          - internals/planted-bugs.md
+          - internals/nemesis.md
+          - internals/histories.md
+          - internals/bugs-found.md
       - Decisions: []

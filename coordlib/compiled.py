@@ -1,4 +1,4 @@
-"""The core runs as Python, or compiled by mypyc from the same source. See docs/speed.md."""
+"""The core runs as Python, or compiled by mypyc from the same source. See docs/internals/speed.md."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 """
-Where names and shards are. See docs/adr/0015-shards.md.
+Where names and shards are. See docs/internals/adr/0015-shards.md.
 
 Wire, Disk: all of this is fixed for ever. After a change, a cluster would look for its data in the wrong shard.
 """

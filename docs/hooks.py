@@ -94,10 +94,11 @@ def _section(items: list[Any], title: str) -> list[Any]:
 def on_files(files: Any, config: Any) -> None:
     pages = dict(_api_pages())
     _section(_section(config.nav, "Reference"), "Python API").extend(pages)
-    decisions = sorted(f"adr/{path.name}" for path in DOCS.glob("adr/*.md"))
+    decisions = sorted(f"internals/adr/{path.name}" for path in DOCS.glob("internals/adr/*.md"))
     _section(_section(config.nav, "Internals"), "Decisions").extend(decisions)
     pages["reference/command.md"] = "\n".join(_help(_parser())).replace("coordlib", "The coordlib command", 1)
-    pages["changelog.md"] = (DOCS.parent / "CHANGELOG.md").read_text("utf-8").replace("](docs/", "](")
+    changelog = (DOCS.parent / "CHANGELOG.md").read_text("utf-8")
+    pages["reference/changelog.md"] = changelog.replace("](docs/", "](../")
     pages[config.extra["polyfills"][0]] = _search_worker(files)
     for name, text in pages.items():
         files.append(File.generated(config, name, content=text))

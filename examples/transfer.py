@@ -13,7 +13,7 @@ class Shelf:
     """
     A service that keeps its pieces in memory.
 
-    A service with a database enlists that, and needs none of the four methods below. See docs/databases.md.
+    A service with a database enlists that, and needs none of the four methods below. See docs/guide/databases.md.
     """
 
     def __init__(self, cluster: coordlib.Cluster, pieces: int) -> None:

@@ -1,5 +1,5 @@
 """
-Every Python block of every page runs. docs/contributing.md tells authors how.
+Every Python block of every page runs. docs/internals/contributing.md tells authors how.
 
 The blocks of a page run in order, as one module, in an empty directory. A traceback shows the lines of the page.
 """
@@ -100,7 +100,7 @@ def _import_as(path: Path, source: str) -> None:
 
 
 def test_one_page_shows_the_shop_as_it_is() -> None:
-    assert SHOP - set(BLOCK.findall(PAGES[ROOT / "docs/web-services.md"])) == set()
+    assert SHOP - set(BLOCK.findall(PAGES[ROOT / "docs/guide/web-services.md"])) == set()
 
 
 @pytest.mark.usefixtures("project")

@@ -24,7 +24,7 @@ def test_every_target_that_a_page_names_exists() -> None:
 
 
 def test_every_file_that_a_page_names_exists() -> None:
-    """For example tests/unit/node/test_links.py, docs/recovery.md or coordlib/testing."""
+    """For example tests/unit/node/test_links.py, docs/operate/recovery.md or coordlib/testing."""
     for name, text in PAGES.items():
         for path in re.findall(r"(?<![\w/.])(?:tests|docs|coordlib|benchmarks|examples)/[\w./-]*\w", text):
             found = ROOT / path
@@ -34,7 +34,7 @@ def test_every_file_that_a_page_names_exists() -> None:
 def test_every_promise_names_tests_that_exist() -> None:
     """Each item of the guarantees names a function, as in tests/test_x.py::test_y, or the script of a scenario."""
     in_readme = PAGES["README.md"].partition("\n## Guarantees\n")[2]
-    for text in (PAGES["docs/guarantees.md"], in_readme):
+    for text in (PAGES["docs/start/guarantees.md"], in_readme):
         promises = re.findall(r"^(?:\*|\d+\.) .*(?:\n +.*)*", text, re.MULTILINE)
         assert promises
         for promise in promises:

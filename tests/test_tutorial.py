@@ -14,7 +14,7 @@ import pytest
 
 from tests.clusters import free_ports
 
-PAGE = (Path(__file__).parent.parent / "docs" / "tutorial.md").read_text("utf-8")
+PAGE = (Path(__file__).parent.parent / "docs/start/tutorial.md").read_text("utf-8")
 
 # The reader watches sales.log. This function waits for a new sale of each named shop.
 WATCH = """

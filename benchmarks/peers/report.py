@@ -15,7 +15,7 @@ from benchmarks.peers.systems import SYSTEMS
 
 __all__ = ["PAGES", "RESULTS", "Report"]
 
-PAGES: Final = ("README.md", "docs/comparison.md")
+PAGES: Final = ("README.md", "docs/start/comparison.md")
 RESULTS: Final = "docs/assets/comparison.json"
 OURS: Final = ("coordlib", "client")
 SUMMARY: Final = ("put_leader", "put_follower", "lock", "threads", "read_stale", "outage")

@@ -1,4 +1,4 @@
-"""`coordlib check FILE...`: check whether a recorded history is linearizable. Reads only files (docs/histories.md)."""
+"""`coordlib check FILE...`: check whether a recorded history is linearizable. See docs/internals/histories.md."""
 
 from __future__ import annotations
 

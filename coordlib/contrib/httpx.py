@@ -1,4 +1,4 @@
-"""httpx: transports that send the current transaction with each request to the listed origins. See docs/web-services.md."""
+"""httpx: transports that send the current transaction to the listed origins. See docs/guide/web-services.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""requests: an adapter that sends the current transaction with each request to the listed origins. See docs/web-services.md."""
+"""requests: an adapter that sends the current transaction to the listed origins. See docs/guide/web-services.md."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """ASGI and WSGI middleware that joins the transaction of a request, and what the adapters for HTTP share.
 
-A request without the header runs as if there were no middleware. See docs/web-services.md.
+A request without the header runs as if there were no middleware. See docs/guide/web-services.md.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 """
-Shows a running cluster to people and to their tools. See docs/monitoring.md.
+Shows a running cluster to people and to their tools. See docs/operate/monitoring.md.
 
 ::
 

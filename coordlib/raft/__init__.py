@@ -48,7 +48,7 @@ The caller MUST
 9. call `report_reachable` when a follower has started anew, and step no message of its earlier run after that. The
    follower may have lost entries that it had acknowledged, and commits nothing before it is probed.
 
-docs/divergence.md says where we differ from the paper, and why that is safe.
+docs/internals/divergence.md says where we differ from the paper, and why that is safe.
 
 Source: Ongaro, Ousterhout, "In Search of an Understandable Consensus Algorithm" (Raft), and Ongaro,
 "Consensus: Bridging Theory and Practice" (Thesis). The shape of the loop is etcd-io/raft's.

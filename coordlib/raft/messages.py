@@ -3,7 +3,7 @@
 They are NamedTuples: immutable, cheap to make, equal by value, and encoded as a CBOR array without a change. No
 message carries its sender, because the receiver knows it from the authenticated connection.
 
-Wire: the order and meaning of fields is part of the wire format; see docs/formats.md.
+Wire: the order and meaning of fields is part of the wire format; see docs/internals/formats.md.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ SQLite alone would break them in three ways:
   and all later ones. So the WAL is written again before SQLite opens it. That covers the main file, too: its pages stay in the
   WAL until a checkpoint has fsynced them.
 
-Disk: see docs/formats-disk.md.
+Disk: see docs/internals/formats-disk.md.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Byte layout of the log: segments, batches and records. Pure functions over bytes, without file access.
 
-Disk: this is the layout of format 1. All integers are little-endian. docs/formats-disk.md gives the reasons.
+Disk: this is the layout of format 1. All integers are little-endian. docs/internals/formats-disk.md gives the reasons.
 
 ::
 

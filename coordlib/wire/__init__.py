@@ -8,5 +8,5 @@ transport a message passes through these modules:
   from the cluster's secret, `cose.py` has the encryption formats.
 * `faults.py` has the errors for bad input, `quarantine.py` counts them for each peer.
 
-docs/formats.md describes the bytes.
+docs/internals/formats.md describes the bytes.
 """

@@ -1,6 +1,6 @@
 """The errors for bad input from a peer, below the level of messages.
 
-Each class has its own `code`, under which the receiver counts it (see the table in docs/formats.md). The
+Each class has its own `code`, under which the receiver counts it (see the table in docs/internals/formats.md). The
 input is dropped and the connection stays open.
 """
 

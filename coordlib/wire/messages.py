@@ -3,7 +3,7 @@
 Every message is a NamedTuple; `wire/schema.py` derives its decoder from the annotations. Messages do not name
 their sender: the authenticated channel knows its node, role and incarnation.
 
-Wire: the order and meaning of fields is part of the wire format; see docs/formats.md.
+Wire: the order and meaning of fields is part of the wire format; see docs/internals/formats.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """
 Pods, as far as coordlib can tell: each has its own network and a volume, and its program is process 1.
 
-A hosts file stands for the cluster's name server. The settings come from the StatefulSet in docs/deployment.md.
+A hosts file stands for the cluster's name server. The settings come from the StatefulSet in docs/operate/deployment.md.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Pods(ExitStack):
         self.directory = workspace.directory
         self.network = NamespaceNetwork(workspace.tag, MEMBERS, ["client", "outside"])
         asyncio.run(self.network.open())
-        guide = (HERE / "docs" / "deployment.md").read_text(encoding="utf-8")
+        guide = (HERE / "docs/operate/deployment.md").read_text(encoding="utf-8")
         self.settings = dict(re.findall(r'\{name: COORDLIB_(\w+), value: "?([^"}]+)', guide))
         self.settings |= {"SECRET_FILE": "secret", "HTTP_TOKEN": TOKEN}
         (self.directory / "secret").write_text(SECRET)

@@ -1,4 +1,4 @@
-"""The situations of docs/deployment.md and docs/secrets.md, in network namespaces. `pytest -s` prints the longest waits."""
+"""The situations of docs/operate/deployment.md and of secrets, in network namespaces. `pytest -s` prints the longest waits."""
 
 from __future__ import annotations
 

@@ -121,7 +121,7 @@ def test_in_a_ring_each_member_hears_a_different_majority(count: int) -> None:
 
 
 def test_every_fault_is_documented() -> None:
-    text = (Path(__file__).resolve().parents[2] / "docs" / "nemesis.md").read_text("utf-8")
+    text = (Path(__file__).resolve().parents[2] / "docs/internals/nemesis.md").read_text("utf-8")
     assert [name for name in FAULTS if f"`{name}`" not in text] == []
 
 

@@ -23,7 +23,7 @@ from tests.cli.conftest import SECRET, free_endpoint, start_members
 from tests.monitoring.conftest import TOKEN, Site, site_of
 from tests.programs import HERE, Program, until
 
-GUIDE = (HERE / "docs" / "monitoring.md").read_text(encoding="utf-8")
+GUIDE = (HERE / "docs/operate/monitoring.md").read_text(encoding="utf-8")
 OWNER = f"local.{os.getpid()}"
 
 

@@ -93,7 +93,7 @@ class ClusterBase:
                 start one: the member shares the interpreter lock with the first process that needs it. A member without
                 files, or with another transport than "zmq", always runs on a thread.
             shards: For more writes than one leader can order. Each shard has its own process and its own port: 7400, 7401
-                and so on. The number is the same on all members, and never changes. See docs/shards.md.
+                and so on. The number is the same on all members, and never changes. See docs/operate/shards.md.
             bootstrap: Form a new cluster as soon as a quorum of empty members is connected, not only when all are.
                 Several members may have it, and form one cluster. Use it only for a new cluster, never to replace lost
                 directories of an old one: the missing members must be empty, too.
@@ -298,7 +298,7 @@ class ClusterBase:
         """
         An ASGI application with /livez, /readyz, /metrics and a status page. Mount it in your own application.
 
-        From now on, this handle measures its operations. Nothing is started. See docs/monitoring.md.
+        From now on, this handle measures its operations. Nothing is started. See docs/operate/monitoring.md.
 
         Args:
             token: The page and /metrics ask for it. By default COORDLIB_HTTP_TOKEN. Without one, only the probes work.

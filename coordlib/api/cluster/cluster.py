@@ -259,7 +259,7 @@ class Cluster(ClusterBase):
                 ask nobody, and may be a little older. See `SequentialMap`. "eventual": neither reads nor writes ask anybody, so
                 they need no quorum. See `EventualMap`.
             resolve: With "eventual": what happens if two processes write a key at the same time. "last-writer-wins" (default),
-                "keep-all", "counter", "set", "max" or "min": see docs/eventual.md.
+                "keep-all", "counter", "set", "max" or "min": see docs/guide/eventual.md.
         """
         with fork.importing:
             from coordlib.api.maps.map import Map, is_sequential
@@ -731,7 +731,7 @@ class Cluster(ClusterBase):
         keys are missing. A handle from `connect` has no member, and returns the state of its client.
 
         "transactions" counts the cluster's transactions, "transactions_here" those of this handle: see
-        docs/stuck-transactions.md. With shards it describes shard 0, and "shards" lists the same for each shard.
+        docs/operate/stuck-transactions.md. With shards it describes shard 0, and "shards" lists the same for each shard.
         """
         return self._stats()
 

@@ -1,5 +1,5 @@
 """
-How a handle reaches the shard of its name. See docs/adr/0015-shards.md.
+How a handle reaches the shard of its name. See docs/internals/adr/0015-shards.md.
 
 A `ClusterNode` is the *root*: it talks to shard 0, and has a node for each other shard. A handle gets a `Shard` instead of
 the root. In a cluster without shards it gets the root itself, and its requests go straight to the driver.

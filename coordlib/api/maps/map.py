@@ -448,7 +448,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
     UUID, or what the map's `value_type` or codec says. A value that you get is a copy: change it, then put it again.
 
     If the `value_type` has classes, a write reads the stored value first. It keeps the fields that only another version of
-    the class knows, or raises ValueUnreadable: see docs/maps.md.
+    the class knows, or raises ValueUnreadable: see docs/guide/maps.md.
 
     `m["hits"] += 1` is a read and a write. If two processes do it at the same time, one of them is lost. Count with
     `m.add("hits")`. For other changes that depend on the old value, use `compare_and_set` or a transaction.

@@ -1,5 +1,5 @@
 """
-How the adapters for schedulers share their runs. See docs/adr/0029-claiming-runs.md.
+How the adapters for schedulers share their runs. See docs/internals/adr/0029-claiming-runs.md.
 
 A map has a record of the last run of each job. A process claims a run when it replaces this record by compare-and-set.
 If it then cannot deliver the run, it puts the old record back. This module knows no scheduler.

@@ -107,7 +107,7 @@ class Event:
 
     @property
     def position(self) -> int:
-        """Its place among the events of all streams. With shards it can have more than 64 bits: see docs/shards.md."""
+        """Its place among the events of all streams. With shards it can have more than 64 bits: see docs/operate/shards.md."""
         return self._recorded.position
 
     @property

@@ -4,7 +4,7 @@ The keys that encrypt and authenticate what a cluster stores in etcd. Sans-I/O.
 Values are sealed with random *data keys*. etcd has a copy of these for each secret of the members, sealed with that secret.
 So a change of the secret rewrites one value, and members with the old and the new secret read the same log.
 
-Disk: see docs/formats-disk.md.
+Disk: see docs/internals/formats-disk.md.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ votes/<id>/<name>      only for `move`: where the log on the disk of a former me
 
 Other keys are ignored.
 
-Disk: see docs/formats-disk.md. Members read and watch ranges of keys, so the order of the names matters.
+Disk: see docs/internals/formats-disk.md. Members read and watch ranges of keys, so the order of the names matters.
 """
 
 from __future__ import annotations

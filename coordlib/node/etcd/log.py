@@ -465,7 +465,7 @@ class EtcdLog:
         """etcd has lost data. Leave a note there: members that start later could not notice it."""
         text = (
             f"etcd has lost acknowledged writes of this cluster: {cause}. Fencing tokens and ids could repeat, so no member "
-            "runs while the key 'closed' is under its prefix. See docs/etcd.md"
+            "runs while the key 'closed' is under its prefix. See docs/operate/etcd.md"
         )
         self._become_follower()
         yield Txn((Equals(CLUSTER, cluster),), (Put(CLOSED, text.encode()), Delete(LEADER)))

@@ -4,7 +4,7 @@ The leader's side of a backup: it hands out its state in pieces, one for each re
 A backup begins like a linearizable read, so it has every write that had ended before. The replicated state and its events
 are those of one log index. Eventual maps have no such moment: each key is at least as new as it was here at the beginning.
 
-Disk: backup files hold the pieces as they are. See docs/formats-disk.md.
+Disk: backup files hold the pieces as they are. See docs/internals/formats-disk.md.
 """
 
 from __future__ import annotations

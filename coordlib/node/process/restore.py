@@ -3,7 +3,7 @@ Make a cluster of one member from a backup (`restore`), or from the directory of
 
 The original cluster went on after this state, and nobody knows how far. Its tokens, ids, revisions, positions and sessions
 may be in use somewhere. So the new cluster continues with numbers that follow from the time of day, and that grow faster than
-a cluster can use them. This also holds if one backup is restored twice. See docs/adr/0010-restore.md.
+a cluster can use them. This also holds if one backup is restored twice. See docs/internals/adr/0010-restore.md.
 
 Invariant: the new cluster gives no token, id, revision or position that the original can have given, and presumes no outcome
 of a transaction that the original can have decided.

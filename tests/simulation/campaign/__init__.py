@@ -1,3 +1,5 @@
 """
-The campaign: whole clusters with random faults and workloads, one for each seed. Begin with `run`. See docs/simulation.md.
+The campaign: whole clusters with random faults and workloads, one for each seed. Begin with `run`.
+
+See docs/internals/simulation.md.
 """

@@ -153,8 +153,8 @@ def test_there_is_an_example_of_every_command_and_query() -> None:
 
 
 def test_the_document_has_every_number_and_every_argument() -> None:
-    """docs/formats-machine.md lists every number. Disk: a number never gets another meaning."""
-    text = (Path(__file__).parents[3] / "docs" / "formats-machine.md").read_text()
+    """docs/internals/formats-machine.md lists every number. Disk: a number never gets another meaning."""
+    text = (Path(__file__).parents[3] / "docs/internals/formats-machine.md").read_text()
     for known in (commands.COMMANDS, commands.QUERIES, commands.CONDITIONS, commands.WRITES):
         for number, declared in known.items():
             assert f"\n| {number} | {declared.name} | {', '.join(declared._names)} |" in text

@@ -408,8 +408,10 @@ def test_locks_get_the_same_verdict_as_from_the_naive_checker(operations: list[O
 
 
 def test_the_document_shows_a_real_explanation() -> None:
-    """The example in docs/histories.md is the checker's own output."""
-    document = (Path(__file__).resolve().parents[3] / "docs" / "histories.md").read_text(encoding="utf-8")
+    """The example in docs/internals/histories.md is the checker's own output."""
+    document = (Path(__file__).resolve().parents[3] / "docs/internals/histories.md").read_text(
+        encoding="utf-8"
+    )
     shown = document.split("## How to read an explanation")[1].split("```")[1].strip()
     million = 1_000_000
     operations = [

@@ -1,8 +1,8 @@
 """The setting of the failure tests: members, databases, a service, and processes that can be killed.
 
 Each transfer writes a row with its number and an amount in each of its places. The amounts sum up to 0. A transfer must be
-in all of its places or in none. `await_end` waits for that, at most as long as docs/transaction-protocol.md says, and then
-checks all transfers so far.
+in all of its places or in none. `await_end` waits for that, at most as long as docs/internals/transaction-protocol.md says,
+and then checks all transfers so far.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ PLACES: Final = ("first", "second", "third", "vault", "map")
 
 class Bounds:
     """
-    The longest times that branches stay prepared, in seconds, as in docs/transaction-protocol.md, with the constants used here.
+    The longest times that branches stay prepared, in seconds, as in docs/internals/transaction-protocol.md.
 
     Attributes:
         answer: For any request. One log entry takes milliseconds, but a slow machine may need up to `request_timeout`.

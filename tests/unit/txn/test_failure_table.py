@@ -1,5 +1,5 @@
 """
-Each row of the failure table in docs/transaction-protocol.md, played with real processes.
+Each row of the failure table in docs/internals/transaction-protocol.md, played with real processes.
 
 There are three members, an initiator, a service, two PostgreSQL databases, a MariaDB database in the tests that
 name it, and a replicated map. This process has the databases registered, so it finishes branches that others leave.

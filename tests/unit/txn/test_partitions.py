@@ -1,5 +1,5 @@
 """
-The rows of the failure table in docs/transaction-protocol.md in which connections break and no process dies.
+The rows of the failure table in docs/internals/transaction-protocol.md in which connections break and no process dies.
 
 As in test_failure_table, but the connections of members, initiator, service and databases go through proxies, which can cut
 them. This process has direct connections. It has the databases registered, so it finishes branches that others leave.

@@ -1,4 +1,4 @@
-"""docs/formats.md agrees with the code."""
+"""docs/internals/formats.md agrees with the code."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from coordlib.wire.channel import ChannelIdentity, Initiator, Responder
 from coordlib.wire.keys import ClusterKeys, generate_secret
 from coordlib.wire.schema import KINDS
 
-DOC = (Path(__file__).parents[3] / "docs/formats.md").read_text()
+DOC = (Path(__file__).parents[3] / "docs/internals/formats.md").read_text()
 
 
 def test_the_table_of_messages_agrees_with_the_schema() -> None:
