@@ -115,10 +115,7 @@ nav:
           - operate/upgrades.md
           - operate/backups.md
           - operate/etcd.md
-      - Fix:
-          - operate/incidents.md
-          - operate/recovery.md
-          - operate/stuck-transactions.md
+      - operate/incidents.md
   - Reference:
       - reference/glossary.md
       - reference/configuration.md

@@ -24,7 +24,7 @@ def test_every_target_that_a_page_names_exists() -> None:
 
 
 def test_every_file_that_a_page_names_exists() -> None:
-    """For example tests/unit/node/test_links.py, docs/operate/recovery.md or coordlib/testing."""
+    """For example tests/unit/node/test_links.py, docs/operate/incidents.md or coordlib/testing."""
     for name, text in PAGES.items():
         for path in re.findall(r"(?<![\w/.])(?:tests|docs|coordlib|benchmarks|examples)/[\w./-]*\w", text):
             found = ROOT / path

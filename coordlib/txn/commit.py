@@ -92,7 +92,7 @@ class CommitContext:
         clock: This process's monotonic clock, in ms.
         finish_later: Takes work that remains. Must neither block nor raise.
         forget: Takes (gtid, bqual) of finished branches; the log forgets them soon. Must neither block nor raise.
-        counters: By name; see docs/operate/stuck-transactions.md.
+        counters: By name; see docs/internals/transaction-protocol.md.
     """
 
     __slots__ = ("clock", "counters", "finish_later", "forget")

@@ -725,13 +725,13 @@ class Cluster(ClusterBase):
 
     def stats(self) -> dict[str, Any]:
         """
-        The state of this host's member: role, term, indexes, members, sessions, counters. Keys are stable; more may come.
+        The state of this host's member: role, term, indexes, members, sessions, counters. A new version may change the keys.
 
         "client" has the state of this handle's own client. If the member does not answer, "problems" says why, and its other
         keys are missing. A handle from `connect` has no member, and returns the state of its client.
 
         "transactions" counts the cluster's transactions, "transactions_here" those of this handle: see
-        docs/operate/stuck-transactions.md. With shards it describes shard 0, and "shards" lists the same for each shard.
+        docs/internals/transaction-protocol.md. With shards it describes shard 0, and "shards" lists the same for each shard.
         """
         return self._stats()
 

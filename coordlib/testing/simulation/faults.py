@@ -5,7 +5,7 @@ target when it happens, so the removal of some faults does not change the others
 
 Damage has a limit. At most a minority of the disks is damaged or lost at the same time. Data is lost *silently* (an
 old copy, or damage that looks like an incomplete write) only if all other members have it on disk. README.md says that a
-cluster cannot survive more. Repairs follow docs/operate/recovery.md: wiped or swapped directories are restored, damaged ones
+cluster cannot survive more. Repairs follow docs/operate/incidents.md: wiped or swapped directories are restored, damaged ones
 are read from a mirror, disk space is freed, and stopped processes are restarted.
 """
 
