@@ -7,13 +7,7 @@ STAMP := $(VENV)/.installed
 # Tests and benchmarks start many processes, which should share the compiled modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-# CORE=compiled runs tests, simulator or benchmarks on the compiled core. Benchmarks use it if there is a C compiler.
-CORE ?= $(if $(and $(filter bench%,$(MAKECMDGOALS)),$(shell command -v cc)),compiled,pure)
-RUN_pure := $(PY)
-RUN_compiled := cd build/compiled && PYTHONPATH="$$PWD:$$PWD/transports" "$(CURDIR)/$(PY)"
-RUN := $(RUN_$(CORE))
-
-.PHONY: pure compiled wheels demo shop shop-faults test test-slow lint docs bench bench-peers simulate mutants conditions kill9 bank duplicates nemesis powercuts clean
+.PHONY: install demo shop shop-faults test test-slow lint docs bench bench-peers simulate mutants conditions kill9 bank duplicates nemesis powercuts clean
 
 # LOG=etcd runs demo, test, kill9 or nemesis with the log in three etcd servers, from the installed program.
 LOG ?=
@@ -37,12 +31,12 @@ WORKERS ?= $(shell expr $$(getconf _NPROCESSORS_ONLN) + 1)
 # CELLS=all runs the whole matrix of the contract suite, and nothing else. Without it, one column and a sample of the others run.
 # CELLS=rest runs the cells that `make test` leaves out.
 CELLS ?= $(or $(LOG),$(if $(SHARDS),shards))
-test: $(CORE)
-	$(RUN) -m pytest --numprocesses $(WORKERS) --dist worksteal -m "not slow" $(if $(CELLS),--cells $(CELLS) tests/contract) $(ARGS)
+test: $(STAMP)
+	$(PY) -m pytest --numprocesses $(WORKERS) --dist worksteal -m "not slow" $(if $(CELLS),--cells $(CELLS) tests/contract) $(ARGS)
 
 # The tests that take many seconds each: real servers, browsers, and long runs under faults.
-test-slow: $(CORE)
-	$(RUN) -m pytest --numprocesses $(WORKERS) --dist worksteal -m slow
+test-slow: $(STAMP)
+	$(PY) -m pytest --numprocesses $(WORKERS) --dist worksteal -m slow
 
 lint: $(STAMP)
 	$(PY) -m ruff check .
@@ -56,22 +50,22 @@ docs: $(STAMP)
 	@echo "Open build/site/index.html"
 
 # Ends with the goals against etcd, which must be installed: a table, and the plot build/goals.svg.
-bench: $(CORE)
+bench: $(STAMP)
 	$(PY) -m pip install --quiet --disable-pip-version-check -e '.[bench-peers]'
-	$(RUN) -m benchmarks.run
-	$(RUN) -m benchmarks.peers --goals "$(CURDIR)/build/goals.svg"
+	$(PY) -m benchmarks.run
+	$(PY) -m benchmarks.peers --goals "$(CURDIR)/build/goals.svg"
 
 # Compares with installed etcd, ZooKeeper and Redis, and with PySyncObj. Updates the figures in README.md and docs/.
 # For a part of it: ARGS="--quick --systems coordlib etcd --rows lock".
-bench-peers: $(CORE)
+bench-peers: $(STAMP)
 	$(PY) -m pip install --quiet --disable-pip-version-check -e '.[bench-peers]'
-	$(RUN) -m benchmarks.peers $(ARGS)
+	$(PY) -m benchmarks.peers $(ARGS)
 
 # SEEDS: a number of seeds or a range (100-200). TWICE: how many seeds run again, in another process, to compare the traces.
 SEEDS ?= 1000
 TWICE ?= 40
-simulate: $(CORE)
-	$(RUN) -m tests.simulation.campaign --seeds $(SEEDS) --twice $(TWICE)
+simulate: $(STAMP)
+	$(PY) -m tests.simulation.campaign --seeds $(SEEDS) --twice $(TWICE)
 
 # Do the tests find planted bugs? See docs/internals/planted-bugs.md.
 mutants: $(STAMP)
@@ -108,28 +102,11 @@ powercuts: $(STAMP)
 	$(PY) -m tests.faults.powercuts --cuts $(CUTS)
 
 # Real faults on real processes. Some of them need root. See docs/internals/nemesis.md.
-nemesis: $(CORE)
-	$(RUN) -m tests.faults.rig $(WITH_LOG) --members 3
-	$(RUN) -m tests.faults.rig $(WITH_LOG) --members 5
+nemesis: $(STAMP)
+	$(PY) -m tests.faults.rig $(WITH_LOG) --members 3
+	$(PY) -m tests.faults.rig $(WITH_LOG) --members 5
 
-# Two wheels in dist/: the pure one, and one with the compiled core for this Python. Needs a C compiler.
-wheels: dist/.built
-dist/.built: $(STAMP) hatch_build.py $(shell find coordlib transports -type f ! -name '*.pyc')
-	rm -rf dist
-	$(PY) -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir dist .
-	HATCH_BUILD_HOOKS_ENABLE=1 $(PY) -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir dist .
-	@touch $@
-
-pure: $(STAMP)
-
-# A copy of this directory with the compiled files of the wheel. The source itself never has compiled files.
-compiled: wheels
-	rm -rf build/compiled build/wheel && mkdir -p build/compiled
-	$(PY) -m zipfile --extract dist/*-cp3*.whl build/wheel
-	cp -R coordlib transports tests benchmarks examples pyproject.toml build/compiled
-	cp -R build/wheel/coordlib build/wheel/*.so build/compiled
-	cp -R build/wheel/coordlib_zmq build/compiled/transports
-	cd build/compiled && ln -s ../../docs ../../*.md ../../mkdocs.yml ../../Makefile ../../.ci .
+install: $(STAMP)
 
 # The stamp is written last, so that an interrupted installation starts again.
 $(STAMP): pyproject.toml

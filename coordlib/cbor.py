@@ -20,7 +20,6 @@ from typing import Any, NoReturn
 
 import cbor2
 
-from coordlib.compiled import mypyc_attr
 from coordlib.errors import RemoteProtocolError
 
 __all__ = ["MALFORMED", "CBORError", "decode", "encode", "encode_canonical", "encode_interruptibly", "read"]
@@ -38,7 +37,6 @@ _BUILTIN_TAGS = (
 )
 
 
-@mypyc_attr(native_class=False)
 class CBORError(RemoteProtocolError):
     """The data is not CBOR that a correct node writes. Drop the input."""
 

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
-from coordlib.compiled import is_compiled
 from coordlib.testing.etcd import EtcdCluster
 from tests.clusters import Trio
 from tests.etcd.servers import servers
@@ -28,11 +27,6 @@ def pytest_collection_finish() -> None:
     """Spare the garbage collector the modules and tests. A pass over them pauses all nodes of this process."""
     gc.collect()
     gc.freeze()
-
-
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    if item.get_closest_marker("patches_core") and is_compiled():
-        pytest.skip("compiled code cannot be patched or traced; this test runs on the pure core")
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import coordlib
-from coordlib.compiled import is_compiled
 from coordlib.testing import Simulation
 from coordlib.testing.ports import free_endpoints
 
@@ -88,8 +87,7 @@ def main() -> None:
         with_threads(cluster)
     in_a_real_cluster()
     in_a_simulation()
-    core = "compiled" if is_compiled() else "pure"
-    print(f"Python {platform.python_version()}: coordlib {coordlib.__version__} works ({core} core)")
+    print(f"Python {platform.python_version()}: coordlib {coordlib.__version__} works")
 
 
 if __name__ == "__main__":

@@ -17,14 +17,13 @@ ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "coordlib"
 
 # Every layer may import itself and what its entry names. What is not listed here fails the test.
-BASE = {"backoff", "errors", "quotas", "cbor", "compiled", "sharding", "fork", "system"}
+BASE = {"backoff", "errors", "quotas", "cbor", "sharding", "fork", "system"}
 ARROWS: dict[str, set[str]] = {
     "errors": set(),
     "fork": {"errors"},
     "system": {"errors", "fork"},
     "backoff": set(),
-    "compiled": set(),
-    "cbor": {"errors", "compiled"},
+    "cbor": {"errors"},
     "sharding": {"errors"},
     "quotas": {"errors"},
     "config": {"errors", "sharding"},
@@ -257,7 +256,6 @@ def test_transports_import_only_the_contract() -> None:
     allowed = {
         "coordlib.transport.base",
         "coordlib.errors",
-        "coordlib.compiled",
         "coordlib.fork",
         "coordlib.system",
     }

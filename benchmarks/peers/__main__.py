@@ -18,7 +18,6 @@ from benchmarks.figures import machine
 from benchmarks.peers.report import ABSOLUTE_GOALS, PAGES, RATIO_GOALS, Report
 from benchmarks.peers.rows import ROWS, Measurement
 from benchmarks.peers.systems import SYSTEMS, Running, System
-from coordlib.compiled import is_compiled
 from tests.fleet import ROOT
 
 GOAL_SYSTEMS: Final = ["coordlib", "client", "etcd"]
@@ -50,7 +49,7 @@ def _machine() -> dict[str, Any]:
         else "built with PGO"
         if has_pgo
         else "built without PGO",
-        "core": "compiled" if is_compiled() else "pure Python",
+        "core": "pure Python",
         "busy_percent": _busy_percent(),
     }
 

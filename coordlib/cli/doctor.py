@@ -16,7 +16,6 @@ from typing import Any, Final
 from coordlib import system
 from coordlib.api.cluster.cluster import Cluster
 from coordlib.cli.settings import client_settings, member_arguments, stored_cluster
-from coordlib.compiled import is_compiled
 from coordlib.config import Timing
 from coordlib.errors import CoordError
 from coordlib.monitoring.health import (
@@ -59,7 +58,7 @@ Finding = tuple[str, str]
 
 def run(arguments: argparse.Namespace) -> int:
     """Return 1 if a check failed, else 0."""
-    findings: list[Finding] = [_core(), _curve(), *_open_files()]
+    findings: list[Finding] = [_curve(), *_open_files()]
     try:
         if _is_client(arguments):
             findings += _client(arguments.events)
@@ -158,10 +157,6 @@ def _member_with_etcd(cluster: Cluster, values: dict[str, Any]) -> list[Finding]
         return [*findings, (WARN, "cluster: no member runs")]
     with closing(_observer(cluster, {"members": dict(enumerate(endpoints))})) as observer:
         return [*findings, *_cluster(observer.surveys())]
-
-
-def _core() -> Finding:
-    return OK, "core: compiled" if is_compiled() else "core: pure Python"
 
 
 def _curve() -> Finding:

@@ -37,7 +37,6 @@ from typing import (
 
 from coordlib import errors
 from coordlib.cbor import MALFORMED, CBORError, encode, encode_interruptibly, read
-from coordlib.compiled import mypyc_attr
 from coordlib.errors import (
     CoordError,
     FatalError,
@@ -49,14 +48,12 @@ from coordlib.errors import (
 from coordlib.machine.limits import Limits, exceeded
 
 
-@mypyc_attr(native_class=False)
 class StaleRequest(IndeterminateError):
     """The session has acknowledged the reply to this request before. The request was not executed again."""
 
     code = "stale-request"
 
 
-@mypyc_attr(native_class=False)
 class UnknownCommand(FatalError):
     """The log holds a command of a newer version. It was not applied. Upgrade this member, then restart it."""
 
@@ -237,7 +234,6 @@ Topics: TypeAlias = dict[object, Keys]
 """What a caller waits for: topic -> which of its keys. None: any change."""
 
 
-@mypyc_attr(native_class=False)
 class Declared(Generic[P, R]):
     """
     A function of a kind of state that can be asked for by its number.
@@ -278,7 +274,6 @@ class Declared(Generic[P, R]):
         return encode_interruptibly(self.part(*args, **kwargs))
 
 
-@mypyc_attr(native_class=False)
 class Command(Declared[P, Reply]):
     """
     Changes state.
@@ -304,7 +299,6 @@ class Command(Declared[P, Reply]):
         return function
 
 
-@mypyc_attr(native_class=False)
 class Query(Declared[P, Reply]):
     """
     Reads. Changes nothing that is replicated.

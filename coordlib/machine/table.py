@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterator, Sequence
 from sys import getsizeof
 from typing import Any, ClassVar, Generic, TypeVar
 
-from coordlib.compiled import mypyc_attr
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES
 
 __all__ = ["BytesTable", "Reclaimer", "Space", "Table", "View"]
@@ -53,7 +52,6 @@ class Reclaimer:
         return len(self._leaves)
 
 
-@mypyc_attr(allow_interpreted_subclasses=True)
 class Space:
     """
     What the tables of one state share.
@@ -68,7 +66,6 @@ class Space:
         self.size_bytes = 0
 
 
-@mypyc_attr(allow_interpreted_subclasses=True)
 class _Leaves(Generic[V]):
     """What tables and views have in common: the leaves, the bounds between them, and reading."""
 
@@ -99,7 +96,6 @@ class _Leaves(Generic[V]):
                 yield key, leaf[key]
 
 
-@mypyc_attr(allow_interpreted_subclasses=True)
 class Table(_Leaves[V]):
     """
     An ordered map. A value may be changed in place after a call of `touch`.

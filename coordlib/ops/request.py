@@ -335,7 +335,7 @@ class Success(NamedTuple):
 class Failure(NamedTuple):
     """The outcome of one step of a Together that raised."""
 
-    error: Any  # an Exception, which mypyc cannot name here
+    error: Exception
 
 
 Outcome: TypeAlias = Success | Failure

@@ -19,7 +19,6 @@ from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from enum import IntEnum
 
-from coordlib.compiled import mypyc_attr
 from coordlib.errors import NotLeader, Overloaded, invariant
 from coordlib.raft.config import RaftConfig
 from coordlib.raft.election import DEFERRED_MAX, Election
@@ -89,7 +88,6 @@ class Ready:
         return bool(self.entries) or self.hard_state is not None or self.snapshot is not None
 
 
-@mypyc_attr(allow_interpreted_subclasses=True)
 class RawNode:
     """
     One member of one group. Single-threaded; does no I/O and reads no clock. Attributes are for reading.

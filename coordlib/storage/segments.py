@@ -31,7 +31,6 @@ from contextlib import suppress
 from typing import NoReturn, TypeAlias
 from zlib import crc32
 
-from coordlib.compiled import mypyc_attr
 from coordlib.errors import (
     CoordError,
     FatalError,
@@ -117,7 +116,6 @@ class _GroupState:
 _LogEnd: TypeAlias = tuple[HardState, int, int]  # hard state, last index, its term
 
 
-@mypyc_attr(allow_interpreted_subclasses=True)
 class SegmentStorage:
     """
     `LogStorage` on a file system.

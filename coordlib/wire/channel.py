@@ -49,7 +49,6 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from coordlib import cbor
-from coordlib.compiled import mypyc_attr
 from coordlib.errors import LocalProtocolError, UsageError
 from coordlib.wire.cose import Encrypt0Opener, Encrypt0Seal, make_mac0, open_mac0, peek_mac0, session_kid
 from coordlib.wire.faults import (
@@ -301,7 +300,6 @@ def _make_session(
     return session
 
 
-@mypyc_attr(allow_interpreted_subclasses=True)
 class Initiator:
     """The end of a connection that this node has opened."""
 
@@ -550,7 +548,6 @@ class Initiator:
         return Rejected(code, message, versions, retry_epoch_index)
 
 
-@mypyc_attr(allow_interpreted_subclasses=True)
 class Responder:
     """
     The accepting end of all connections to one endpoint. It finds a session by its route.

@@ -155,7 +155,6 @@ def test_a_repair_asks_members_that_the_settings_do_not_name(three: Members, com
 
 
 @pytest.mark.parametrize("stuck", ["write", "apply"])
-@pytest.mark.patches_core
 def test_a_leader_that_hangs_is_replaced(three: Members, monkeypatch: pytest.MonkeyPatch, stuck: str) -> None:
     """Its connections stay open. The write that met the hanging leader is executed once. Its own application goes on."""
     name = three.clusters["a"].stats()["leader"]

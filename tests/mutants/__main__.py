@@ -12,7 +12,6 @@ from functools import cache
 from pathlib import Path
 from time import monotonic
 
-from coordlib.compiled import is_compiled
 from tests.mutants.bugs import AREAS, MUTANTS
 from tests.mutants.mutant import Mutant, Seeds
 from tests.mutants.worker import Finding
@@ -70,8 +69,6 @@ def main() -> int:
     parser.add_argument("--key", help="chooses the sample, for example the hash of a commit; default: random")
     parser.add_argument("--jobs", type=int, default=2)
     options = parser.parse_args()
-    if is_compiled():
-        parser.error("compiled code cannot be changed: use the pure core")
     if unknown := set(options.names) - MUTANTS.keys() - AREAS.keys():
         parser.error(f"unknown: {', '.join(sorted(unknown))}")
     mutants = [one for name in options.names or AREAS for one in AREAS.get(name) or [MUTANTS[name]]]

@@ -13,7 +13,6 @@ from tests.mutants.patching import HIT, PatchError, prepare
 ROOT = Path(__file__).resolve().parents[2]
 
 
-@pytest.mark.patches_core
 def test_every_bug_fits_the_present_code() -> None:
     """Each old text occurs exactly once, and the changed function compiles."""
     assert sum(map(len, AREAS.values())) == len(MUTANTS), "two bugs have the same name"
@@ -31,7 +30,6 @@ def test_the_test_that_a_bug_names_exists() -> None:
             assert not script or (ROOT / path).with_name("scripts").joinpath(f"{script}.txt").exists(), script
 
 
-@pytest.mark.patches_core
 @pytest.mark.parametrize("old", ["nothing like this", "count"])
 def test_a_bug_whose_old_text_is_missing_or_ambiguous_is_refused(old: str) -> None:
     edit = Edit("coordlib.raft.quorum:value_reached", old, f"{HIT}()")

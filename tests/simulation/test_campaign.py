@@ -79,7 +79,6 @@ def command_of(shown: str) -> list[str]:
 
 
 @pytest.mark.usefixtures("in_this_process")
-@pytest.mark.patches_core
 def test_a_planted_bug_fails_the_campaign_with_a_command_that_repeats_it(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -39,7 +39,6 @@ from typing import Any, Final, TypeAlias, TypeVar
 import zmq
 
 from coordlib import fork, system
-from coordlib.compiled import mypyc_attr
 from coordlib.errors import ClusterClosed, ConfigError, ForkedError, LocalProtocolError, StartError
 from coordlib.transport.base import (
     ConnectionDown,
@@ -147,7 +146,6 @@ class _Connection(_Source):
         return raw
 
 
-@mypyc_attr(weakrefs=True)
 class ZmqTransport:
     """
     See `coordlib.transport.base.Transport`.

@@ -16,7 +16,6 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Any, Final, Protocol, cast
 
-from coordlib.compiled import mypyc_attr
 from coordlib.errors import AuthenticationError, CoordError, LocalProtocolError, ProtocolError
 from coordlib.node.common.effects import LogEvent, Redirect
 from coordlib.transport.base import (
@@ -102,7 +101,6 @@ class MemberListener(PeerListener, Protocol):
     def client_gone(self, route: bytes, unsent: Sequence[tuple[int, Any]]) -> None: ...
 
 
-@mypyc_attr(allow_interpreted_subclasses=True)
 class Links:
     """
     Args:

@@ -20,7 +20,6 @@ from functools import partial
 from typing import Any, Final
 
 from coordlib import cbor
-from coordlib.compiled import mypyc_attr
 from coordlib.config import Timing, Tuning
 from coordlib.errors import CoordError, FatalError, StartError
 from coordlib.eventual.replica import Replica
@@ -86,7 +85,6 @@ REPLIES_SIZE_BYTES_MAX: Final = 2 * 1024 * 1024
 _NEVER: Final = 1 << 62
 
 
-@mypyc_attr(allow_interpreted_subclasses=True)
 class MemberKernel:
     """
     See the module's docstring. Times are whole milliseconds of one clock that never goes back.

@@ -140,7 +140,6 @@ def test_a_transaction_is_guarded_by_a_grant_and_releases_it(cluster: coordlib.C
 
 
 @every_kind
-@pytest.mark.patches_core
 def test_a_grant_ends_if_a_transaction_may_have_released_it(
     monkeypatch: pytest.MonkeyPatch, make: Make
 ) -> None:

@@ -134,7 +134,6 @@ def test_a_process_learns_the_strategy_that_others_use() -> None:
     run_one_after_the_other(count, read)
 
 
-@pytest.mark.patches_core
 def test_the_first_use_waits_while_keys_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordlib.eventual.replica.ROWS_MAX", 1)
 

@@ -378,7 +378,6 @@ def test_a_map_that_was_deleted_can_be_read_as_it_was() -> None:
         driver.ask(Maps.past_size.encode(M, 5))
 
 
-@pytest.mark.patches_core
 def test_reading_an_old_revision_fails_if_its_history_is_dropped_between_two_steps(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -489,7 +488,6 @@ def test_many_ranges_are_checked_as_one_is() -> None:
             assert changes.has_changed(since, *span) == any(changes.since(since, *span))
 
 
-@pytest.mark.patches_core
 def test_a_commit_looks_through_the_changes_of_a_map_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """However many ranges it has read."""
     (driver, session), looks, since = ready(), [], history.History.since

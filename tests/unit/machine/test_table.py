@@ -39,7 +39,6 @@ def filled(count: int, reclaimer: Reclaimer | None = None) -> BytesTable:
 
 @settings(max_examples=300)
 @given(st.lists(CHANGES, max_size=80), KEYS, KEYS)
-@pytest.mark.patches_core
 def test_table_and_its_views_agree_with_sorted_dicts(
     changes: list[tuple[str, bytes, bytes]], start: bytes, stop: bytes
 ) -> None:
@@ -83,7 +82,6 @@ def test_table_and_its_views_agree_with_sorted_dicts(
         assert sorted(expected.items()) == [*seen, *items]
 
 
-@pytest.mark.patches_core
 def test_a_reader_in_another_thread_misses_no_key_that_is_there_throughout() -> None:
     """Leaves are split, joined and copied meanwhile. The reader may see the old value or the new one."""
     table = SmallLeaves(Space(Reclaimer()))

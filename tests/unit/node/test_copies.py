@@ -280,7 +280,6 @@ def test_the_application_does_not_wait_for_ever() -> None:
     assert client.shown == {}
 
 
-@pytest.mark.patches_core
 def test_a_reader_never_sees_a_part_of_an_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     """Another thread may look after each key that changes. It must find the copy marked until all have changed."""
     member = Member()

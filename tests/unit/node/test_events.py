@@ -146,7 +146,6 @@ def test_a_member_that_was_away_for_long_gets_what_the_others_still_have(world: 
     assert world.fatal == []
 
 
-@pytest.mark.patches_core
 def test_lost_events_are_sent_again(world: World) -> None:
     """A message of the bulk connection may be dropped."""
     away = follower_of(world)

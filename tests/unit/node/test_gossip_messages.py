@@ -29,7 +29,6 @@ from coordlib.ops.request import Request
 from coordlib.wire.messages import GossipQuery, GossipReply, RequestKind
 from tests.replicas import WALL_MS, new_replica
 
-pytestmark = pytest.mark.patches_core  # compiled code does not take a `Mock` for its effects
 
 LWW = LastWriterWins()
 MEMORY_MS = 8000

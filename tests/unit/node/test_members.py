@@ -303,7 +303,6 @@ def test_a_new_disk_does_not_vote_in_the_place_of_the_old_one(site: Site) -> Non
     assert (new.raft.last_index, new.raft.counters["pre_campaigns"]) == (0, 0)
 
 
-@pytest.mark.patches_core
 def test_a_configuration_brings_its_list_of_members(site: Site) -> None:
     """A member that has neither applied nor heard of a replacement stops trusting the old disk."""
     site.lead("n1")

@@ -119,7 +119,6 @@ def test_a_client_cannot_report_the_end_of_a_session(world: World) -> None:
     assert is_alive(world, session)
 
 
-@pytest.mark.patches_core
 def test_the_delay_of_a_lock_does_not_wait_for_expired_keys(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -97,7 +97,6 @@ def test_a_snapshot_of_its_own_is_written_one_piece_a_turn(world: World) -> None
     assert (max(pieces), max(sizes)) == (1, 2000)
 
 
-@pytest.mark.patches_core
 def test_a_received_snapshot_replaces_one_that_is_being_written(world: World) -> None:
     """The member gives up its own one, and goes on."""
 

@@ -404,7 +404,6 @@ def test_an_unknown_wire_version_is_answered_with_the_supported_ones() -> None:
         left.receive(bytes(frame))
 
 
-@pytest.mark.patches_core
 def test_version_ranges_without_overlap_are_explained(monkeypatch: pytest.MonkeyPatch) -> None:
     """The HELLO offers only later versions."""
     left, right = initiator(), responder()
