@@ -64,11 +64,23 @@ def host_of(directory: Path) -> int:
     return int((directory / "lock").read_text().split()[1])
 
 
-def has_ended(pid: int) -> bool:
+def _state(stat: Path) -> str:
+    """The letter for the state of a process or thread. One that is gone counts as ended: "Z"."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
+        return stat.read_text().rpartition(")")[2].split()[0]
     except (FileNotFoundError, ProcessLookupError):
-        return True
+        return "Z"
+
+
+def has_ended(pid: int) -> bool:
+    return _state(Path(f"/proc/{pid}/stat")) == "Z"
+
+
+def pause(pid: int) -> None:
+    """Send SIGSTOP, and wait for its effect: the other threads of the process run until one has taken the signal."""
+    os.kill(pid, signal.SIGSTOP)
+    threads = Path(f"/proc/{pid}/task")
+    until(lambda: all(_state(thread / "stat") in "TZX" for thread in threads.iterdir()))
 
 
 @contextmanager

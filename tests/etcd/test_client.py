@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import logging
-import os
 import re
-import signal
 import socket
 import threading
 from collections.abc import Iterator
@@ -37,6 +35,7 @@ from coordlib.node.etcd.requests import (
 )
 from coordlib.testing.etcd import EtcdCluster
 from tests.etcd.servers import etcdctl, servers
+from tests.programs import pause
 
 PUT = Txn((), (Put(b"k", b"v"),))
 PASSWORD = "open-sesame"
@@ -109,7 +108,7 @@ def test_a_watch_on_a_silent_server_ends_and_requests_go_to_another(etcd: EtcdCl
         changes = replies(client, Watch(b"a", b"z", client.ask(PUT).revision))
         assert isinstance(next(changes), Changes)
         leader = etcd.leader()
-        os.kill(leader.pid, signal.SIGSTOP)
+        pause(leader.pid)
         try:
             assert isinstance(next(changes), Failed)
             assert "problem" in client.status()["servers"][leader.address]

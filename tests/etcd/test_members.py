@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -99,8 +100,13 @@ def test_a_user_needs_only_the_prefix(secured: Secured) -> None:
 
 
 def test_a_start_without_etcd_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(StartError, match=r"etcd at 127\.0\.0\.1:1: it refuses connections"):
-        Cluster("shop", log="etcd://127.0.0.1:1", secret=SECRET, start_timeout=1).start()
+    with closing(Cluster("shop", log="etcd://127.0.0.1:1", secret=SECRET, start_timeout=1)) as cluster:
+        cluster.start(wait=False)
+        until(
+            lambda: "refuses" in str(cluster.stats())
+        )  # the member's process may need longer than the timeout
+        with pytest.raises(StartError, match=r"etcd at 127\.0\.0\.1:1: it refuses connections"):
+            cluster.start()
     monkeypatch.setitem(sys.modules, "coordlib.node.etcd.driver", None)
     with pytest.raises(ConfigError, match=r"coordlib\[etcd\]"):
         Cluster("shop", log="etcd://127.0.0.1:1", secret=SECRET)

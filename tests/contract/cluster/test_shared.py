@@ -25,7 +25,7 @@ from coordlib.node.process import host_supervisor
 from coordlib.system import monotonic_ms
 from tests.clusters import OTHER_SECRET, SECRET, Trio, free_ports, member_of
 from tests.forking import in_child
-from tests.programs import Program, has_ended, host_of, until
+from tests.programs import Program, has_ended, host_of, pause, until
 
 
 @pytest.fixture
@@ -222,7 +222,7 @@ def test_a_removed_lock_does_no_harm_to_the_log_of_a_running_member(
     """The next process would take a write of the member for a torn one, and erase it. The port keeps it out."""
     with coordlib.Cluster.from_env(environment) as cluster:
         pid = host_of(tmp_path / "d")
-        os.kill(pid, signal.SIGSTOP)  # so that it does not notice
+        pause(pid)  # so that it does not notice
         try:
             (tmp_path / "d" / "lock").unlink()
             unfinished = tmp_path / "d" / "0000000000000003.log.tmp"  # opening the log removes it
@@ -339,7 +339,7 @@ def test_an_application_goes_on_while_its_member_hangs(make_trio: Callable[..., 
     flags = cluster.map("flags", consistency="sequential")
     flags["a"] = 0
     with cluster.lock("a") as grant:
-        os.kill(pid, signal.SIGSTOP)
+        pause(pid)
         try:
             flags.put("a", 1, guard=grant)
             assert flags["a"] == 1
@@ -371,7 +371,7 @@ def test_the_lock_of_a_killed_worker_is_free_before_its_ttl(environment: dict[st
     environment["COORDLIB_SESSION_TTL"] = "600"
     with coordlib.Cluster.from_env(environment) as cluster, Program(HOLD, environment) as worker:
         worker.line()
-        worker.process.send_signal(signal.SIGSTOP)
+        pause(worker.process.pid)
         assert not cluster.lock("theirs").acquire(timeout=0.3)
         worker.process.kill()  # nobody has collected its exit status yet
         assert cluster.lock("theirs").acquire(timeout=20)

@@ -29,7 +29,6 @@ from coordlib.ops.request import Request
 from coordlib.wire.messages import GossipQuery, GossipReply, RequestKind
 from tests.replicas import WALL_MS, new_replica
 
-
 LWW = LastWriterWins()
 MEMORY_MS = 8000
 HORIZON_MS = WALL_MS + MEMORY_MS

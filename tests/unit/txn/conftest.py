@@ -16,6 +16,7 @@ import pytest
 from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQLServer, ServerMissing
 from coordlib.txn.gtid import BranchName, GtidMinter, cluster_tag, node_tag, resource_tag
 from coordlib.txn.resources import watchdog
+from tests.programs import pause
 
 S = TypeVar("S", bound=DatabaseServer)
 
@@ -92,7 +93,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 @contextlib.contextmanager
 def stopped(process: int, clock: Clock) -> Iterator[None]:
     """Stop a process, and let the transactions' timeout pass."""
-    os.kill(process, signal.SIGSTOP)
+    pause(process)
     clock.now += 100
     try:
         yield
