@@ -67,7 +67,7 @@ TWICE ?= 40
 simulate: $(STAMP)
 	$(PY) -m tests.simulation.campaign --seeds $(SEEDS) --twice $(TWICE)
 
-# Do the tests find planted bugs? See docs/internals/planted-bugs.md.
+# Do the tests find planted bugs? See docs/internals/contributing.md.
 mutants: $(STAMP)
 	$(PY) -m tests.mutants $(ARGS)
 
@@ -75,7 +75,7 @@ mutants: $(STAMP)
 conditions: $(STAMP)
 	$(PY) -m pytest -q -p tests.mutants.conditions -m "not slow" $(ARGS)
 
-# Workloads of the rig for real faults. See docs/internals/nemesis.md.
+# Workloads of the rig for real faults. See docs/internals/contributing.md.
 MINUTES ?= 3
 
 # Members are killed and paused under load. No acknowledged write may be lost.
@@ -101,7 +101,7 @@ CUTS ?= 1000
 powercuts: $(STAMP)
 	$(PY) -m tests.faults.powercuts --cuts $(CUTS)
 
-# Real faults on real processes. Some of them need root. See docs/internals/nemesis.md.
+# Real faults on real processes. Some of them need root. See docs/internals/contributing.md.
 nemesis: $(STAMP)
 	$(PY) -m tests.faults.rig $(WITH_LOG) --members 3
 	$(PY) -m tests.faults.rig $(WITH_LOG) --members 5

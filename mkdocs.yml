@@ -102,20 +102,15 @@ nav:
           - guide/consistency.md
           - guide/two-phase-commit.md
   - Operate:
-      - Set up:
-          - operate/deployment.md
-          - operate/sizing.md
-          - operate/shards.md
-          - operate/operating-shards.md
-          - operate/monitoring.md
-          - operate/secrets.md
-      - Maintain:
-          - Members: operate/members.md
-          - operate/leadership.md
-          - operate/upgrades.md
-          - operate/backups.md
-          - operate/etcd.md
+      - operate/deployment.md
+      - operate/sizing.md
+      - operate/monitoring.md
       - operate/incidents.md
+      - operate/maintenance.md
+      - Members: operate/members.md
+      - Backups: operate/backups.md
+      - operate/shards.md
+      - operate/etcd.md
   - Reference:
       - reference/glossary.md
       - reference/configuration.md
@@ -128,17 +123,9 @@ nav:
       - internals/divergence.md
       - internals/speed.md
       - internals/transaction-protocol.md
-      - Formats:
-          - internals/formats.md
-          - internals/formats-disk.md
-          - internals/formats-machine.md
-          - internals/formats-eventual.md
-      - Tests:
-          - internals/contributing.md
-          - internals/simulation.md
-          - internals/scenarios.md
-          - internals/planted-bugs.md
-          - internals/nemesis.md
-          - internals/histories.md
-          - internals/bugs-found.md
+      - internals/formats.md
+      - internals/formats-disk.md
+      - internals/formats-machine.md
+      - internals/contributing.md
+      - internals/simulation.md
       - Decisions: []

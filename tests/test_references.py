@@ -1,9 +1,14 @@
-"""The pages name only files, tests and targets of make that exist. Each promise names a test."""
+"""The pages name only files, tests, targets of make and commands that exist. Each promise names a test."""
 
 from __future__ import annotations
 
 import re
+import shlex
 from pathlib import Path
+
+import pytest
+
+from coordlib.cli.app import _parser
 
 ROOT = Path(__file__).parents[1]
 PAGES = {
@@ -29,6 +34,28 @@ def test_every_file_that_a_page_names_exists() -> None:
         for path in re.findall(r"(?<![\w/.])(?:tests|docs|coordlib|benchmarks|examples)/[\w./-]*\w", text):
             found = ROOT / path
             assert found.exists() or found.with_suffix(".py").exists(), f"{name} names {path}"
+
+
+def test_every_command_in_a_block_is_accepted() -> None:
+    parser = _parser()
+    for text in PAGES.values():
+        for block in re.findall(r"^```(?:sh|console)\n(.*?)^```", text, re.MULTILINE | re.DOTALL):
+            for arguments in re.findall(
+                r"(?:^[$ ]*|\$\(|python -m )coordlib ([^\n|>)]*)", block, re.MULTILINE
+            ):
+                if "--help" not in arguments:
+                    parser.parse_args(shlex.split(arguments, comments=True))
+
+
+def test_every_command_in_a_sentence_exists_with_its_options(capsys: pytest.CaptureFixture[str]) -> None:
+    """A sentence may leave out arguments, as in `coordlib move --to`."""
+    parser = _parser()
+    for name, text in PAGES.items():
+        for words, rest in set(re.findall(r"`coordlib((?: [a-z][a-z-]*)+)([^`]*)`", text)):
+            with pytest.raises(SystemExit, match="0"):
+                parser.parse_args([*words.split(), "--help"])
+            known = re.findall(r"--[a-z-]+", capsys.readouterr().out)
+            assert set(re.findall(r"--[a-z-]+", rest)) <= set(known), f"{name}: coordlib{words}{rest}"
 
 
 def test_every_promise_names_tests_that_exist() -> None:

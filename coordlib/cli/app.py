@@ -139,7 +139,7 @@ def _parser() -> argparse.ArgumentParser:
         "check",
         "check whether a recorded history of registers and locks is linearizable",
         epilog="Exit codes: 0: linearizable. 1: not linearizable, with an explanation. 2: undecided within the limits, "
-        "or an error. docs/internals/histories.md describes the files.",
+        "or an error. `python -m pydoc coordlib.testing.history` describes the files.",
     )
     check.add_argument(
         "files", nargs="+", metavar="FILE", help="a file of JSON lines; several files are one history"

@@ -1,4 +1,4 @@
-"""`coordlib check FILE...`: check whether a recorded history is linearizable. See docs/internals/histories.md."""
+"""`coordlib check FILE...`: check whether a recorded history is linearizable. See docs/internals/simulation.md."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 """
-`coordlib keys`: make a secret, and change it without downtime. See docs/operate/secrets.md.
+`coordlib keys`: make a secret, and change it without downtime. See docs/operate/maintenance.md.
 
 ::
 

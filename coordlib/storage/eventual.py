@@ -1,4 +1,4 @@
-"""The eventual maps of a member, in a `Database`. Disk: see docs/internals/formats-eventual.md."""
+"""The eventual maps of a member, in a `Database`. Disk: see docs/internals/formats-disk.md."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@
       └──all rolled back──▶ ENDED
     ACTIVE ──commit, one branch and nothing else──▶ ONE_PHASE ──▶ COMMITTED, ABORTED or UNKNOWN
 
-The invariants T1 to T9 of transactions are in docs/internals/transaction-protocol.md.
+The invariants T1 to T10 of transactions are in docs/internals/transaction-protocol.md.
 
 What must not live here: the protocol steps (`commit`, `service_branches`, `recovery`).
 """

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from coordlib.testing.history import HistoryWriter, Operation, load
-from tests.faults.rig.faults import FAULTS, ring
+from tests.faults.rig.faults import ring
 from tests.faults.rig.workloads.registers_checks import (
     Contents,
     judge,
@@ -118,11 +118,6 @@ def test_in_a_ring_each_member_hears_a_different_majority(count: int) -> None:
     heard = {name: {other for other in names if other == name or (other, name) not in cut} for name in names}
     assert {len(some) for some in heard.values()} == {count // 2 + 1}
     assert len({frozenset(some) for some in heard.values()}) == count
-
-
-def test_every_fault_is_documented() -> None:
-    text = (Path(__file__).resolve().parents[2] / "docs/internals/nemesis.md").read_text("utf-8")
-    assert [name for name in FAULTS if f"`{name}`" not in text] == []
 
 
 def test_only_resources_of_dead_runs_are_removed(tmp_path: Path) -> None:

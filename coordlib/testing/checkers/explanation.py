@@ -1,4 +1,4 @@
-"""Explain why a history is illegal, with a table and a drawing. See the example in docs/internals/histories.md.
+"""Explain why a history is illegal, with a table and a drawing. See the example in docs/internals/simulation.md.
 
 What must not live here: the reduction of the history (`reduction`), and the verdict.
 """

@@ -2,7 +2,7 @@
 
 Applications, the members that they start, and clients work over real sockets and files. Meanwhile this package kills and pauses
 them, cuts their network, fills their disks and cuts the power. Each process writes a history of its operations. At the end of
-a run the histories and the contents of all members are checked. See docs/internals/nemesis.md.
+a run the histories and the contents of all members are checked. See docs/internals/contributing.md.
 
     application.py   the program of each process: it works, writes its history, and takes requests on standard input
     workloads/       the kinds of work, each with its check

@@ -1,7 +1,7 @@
 """Scenarios: short texts that drive a cluster of production nodes message by message.
 
 `script` parses them, `play` runs their commands, `claims` has their assertions, `stage` the processes, `wires` the network.
-docs/internals/scenarios.md describes the language.
+README.md describes the language.
 """
 
 from __future__ import annotations

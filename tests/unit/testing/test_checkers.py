@@ -408,11 +408,11 @@ def test_locks_get_the_same_verdict_as_from_the_naive_checker(operations: list[O
 
 
 def test_the_document_shows_a_real_explanation() -> None:
-    """The example in docs/internals/histories.md is the checker's own output."""
-    document = (Path(__file__).resolve().parents[3] / "docs/internals/histories.md").read_text(
+    """The example in docs/internals/simulation.md is the checker's own output."""
+    document = (Path(__file__).resolve().parents[3] / "docs/internals/simulation.md").read_text(
         encoding="utf-8"
     )
-    shown = document.split("## How to read an explanation")[1].split("```")[1].strip()
+    shown = document.split("## Histories")[1].split("```text")[1].split("```")[0].strip()
     million = 1_000_000
     operations = [
         _o(f"0..{million} put 1", "w"),
