@@ -33,6 +33,7 @@ theme:
 
 markdown_extensions:
   - admonition
+  - md_in_html
   - pymdownx.highlight
   - pymdownx.superfences
   - toc: {permalink: true, toc_depth: 3}
@@ -66,41 +67,29 @@ nav:
   - Start:
       - Overview: index.md
       - start/tutorial.md
+      - start/migrating.md
       - start/guarantees.md
-      - start/questions.md
       - Comparison: start/comparison.md
   - Guide:
       - Coordinate:
           - guide/locks.md
-          - Elections: guide/elections.md
-          - guide/groups.md
+          - guide/sessions.md
+          - guide/elections.md
       - Share state:
           - guide/maps.md
-          - guide/counters.md
-          - guide/eventual.md
+          - guide/consistency.md
           - guide/ids.md
-      - Transactions:
-          - guide/transactions.md
-          - guide/databases.md
-      - Events:
           - guide/events.md
-          - guide/consumers.md
-          - guide/eventsourcing.md
+      - Commit together:
+          - guide/transactions.md
+          - Databases: guide/databases.md
+          - Web services: guide/web-services.md
       - In your application:
-          - guide/web-services.md
+          - guide/how-it-works.md
           - guide/frameworks.md
           - guide/adapters.md
-          - guide/asyncio.md
           - guide/errors.md
           - guide/testing-your-application.md
-      - Concepts:
-          - guide/how-it-works.md
-          - guide/sessions.md
-          - guide/time.md
-          - guide/fencing.md
-          - guide/linearizability.md
-          - guide/consistency.md
-          - guide/two-phase-commit.md
   - Operate:
       - operate/deployment.md
       - operate/sizing.md

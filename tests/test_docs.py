@@ -11,6 +11,8 @@ import asyncio
 import importlib
 import os
 import re
+import shutil
+import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
@@ -28,6 +30,7 @@ from coordlib.api.cluster.runtime import ClusterNode
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.txn import resources
 from tests.clusters import SECRET, free_ports
+from tests.etcd.servers import servers
 from tests.unit.txn.conftest import mariadb_server, postgresql_server
 
 __all__ = ["mariadb_server", "postgresql_server"]  # fixtures for the pages
@@ -43,6 +46,7 @@ SHOP = {
     for pattern in ("orders.py", "shipping.py", "inventory/[!_]*.py")
     for path in (ROOT / "examples/shop").glob(pattern)
 }
+OTHER_SYSTEM = re.compile(r"# With (Redis|etcd)\b")
 STARTS_A_SERVER = re.compile(r'fixture\("(conninfo|etcd_url|\w+_server)"\)|PostgreSQLServer\(')
 
 
@@ -80,6 +84,30 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
             sys.modules.pop(".".join(parts[: length + 1]), None)
 
 
+@pytest.fixture
+def redis_client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
+    if not shutil.which("redis-server"):
+        pytest.skip("Redis is not installed: apt-get install redis-server")
+    directory = tmp_path_factory.mktemp("redis")
+    command = ["redis-server", "--port", "0", "--unixsocket", "socket"]
+    with subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE, text=True) as server:
+        try:
+            assert server.stdout and any("ready to accept" in line.lower() for line in server.stdout)
+            with importlib.import_module("redis").Redis(unix_socket_path=str(directory / "socket")) as client:
+                yield client
+        finally:
+            server.kill()
+
+
+@pytest.fixture
+def etcd_client() -> Iterator[Any]:
+    with servers(count=1) as etcd:
+        host, port = etcd.leader().address.split(":")
+        client = importlib.import_module("etcd3gw").client(host, int(port))
+        with client.session:
+            yield client
+
+
 def _close_handles_with(stack: ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
     """A page, like an application, need not close its handles."""
     construct = ClusterNode.__init__
@@ -101,6 +129,14 @@ def _import_as(path: Path, source: str) -> None:
 
 def test_one_page_shows_the_shop_as_it_is() -> None:
     assert SHOP - set(BLOCK.findall(PAGES[ROOT / "docs/guide/web-services.md"])) == set()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("system", ["Redis", "etcd"])
+def test_the_code_for_another_system_runs(system: str, request: pytest.FixtureRequest) -> None:
+    blocks = BLOCK.findall(PAGES[ROOT / "docs/start/migrating.md"])
+    (source,) = (block for block in blocks if block.startswith(f"# With {system}"))
+    exec(source, {system.lower(): request.getfixturevalue(f"{system.lower()}_client")})
 
 
 @pytest.mark.usefixtures("project")
@@ -133,8 +169,8 @@ def test_the_page_runs(
         )
         for block in BLOCK.finditer(PAGES[page]):
             source = dedent(block[1])
-            if source in SHOP:
-                continue  # its own tests run it
+            if source in SHOP or OTHER_SYSTEM.match(source):
+                continue  # it has its own tests
             if named := FILE_NAME.match(source):
                 _import_as(Path(named[1]), source)
                 continue

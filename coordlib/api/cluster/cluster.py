@@ -259,7 +259,7 @@ class Cluster(ClusterBase):
                 ask nobody, and may be a little older. See `SequentialMap`. "eventual": neither reads nor writes ask anybody, so
                 they need no quorum. See `EventualMap`.
             resolve: With "eventual": what happens if two processes write a key at the same time. "last-writer-wins" (default),
-                "keep-all", "counter", "set", "max" or "min": see docs/guide/eventual.md.
+                "keep-all", "counter", "set", "max" or "min": see docs/guide/consistency.md.
         """
         with fork.importing:
             from coordlib.api.maps.map import Map, is_sequential

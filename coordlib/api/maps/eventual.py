@@ -1,7 +1,7 @@
 """
 Eventual maps: written and read in this process, without the cluster, and the same everywhere soon after.
 
-Nothing here waits for another node, except `flush`. So threads and tasks use the same methods. See docs/guide/eventual.md.
+Nothing here waits for another node, except `flush`. So threads and tasks use the same methods. See docs/guide/consistency.md.
 """
 
 from __future__ import annotations
@@ -415,8 +415,8 @@ class EventualMap(_EventualMapBase[K, V]):
     A dict that stays available in every partition: `cluster.map("presence", consistency="eventual")`.
 
     Reads and writes use this process's copy, and wait for nobody. When processes can reach each other, their copies become
-    equal. If two write the same key at the same time, `resolve=` says what happens: see docs/guide/eventual.md. With "keep-all"
-    and "set" a value is a list, with "counter" an integer.
+    equal. If two write the same key at the same time, `resolve=` says what happens: see docs/guide/consistency.md.
+    With "keep-all" and "set" a value is a list, with "counter" an integer.
 
     A write is safe when it is on the disk of a member (or in etcd, if the log is there). That takes a moment, and
     `flush` waits for it. `close()` waits until one member has it, for at most a second if it cannot reach a member.

@@ -1,5 +1,5 @@
 """
-The leader's source of the cluster's two times. Sans-I/O. See docs/guide/time.md.
+The leader's source of the cluster's two times. Sans-I/O. See docs/guide/how-it-works.md.
 
 *Elapsed time* measures durations. Each entry carries it, and only monotonic clocks advance it. The *date* is elapsed time
 plus a replicated offset, which follows the wall clocks of a quorum.

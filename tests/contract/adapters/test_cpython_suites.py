@@ -1,4 +1,4 @@
-"""CPython's own tests of barriers and mappings. docs/guide/adapters.md lists those that do not apply."""
+"""CPython's own tests of barriers and mappings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""CPython's own tests of locks, semaphores and conditions, on ours. docs/guide/locks.md lists those that do not apply."""
+"""CPython's own tests of locks, semaphores and conditions, on ours. docs/guide/locks.md lists the differences."""
 
 from __future__ import annotations
 

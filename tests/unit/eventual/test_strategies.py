@@ -194,7 +194,7 @@ def test_a_malformed_state_is_refused(strategy: Strategy, bad: bytes) -> None:
 
 
 def test_a_counter_grows_with_each_process_that_has_added() -> None:
-    """By 31 bytes, as docs/guide/eventual.md says. A deletion does not take them back."""
+    """By 31 bytes, as docs/guide/consistency.md says. A deletion does not take them back."""
     counter, state = Counter(), b""
     for process in range(20):
         state = counter.add(state, 1, Stamp(2**56 + process, 2**62 + process))

@@ -39,7 +39,7 @@ TIMEOUT_SECONDS: Final = 4.0
 RETRY_SECONDS: Final = 0.5
 SETTLE_SECONDS_MAX: Final = 60.0
 HELD_SECONDS_MAX: Final = 30.0
-"""Longest time that a branch may stay prepared in a running database. See docs/guide/transactions.md: session TTL, searches."""
+"""Longest time that a branch may stay prepared in a running database. See docs/internals/transaction-protocol.md."""
 
 _HELD: Final = (
     "SELECT gid, database, extract(epoch FROM clock_timestamp() - greatest(prepared, pg_postmaster_start_time())) "
