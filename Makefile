@@ -7,7 +7,7 @@ STAMP := $(VENV)/.installed
 # Tests and benchmarks start many processes, which should share the compiled modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install demo shop shop-faults test test-slow lint docs bench bench-peers simulate mutants conditions kill9 bank duplicates nemesis powercuts clean
+.PHONY: install demo shop shop-faults test test-slow lint docs bench simulate mutants conditions kill9 bank duplicates nemesis powercuts clean
 
 # LOG=etcd runs demo, test, kill9 or nemesis with the log in three etcd servers, from the installed program.
 LOG ?=
@@ -49,17 +49,10 @@ docs: $(STAMP)
 	NO_MKDOCS_2_WARNING=1 $(PY) -m mkdocs build --strict
 	@echo "Open build/site/index.html"
 
-# Ends with the goals against etcd, which must be installed: a table, and the plot build/goals.svg.
+# A client beside etcd, in about 12 minutes. Needs installed etcd and PostgreSQL. See docs/start/comparison.md.
+# ARGS="put lock" measures only these; ARGS=--publish writes the figures into README.md and docs/.
 bench: $(STAMP)
-	$(PY) -m pip install --quiet --disable-pip-version-check -e '.[bench-peers]'
-	$(PY) -m benchmarks.run
-	$(PY) -m benchmarks.peers --goals "$(CURDIR)/build/goals.svg"
-
-# Compares with installed etcd, ZooKeeper and Redis, and with PySyncObj. Updates the figures in README.md and docs/.
-# For a part of it: ARGS="--quick --systems coordlib etcd --rows lock".
-bench-peers: $(STAMP)
-	$(PY) -m pip install --quiet --disable-pip-version-check -e '.[bench-peers]'
-	$(PY) -m benchmarks.peers $(ARGS)
+	@$(PY) -m benchmarks $(ARGS)
 
 # SEEDS: a number of seeds or a range (100-200). TWICE: how many seeds run again, in another process, to compare the traces.
 SEEDS ?= 1000

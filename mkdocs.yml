@@ -110,7 +110,6 @@ nav:
   - Internals:
       - internals/architecture.md
       - internals/divergence.md
-      - internals/speed.md
       - internals/transaction-protocol.md
       - internals/formats.md
       - internals/formats-disk.md

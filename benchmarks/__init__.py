@@ -1,7 +1,11 @@
 """
-Measurements. Nothing here checks a guarantee; tests/faults does that.
+`make bench`: a client of coordlib with default settings, beside a peer that does the same work.
 
-    run.py           `make bench`: what only coordlib has, such as transactions, events and shards. Begin here.
-    application.py   its measuring loops, which run in the processes that hold the handles
-    peers/           `make bench-peers`: puts, reads, locks and failover, beside etcd and others
+    measurements  the rows, and the rounds in which both sides take turns
+    stage         servers and worker processes on loopback
+    clients       the operations of coordlib and of etcd
+    transfers     a transaction over two databases, with coordlib and by hand
+    shop          an order over two web services, with coordlib and by hand
+    loads         ways to call an operation and time it
+    report        the tables and the plot
 """

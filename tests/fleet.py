@@ -1,5 +1,5 @@
 """
-Real members for a test or a benchmark that controls each step itself: start, ask, kill and restart them. All calls block.
+Real members for a test that controls each step itself: start, ask, kill and restart them. All calls block.
 
 Random faults are the job of `tests.faults.rig`. As a program, this is the smallest application of a member.
 """
@@ -24,7 +24,7 @@ import coordlib
 from coordlib.errors import CoordError
 from coordlib.testing.ports import free_endpoints
 from coordlib.wire.keys import generate_secret
-from examples.demo.hosts import kill_member, member_pids
+from examples.demo.hosts import kill_member
 from tests.faults.rig.network import Link, Seen, links_between
 from tests.faults.rig.proxy import ProxyNetwork
 
@@ -73,22 +73,6 @@ class Application:
     @property
     def pid(self) -> int:
         return self._process.pid
-
-    @property
-    def member_pids(self) -> list[int]:
-        """The processes of its member: one for each shard."""
-        return [] if self._directory is None else member_pids(self._directory)
-
-    def member_usage(self) -> dict[str, float]:
-        """The memory and the CPU time of its member, and the time of this measurement."""
-        stats = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in self.member_pids]
-        assert stats, f"{self.name} has no member"
-        return {
-            "rss_bytes": sum(int(fields[21]) for fields in stats) * os.sysconf("SC_PAGE_SIZE"),
-            "cpu_seconds": sum(int(fields[11]) + int(fields[12]) for fields in stats)
-            / os.sysconf("SC_CLK_TCK"),
-            "now": monotonic(),
-        }
 
     def _send(self, request: dict[str, Any]) -> None:
         assert self._process.stdin is not None
@@ -203,7 +187,7 @@ class Links:
 
 class Fleet:
     """
-    Members on loopback, each with an application and its own directory, and clients.
+    Members on loopback, each with an application and its own directory.
 
     The end of the `with` block ends every process and removes every file.
 
@@ -217,13 +201,11 @@ class Fleet:
         directory: str,
         *,
         members: int = 3,
-        api: str = "threads",
         program: str = "tests.fleet",
         links: Links | None = None,
         **settings: Any,
     ) -> None:
         self._directory = tempfile.mkdtemp(prefix="coordlib-bench-", dir=directory)
-        self._api = api
         self._settings = settings
         self.secret = generate_secret(os.urandom)
         self._program = program
@@ -234,7 +216,6 @@ class Fleet:
         else:
             self.endpoints = {name: links.endpoints(name)[name] for name in names}  # their own addresses
         self.members: dict[str, Application] = {}
-        self._clients: list[Application] = []
 
     def __enter__(self) -> Self:
         try:
@@ -270,7 +251,7 @@ class Fleet:
             "data_dir": str(self.data_dir(name)),
             **self._settings,
         }
-        given = {"kind": "member", "api": self._api, "positional": ["bench"], "arguments": arguments}
+        given = {"positional": ["bench"], "arguments": arguments}
         directory = self.data_dir(name)
         environment = (
             {"TMPDIR": str(directory)} if "log" in arguments else {}
@@ -293,20 +274,6 @@ class Fleet:
         if is_waited_for:
             self.members[name].reply()
 
-    def client(self, api: str = "threads") -> Application:
-        """Start a process with a client."""
-        name = f"client-{len(self._clients)}"
-        given = {
-            "kind": "client",
-            "api": api,
-            "positional": [list(self.endpoints.values())],
-            "arguments": {"cluster": "bench", "secret": self.secret},
-        }
-        client = Application(name, given, self._log_path(name), program=self._program)
-        self._clients.append(client)
-        client.do("start")
-        return client
-
     def leader(self, timeout_seconds: float = 10.0, *, shard: int = 0) -> Application:
         """Return the leader, when all running members agree on it."""
         deadline = monotonic() + timeout_seconds
@@ -319,9 +286,6 @@ class Fleet:
                 raise RuntimeError("the members do not agree on a leader")
             sleep(0.02)
 
-    def followers(self, leader: Application) -> Sequence[Application]:
-        return [member for member in self.members.values() if member is not leader]
-
     def logs(self) -> dict[str, str]:
         """Return the standard error of every process."""
         out = {}
@@ -330,7 +294,7 @@ class Fleet:
         return out
 
     def close(self) -> None:
-        for application in (*self._clients, *self.members.values()):
+        for application in self.members.values():
             application.end()
         shutil.rmtree(self._directory, ignore_errors=True)
 
@@ -344,8 +308,7 @@ class Requests:
     """
 
     def __init__(self, given: dict[str, Any]) -> None:
-        make = coordlib.connect if given["kind"] == "client" else coordlib.Cluster
-        self._cluster: coordlib.Cluster = make(*given["positional"], **given["arguments"])
+        self._cluster = coordlib.Cluster(*given["positional"], **given["arguments"])
 
     def start(self, _: dict[str, Any]) -> dict[str, Any]:
         self._cluster.start()

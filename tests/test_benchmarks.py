@@ -1,64 +1,93 @@
-"""The benchmarks run, and the pages show the recorded figures. No figure is checked, as it depends on the machine."""
+"""The benchmark runs, and the pages show the recorded figures. No figure is checked, as it depends on the machine."""
 
 from __future__ import annotations
 
-import json
+import os
 import subprocess
 import sys
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+from xml.etree import ElementTree
 
 import pytest
 
-from benchmarks.peers.__main__ import measure
-from benchmarks.peers.report import PAGES, RESULTS, Report
-from benchmarks.peers.rows import ROWS
-from benchmarks.peers.systems import SYSTEMS
-from benchmarks.shards import Cost, simulated_rate
-from tests.fleet import ROOT
+from benchmarks import loads
+from benchmarks.clients import AsyncEtcd, Etcd
+from benchmarks.measurements import MEASUREMENTS, Measurement
+from benchmarks.report import PAGES, RECORD, ROOT, Report, Row
+from benchmarks.stage import Stage
+from tests.etcd.servers import servers
+
+TITLES = [title for measurement in MEASUREMENTS.values() for title in measurement.titles]
 
 
 @pytest.mark.parametrize("name", PAGES)
 def test_a_page_shows_the_recorded_figures(name: str) -> None:
     page = (ROOT / name).read_text("utf-8")
     assert "<!-- measured: " in page
-    assert Report(json.loads((ROOT / RESULTS).read_text())).fill(page) == page
+    assert Report.read(RECORD).fill(page) == page
 
 
-def test_a_shorter_time_and_a_higher_rate_win() -> None:
-    ours = {"put_leader": [0.002], "lock": [0.001], "threads": [1000], "tasks": [9000], "watch": [0.001]}
-    theirs = {"put_leader": [0.001], "lock": [0.004], "threads": [3000], "tasks": [3000], "watch": None}
-    report = Report({"systems": {"coordlib": {"rows": ours}, "etcd": {"rows": theirs}}})
-    assert report.wins().splitlines() == [
-        "* **etcd**",
-        "    * Put at the leader: 2.0 x better",
-        "    * 64 puts in flight, threads: 3.0 x better",
-    ]
-    assert [line.split()[-2] for line in report.goals().splitlines()[2:]] == [
-        "missed",
-        "met",
-        "met",
-        "missed",
-    ]
-    assert "failed" in report.table()
+@pytest.mark.parametrize(
+    ("unit", "ours", "verdict"),
+    [
+        ("s", [1, 1.9], "better"),
+        ("s", [3, 2.1], "worse"),
+        ("/s", [1, 1.9], "worse"),
+        ("/s", [3, 2.1], "better"),
+        ("s", [1, 1, 2.1], "tie"),
+        ("s", [1], "-"),
+    ],
+)
+def test_a_side_wins_only_if_it_wins_every_round(unit: str, ours: list[float], verdict: str) -> None:
+    assert Row("Put", unit, "etcd", [[figure, 2] for figure in ours]).verdict == verdict
+
+
+def test_the_sides_warm_up_and_then_take_turns() -> None:
+    calls = []
+
+    def side(number: int) -> Callable[[float], list[float]]:
+        def one_round(_: float) -> list[float]:
+            calls.append(number)
+            return [number, 10 * number]
+
+        return one_round
+
+    rounds = Measurement(["a", "b"], lambda _: [side(1), side(2)]).run(2, is_quick=False)
+    assert calls == [1, 2, 1, 2, 2, 1]
+    assert rounds == {"a": [[1, 2], [1, 2]], "b": [[10, 20], [10, 20]]}
+
+
+def test_every_row_fits_into_100_columns_and_is_in_the_plot() -> None:
+    report = Report("", {title: [[12_345, 1000], [12_345, 1001]] for title in TITLES})
+    assert len(report.rows()) == len(report.rounds)
+    assert max(len(str(row)) for row in report.rows()) <= 100
+    words = "".join(ElementTree.fromstring(report.plot()).itertext())
+    assert [title for title in TITLES if title not in words] == []
 
 
 @pytest.mark.slow
-def test_no_row_of_coordlib_fails(tmp_path: Path) -> None:
-    rows = measure(SYSTEMS["coordlib"], list(ROWS), str(tmp_path), rounds=1, seconds=0.1)
-    assert [row for row in ROWS if rows[row] is None] == []
-    assert list(tmp_path.iterdir()) == []
+def test_a_quick_run_prints_its_rows_and_leaves_only_its_results(tmp_path: Path) -> None:
+    options = ["--quick", "--dir", str(tmp_path), "--out", str(tmp_path), "control"]
+    out = subprocess.check_output([sys.executable, "-m", "benchmarks", *options], cwd=ROOT, text=True)
+    (row,) = Report.read(tmp_path / "bench.json").rows()
+    assert str(row) in out.splitlines()
+    assert sorted(os.listdir(tmp_path)) == ["bench.json", "bench.svg"]
 
 
 @pytest.mark.slow
-def test_a_quick_run_ends_with_its_figures(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "benchmarks.run", "--quick", "--only", "tx_map", "--dir", str(tmp_path)]
-    out = subprocess.check_output(command, cwd=ROOT, text=True, timeout=100)
-    assert json.loads(out.splitlines()[-1])["tx_map"]["p50_us"] > 0
-    assert list(tmp_path.iterdir()) == []
-
-
-@pytest.mark.slow
-def test_simulated_shards_add_speed_only_with_cores() -> None:
-    """With 0.05 ms for an entry, one core can do 20,000 a simulated second."""
-    costs = [Cost(write_ms=0.1, entry_ms=0.05)] * 2
-    assert simulated_rate(2, 1, costs, 0.1, 5000) < 22_000 < 30_000 < simulated_rate(2, 2, costs, 0.1, 5000)
+def test_the_operations_work_in_etcd() -> None:
+    """With one server: among three, a pause of the machine would cause an election, which fails a call."""
+    with servers(count=1) as etcd, Stage() as stage:
+        address = etcd.servers[0].address
+        connect = partial(Etcd, address)
+        client, in_asyncio, watcher = stage.workers(
+            connect, partial(AsyncEtcd.open, address), partial(loads.Watcher, connect)
+        )
+        client.call(loads.put_times, 1)
+        assert watcher.call(loads.Watcher.delays, 1)
+        watcher.kill()  # the next values are no times
+        for operation in ("put", "get", "mint", "lock", "lock_again"):
+            assert client.call(loads.in_threads, operation, 1, 0)
+        assert in_asyncio.call(loads.paced, "locked_put", 0)

@@ -65,7 +65,7 @@ def distributions() -> dict[str, set[str]]:
 
 
 def test_each_extra_for_users_is_tried() -> None:
-    assert EXTRAS.keys() - USES.keys() == {"test", "lint", "docs", "bench-peers"}
+    assert EXTRAS.keys() - USES.keys() == {"test", "lint", "docs"}
 
 
 @pytest.mark.slow

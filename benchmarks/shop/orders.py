@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 
 import httpx
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from examples.shop.orders import INVENTORY, NewOrder, Order, app, cluster, engine
@@ -14,7 +13,6 @@ from examples.shop.orders import INVENTORY, NewOrder, Order, app, cluster, engin
 __all__ = ["app"]
 
 inventory = httpx.AsyncClient(base_url=INVENTORY)
-inventory_engine = create_async_engine("postgresql+psycopg:///inventory", isolation_level="AUTOCOMMIT")
 
 
 async def _place(session: AsyncSession, new: NewOrder, path: str) -> int:
@@ -25,31 +23,14 @@ async def _place(session: AsyncSession, new: NewOrder, path: str) -> int:
     return order_id
 
 
-async def _place_in_two_phases(new: NewOrder, commit: Callable[[int], Awaitable[None]]) -> dict[str, str]:
+@app.post("/by-hand", status_code=201)
+async def by_hand(new: NewOrder) -> dict[str, str]:
     async with AsyncSession(engine, twophase=True) as session:
         order_id = await _place(session, new, "/prepare")
         await session.run_sync(Session.prepare)
-        await asyncio.gather(session.commit(), commit(order_id))
+        _, response = await asyncio.gather(session.commit(), inventory.post(f"/commit/{order_id}"))
+    response.raise_for_status()
     return {"id": str(order_id)}
-
-
-async def _commit_by_request(order_id: int) -> None:
-    (await inventory.post(f"/commit/{order_id}")).raise_for_status()
-
-
-async def _commit_directly(order_id: int) -> None:
-    async with inventory_engine.connect() as connection:
-        await connection.exec_driver_sql(f"COMMIT PREPARED '{order_id}'")
-
-
-@app.post("/by-hand", status_code=201)
-async def by_hand(new: NewOrder) -> dict[str, str]:
-    return await _place_in_two_phases(new, _commit_by_request)
-
-
-@app.post("/direct", status_code=201)
-async def direct(new: NewOrder) -> dict[str, str]:
-    return await _place_in_two_phases(new, _commit_directly)
 
 
 @app.post("/plain", status_code=201)

@@ -27,7 +27,7 @@ def test_reads_see_all_earlier_writes_of_every_node(trio: Trio) -> None:
 
 
 def test_a_closing_leader_hands_over(trio: Trio) -> None:
-    """Its locks are free at once, and another member leads. (The benchmark `stop_graceful` measures the time.)"""
+    """Its locks are free at once, and another member leads."""
     leader = trio.leader
     rest = [node for name, node in trio.nodes.items() if name != leader]
     with trio.connect() as client:

@@ -1,0 +1,83 @@
+"""Measure a client of coordlib beside a peer that does the same work. Needs etcd and PostgreSQL."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import platform
+import signal
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from time import monotonic, strftime
+from typing import Final
+
+from benchmarks.measurements import MEASUREMENTS
+from benchmarks.report import PAGES, ROOT, Report, heading
+from coordlib.errors import CoordError
+
+ROUNDS: Final = 7
+"""Of two equal sides, one wins all rounds in 1 of 64 runs."""
+
+
+def _conditions() -> str:
+    try:
+        etcd = subprocess.check_output(["etcd", "--version"], text=True).split()[2]
+    except FileNotFoundError:
+        etcd = "missing"
+    cores, python = len(os.sched_getaffinity(0)), platform.python_version()
+    return (
+        f"Measured on {strftime('%Y-%m-%d')}: all processes on {cores} cores, Python {python}, etcd {etcd}."
+    )
+
+
+def _options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
+    parser.add_argument(
+        "names", nargs="*", metavar="NAME", help=f"measure only these: {', '.join(MEASUREMENTS)}"
+    )
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument(
+        "--quick", action="store_true", help="one short round, few clients: the figures mean little"
+    )
+    mode.add_argument("--publish", action="store_true", help=f"write the figures into {' and '.join(PAGES)}")
+    parser.add_argument("--dir", default="/var/tmp", help="for the servers' files: this disk is measured")
+    parser.add_argument("--out", type=Path, default=ROOT / "build", help="for the plot and the rounds")
+    options = parser.parse_args()
+    if unknown := [name for name in options.names if name not in MEASUREMENTS]:
+        parser.error(f"there is no {unknown[0]!r}: choose from {', '.join(MEASUREMENTS)}")
+    return options
+
+
+def main() -> int:
+    """Print each row when it is done. A measurement that fails does not stop the others, but the exit code is 1."""
+    options, began = _options(), monotonic()
+    tempfile.tempdir = options.dir
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers are stopped
+    names = options.names or [name for name, each in MEASUREMENTS.items() if not each.is_on_request]
+    report, failed, peer = Report(_conditions()), [], ""
+    print(report.conditions, flush=True)
+    for name in names:
+        measurement = MEASUREMENTS[name]
+        if peer != (peer := measurement.peer):
+            print(f"\n{heading(peer)}", flush=True)
+        try:
+            report.rounds |= measurement.run(1 if options.quick else ROUNDS, is_quick=options.quick)
+        except (CoordError, OSError, RuntimeError, subprocess.SubprocessError) as error:
+            print(f"{name} failed: {error}", flush=True)
+            failed.append(name)
+            continue
+        print(*report.rows([name]), sep="\n", flush=True)
+        report.write(options.out / "bench.json")
+        if options.publish:
+            report.publish()
+    print("\nThe spread is the range of the rounds' ratios. If it includes 1, the row is a tie.")
+    print(f"Took {monotonic() - began:.0f} s. The plot is {os.path.relpath(options.out / 'bench.svg')}")
+    if failed:
+        print(f"Failed: {' '.join(failed)}")
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,201 @@
+"""
+The same operations in coordlib and in etcd. An operation takes the number of the call.
+
+Each client lives in a worker process of its own, and only etcd's workers import gRPC.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from importlib import import_module
+from itertools import count
+from time import sleep
+from typing import Any, Final, Self
+
+import coordlib
+
+__all__ = ["VALUE", "AsyncCoordlib", "AsyncEtcd", "Coordlib", "Etcd"]
+
+VALUE: Final = b"v" * 100
+KEYS: Final = 1000
+SESSION_SECONDS: Final = 10
+"""The default `session_ttl` of coordlib."""
+LONG_LEASE_SECONDS: Final = 3600
+"""One lease of etcd serves all locks of a client, and outlasts the measurement."""
+OUTAGE_TIMEOUT_SECONDS: Final = 0.1
+"""Without a timeout, etcd waits 7 s for a put that went to the dead leader."""
+
+_names: Final = (f"lock-{os.getpid()}-{number}" for number in count())
+
+
+def _key(number: int) -> str:
+    return f"key-{number % KEYS}"
+
+
+class Coordlib:
+    """A client for threads."""
+
+    def __init__(self, address: dict[str, Any]) -> None:
+        self._cluster = coordlib.connect(**address)
+        self._cluster.start()
+        self._map = self._cluster.map("values")
+        self._ids = self._cluster.ids()
+
+    def put(self, number: int, value: bytes = VALUE) -> None:
+        self._map.put(_key(number), value)
+
+    put_in_outage = put
+
+    def get(self, number: int) -> None:
+        self._map.get(_key(number))
+
+    def mint(self, _: int) -> None:
+        self._ids.mint()
+
+    def lock(self, _: int) -> None:
+        with self._cluster.lock(next(_names)):
+            pass
+
+    def lock_without_wait(self, _: int) -> None:
+        lock = self._cluster.lock(next(_names))
+        lock.acquire()
+        lock.release(wait=False)
+
+    def lock_again(self, _: int) -> None:
+        with self._cluster.lock("again", keep=True):
+            pass
+
+    def watch(self, on_change: Callable[[Any], None]) -> None:
+        """Call a function with each new value of the first key."""
+        self._watch = self._map.watch(_key(0), on_change=lambda change: on_change(change.value))
+
+    def hold(self) -> Callable[[], bool]:
+        """Take a lock for good. Return a function that says whether it is still held."""
+        grant = self._cluster.lock(next(_names)).acquire()
+        return lambda: grant is not None and not grant.lost
+
+
+class AsyncCoordlib:
+    """A client for asyncio."""
+
+    @classmethod
+    async def open(cls, address: dict[str, Any]) -> Self:
+        cluster = coordlib.connect_async(**address)
+        await cluster.start()
+        return cls(cluster)
+
+    def __init__(self, cluster: coordlib.AsyncCluster) -> None:
+        self._cluster = cluster
+        self._map = cluster.map("values")
+
+    async def put(self, number: int) -> None:
+        await self._map.put(_key(number), VALUE)
+
+    async def locked_put(self, number: int) -> None:
+        async with self._cluster.lock(next(_names)):
+            await self.put(number)
+
+
+class Etcd:
+    """
+    A client for threads: the blocking stubs of grpcio, with the messages of aetcd.
+
+    The package etcd3 makes the same calls, but its messages load only with the slow, pure protobuf.
+    Its lock also needs more requests than the one here.
+    """
+
+    def __init__(self, address: str) -> None:
+        self._grpc, self._rpc = import_module("grpc"), import_module("aetcd.rpc")
+        # Without the option, all clients of a process would share one connection.
+        self._channel = self._grpc.insecure_channel(address, [("grpc.use_local_subchannel_pool", 1)])
+        self._kv = self._rpc.KVStub(self._channel)
+        self._leases = self._rpc.LeaseStub(self._channel)
+        self._lease = self._grant(LONG_LEASE_SECONDS)
+
+    def _grant(self, seconds: int) -> int:
+        return int(self._leases.LeaseGrant(self._rpc.LeaseGrantRequest(TTL=seconds)).ID)
+
+    def _acquire(self, name: bytes, lease: int) -> None:
+        rpc = self._rpc
+        is_free = rpc.Compare(key=name, target=rpc.Compare.CREATE, create_revision=0)
+        take = rpc.RequestOp(request_put=rpc.PutRequest(key=name, lease=lease))
+        if not self._kv.Txn(rpc.TxnRequest(compare=[is_free], success=[take])).succeeded:
+            raise RuntimeError(f"the lock {name!r} is not free")
+
+    def put(self, number: int, value: bytes = VALUE, timeout: float | None = None) -> None:
+        self._kv.Put(self._rpc.PutRequest(key=_key(number).encode(), value=value), timeout=timeout)
+
+    def put_in_outage(self, number: int) -> None:
+        while True:
+            with suppress(self._grpc.RpcError):
+                return self.put(number, timeout=OUTAGE_TIMEOUT_SECONDS)
+
+    def get(self, number: int) -> None:
+        self._kv.Range(self._rpc.RangeRequest(key=_key(number).encode()))
+
+    def mint(self, _: int) -> None:
+        self.put(0, b"")  # the revision is the id
+
+    def lock(self, _: int, name: str = "") -> None:
+        key = (name or next(_names)).encode()
+        self._acquire(key, self._lease)
+        self._kv.DeleteRange(self._rpc.DeleteRangeRequest(key=key))
+
+    lock_without_wait = lock
+
+    def lock_again(self, number: int) -> None:
+        self.lock(number, "again")
+
+    def watch(self, on_change: Callable[[bytes], None]) -> None:
+        """See `Coordlib.watch`."""
+        request = self._rpc.WatchRequest(create_request=self._rpc.WatchCreateRequest(key=_key(0).encode()))
+        responses = self._rpc.WatchStub(self._channel).Watch(iter([request]))
+        next(responses)  # the watch exists
+
+        def follow() -> None:
+            for response in responses:
+                for event in response.events:
+                    on_change(event.kv.value)
+
+        threading.Thread(target=follow, daemon=True).start()
+
+    def hold(self) -> Callable[[], bool]:
+        """See `Coordlib.hold`. As in etcd's Go client, one stream renews the lease three times in each TTL."""
+        lease = self._grant(SESSION_SECONDS)
+        self._acquire(next(_names).encode(), lease)
+
+        def renewals() -> Iterator[object]:
+            while True:
+                yield self._rpc.LeaseKeepAliveRequest(ID=lease)
+                sleep(SESSION_SECONDS / 3)
+
+        responses = self._leases.LeaseKeepAlive(renewals())
+        reader = threading.Thread(target=all, args=[(one.TTL > 0 for one in responses)], daemon=True)
+        reader.start()
+        return reader.is_alive
+
+
+class AsyncEtcd:
+    """A client for asyncio: aetcd."""
+
+    @classmethod
+    async def open(cls, address: str) -> Self:
+        host, port = address.split(":")
+        etcd = import_module("aetcd").Client(host, int(port))
+        return cls(etcd, await etcd.lease(LONG_LEASE_SECONDS))
+
+    def __init__(self, etcd: Any, lease: object) -> None:
+        self._etcd = etcd
+        self._lease = lease
+
+    async def put(self, number: int) -> None:
+        await self._etcd.put(_key(number).encode(), VALUE)
+
+    async def locked_put(self, number: int) -> None:
+        name, step = next(_names).encode(), self._etcd.transactions
+        await self._etcd.transaction([step.create(name) == 0], [step.put(name, b"", lease=self._lease)], [])
+        await self.put(number)
+        await self._etcd.delete(name)

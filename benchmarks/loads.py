@@ -1,0 +1,160 @@
+"""
+What runs in the workers. A load takes the worker's object first, calls one of its operations, and returns figures.
+
+A call that fails ends the measurement: no figure leaves it out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import struct
+import threading
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count
+from queue import SimpleQueue
+from time import monotonic, process_time, sleep, thread_time
+from typing import Any, Final
+
+from benchmarks.clients import VALUE
+
+Figures = list[float]
+
+CALLS_PER_SECOND: Final = 100
+"""Of a paced load."""
+_TIME: Final = struct.Struct("d")
+
+
+def percentiles(times: Iterable[float]) -> Figures:
+    """Return the median and the 99th percentile."""
+    ordered = sorted(times)
+    return [ordered[len(ordered) // 2], ordered[len(ordered) * 99 // 100]]
+
+
+def time_calls(call: Callable[[int], object], seconds: float) -> Figures:
+    """Make one call after the other, and at least one. Return the percentiles of their times."""
+    times: list[float] = []
+    deadline = monotonic() + seconds
+    while (began := monotonic()) < deadline or not times:
+        call(len(times))
+        times.append(monotonic() - began)
+    return percentiles(times)
+
+
+def in_loop(client: object, operation: str, seconds: float) -> Figures:
+    """See `time_calls`."""
+    return time_calls(getattr(client, operation), seconds)
+
+
+async def paced(client: object, operation: str, seconds: float) -> Figures:
+    """Begin calls at a fixed rate, so that a slow one does not hold back the next. Return the percentiles of their times."""
+    call, calls = getattr(client, operation), []
+
+    async def timed(number: int, began: float) -> float:
+        await call(number)
+        return monotonic() - began
+
+    start = monotonic()
+    for number in range(1 + int(seconds * CALLS_PER_SECOND)):
+        await asyncio.sleep(start + number / CALLS_PER_SECOND - monotonic())
+        calls.append(asyncio.create_task(timed(number, monotonic())))
+    return percentiles(await asyncio.gather(*calls))
+
+
+def in_threads(client: object, operation: str, threads: int, seconds: float) -> Figures:
+    """Return the calls per second of all threads. The number of a call, modulo `threads`, is that of its thread."""
+    call, ready = getattr(client, operation), threading.Barrier(threads + 1)
+
+    def work(thread: int) -> int:
+        ready.wait()
+        deadline, calls = monotonic() + seconds, 0
+        while not calls or monotonic() < deadline:
+            call(thread + calls * threads)
+            calls += 1
+        return calls
+
+    with ThreadPoolExecutor(threads) as pool:
+        counts = pool.map(work, range(threads))
+        start = monotonic()
+        ready.wait()
+        return [sum(counts) / (monotonic() - start)]
+
+
+async def in_tasks(client: object, operation: str, tasks: int, seconds: float) -> Figures:
+    """Return the calls per second of all tasks."""
+    call, numbers, start = getattr(client, operation), count(), monotonic()
+
+    async def work() -> None:
+        await call(next(numbers))
+        while monotonic() < start + seconds:
+            await call(next(numbers))
+
+    await asyncio.gather(*(work() for _ in range(tasks)))
+    return [next(numbers) / (monotonic() - start)]
+
+
+def put_in_outage(client: Any) -> None:
+    """Return when a put has succeeded."""
+    client.put_in_outage(0)
+
+
+def put_times(client: Any, puts: int) -> None:
+    """Put the time into the watched key, with pauses. All processes of a machine share this clock."""
+    for _ in range(puts):
+        client.put(0, _TIME.pack(monotonic()) + VALUE[_TIME.size :])
+        sleep(1 / CALLS_PER_SECOND)
+
+
+class Watcher:
+    """A client that watches the key of `put_times`."""
+
+    def __init__(self, connect: Callable[[], Any]) -> None:
+        self._delays: SimpleQueue[float] = SimpleQueue()
+        self._client = connect()
+        self._client.watch(lambda value: self._delays.put(monotonic() - _TIME.unpack_from(value)[0]))
+
+    def delays(self, puts: int) -> Figures:
+        """Return the percentiles of the time from the start of a put to the callback."""
+        return percentiles(self._delays.get() for _ in range(puts))
+
+
+class Holders:
+    """Clients that hold a lock each, and do nothing else."""
+
+    def __init__(self, connect: Callable[[], Any], clients: int) -> None:
+        self._clients = [connect() for _ in range(clients)]
+        self._is_held = [client.hold() for client in self._clients]
+
+    def check(self) -> None:
+        """Raise if a lock was lost: its client would cost the servers nothing."""
+        if not all(is_held() for is_held in self._is_held):
+            raise RuntimeError("an idle client has lost its lock")
+
+
+def begin_scene(_: object, scene: Callable[[], None]) -> None:
+    """Let an application do this until it ends."""
+    threading.Thread(target=scene, daemon=True).start()
+
+
+def idle() -> None:
+    """The scene of an application that does nothing."""
+
+
+def busy() -> None:
+    """Compute in Python for 30 ms of every 100 ms, like a web worker."""
+    while True:
+        end = thread_time() + 0.03
+        while thread_time() < end:
+            [str(number) for number in range(200)]
+        sleep(random.uniform(0.04, 0.10))
+
+
+def pauses() -> None:
+    """Spend about 0.7 s of every 4 s in one C call, like `json.loads` or a garbage collection."""
+    began, sample = process_time(), 3_000_000
+    sum(range(sample))
+    per_second = sample / (process_time() - began)
+    while True:
+        sleep(random.uniform(2.3, 4.3))
+        sum(range(int(0.7 * per_second)))

@@ -1,0 +1,244 @@
+"""
+The rows of the benchmark, and how each is measured.
+
+A measurement starts its own servers, and has two sides: coordlib and a peer. Both warm up, and then take turns in rounds.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from time import monotonic, sleep
+from typing import Final
+
+from benchmarks import loads
+from benchmarks.loads import Figures
+from benchmarks.stage import CoordlibServers, EtcdServers, Servers, Stage, cpu_seconds
+from coordlib.testing.databases import PostgreSQLServer
+
+__all__ = ["MEASUREMENTS", "Measurement", "Rounds"]
+
+Side = Callable[[float], Figures]
+"""Runs one round of so many seconds, and returns a figure for each row."""
+Rounds = list[list[float]]
+"""Of one row: coordlib's figure and the peer's, for each round."""
+
+IDLE_CLIENTS: Final = 500
+CLIENTS_PER_WORKER: Final = 25
+WARM_UP_SECONDS: Final = 0.5
+QUICK_SECONDS: Final = 0.1
+
+_COORDLIB_SCRIPT: Final = """
+import coordlib
+with coordlib.connect(**{address!r}) as cluster, cluster.lock("script"):
+    pass
+"""
+_ETCD_SCRIPT: Final = """
+import asyncio, aetcd
+async def main():
+    async with aetcd.Client(*{address!r}.split(":")) as etcd, etcd.lock(b"script"):
+        pass
+asyncio.run(main())
+"""
+
+
+@dataclass(frozen=True)
+class Measurement:
+    """
+    Attributes:
+        titles: One for each row. Where coordlib does less than the peer, the title says so.
+        sides: Starts the processes. Returns the side of coordlib, and that of the peer.
+        seconds: Of one side in one round. 0: a round takes as long as it takes, and nothing warms up.
+        unit: "s" for a time, "/s" for a rate, "%" for a share of one core.
+    """
+
+    titles: Sequence[str]
+    sides: Callable[[Stage], Sequence[Side]]
+    seconds: float = 1.5
+    unit: str = "s"
+    peer: str = "etcd"
+    is_on_request: bool = False
+
+    def run(self, rounds: int, *, is_quick: bool) -> dict[str, Rounds]:
+        """Return the rounds of each row, by its title."""
+        seconds = min(self.seconds, QUICK_SECONDS) if is_quick else self.seconds
+        results: dict[str, Rounds] = {title: [] for title in self.titles}
+        with Stage(is_quick=is_quick) as stage:
+            sides = self.sides(stage)
+            for side in sides if seconds else ():
+                side(min(seconds, WARM_UP_SECONDS))
+            for number in range(rounds):
+                order = (1, 0) if number % 2 else (0, 1)  # a drift of the machine must favour neither
+                figures = {place: sides[place](seconds) for place in order}
+                for row, title in enumerate(self.titles):
+                    results[title].append([float(f"{figures[place][row]:.4g}") for place in (0, 1)])
+        return results
+
+
+def _both(stage: Stage) -> tuple[CoordlibServers, EtcdServers]:
+    return CoordlibServers(stage), EtcdServers(stage)
+
+
+def _calls(load: Callable[..., object], *arguments: object) -> Callable[[Stage], list[Side]]:
+    """Put a load on one client of each system."""
+
+    def sides(stage: Stage) -> list[Side]:
+        makers = [each.connect_async if load is loads.in_tasks else each.connect for each in _both(stage)]
+        return [partial(worker.call, load, *arguments) for worker in stage.workers(*makers)]
+
+    return sides
+
+
+def _control(stage: Stage) -> list[Side]:
+    workers = stage.workers(CoordlibServers(stage).connect, CoordlibServers(stage).connect)
+    return [partial(worker.call, loads.in_loop, "put") for worker in workers]
+
+
+def _scene(scene: Callable[[], None], operation: str, stage: Stage) -> list[Side]:
+    """The applications that have started the members also stand beside the servers of etcd."""
+    ours, theirs = _both(stage)
+    workers = stage.workers(ours.connect_async, theirs.connect_async)
+    for application in ours.applications.values():
+        application.call(loads.begin_scene, scene)
+    return [partial(worker.call, loads.paced, operation) for worker in workers]
+
+
+def _watch(stage: Stage) -> list[Side]:
+    def side(servers: Servers) -> Side:
+        writer, watcher = stage.workers(servers.connect, partial(loads.Watcher, servers.connect))
+
+        def one_round(seconds: float) -> Figures:
+            puts = round(seconds * loads.CALLS_PER_SECOND)
+            writer.call(loads.put_times, puts)
+            return list(watcher.call(loads.Watcher.delays, puts))
+
+        return one_round
+
+    return [side(servers) for servers in _both(stage)]
+
+
+def _idle_clients(stage: Stage) -> list[Side]:
+    workers, clients = (1, 2) if stage.is_quick else (IDLE_CLIENTS // CLIENTS_PER_WORKER, CLIENTS_PER_WORKER)
+
+    def side(servers: Servers) -> Side:
+        # One worker after the other, so that the starting ones leave CPU time for the servers.
+        holders = [stage.workers(partial(loads.Holders, servers.connect, clients))[0] for _ in range(workers)]
+        pids = servers.pids()
+
+        def one_round(seconds: float) -> Figures:
+            began, used = monotonic(), sum(map(cpu_seconds, pids))
+            sleep(seconds)
+            share = (sum(map(cpu_seconds, pids)) - used) / (monotonic() - began)
+            for worker in holders:
+                worker.call(loads.Holders.check)
+            return [100 * share]
+
+        return one_round
+
+    return [side(servers) for servers in _both(stage)]
+
+
+def _failover(_: Stage) -> list[Side]:
+    def one_round(start: Callable[[Stage], Servers], _: float) -> Figures:
+        with Stage() as stage:
+            servers = start(stage)
+            (client,) = stage.workers(servers.connect_to_follower)
+            client.call(loads.in_loop, "put", WARM_UP_SECONDS)
+            killed = servers.kill_leader()
+            client.call(loads.put_in_outage)
+            return [monotonic() - killed]
+
+    return [partial(one_round, CoordlibServers), partial(one_round, EtcdServers)]
+
+
+def _script(source: str) -> Side:
+    command = [sys.executable, "-c", source]
+    # No timeout here: with one, `subprocess` polls for the end in steps of up to 50 ms. The clients have their own.
+    return partial(loads.time_calls, lambda _: subprocess.run(command, check=True))
+
+
+def _scripts(stage: Stage) -> list[Side]:
+    ours, theirs = _both(stage)
+    sources = _COORDLIB_SCRIPT.format(address=ours.address), _ETCD_SCRIPT.format(address=theirs.address)
+    return [_script(source) for source in sources]
+
+
+def _imports(stage: Stage) -> list[Side]:
+    source = _COORDLIB_SCRIPT.format(address=CoordlibServers(stage).address)
+    return [_script(source), _script("import zmq, cbor2")]
+
+
+def _transfers(threads: int, stage: Stage) -> list[Side]:
+    # Justification: only these workers should load psycopg.
+    from benchmarks.transfers import ByHand, InTransaction, create_accounts
+
+    dsns = [
+        stage.enter_context(PostgreSQLServer(fsync="on", max_prepared_transactions=100)).dsn() for _ in "ab"
+    ]
+    for dsn in dsns:
+        create_accounts(dsn)
+    address = CoordlibServers(stage).address
+    workers = stage.workers(partial(InTransaction, address, dsns), partial(ByHand, dsns, threads))
+    load = (loads.in_loop, "transfer") if threads == 1 else (loads.in_threads, "transfer", threads)
+    return [partial(worker.call, *load) for worker in workers]
+
+
+def _orders(other_way: str, stage: Stage) -> list[Side]:
+    # Justification: needs the web frameworks of the shop.
+    from benchmarks.shop import open_shop
+
+    order = stage.enter_context(open_shop(stage.directory))
+    return [partial(loads.time_calls, partial(order, way)) for way in ("orders", other_way)]
+
+
+def _with_p99(title: str) -> list[str]:
+    return [title, f"{title}, p99"]
+
+
+MEASUREMENTS: Final = {
+    "put": Measurement(_with_p99("Put"), _calls(loads.in_loop, "put")),
+    **{
+        f"put-{scene.__name__}": Measurement(_with_p99(title), partial(_scene, scene, "put"), seconds)
+        for scene, title, seconds in (
+            (loads.idle, "Put beside idle applications", 3),
+            (loads.busy, "Put beside busy applications", 3),
+            (loads.pauses, "Put beside applications that pause", 4),
+        )
+    },
+    "locked-put": Measurement(
+        _with_p99("Lock, put, unlock beside busy applications"), partial(_scene, loads.busy, "locked_put"), 3
+    ),
+    "get": Measurement(["Read the latest value"], _calls(loads.in_loop, "get"), 0.7),
+    "lock": Measurement(["Lock and unlock"], _calls(loads.in_loop, "lock")),
+    "lock-no-wait": Measurement(
+        ["Lock; only etcd waits for the unlock"], _calls(loads.in_loop, "lock_without_wait"), 1
+    ),
+    "lock-kept": Measurement(
+        ["The same lock again; coordlib has keep=True"], _calls(loads.in_loop, "lock_again"), 0.3
+    ),
+    "tasks": Measurement(["64 puts in flight, asyncio"], _calls(loads.in_tasks, "put", 64), unit="/s"),
+    "threads": Measurement(["64 puts in flight, threads"], _calls(loads.in_threads, "put", 64), unit="/s"),
+    "watch": Measurement(["From a put to its watcher"], _watch),
+    "ids": Measurement(["Make an id; only etcd needs a request"], _calls(loads.in_loop, "mint"), 0.3),
+    "idle": Measurement([f"CPU of 3 servers with {IDLE_CLIENTS} idle clients"], _idle_clients, 3.4, unit="%"),
+    "failover": Measurement(["From kill -9 of the leader to the next put"], _failover, 0),
+    "script": Measurement(["A script that takes one lock"], _scripts, 0.7),
+    "imports": Measurement(["That script, and importing zmq and cbor2"], _imports, 0.7, peer="imports"),
+    "transfer": Measurement(["Transaction over two PostgreSQL"], partial(_transfers, 1), peer="by hand"),
+    "transfers": Measurement(
+        ["Transactions over two PostgreSQL, 8 threads"], partial(_transfers, 8), unit="/s", peer="by hand"
+    ),
+    "shop": Measurement(
+        ["Order over two web services"], partial(_orders, "by-hand"), peer="by hand", is_on_request=True
+    ),
+    "shop-plain": Measurement(
+        ["That order, and two plain commits"],
+        partial(_orders, "plain"),
+        peer="not atomic",
+        is_on_request=True,
+    ),
+    "control": Measurement(["Put, the same code on both sides"], _control, peer="coordlib"),
+}

@@ -1,0 +1,170 @@
+"""The processes of one measurement: servers on loopback, and workers that hold the clients. Linux only."""
+
+from __future__ import annotations
+
+import asyncio
+import multiprocessing
+import os
+import signal
+import tempfile
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from multiprocessing.connection import Connection
+from pathlib import Path
+from time import clock_gettime, monotonic
+from typing import Any, Final
+
+import coordlib
+from benchmarks.clients import AsyncCoordlib, AsyncEtcd, Coordlib, Etcd
+from coordlib.testing.etcd import EtcdCluster
+from coordlib.testing.ports import free_endpoints
+from coordlib.wire.keys import generate_secret
+from examples.demo.hosts import kill_member, member_pids
+
+__all__ = ["CoordlibServers", "EtcdServers", "Servers", "Stage", "Worker", "cpu_seconds"]
+
+ANSWER_SECONDS_MAX: Final = 90
+
+
+def cpu_seconds(pid: int) -> float:
+    """Return the CPU time that a process has used."""
+    return clock_gettime(~pid << 3 | 2)  # the id that clock_getcpuclockid(3) returns
+
+
+def _serve(pipe: Connection, log: Path, make: Callable[[], object]) -> None:
+    """Make the worker's object, and call functions with it. An error or the end of the parent ends the process."""
+    os.dup2(os.open(log, os.O_WRONLY | os.O_APPEND), 2)
+    runner = asyncio.Runner()
+
+    def finish(result: object) -> object:
+        return runner.run(result) if asyncio.iscoroutine(result) else result
+
+    subject = finish(make())
+    pipe.send(None)
+    while True:
+        function, *arguments = pipe.recv()
+        pipe.send(finish(function(subject, *arguments)))
+
+
+class Worker:
+    """A process with one object, which `make` returns. `answer()` waits until the object is there."""
+
+    def __init__(self, make: Callable[[], object], log: Path) -> None:
+        context = multiprocessing.get_context("spawn")
+        self._log = log
+        self._pipe, other_end = context.Pipe()
+        self._process = context.Process(target=_serve, args=(other_end, log, make))
+        log.touch()
+        with other_end:
+            self._process.start()
+
+    def answer(self) -> Any:
+        """Return the next result. Raises RuntimeError, with the end of the workers' log, if none comes."""
+        try:
+            if self._pipe.poll(ANSWER_SECONDS_MAX):
+                return self._pipe.recv()
+            problem = f"has not answered for {ANSWER_SECONDS_MAX} s"
+        except EOFError:
+            problem = "has ended"
+        raise RuntimeError(f"a worker {problem}:\n{self._log.read_text(errors='replace')[-3000:]}")
+
+    def call(self, function: Callable[..., object], *arguments: object) -> Any:
+        """Return `function(the object, *arguments)`. A coroutine runs in the worker's event loop."""
+        self._pipe.send((function, *arguments))
+        return self.answer()
+
+    def kill(self) -> None:
+        self._process.kill()
+        self._process.join()
+        self._pipe.close()
+
+
+class Stage(ExitStack):
+    """A temporary directory and processes. The end of the `with` block kills them, and removes the files."""
+
+    def __init__(self, *, is_quick: bool = False) -> None:
+        super().__init__()
+        self.is_quick = is_quick
+        self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="coordlib-bench-")))
+
+    def workers(self, *makers: Callable[[], object]) -> list[Worker]:
+        """Start a worker for each function, all at the same time, and wait for them."""
+        workers = []
+        for make in makers:
+            workers.append(Worker(make, self.directory / "workers.log"))
+            self.callback(workers[-1].kill)
+        for worker in workers:
+            worker.answer()
+        return workers
+
+
+def _start_member(**settings: Any) -> coordlib.Cluster:
+    cluster = coordlib.Cluster("bench", **settings)
+    cluster.start()
+    return cluster
+
+
+def _leader(cluster: coordlib.Cluster) -> str:
+    return str(cluster.stats()["leader"])
+
+
+class CoordlibServers:
+    """
+    Three applications that each start a member.
+
+    Attributes:
+        address: The arguments of `coordlib.connect`.
+        connect, connect_async: Make a client, in a worker.
+    """
+
+    def __init__(self, stage: Stage) -> None:
+        members, secret = free_endpoints(["n1", "n2", "n3"]), generate_secret(os.urandom)
+        parent = Path(tempfile.mkdtemp(dir=stage.directory))
+        self._directories = {name: parent / name for name in members}
+        starts = []
+        for name, directory in self._directories.items():
+            stage.callback(kill_member, directory)
+            starts.append(
+                partial(_start_member, node=name, members=members, secret=secret, data_dir=directory)
+            )
+        self.applications = dict(zip(members, stage.workers(*starts), strict=True))
+        self.address = {"endpoints": list(members.values()), "cluster": "bench", "secret": secret}
+        self.connect = self.connect_to_follower = partial(Coordlib, self.address)  # it finds the leader
+        self.connect_async = partial(AsyncCoordlib.open, self.address)
+
+    def pids(self) -> list[int]:
+        return [pid for directory in self._directories.values() for pid in member_pids(directory)]
+
+    def kill_leader(self) -> float:
+        """Kill the leading member, and then its application, which would start a new one. Return the time of the kill."""
+        name = self.applications["n1"].call(_leader)
+        (pid,) = member_pids(self._directories[name])
+        killed = monotonic()
+        os.kill(pid, signal.SIGKILL)
+        self.applications[name].kill()
+        return killed
+
+
+class EtcdServers:
+    """Three servers with default settings. Clients connect to the leader, which is the fastest for etcd."""
+
+    def __init__(self, stage: Stage) -> None:
+        self._cluster = stage.enter_context(EtcdCluster(directory=str(stage.directory)))
+        self._leader = self._cluster.leader()
+        follower = next(server for server in self._cluster.servers if server is not self._leader)
+        self.connect = partial(Etcd, self._leader.address)
+        self.connect_to_follower = partial(Etcd, follower.address)
+        self.connect_async = partial(AsyncEtcd.open, self._leader.address)
+        self.address = self._leader.address
+
+    def pids(self) -> list[int]:
+        return [server.pid for server in self._cluster.servers]
+
+    def kill_leader(self) -> float:
+        killed = monotonic()
+        self._leader.kill()
+        return killed
+
+
+Servers = CoordlibServers | EtcdServers
