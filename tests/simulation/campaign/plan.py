@@ -224,8 +224,7 @@ def draw_plan(seed: int) -> Plan:
     plan = _add_rare_faults(Choices(seed).stream("rare faults"), plan)
     if seed in ETCD_SEEDS:
         return _move_to_etcd(Choices(seed).stream("etcd plan"), plan)
-    if plan.shards == 1:
-        plan = _add_operator(Choices(seed).stream("has operator"), plan)
+    plan = _add_operator(Choices(seed).stream("has operator"), plan)
     return _separate_founders(Choices(seed).stream("founders"), plan)
 
 
@@ -246,7 +245,6 @@ def _add_shards(chance: Stream, plan: Plan) -> Plan:
         clients=2,
         timings=(timing,),
         tunings=(Tuning(snapshot_entries=100, entries_retained=5),),
-        limits=Limits(),
         faults=draw_faults(
             chance, members=3, clients=2, from_ms=FAULTS_FROM_MS, to_ms=SAFETY_MS, kinds=kinds
         ),

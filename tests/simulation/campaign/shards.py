@@ -3,7 +3,8 @@
 A shard is an ordinary cluster, which the other seeds test. So these seeds test what lies between shards: see
 `workload.sharded`. Their applications run on simulated threads and use `Cluster` itself, with its routing and its recovery.
 
-A fault hits one shard, or all shards of a machine. Afterwards the leaders must spread: without one member, and with all.
+A fault hits one shard, or all shards of a machine. An operator changes the members of each shard on its own,
+as after interrupted commands. Afterwards the leaders must spread: without one member, and with all.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from coordlib.testing.simulation.standard import Standard
 from coordlib.testing.simulation.threads import Scheduler
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
+from tests.simulation.campaign.operator import Operator
 from tests.simulation.campaign.plan import FORMING_MS, Plan
 from tests.simulation.campaign.report import FAULTS_MIN, OPERATIONS_MIN, Report
 from tests.simulation.campaign.workload.sharded import Shop
@@ -117,11 +119,15 @@ class ShardedRun:
         self._scheduler = Scheduler(self.world, stall_seconds=60)
         self._ttls = [Ttls(world) for world in self._worlds]
         self._shop = Shop(self.world, plan.load, history, self._marks, self._ttls)
+        self._operators = [Operator(world, self._marks) for world in self._worlds if plan.has_operator]
         self._observers: list[Invariants] = []
         self._injectors: list[FaultInjector] = []
         for index, world in enumerate(self._worlds):
             world.observer = Invariants(
-                list(world.members), self._marks, are_clocks_bounded=world.are_clocks_bounded
+                list(world.members),
+                self._marks,
+                are_clocks_bounded=world.are_clocks_bounded,
+                limits=plan.limits,
             )
             self._observers.append(world.observer)
             self._injectors.append(FaultInjector(world, self._share(plan.faults, index), marks=self._marks))
@@ -143,6 +149,8 @@ class ShardedRun:
             self._form()
             self._await_spread(list(self.world.members))
             self._try_older_client()
+            for operator in self._operators:
+                operator.begin()
             for injector in self._injectors:
                 injector.schedule()
             for number in range(plan.clients):
@@ -232,6 +240,13 @@ class ShardedRun:
         names = list(self.world.members)
         for injector in self._injectors:
             injector.heal()
+        for operator in self._operators:
+            operator.restore()
+        self._await(
+            "liveness",
+            lambda: all(one.is_done for one in self._operators),
+            lambda: "changes of members go on",
+        )
         # First: a member that has lost data does not vote, so it makes no majority with one other.
         self._await("liveness", lambda: not self._behind(), lambda: f"{self._behind()} do not catch up")
         for gone in ([self.world.choices.stream("core").choice(names)], []):

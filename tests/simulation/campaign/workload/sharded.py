@@ -26,7 +26,7 @@ from coordlib.api.maps.map import Map
 from coordlib.api.streams.aggregates import Aggregate
 from coordlib.api.streams.events import event as declare
 from coordlib.api.streams.stream import Event
-from coordlib.errors import DefiniteError, IndeterminateError, NoQuorum, UsageError
+from coordlib.errors import DefiniteError, IndeterminateError, LockLost, NoQuorum, UsageError
 from coordlib.sharding import shard_of, tag_of
 from coordlib.testing.checkers import Verdict, check
 from coordlib.testing.history import HistoryWriter
@@ -151,7 +151,7 @@ class Shop:
                 order,
             )
             while not self._site.is_stopped:
-                with suppress(IndeterminateError):
+                with suppress(IndeterminateError, LockLost):
                     with suppress(DefiniteError):
                         self._chance.choice(actions)(cluster, self._chance.choice(TAGS))
                     self.operations += 1
