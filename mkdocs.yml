@@ -5,7 +5,7 @@ hooks: [docs/hooks.py]
 exclude_docs: |
   *.py
   __pycache__/
-extra_css: [assets/site.css]
+extra_css: [assets/colours.css, assets/site.css]  # docs/hooks.py takes the colours and the icon from the status page
 extra:
   polyfills: [assets/iframe-worker.js]  # from docs/hooks.py; without this name, the theme loads one from the internet
 
@@ -17,18 +17,19 @@ validation:
 theme:
   name: material
   font: false  # the site loads nothing from other hosts
+  favicon: assets/icon.svg
   icon: {logo: material/vector-triangle}
   features: [navigation.tabs, navigation.sections, navigation.footer, content.code.copy, search.highlight]
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
-      primary: teal
-      accent: deep orange
+      primary: custom
+      accent: custom
       toggle: {icon: material/weather-night, name: Dark}
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
-      primary: teal
-      accent: orange
+      primary: custom
+      accent: custom
       toggle: {icon: material/weather-sunny, name: Light}
 
 markdown_extensions:

@@ -99,6 +99,8 @@ def on_files(files: Any, config: Any) -> None:
     pages["reference/command.md"] = "\n".join(_help(_parser())).replace("coordlib", "The coordlib command", 1)
     changelog = (DOCS.parent / "CHANGELOG.md").read_text("utf-8")
     pages["reference/changelog.md"] = changelog.replace("](docs/", "](../")
+    for name in ("colours.css", "icon.svg"):  # shared with the status page
+        pages[f"assets/{name}"] = (DOCS.parent / "coordlib/monitoring/page" / name).read_text("utf-8")
     pages[config.extra["polyfills"][0]] = _search_worker(files)
     for name, text in pages.items():
         files.append(File.generated(config, name, content=text))

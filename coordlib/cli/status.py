@@ -10,7 +10,7 @@ from coordlib import fork
 from coordlib.cli.client import format_table
 from coordlib.cli.settings import client_settings
 from coordlib.errors import StartError
-from coordlib.monitoring.health import Survey, by_shard, headline_of, problems_of
+from coordlib.monitoring.health import Survey, by_shard, format_rate, headline_of, problems_of
 from coordlib.monitoring.observer import Observer
 
 __all__ = ["render", "run"]
@@ -78,6 +78,8 @@ def render(*surveys: Survey) -> str:
     lines = [f"cluster {surveys[0].cluster!r}: {headline_of(surveys)}", "", *table]
     if surveys[0].statuses:
         lines += ["", f"log: {surveys[0].log}"]
+    if rates := [f"{format_rate(rate)} {name}" for name, rate in surveys[0].rates.items()]:
+        lines.append(f"transactions: {' and '.join(rates)} per second")
     for title, texts in (
         ("problems:", problems_of(surveys)),
         ("since the members started:", by_shard([survey.incidents() for survey in surveys])),

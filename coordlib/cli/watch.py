@@ -14,6 +14,7 @@ from rich.text import Text
 
 from coordlib.cli.values import printable
 from coordlib.config import ClientSettings
+from coordlib.monitoring.health import format_rate
 from coordlib.monitoring.observer import Observer
 from coordlib.monitoring.overview import Overview, Table, take_overview
 
@@ -45,18 +46,17 @@ def watch(settings: ClientSettings) -> int:
 def draw(overview: Overview, console: Console) -> Group:
     """The members and the problems, and as much of the tables as fits on the screen."""
     colour = _COLOURS[overview.health]
+    totals = [
+        *(f"{name.capitalize()} {format_rate(rate)}/s" for name, rate in overview.rates.items()),
+        *(f"{name} {value}" for name, value in overview.totals.items()),
+    ]
     parts: list[RenderableType] = [
         Text.assemble(
             (f" {overview.health} ", f"reverse {colour}"),
             (f" {overview.cluster}: ", "bold"),
             overview.headline,
         ),
-        Text(
-            "   ".join(
-                [time.strftime("%X"), *(f"{name} {value}" for name, value in overview.totals.items())]
-            ),
-            "dim",
-        ),
+        Text("   ".join([time.strftime("%X"), *totals]), "dim"),
         *(Text(f"! {printable(text)}", colour) for text in overview.problems),
     ]
     if members := overview.members:
@@ -82,4 +82,5 @@ def _panel(table: Table, row_count: int, styles: list[str] | None = None) -> Pan
         grid.add_row(*(Text(printable(cell), no_wrap=True, overflow="ellipsis") for cell in row))
     is_cut = table.has_more or row_count < len(table.rows)
     title = f"{table.title} (first {row_count})" if is_cut else table.title
-    return Panel(grid, title=Text(title, "bold default"), title_align="left", border_style="bright_black")
+    border = _COLOURS["degraded"] if table.is_problem else "bright_black"
+    return Panel(grid, title=Text(title, "bold default"), title_align="left", border_style=border)

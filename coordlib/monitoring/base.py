@@ -9,7 +9,7 @@ from types import CodeType
 from typing import Any, Final, Protocol, TypeVar
 
 from coordlib.config import ClientSettings
-from coordlib.errors import CoordError
+from coordlib.errors import CoordError, LockCancelled, LockTimeout
 from coordlib.ops.request import OpGen
 
 __all__ = ["MonitoredNode", "error_code", "operation_name"]
@@ -70,5 +70,6 @@ def _name_of(code: CodeType) -> str:
 
 
 def error_code(error: BaseException | None) -> str:
-    """The code of an operation's failure, or "". A missing key or a cancelled task is no failure."""
-    return error.code if isinstance(error, CoordError) and not isinstance(error, KeyError) else ""
+    """The code of an operation's failure, or "". A missing key, a cancelled task or a lock that is taken is no failure."""
+    is_answer = isinstance(error, KeyError | LockTimeout | LockCancelled)
+    return error.code if isinstance(error, CoordError) and not is_answer else ""

@@ -21,6 +21,7 @@ __all__ = [
     "disk_problem",
     "etcd_problems",
     "format_duration",
+    "format_rate",
     "format_size",
     "headline_of",
     "problems_of",
@@ -60,8 +61,12 @@ class Survey:
 
     @property
     def newest(self) -> Status:
-        """The status of the member that has applied the most entries; empty if no member answers."""
-        return max(self.statuses.values(), key=lambda status: status.get("applied_index", 0), default={})
+        """The status of the member that has applied the most entries, if possible the leader; empty if no member answers."""
+        return max(
+            self.statuses.values(),
+            key=lambda status: (status.get("applied_index", 0), status.get("role") == "leader"),
+            default={},
+        )
 
     @property
     def endpoints(self) -> dict[str, str]:
@@ -113,6 +118,14 @@ class Survey:
             f"{etcd['address']}; {len(up)} of {len(etcd['servers'])} servers answer; {etcd['failures']:,} of "
             f"{etcd['requests']:,} requests have failed; a request takes {mean_ms:.1f} ms on average"
         )
+
+    @property
+    def rates(self) -> dict[str, float]:
+        """The "commits" and the "aborts" per second, if the leader answers. Shard 0 has those of all transactions."""
+        found = self.statuses.get(self.leader, {}).get("transactions", {})
+        return {
+            name: found[key] / 60 for name in ("commits", "aborts") if (key := f"{name}_per_minute") in found
+        }
 
     def role(self, name: str) -> str:
         if name not in self.statuses:
@@ -242,6 +255,10 @@ def disk_problem(free_bytes: int, state_bytes: int = 0) -> str:
     if free_bytes >= FREE_BYTES_MIN + 2 * state_bytes:
         return ""
     return f"only {format_size(free_bytes)} of the disk are free. A member stops when its disk is full: make room"
+
+
+def format_rate(rate: float) -> str:
+    return f"{rate:.1f}" if 0 < rate < 10 else f"{rate:,.0f}"
 
 
 def format_size(size_bytes: int) -> str:

@@ -62,11 +62,13 @@ _NUMBERS: Final = (
     ("etcd_batches_total", "counters.etcd_batches", "Batches of entries that this member has written to etcd."),
     ("state_bytes", "state.state_bytes", "Size of the replicated state."),
     ("history_bytes", "state.history_bytes", "Size of the history of all maps. At its limit, the oldest changes go."),
+    ("transactions_committed_total", "counters.commits", "Commits that clients have reported to this member as leader."),
+    ("transactions_aborted_total", "counters.aborts", "Aborts that clients have reported to this member as leader."),
     ("transactions_remembered", "transactions.committed", "Commits that are remembered. At their limit, the oldest go."),
-    ("transactions_pending", "transactions.pending", "Decided transactions with unfinished branches."),
+    ("transactions_pending", "transactions.pending", "Commits with unfinished branches. Many are normal under load."),
     ("transactions_pending_oldest_seconds", "transactions.pending_oldest_ms", "Age of the oldest pending transaction."),
     ("transactions_heuristic", "transactions.heuristics", "Branches that people have ended by hand."),
-    ("transactions_in_doubt", "transactions_here.in_doubt", "Transactions with prepared branches in this process."),
+    ("in_doubt_oldest_seconds", "transactions_here.in_doubt_oldest_ms", "Age of the oldest prepared branch of this process."),
 )  # fmt: skip
 
 # Numbers of the machine that do not count its objects.
@@ -119,7 +121,8 @@ class Metrics(Collector):
             status = self._stats()
         except CoordError:
             status = {}
-        yield from _of_shards(status["shards"]) if "shards" in status else _of_node(status)
+        # The numbers of the whole handle go with its first shard.
+        yield from _of_shards([status, *status["shards"][1:]]) if "shards" in status else _of_node(status)
         stuck = GaugeMetricFamily(
             "coordlib_consumer_stuck",
             "1 while a projection or a consumer group is stuck in this process.",

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 from typing import Any, Final
 
@@ -19,8 +19,9 @@ from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.services import Services
 from coordlib.machine.streams import StoredEvent, Streams
-from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.machine.transactions import Transactions
 from coordlib.monitoring.health import (
+    IN_DOUBT_MS_MAX,
     Survey,
     by_shard,
     format_duration,
@@ -48,6 +49,7 @@ class Table:
         rows: Texts, also for numbers: JavaScript would round a fencing token.
         empty: Shown if there is no row. Without this text, an empty table is left out.
         has_more: Only the first rows are here.
+        is_problem: Each row needs a person's attention.
     """
 
     title: str
@@ -55,6 +57,7 @@ class Table:
     rows: Sequence[Sequence[str]]
     empty: str = ""
     has_more: bool = False
+    is_problem: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +76,7 @@ class Overview:
     headline: str
     problems: list[str]
     commit_index: int
+    rates: dict[str, float]  # see `Survey.rates`
     totals: dict[str, str]
     members: list[Member]
     tables: list[Table]
@@ -107,6 +111,7 @@ def take_overview(observer: Observer, prefix: str = "") -> Overview:
         headline=headline_of(surveys),
         problems=problems,
         commit_index=sum(survey.commit_index for survey in surveys),
+        rates=surveys[0].rates,
         totals=_totals(surveys),
         members=[_member(surveys, name, endpoint) for name, endpoint in sorted(endpoints.items())],
         tables=[table for table in (_etcd(surveys[0]), *tables, _log(surveys)) if table.rows or table.empty],
@@ -186,7 +191,7 @@ def _joined(shards: Mapping[int, Sequence[Table]]) -> Iterator[Table]:
         if first.columns[0] == "Name":
             rows.sort()
         has_more = len(rows) > ROWS_MAX or any(table.has_more for table in tables)
-        yield Table(first.title, (*first.columns, ">Shard"), rows[:ROWS_MAX], first.empty, has_more)
+        yield replace(first, columns=(*first.columns, ">Shard"), rows=rows[:ROWS_MAX], has_more=has_more)
 
 
 def _log(surveys: Sequence[Survey]) -> Table:
@@ -221,10 +226,10 @@ class _Tables:
 
     def all(self, *, has_streams: bool) -> list[Table]:
         return [
+            self._stuck_transactions(),
             self._locks(),
             self._maps(),
             *([self._streams(), self._events()] if has_streams else []),
-            self._transactions(),
             self._services(),
             self._groups(),
         ]
@@ -285,22 +290,18 @@ class _Tables:
         ]
         return Table("Recent events", ("Stream", "Type", ">Position", ">Age"), rows)
 
-    def _transactions(self) -> Table:
+    def _stuck_transactions(self) -> Table:
+        """Under load, many young transactions have unfinished branches. The listing has the oldest first."""
         pending, has_more = self._ask(Transactions.listing.encode(None, ROWS_MAX, True))
         now_ms, _, _ = self._ask(Transactions.clock.encode())
         rows = [
-            (
-                text_of(gtid),
-                TxStatus(status).name.lower(),
-                ", ".join(resource for resource, _, _ in branches),
-                format_duration(max(0, now_ms - mint_ms_of(gtid))),
-            )
-            for gtid, status, _, _, branches in pending
+            (text_of(gtid), ", ".join(resource for resource, _, _ in branches), format_duration(age_ms))
+            for gtid, _, _, _, branches in pending
+            if (age_ms := now_ms - mint_ms_of(gtid)) > IN_DOUBT_MS_MAX
         ]
-        columns = ("Transaction", "Decision", "Waits for", ">Age")
-        return Table(
-            "Transactions in doubt", columns, rows, "All decided transactions are finished.", has_more
-        )
+        columns = ("Transaction", "Committed, but not yet in", ">Age")
+        has_more = has_more and len(rows) == len(pending)
+        return Table("Stuck transactions", columns, rows, has_more=has_more, is_problem=True)
 
     def _services(self) -> Table:
         services, has_more = self._ask(Services.listing.encode(None, None, ROWS_MAX))

@@ -47,6 +47,7 @@ THREADS_MAX: Final = 4  # of each endpoint
 PREFIX_LENGTH_MAX: Final = 60  # characters; their bytes fit into a name
 _FILES: Final = {
     "/": ("index.html", "text/html"),
+    "/colours.css": ("colours.css", "text/css"),
     "/page.css": ("page.css", "text/css"),
     "/page.js": ("page.js", "text/javascript"),
     "/icon.svg": ("icon.svg", "image/svg+xml"),

@@ -77,14 +77,15 @@ _ALIVE: Final = (SessionState.CONNECTED, SessionState.SUSPENDED)  # looking them
 
 class SessionView:
     """
-    A session, as other threads read it without asking the node. Only the node thread writes it.
+    A session, as other threads read it without asking the node. The node thread writes its state.
 
     `valid_until_ms` is on the node's clock. It only grows while the session lives. `grants` are the grants of locks in
     this session, by sequence. They are marked if it is lost. `notices` has the token and the demand of the latest notices
-    of the leader, by sequence: a notice can arrive before its caller has the grant.
+    of the leader, by sequence: a notice can arrive before its caller has the grant. `commits` and `aborts` count the
+    transactions that have ended since the last keep-alive, which takes them to the leader.
     """
 
-    __slots__ = ("grants", "notices", "session_id", "state", "ttl_ms", "valid_until_ms")
+    __slots__ = ("aborts", "commits", "grants", "notices", "session_id", "state", "ttl_ms", "valid_until_ms")
 
     def __init__(self, ttl_ms: int) -> None:
         self.session_id = 0
@@ -93,6 +94,7 @@ class SessionView:
         self.state = SessionState.OPENING
         self.grants: dict[int, Any] = {}  # all threads change it: each use is one step for the interpreter
         self.notices: dict[int, tuple[int, int]] = {}
+        self.commits = self.aborts = 0
 
     def is_valid(self, now_ms: int) -> bool:
         return self.state in _ALIVE and now_ms < self.valid_until_ms

@@ -9,6 +9,7 @@ Wire: the order and meaning of fields is part of the wire format; see docs/inter
 from __future__ import annotations
 
 from enum import IntEnum
+from struct import Struct
 from typing import Final, NamedTuple, TypeAlias
 
 from coordlib.eventual.log import Change, Place
@@ -20,6 +21,7 @@ from coordlib.raft.messages import SnapshotMeta
 __all__ = [
     "BODY_SIZE_BYTES_MAX",
     "NOTICE_ID",
+    "TRANSACTION_COUNTS",
     "WAIT_MS",
     "Announce",
     "CallStatus",
@@ -56,14 +58,18 @@ __all__ = [
 ]
 
 
+TRANSACTION_COUNTS: Final = Struct(">III")
+"""The commits and the aborts of a client since its last keep-alive, and the interval of its keep-alives in ms."""
+
+
 class RequestKind(IntEnum):
     COMMAND = 1  # body: a command; applied exactly once, through the log
     QUERY = 2  # body: a query; linearizable, without a log entry
     COPY_QUERY = (
         3  # body: a query of `Maps`; this process answers it from the maps that it has. It does not travel
     )
-    # No body. The answer comes after a quorum has confirmed the leader, later than the request arrived, and has the log index
-    # that the leader has applied.
+    # Body: `TRANSACTION_COUNTS`, or none. The answer comes after a quorum has confirmed the leader, later than the request
+    # arrived, and has the log index that the leader has applied.
     KEEP_ALIVE = 4
     WAIT = 5  # body: a query that is answered when its condition holds (lock granted or released)
     CALL = 6  # body: a call of another application's service. It travels as ServiceCall, not as WireRequest

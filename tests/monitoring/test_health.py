@@ -46,6 +46,13 @@ def test_a_change_of_members_shows_in_the_role() -> None:
     assert [survey.role(name) for name in "ab"] == ["leader", "learner, joining"]
 
 
+def test_the_leader_has_the_rates_and_the_present_age_of_a_transaction() -> None:
+    transactions = {"commits_per_minute": 90, "aborts_per_minute": 0, "pending_oldest_ms": 61_000}
+    survey = Survey("shop", {"b": WELL, "a": WELL | {"role": "leader", "transactions": transactions}})
+    assert (survey.rates, len(survey.problems())) == ({"commits": 1.5, "aborts": 0}, 1)
+    assert Survey("shop", {"b": WELL}).rates == {}
+
+
 def test_a_late_answer_is_no_wrong_clock() -> None:
     assert Survey("shop", {"a": WELL | {"wall_ms": 2900}, "b": WELL}, duration_ms=3000).problems() == []
 

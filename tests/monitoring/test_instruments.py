@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -18,7 +19,7 @@ from tests.programs import Program
 
 
 def test_operations_have_these_names(cluster: coordlib.Cluster, site: Site) -> None:
-    """Dashboards depend on them. A missing key is no failure."""
+    """Dashboards depend on them. A missing key or a lock that is taken is no failure."""
     cluster.metrics()  # a second call does not count twice
     with cluster.lock("report"), cluster.transaction():
         cluster.map("rates")["eur"] = 1
@@ -37,7 +38,9 @@ def test_operations_have_these_names(cluster: coordlib.Cluster, site: Site) -> N
         "transactions.end",
     ):
         assert metrics[f"operation_duration_seconds_count {name}"] == 1
-    errors = [name for name in metrics if name.startswith("operation_errors_total")]
+    with cluster.lock("report"), ThreadPoolExecutor() as pool:
+        assert pool.submit(cluster.lock("report").acquire, blocking=False).result() is None
+    errors = [name for name in site.metrics() if name.startswith("operation_errors_total")]
     assert errors == ["operation_errors_total version-conflict streams.append"]
     assert [metrics[name] for name in ("up", "is_leader", "member_up local", "objects keys")] == [1] * 4
     assert metrics["disk_write_duration_seconds_count"] >= 4

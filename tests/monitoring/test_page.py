@@ -17,6 +17,17 @@ from tests.programs import until
 
 pytestmark = pytest.mark.slow
 IS_REQUIRED = os.environ.get("REQUIRE_BROWSER") == "1"
+BROKEN_WORDS = """
+const texts = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT), range = new Range(), broken = [];
+while (texts.nextNode()) {
+  for (const word of texts.currentNode.data.matchAll(/[^ ]+/g)) {
+    range.setStart(texts.currentNode, word.index);
+    range.setEnd(texts.currentNode, word.index + word[0].length);
+    if (word[0].trim() && new Set([...range.getClientRects()].map(box => box.top)).size > 1) broken.push(word[0]);
+  }
+}
+return broken;
+"""
 
 
 @pytest.fixture(scope="module")
@@ -83,18 +94,20 @@ def test_a_writable_page_breaks_a_lock_after_a_question(browser: Any, cluster: c
         until(lambda: shows(browser, "No lock is held"))
 
 
-def test_the_page_fits_every_screen_in_light_and_dark(
+def test_the_page_fits_every_screen_in_light_and_dark_and_breaks_no_word(
     browser: Any, cluster: coordlib.Cluster, site: Site
 ) -> None:
-    cluster.map("long" * 60)[1] = 1
+    for name in ("long" * 60, "eu-west/" * 10):
+        cluster.map(name)[1] = 1
     browser.get(site.url)
     log_in(browser)
     backgrounds = set()
-    for width, scheme in ((320, "dark"), (768, "light"), (1440, "dark")):
+    for width, scheme in ((320, "dark"), (390, "light"), (768, "light"), (1440, "dark")):
         screen = {"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": False}
         browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)
         features = [{"name": "prefers-color-scheme", "value": scheme}]
         browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
         assert browser.execute_script("return document.documentElement.scrollWidth") <= width
+        assert browser.execute_script(BROKEN_WORDS) == []
         backgrounds.add(browser.execute_script("return getComputedStyle(document.body).backgroundColor"))
     assert len(backgrounds) == 2

@@ -15,7 +15,7 @@ import pytest
 
 import coordlib
 from coordlib.api.core.base import ask_gen
-from coordlib.machine.transactions import Transactions
+from coordlib.machine.transactions import NO_DEADLINE, Transactions
 from coordlib.monitoring.overview import ROWS_MAX
 from coordlib.txn.gtid import join_gtid
 from coordlib.wire.messages import RequestKind
@@ -90,13 +90,42 @@ def test_the_overview_has_shared_locks_groups_and_latches(cluster: coordlib.Clus
         cluster.barrier("start", 2).wait()
 
 
-def test_the_overview_has_unfinished_transactions(cluster: coordlib.Cluster, site: Site) -> None:
+def test_only_an_old_unfinished_transaction_is_a_problem(cluster: coordlib.Cluster, site: Site) -> None:
     node = cluster._node
-    now_ms = node.run(ask_gen(node, RequestKind.QUERY, Transactions.clock.encode()))[0]
-    gtid = join_gtid(now_ms, node.driver.view.session_id, 1)
-    body = Transactions.decide.encode(gtid, now_ms + 20_000, [("orders-db", "local", b"1")])
-    node.run(ask_gen(node, RequestKind.COMMAND, body))
-    assert site.table("Transactions in doubt")["rows"][0][:3] == [gtid.hex(), "committed", "orders-db"]
+
+    def commit(age_ms: int) -> str:
+        now_ms = node.run(ask_gen(node, RequestKind.QUERY, Transactions.clock.encode()))[0]
+        gtid = join_gtid(now_ms - age_ms, node.driver.view.session_id, 1)
+        body = Transactions.decide.encode(gtid, NO_DEADLINE, [("orders-db", "local", b"1")])
+        node.run(ask_gen(node, RequestKind.COMMAND, body))
+        return gtid.hex()
+
+    def stuck() -> list[list[str]]:
+        return [
+            row[:2] for table in site.overview()["tables"] if table["is_problem"] for row in table["rows"]
+        ]
+
+    commit(0)
+    assert stuck() == [] and "unfinished" not in str(site.overview()["problems"])
+    old = commit(300_000)
+    until(lambda: stuck() == [[old, "orders-db"]] and "unfinished" in str(site.overview()["problems"]))
+    age_ms = cluster.stats()["transactions"]["pending_oldest_ms"]
+    until(lambda: cluster.stats()["transactions"]["pending_oldest_ms"] > age_ms)  # although the log is idle
+
+
+def test_the_leader_counts_commits_and_aborts_that_are_not_in_the_log(
+    cluster: coordlib.Cluster, site: Site
+) -> None:
+    until(lambda: site.overview()["rates"] == {"commits": 0, "aborts": 0})
+    for _ in range(2):
+        with cluster.transaction():
+            cluster.map("rates").get("eur")
+    with pytest.raises(KeyError), cluster.transaction():
+        cluster.map("rates")["eur"]
+    driver: Any = cluster._node.driver
+    driver.ask(lambda: setattr(driver._kernel.session, "_next_keep_alive", 0), 5)  # saves the wait for it
+    names = ("transactions_committed_total", "transactions_aborted_total")
+    until(lambda: [site.metrics()[name] for name in names] == [2, 1])
 
 
 def test_a_prefix_finds_names_beyond_the_first_rows(cluster: coordlib.Cluster, site: Site) -> None:
@@ -174,7 +203,7 @@ def test_the_page_follows_a_cluster_into_an_outage(tmp_path: Path, kind: str) ->
 
 @pytest.mark.slow
 def test_the_examples_of_the_guide_run(tmp_path: Path) -> None:
-    """In a process of their own, because Django's settings and the registry are global. The alerts name real metrics."""
+    """In a process of their own, because Django's settings and the registry are global. The guide names real metrics."""
     fastapi, django, *others = re.findall(r"^```python\n(.*?)^```", GUIDE, flags=re.M | re.S)
     serve = "print(servers.enter_context(serving(application, '127.0.0.1:0')), flush=True)"
     begin = (

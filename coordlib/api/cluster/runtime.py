@@ -215,6 +215,12 @@ class ClusterNode:
         if driver is not None:
             driver.submit(request)
 
+    def count_transaction(self, *, is_committed: bool) -> None:
+        driver = self._driver
+        if driver is not None and (view := driver.view).session_id:
+            view.commits += is_committed
+            view.aborts += not is_committed
+
     # -- shards
 
     @property

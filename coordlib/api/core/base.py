@@ -135,6 +135,11 @@ class Node(Protocol):
     def submit(self, request: Request) -> None:
         """Send a request for which nobody waits, if the node runs in this process. It never blocks or raises."""
 
+    # -- transactions
+
+    def count_transaction(self, *, is_committed: bool) -> None:
+        """Count a commit or an abort for the cluster's rates. It never blocks or raises."""
+
     # -- shards, for `routing`
 
     @property

@@ -137,6 +137,9 @@ class Shard:
     def submit(self, request: Request) -> None:
         self.node.submit(request)
 
+    def count_transaction(self, *, is_committed: bool) -> None:
+        self.root.count_transaction(is_committed=is_committed)
+
     def measured(self, operation: OpGen[T]) -> OpGen[T]:
         return once_routable(self, self.root.measured(operation))
 

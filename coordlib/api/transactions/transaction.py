@@ -712,6 +712,7 @@ class _TransactionBase:
     def _call_hooks_gen(self, record: Record) -> OpGen[None]:
         """Call the hooks for the outcome; none if it is not known. They are no longer in the transaction."""
         if record.outcome is not None:
+            self._node.count_transaction(is_committed=record.outcome is State.COMMITTED)
             yield from self._run_hooks_gen("on_commit" if record.outcome is State.COMMITTED else "on_abort")
         elif self._hooks["on_commit"] or self._hooks["on_abort"]:
             log.warning(

@@ -7,8 +7,8 @@ const RATES_MAX = 60;
 const TOKEN_KEY = `coordlib-token ${location.pathname}`;
 
 const $ = (id) => document.getElementById(id);
-const rates = [];
-let lastCommit = null;
+const rates = { commits: [], aborts: [], entries: [] };
+let last = null; // the commit index at the last drawing of the rates
 let timer = 0;
 let round = 0;
 
@@ -30,8 +30,19 @@ function patch(parent, children) {
   while (parent.childNodes.length > children.length) parent.lastChild.remove();
 }
 
+// A line may end only at a space. Browsers would also end it within a name, at a hyphen or a slash.
+function words(text) {
+  return text.split(/( )/).filter(Boolean).map((word) =>
+    word === " " ? new Text(word) : element("span", { class: "word" }, word));
+}
+
+// A text of the server, with commands in backticks.
+function prose(text) {
+  return text.split("`").flatMap((part, place) => place % 2 ? element("code", {}, words(part)) : words(part));
+}
+
 function say(id, text) {
-  patch($(id), text ? [new Text(text)] : []);
+  patch($(id), prose(text));
 }
 
 function facts(values) {
@@ -42,8 +53,8 @@ function facts(values) {
 function memberCard(member) {
   const percent = Math.round(100 * member.disk_used);
   return element("article", { class: `card member ${member.role.split(",")[0].replace(/[ _]/g, "-")}` },
-    element("h3", {}, member.name, element("span", { class: "badge" }, member.role)),
-    element("code", {}, member.endpoint),
+    element("h3", {}, element("span", { class: "word" }, member.name), element("span", { class: "badge" }, member.role)),
+    element("code", { class: "word", title: member.endpoint }, member.endpoint),
     element("dl", {}, facts(member.facts)),
     member.disk_used !== null && element("label", {},
       element("progress", { max: 100, value: percent, class: percent >= 90 ? "degraded" : "" }),
@@ -58,30 +69,41 @@ function breakButton(table, row) {
 function tableCard(table, readOnly) {
   const canBreak = table.title === "Locks" && !readOnly;
   const columns = canBreak ? [...table.columns, ">"] : table.columns;
+  const titles = columns.map((title) => title.replace(">", ""));
   const line = (tag, cells) => element("tr", {}, cells.map((cell, place) =>
-    element(tag, { class: columns[place].startsWith(">") ? "right" : "" }, cell)));
+    element(tag, { class: columns[place].startsWith(">") ? "right" : "", "data-title": titles[place] },
+      typeof cell === "string" ? words(cell) : cell)));
   const count = table.rows.length;
   const isFiltered = $("prefix").value && columns[0] === "Name";
-  return element("section", { class: "card", "aria-label": table.title },
+  return element("section", { class: table.is_problem ? "card degraded" : "card", "aria-label": table.title },
     element("h3", {}, table.title, element("span", { class: "badge" }, `${table.has_more ? "first " : ""}${count}`)),
     count === 0 && element("p", {}, isFiltered ? "No name begins like this." : table.empty),
     count > 0 && element("div", { class: "rows", tabindex: 0 }, element("table", {},
-      element("thead", {}, line("th", columns.map((title) => title.replace(">", "")))),
+      element("thead", {}, line("th", titles)),
       element("tbody", {}, table.rows.map((row) => line("td", canBreak ? [...row, breakButton(table, row)] : row))))));
 }
 
-function drawRate(index) {
+// An unknown rate is shown as "-".
+function drawRate(id, rate) {
+  const text = rate?.toLocaleString("en", { maximumFractionDigits: rate < 10 ? 1 : 0 }) ?? "-";
+  patch($(id).querySelector("dd"), [new Text(text)]);
+  if (rate === undefined) return;
+  const history = rates[id] = [...rates[id], rate].slice(-RATES_MAX);
+  if (history.length < 2) return;
+  const top = Math.max(1, ...history);
+  const points = history.map((one, place) => `${100 * place / (history.length - 1)},${39 - 37 * one / top}`).join(" ");
+  $(id).querySelector("polyline").setAttribute("points", points);
+  $(id).querySelector("polygon").setAttribute("points", `0,40 ${points} 100,40`);
+}
+
+function drawRates(overview) {
   const now = performance.now();
-  if (lastCommit && now - lastCommit.time < REFRESH_MS) return;
-  if (lastCommit?.index) rates.push(Math.max(0, index - lastCommit.index) * 1000 / (now - lastCommit.time));
-  lastCommit = { index, time: now };
-  if (rates.length > RATES_MAX) rates.shift();
-  if (rates.length > 0) say("rate", Math.round(rates.at(-1)).toLocaleString("en"));
-  if (rates.length < 2) return;
-  const top = Math.max(1, ...rates);
-  const points = rates.map((rate, place) => `${100 * place / (rates.length - 1)},${39 - 37 * rate / top}`).join(" ");
-  $("line").setAttribute("points", points);
-  $("area").setAttribute("points", `0,40 ${points} 100,40`);
+  if (last && now - last.time < REFRESH_MS) return;
+  const entries = last?.index ? Math.max(0, overview.commit_index - last.index) * 1000 / (now - last.time) : undefined;
+  last = { index: overview.commit_index, time: now };
+  drawRate("commits", overview.rates.commits);
+  drawRate("aborts", overview.rates.aborts);
+  drawRate("entries", entries);
 }
 
 function drawHealth(health, notice) {
@@ -99,9 +121,9 @@ function draw(overview) {
   say("headline", overview.headline);
   say("footer", `coordlib · ${overview.read_only ? "read-only · " : ""}updated ${new Date().toLocaleTimeString()}`);
   drawHealth(overview.health, "");
-  drawRate(overview.commit_index);
+  drawRates(overview);
   $("problems").className = `alert ${overview.health}`;
-  patch($("problems"), overview.problems.map((text) => element("li", {}, text)));
+  patch($("problems"), overview.problems.map((text) => element("li", {}, prose(text))));
   patch($("totals"), facts(overview.totals));
   patch($("members"), overview.members.map(memberCard));
   patch($("tables"), overview.tables.map((table) => tableCard(table, overview.read_only)));

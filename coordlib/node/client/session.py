@@ -51,6 +51,7 @@ from coordlib.ops.request import (
 from coordlib.wire.messages import (
     BODY_SIZE_BYTES_MAX,
     NOTICE_ID,
+    TRANSACTION_COUNTS,
     Reply,
     ReplyStatus,
     RequestKind,
@@ -246,7 +247,10 @@ class SessionClient:
             self._keep_alive_due = False
             self._request_id += 1
             self._keep_alives[self._request_id] = now
-            out.append(WireRequest(self._request_id, RequestKind.KEEP_ALIVE, self.view.session_id, 0, 0, b""))
+            body = self._take_transaction_counts()
+            out.append(
+                WireRequest(self._request_id, RequestKind.KEEP_ALIVE, self.view.session_id, 0, 0, body)
+            )
         if not self._queue:
             self.has_outgoing = False
             return out
@@ -304,6 +308,15 @@ class SessionClient:
         if out and self._next_scan > now + RESEND_MS:
             self._next_scan = now + RESEND_MS
         return out
+
+    def _take_transaction_counts(self) -> bytes:
+        """The body of a keep-alive. Only monitoring uses the counts, so they are not sent again if it is lost."""
+        view = self.view
+        commits, aborts = view.commits, view.aborts
+        view.commits = view.aborts = 0
+        return (
+            TRANSACTION_COUNTS.pack(commits, aborts, self._timing.keep_alive_ms) if commits or aborts else b""
+        )
 
     def leader_changed(self, leader: str, now: int) -> None:
         """Send all unanswered requests to this leader. It may be the same one, over a new connection."""

@@ -755,21 +755,28 @@ class MemberKernel:
             state=machine.counters,
             quotas=self._quotas(),
             members=members,
-            transactions=self._transactions_status(),
+            transactions=self._transactions_status(now),
             counters={**self.counters, **group.counters, **group.service.counters, **log.counters},
         )
         return status
 
-    def _transactions_status(self) -> dict[str, int]:
-        """What this member remembers of transactions."""
-        machine = self.group.machine
+    def _transactions_status(self, now: int) -> dict[str, int]:
+        """What this member remembers of transactions. The leader adds their rates."""
+        machine, service = self.group.machine, self.group.service
         found = {
             name.removeprefix("tx_"): value
             for name, value in machine.counters.items()
             if name.startswith("tx_")
         }
+        now_ms = machine.kind(Transactions).now_ms
+        if service.is_ready:
+            now_ms += (
+                service.log_clock.read(now) - machine.elapsed_ms
+            )  # an idle log gets one entry in a minute
+            found["commits_per_minute"] = sum([commits for commits, _ in service.transaction_rates.values()])
+            found["aborts_per_minute"] = sum([aborts for _, aborts in service.transaction_rates.values()])
         since_ms = found.pop("pending_since_ms")
-        found["pending_oldest_ms"] = max(0, machine.kind(Transactions).now_ms - since_ms) if since_ms else 0
+        found["pending_oldest_ms"] = max(0, now_ms - since_ms) if since_ms else 0
         return found
 
 

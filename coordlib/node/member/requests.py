@@ -36,7 +36,7 @@ from coordlib.node.common.effects import Asker
 from coordlib.node.common.ordered_log import OrderedLog
 from coordlib.node.member.log_clock import LogClock, logging_interval_ms
 from coordlib.raft.messages import Entry
-from coordlib.wire.messages import NOTICE_ID, Reply, ReplyStatus, RequestKind, WireRequest
+from coordlib.wire.messages import NOTICE_ID, TRANSACTION_COUNTS, Reply, ReplyStatus, RequestKind, WireRequest
 
 __all__ = ["ENTRY_OVERHEAD_BYTES", "RequestService"]
 
@@ -80,6 +80,7 @@ class RequestService:
 
     Attributes:
         replies: By source. Whoever sends them removes them.
+        transaction_rates: Session -> its commits and its aborts per minute, by its last keep-alive. Without idle ones.
         term: In which this member leads; 0: it follows.
         next_expiry: When `expire_sessions` must be called at the latest.
         next_tidy: The same for `tidy`.
@@ -95,7 +96,7 @@ class RequestService:
         self._log = log
         self._machine = machine
         self.counters = dict.fromkeys(
-            ("commands", "queries", "keep_alives", "waits", "refused", "expired"), 0
+            ("commands", "queries", "keep_alives", "waits", "refused", "expired", "commits", "aborts"), 0
         )
         self.replies: dict[Asker, list[Reply]] = {}
         self.log_clock = LogClock(1)
@@ -123,6 +124,7 @@ class RequestService:
         # Sessions.
         self._sources: dict[int, Asker] = {}  # where each was heard last: notices go there
         self._deadlines: dict[int, int] = {}
+        self.transaction_rates: dict[int, tuple[int, int]] = {}
         self.next_expiry = _NEVER
         self._expiring: dict[
             int, list[_Read]
@@ -300,6 +302,7 @@ class RequestService:
             return
         if session in self._deadlines:
             self._deadlines[session] = now + self._machine.sessions.ttl_ms(session)
+            self._count_transactions(session, request.body)
             if session in self._checkpointed:
                 # The next leader would start from the remaining time in the log: clear that first.
                 if session not in self._clearing:
@@ -311,6 +314,16 @@ class RequestService:
                 return
         # Never by a lease: others rely on this answer for longer than a lease lasts.
         self._confirm(source, request, by_quorum=True)
+
+    def _count_transactions(self, session: int, counts: bytes) -> None:
+        """The clients count, because the log has no entry for most aborts, nor for a commit in one database."""
+        self.transaction_rates.pop(session, None)
+        if len(counts) == TRANSACTION_COUNTS.size:
+            commits, aborts, interval_ms = TRANSACTION_COUNTS.unpack(counts)
+            self.counters["commits"] += commits
+            self.counters["aborts"] += aborts
+            interval_ms = max(1, interval_ms)
+            self.transaction_rates[session] = commits * 60_000 // interval_ms, aborts * 60_000 // interval_ms
 
     def _confirm(self, source: Asker, request: WireRequest, *, by_quorum: bool = False) -> None:
         """Answer a request when it is certain that this member still leads."""
@@ -452,6 +465,7 @@ class RequestService:
 
     def _session_ended(self, session: int) -> None:
         self._deadlines.pop(session, None)
+        self.transaction_rates.pop(session, None)
         self._checkpointed.discard(session)
         self._pending_of.pop(session, None)
         _, clearing = self._clearing.pop(session, (0, []))

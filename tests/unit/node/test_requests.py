@@ -23,7 +23,7 @@ from coordlib.node.member.group import ConsensusGroup
 from coordlib.storage.memory import MemoryEvents
 from coordlib.testing.simulation.processes import MemberProcess, Operation
 from coordlib.testing.simulation.world import World
-from coordlib.wire.messages import Reply, ReplyStatus, RequestKind, WireRequest
+from coordlib.wire.messages import TRANSACTION_COUNTS, Reply, ReplyStatus, RequestKind, WireRequest
 from tests.unit.node.scripted_log import Log
 
 TTL_MS = 4000
@@ -289,6 +289,18 @@ def test_a_keep_alive_behind_an_expire_waits_for_its_outcome() -> None:
     assert leader.replies() == {}
     leader.apply()
     assert isinstance(error_of(leader.replies()[asked]), SessionExpired)
+
+
+def test_the_rates_of_a_session_last_until_its_next_keep_alive_or_its_end() -> None:
+    leader = ready_leader()
+    idle, dead = leader.open(), leader.open()
+    for session in (idle, dead):
+        leader.ask(RequestKind.KEEP_ALIVE, TRANSACTION_COUNTS.pack(10, 1, 2500), session=session)
+    leader.keep_alive(idle)
+    assert leader.service.transaction_rates == {dead: (240, 24)}
+    leader.pass_time(TTL_MS + 100)
+    leader.apply()
+    assert leader.service.transaction_rates == {}
 
 
 def test_half_the_ttl_of_silence_is_logged_and_cleared_by_a_keep_alive() -> None:
