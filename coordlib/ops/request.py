@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
     from types import GeneratorType
 
+    from coordlib.ops.parallel import Stages
+
 __all__ = [
     "FOREVER_MS",
     "GRACE_SECONDS",
@@ -306,13 +308,20 @@ class Do:
     Args:
         run: Blocks, but not for ever: a caller that is interrupted still waits for its end.
         arun: The same as a coroutine, if there is one. It is cancelled together with its task.
+        stages: The same in stages, if that is possible. Then it needs no thread of its own in a `Together`.
     """
 
-    __slots__ = ("arun", "run")
+    __slots__ = ("arun", "run", "stages")
 
-    def __init__(self, run: Callable[[], Any], arun: Callable[[], Awaitable[Any]] | None = None) -> None:
+    def __init__(
+        self,
+        run: Callable[[], Any],
+        arun: Callable[[], Awaitable[Any]] | None = None,
+        stages: Stages | None = None,
+    ) -> None:
         self.run = run
         self.arun = arun
+        self.stages = stages
 
 
 class Together:
@@ -461,7 +470,7 @@ def _perform_together(driver: RequestDriver, steps: Sequence[Request | Do]) -> l
     requests = {
         place: (step, _submit(driver, step)) for place, step in enumerate(steps) if isinstance(step, Request)
     }
-    own = {place: step.run for place, step in enumerate(steps) if isinstance(step, Do)}
+    own = {place: step.stages or step.run for place, step in enumerate(steps) if isinstance(step, Do)}
     if own:
         with fork.importing:
             from coordlib.ops.parallel import do_all  # only transactions over databases need it

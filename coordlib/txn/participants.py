@@ -205,7 +205,8 @@ class LocalParticipant:
     def _do(self, method: str) -> Do:
         # `isinstance` with AsyncBranch is as slow as some databases.
         branch = self.branch
-        return Do(getattr(branch, method), getattr(branch, f"a{method}", None))
+        stages = branch.in_stages(method) if hasattr(branch, "in_stages") else None
+        return Do(getattr(branch, method), getattr(branch, f"a{method}", None), stages)
 
     def read_finish(self, commit: bool, outcome: Outcome) -> FinishResult:
         bqual = self.branch.bqual

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Self
 
-from coordlib.txn.resources.common import CONNECT_S, missing_driver
+from coordlib.txn.resources.common import CONNECT_S, arun, missing_driver
 
 try:
     import psycopg
@@ -24,6 +24,7 @@ from psycopg.rows import tuple_row
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from coordlib.txn.resources.postgresql import PostgreSQL
+from coordlib.txn.resources.statements import begin_gen
 
 __all__ = ["BridgedPostgreSQL"]
 
@@ -119,6 +120,11 @@ class _Psycopg(_Bridge):
         self._driver.prepare_threshold = threshold
 
     def query(self, sql: str) -> tuple[str, Rows]:
+        if sql.startswith("SET") and self._driver.pgconn.transaction_status == TransactionStatus.IDLE:
+            await_only(
+                arun(begin_gen(self._driver, None, sql))
+            )  # a cursor sends BEGIN in a message of its own
+            return "SET", []
         cursor = self._driver.cursor(row_factory=tuple_row)
         await_only(cursor.execute(sql, prepare=False))
         return cursor.statusmessage, [] if cursor.description is None else await_only(cursor.fetchall())

@@ -18,6 +18,7 @@ from typing import Any, ClassVar, Final, Generic, TypeVar
 from coordlib import fork
 from coordlib.config import plain_name
 from coordlib.errors import FlavourError, UsageError, invariant
+from coordlib.ops.parallel import Stages
 from coordlib.ops.tasks import wait_in_loop
 from coordlib.txn.branches import Vote
 from coordlib.txn.gtid import BranchName, resource_tag, text_of
@@ -41,6 +42,7 @@ __all__ = [
     "error_of",
     "missing_driver",
     "run",
+    "stages_of",
 ]
 
 HAS_ENDED: Final = "this connection was lent to a transaction that has ended"
@@ -83,6 +85,17 @@ def run(flow: Flow[T]) -> T:
         except StopIteration as stop:
             result: T = stop.value
             return result
+
+
+def stages_of(flow: Flow[Any]) -> Stages:
+    """Like `run`, but pause wherever the flow yields."""
+    value = None
+    while True:
+        try:
+            value = flow.send(value)
+        except StopIteration as stop:
+            return stop.value
+        yield
 
 
 async def arun(flow: Flow[T]) -> T:

@@ -29,6 +29,7 @@ from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 from weakref import WeakKeyDictionary
 
 from coordlib.errors import ConfigError, FlavourError, HeuristicOutcome, UsageError, invariant
+from coordlib.ops.parallel import Stages
 from coordlib.txn.branches import (
     BranchFailed,
     BranchHeuristic,
@@ -55,6 +56,7 @@ from coordlib.txn.resources.common import (
     error_of,
     missing_driver,
     run,
+    stages_of,
 )
 
 try:
@@ -501,12 +503,8 @@ class _Branch(BranchBase[PostgreSQL, Any]):
         )
         if info.has_transaction_timeout:
             settings += f"; SET LOCAL transaction_timeout = {timeout_ms}"
-        if self._is_managed:
-            yield from statements.execute_gen(connection, settings)
-        else:
-            yield from statements.begin_gen(
-                connection, connection.xid(FORMAT_ID, text_of(self._gtid), ""), settings
-            )
+        xid = None if self._is_managed else connection.xid(FORMAT_ID, text_of(self._gtid), "")
+        yield from statements.begin_gen(connection, xid, settings)
         cursors.begin_watch(connection)
 
     def _check_gen(self) -> Flow[_Evidence | None]:
@@ -596,7 +594,7 @@ class _Branch(BranchBase[PostgreSQL, Any]):
     def _commit_unprepared_gen(self) -> Flow[None]:
         connection = self.connection
         try:
-            yield connection.commit() if self._is_managed else connection.tpc_commit()
+            yield from statements.commit_gen(connection, is_two_phase=not self._is_managed)
         except psycopg.Error as exc:
             if not connection.closed:
                 yield from self._rollback_unprepared_gen()
@@ -648,8 +646,9 @@ class _Branch(BranchBase[PostgreSQL, Any]):
         """End a branch that is prepared, or may be."""
         connection = self.connection
         reconnected = None
-        if self._state == "preparing":
-            yield connection.close()  # rolls back, unless it is prepared already
+        if self._state == "preparing" or connection.pgconn.transaction_status == TransactionStatus.ACTIVE:
+            # An answer was not read. This rolls back, unless the branch is prepared already.
+            yield connection.close()
         if connection.closed:
             reconnected = connection = yield self._reconnect()
             self._unwatch()
@@ -744,6 +743,17 @@ class PostgreSQLBranch(_Branch):
     def rollback(self) -> None:
         run(self._rollback_gen())
 
+    def in_stages(self, method: str) -> Stages | None:
+        """See `Branch`. Connecting blocks, so a branch that would have to connect has no stages."""
+        if self._finish_elsewhere is not None or not statements.is_exchangeable(self.connection):
+            return None
+        status = self.connection.pgconn.transaction_status
+        if method == "prepare":
+            return stages_of(self._prepare_gen())
+        if method == "commit" and status == TransactionStatus.IDLE:
+            return stages_of(self._commit_gen())
+        return None
+
     def _pause(self, seconds: float) -> None:
         self.resource._pause(seconds)
 
@@ -802,12 +812,13 @@ async def _abegin_branch(*arguments: Any, **options: Any) -> AsyncPostgreSQLBran
 
 def _finish_gen(connection: Any, gid: str, bqual: bytes, commit: bool) -> Flow[Finish]:
     try:
-        if not isinstance(connection, psycopg.Connection):
+        if not statements.is_exchangeable(connection):
             yield connection.tpc_commit(gid) if commit else connection.tpc_rollback(gid)
         elif connection.pgconn.transaction_status == TransactionStatus.INTRANS:
             raise psycopg.ProgrammingError(f"{gid} cannot be ended within another transaction")
         else:
-            statements.exchange(connection, f"{'COMMIT' if commit else 'ROLLBACK'} PREPARED '{gid}'")
+            verb = "COMMIT" if commit else "ROLLBACK"
+            yield from statements.exchange_gen(connection, f"{verb} PREPARED '{gid}'")
     except pg.UndefinedObject:
         evidence = _Evidence.read(bqual)
         if evidence is None:

@@ -19,14 +19,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeVar
 from weakref import WeakKeyDictionary
 
 from coordlib.errors import ConfigError, FlavourError, UsageError
+from coordlib.ops.parallel import Stages
 from coordlib.txn.branches import BranchFailed, Enlistable, Finish, PreparedBranch, Vote
 from coordlib.txn.gtid import text_of
 from coordlib.txn.resources.common import LoopBranch, ResourceBase, missing_driver
@@ -433,13 +434,13 @@ class SQLAlchemyBranch:
         return bool(self._branch.has_snapshot())
 
     def prepare(self) -> Vote:
-        vote: Vote = self._vote(self._branch.prepare)
-        if vote is Vote.READ_ONLY:
-            self._end_in_sqlalchemy(commit=True)
-        return vote
+        with self._voting():
+            vote: Vote = self._branch.prepare()
+        return self._voted(vote)
 
     def commit_one_phase(self) -> None:
-        self._vote(self._branch.commit_one_phase)
+        with self._voting():
+            self._branch.commit_one_phase()
         self._end_in_sqlalchemy(commit=True)
 
     def commit(self) -> None:
@@ -450,8 +451,30 @@ class SQLAlchemyBranch:
         self._branch.rollback()
         self._end_in_sqlalchemy(commit=False)
 
-    def _vote(self, vote: Callable[[], Any]) -> Any:
-        """Call this method of the adapter's branch, unless the application has failed."""
+    def in_stages(self, method: str) -> Stages | None:
+        """See `Branch`. A session that is not sealed has none, because its listeners may wait for anything."""
+        if self.needs_seal or not hasattr(self._branch, "in_stages"):
+            return None
+        stages = self._branch.in_stages(method)
+        return stages and (self._prepare_stages if method == "prepare" else self._commit_stages)(stages)
+
+    def _prepare_stages(self, prepare: Stages) -> Stages:
+        with self._voting():
+            vote = yield from prepare
+        return self._voted(vote)
+
+    def _commit_stages(self, commit: Stages) -> Stages:
+        yield from commit
+        self._end_in_sqlalchemy(commit=True)
+
+    def _voted(self, vote: Vote) -> Vote:
+        if vote is Vote.READ_ONLY:
+            self._end_in_sqlalchemy(commit=True)
+        return vote
+
+    @contextmanager
+    def _voting(self) -> Iterator[None]:
+        """A block for the vote of the adapter's branch. It is not entered if the application has failed."""
         try:
             if self.needs_seal:
                 # A service's call has returned. In its context, the listeners cannot write outside of the transaction.
@@ -462,7 +485,7 @@ class SQLAlchemyBranch:
                 raise BranchFailed(
                     f"the branch in {self.resource.name!r} was rolled back: {why}"
                 ) from self._failure
-            return vote()
+            yield
         except BaseException as error:
             cause = error.__cause__
             if isinstance(error, BranchFailed) and cause and _sqlstate_of(cause).startswith("23"):

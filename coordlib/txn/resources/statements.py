@@ -1,6 +1,6 @@
 """Send the adapter's own statements on psycopg 3 connections.
 
-On a blocking connection they bypass the driver, which is slower and would begin a transaction of its own.
+They bypass the driver's cursors, which are slower and would begin a transaction of their own.
 
 What must not live here: the purpose of the statements.
 """
@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 import psycopg
 from psycopg import errors as pg
+from psycopg import generators
 from psycopg.pq import ExecStatus, PipelineStatus, TransactionStatus
 from psycopg.pq.abc import PGresult
 from psycopg.rows import tuple_row
@@ -19,11 +20,20 @@ from psycopg.rows import tuple_row
 from coordlib import system
 from coordlib.txn.resources.common import Flow
 
-__all__ = ["Answer", "begin_gen", "exchange", "execute_gen", "prepared_gen", "query_gen"]
+__all__ = [
+    "Answer",
+    "begin_gen",
+    "commit_gen",
+    "exchange_gen",
+    "execute_gen",
+    "is_exchangeable",
+    "prepared_gen",
+    "query_gen",
+]
 
 _CANCEL_S: Final = 5.0
 _HAS_START_COMMAND: Final = hasattr(psycopg.Connection, "_get_tx_start_command")
-"""Whether this version of psycopg has the private parts that `begin_gen` needs."""
+"""Whether this version of psycopg has the private parts that this module needs."""
 
 
 class Answer(NamedTuple):
@@ -35,17 +45,28 @@ class Answer(NamedTuple):
 
 def begin_gen(connection: Any, xid: Any, settings: str) -> Flow[None]:
     """
-    Begin a two-phase transaction of the driver, and run `settings` in it, if possible in the same message.
+    Begin a transaction, and run `settings` in it, if possible in the same message.
 
-    The driver then refuses `commit()` and `rollback()` by the application.
+    With an `xid` it is a two-phase transaction of the driver, which then refuses `commit()` and `rollback()` by the
+    application.
     """
-    if not _is_exchangeable(connection) or not _HAS_START_COMMAND:
-        yield connection.tpc_begin(xid)
+    if not is_exchangeable(connection) or not _HAS_START_COMMAND:
+        if xid is not None:
+            yield connection.tpc_begin(xid)
         yield from execute_gen(connection, settings)
         return
     # Justification: psycopg has no method for this. These are the parts of its tpc_begin().
-    connection._tpc = (xid, False)
-    exchange(connection, f"{connection._get_tx_start_command().decode()}; {settings}")
+    connection._tpc = None if xid is None else (xid, False)
+    yield from exchange_gen(connection, f"{connection._get_tx_start_command().decode()}; {settings}")
+
+
+def commit_gen(connection: Any, *, is_two_phase: bool) -> Flow[None]:
+    """Commit a transaction that is not prepared. The driver refuses this inside of its `transaction()` block."""
+    if is_exchangeable(connection) and _HAS_START_COMMAND and not connection._num_transactions:
+        connection._tpc = None
+        yield from exchange_gen(connection, "COMMIT")
+    else:
+        yield connection.tpc_commit() if is_two_phase else connection.commit()
 
 
 def prepared_gen(connection: Any) -> Flow[None]:
@@ -58,36 +79,69 @@ def prepared_gen(connection: Any) -> Flow[None]:
 
 def execute_gen(connection: Any, sql: str) -> Flow[Answer]:
     """Run statements in the connection's transaction. Without one, the driver begins one."""
-    if _is_exchangeable(connection) and connection.pgconn.transaction_status == TransactionStatus.INTRANS:
-        return exchange(connection, sql)
+    if is_exchangeable(connection) and connection.pgconn.transaction_status == TransactionStatus.INTRANS:
+        return (yield from exchange_gen(connection, sql))
     cursor = connection.cursor(row_factory=tuple_row)
     yield cursor.execute(sql, prepare=False)
     row = (yield cursor.fetchone()) if cursor.description is not None else ()
     return Answer(cursor.statusmessage, row or ())
 
 
-def _is_exchangeable(connection: Any) -> bool:
-    """Whether `exchange` can use the connection."""
+def is_exchangeable(connection: Any) -> bool:
+    """Whether `exchange_gen` can use the connection."""
     return (
-        isinstance(connection, psycopg.Connection) and connection.pgconn.pipeline_status == PipelineStatus.OFF
+        isinstance(connection, psycopg.BaseConnection)
+        and connection.pgconn.pipeline_status == PipelineStatus.OFF
     )
 
 
-def exchange(connection: psycopg.Connection[Any], sql: str) -> Answer:
+def exchange_gen(connection: Any, sql: str) -> Flow[Answer]:
     """
-    Send statements without the driver, and wait for the answer. No transaction is begun.
+    Send statements without a cursor, and wait for the answer. No transaction is begun.
 
-    The first interrupt cancels the statements on the server. A second one closes the connection, and so does a server
-    that ignores the cancel request for `_CANCEL_S`.
+    On a blocking connection it yields between the two, so that its thread can send to other servers first. If it is not
+    resumed, the connection stays ACTIVE, and must be closed.
 
     Raises:
         psycopg.Error: The same errors that the driver raises.
+    """
+    if isinstance(connection, psycopg.Connection):
+        with connection.lock:
+            connection.pgconn.send_query(sql.encode())
+        yield None
+        results = _receive(connection)
+    else:
+        results = yield _aexchange(connection, sql)
+    for result in results:
+        if result.status not in (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK):
+            raise pg.error_from_result(result, encoding=connection.info.encoding)
+    last = results[-1]
+    tag = (last.command_status or b"").decode()
+    if not last.ntuples:
+        return Answer(tag, ())
+    values = [last.get_value(0, column) for column in range(last.nfields)]
+    return Answer(tag, tuple([None if value is None else value.decode() for value in values]))
+
+
+async def _aexchange(connection: psycopg.AsyncConnection[Any], sql: str) -> list[PGresult]:
+    """If the task is cancelled, the driver cancels the statements on the server, as it does for a cursor."""
+    async with connection.lock:
+        connection.pgconn.send_query(sql.encode())
+        results: list[PGresult] = await connection.wait(generators.execute(connection.pgconn))
+    return results
+
+
+def _receive(connection: psycopg.Connection[Any]) -> list[PGresult]:
+    """
+    Wait for the results of the statements that were sent.
+
+    The first interrupt cancels the statements on the server. A second one closes the connection, and so does a server
+    that ignores the cancel request for `_CANCEL_S`.
     """
     pgconn = connection.pgconn
     interrupt: BaseException | None = None
     results: list[PGresult] = []
     with connection.lock:
-        pgconn.send_query(sql.encode())
         try:
             while pgconn.flush():
                 _wait(pgconn.socket, system.POLLIN | system.POLLOUT, None)
@@ -115,15 +169,7 @@ def exchange(connection: psycopg.Connection[Any], sql: str) -> Answer:
             raise
     if interrupt is not None:
         raise interrupt
-    for result in results:
-        if result.status not in (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK):
-            raise pg.error_from_result(result, encoding=connection.info.encoding)
-    last = results[-1]
-    tag = (last.command_status or b"").decode()
-    if not last.ntuples:
-        return Answer(tag, ())
-    values = [last.get_value(0, column) for column in range(last.nfields)]
-    return Answer(tag, tuple([None if value is None else value.decode() for value in values]))
+    return results
 
 
 def _wait(file: int, events: int, timeout_s: float | None) -> None:

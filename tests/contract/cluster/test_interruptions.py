@@ -24,7 +24,7 @@ import pytest
 
 import coordlib
 from coordlib.api.core.write_buffer import WriteBuffer
-from coordlib.ops.parallel import do_all
+from coordlib.ops.parallel import Stages, do_all
 from coordlib.ops.pool import WorkerPool
 from coordlib.txn.resources.sqlite import SQLite
 from tests.clusters import SECRET, free_ports, members_on
@@ -333,7 +333,8 @@ def test_an_interrupt_leaves_no_lock_to_nobody_and_loses_no_later_write(
     assert nth > 41
 
 
-def test_an_interrupted_wait_for_parallel_steps_ends() -> None:
+@pytest.mark.parametrize("staged_count", [0, 2])
+def test_an_interrupted_wait_for_parallel_steps_ends(staged_count: int) -> None:
     """At one point after the other. Afterwards no step runs."""
     before, running = sys.gettrace(), list[None]()
 
@@ -342,12 +343,19 @@ def test_an_interrupted_wait_for_parallel_steps_ends() -> None:
         time.sleep(0)
         running.pop()
 
+    def in_stages() -> Stages:
+        running.append(None)
+        yield
+        yield
+        running.pop()
+
     for nth in count(1):
+        steps: list[Any] = [step, step, step, *(in_stages() for _ in range(staged_count))]
         trace = InterruptAt(nth, lambda frame: frame.f_globals["__name__"] == "coordlib.ops.parallel")
         sys.settrace(trace)
         try:
             with suppress(KeyboardInterrupt):
-                do_all(dict.fromkeys(range(3), step))
+                do_all(dict(enumerate(steps)))
         finally:
             sys.settrace(before)
         assert running == []

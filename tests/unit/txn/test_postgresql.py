@@ -26,7 +26,7 @@ from coordlib.txn.branches import (
 )
 from coordlib.txn.gtid import BranchName, cluster_tag
 from coordlib.txn.resources import statements
-from coordlib.txn.resources.common import ResourceBusy
+from coordlib.txn.resources.common import ResourceBusy, run
 from coordlib.txn.resources.postgresql import AsyncPostgreSQLBranch, PostgreSQL, PostgreSQLBranch
 from tests.unit.txn.conftest import Names
 
@@ -193,14 +193,14 @@ def test_a_branch_sets_its_timeouts_in_one_message(
     """With an unknown version of the driver it takes two messages. The behaviour is the same."""
     _begin(orders, names).rollback()  # the connection's facts are cached now
     messages: list[str] = []
-    exchange = statements.exchange
+    exchange_gen = statements.exchange_gen
 
     def noted(connection: psycopg.Connection[Any], sql: str) -> Any:
         messages.append(sql)
-        return exchange(connection, sql)
+        return exchange_gen(connection, sql)
 
     monkeypatch.setattr(statements, "_HAS_START_COMMAND", is_known)
-    monkeypatch.setattr(statements, "exchange", noted)
+    monkeypatch.setattr(statements, "exchange_gen", noted)
     branch = _begin(orders, names)
     connection, session = branch.connection, branch.connection.pgconn
     (first,) = messages
@@ -500,32 +500,17 @@ class _Cut:
         is_done: bool,
     ) -> None:
         connection, pid = branch.connection, _backend(branch)
-        exchange, tpc_commit = statements.exchange, connection.tpc_commit
-
-        def cut() -> None:
-            look.execute("SELECT pg_terminate_backend(%s, 10000)", (pid,))
+        exchange_gen = statements.exchange_gen
 
         def exchanged(where: psycopg.Connection[Any], sql: str) -> Any:
             if where is not connection or not sql.startswith(at):
-                return exchange(where, sql)
+                return (yield from exchange_gen(where, sql))
             if is_done:
-                exchange(where, sql)
-            cut()
-            return exchange(where, "SELECT 1" if is_done else sql)
+                yield from exchange_gen(where, sql)
+            look.execute("SELECT pg_terminate_backend(%s, 10000)", (pid,))
+            return (yield from exchange_gen(where, "SELECT 1" if is_done else sql))
 
-        def committed() -> None:
-            if is_done:
-                tpc_commit()
-            cut()
-            if is_done:
-                connection.execute("SELECT 1")
-            else:
-                tpc_commit()
-
-        if at == "COMMIT":
-            monkeypatch.setattr(connection, "tpc_commit", committed)
-        else:
-            monkeypatch.setattr(statements, "exchange", exchanged)
+        monkeypatch.setattr(statements, "exchange_gen", exchanged)
 
 
 def test_a_one_phase_commit_with_an_unknown_outcome(
@@ -567,12 +552,34 @@ def test_ctrl_c_leaves_a_connection_in_a_known_state(
     branch = _begin(orders, names)
     monkeypatch.setattr(statements, "_wait", interrupted)
     with pytest.raises(KeyboardInterrupt):
-        statements.exchange(branch.connection, "SELECT pg_sleep(600)")
+        run(statements.exchange_gen(branch.connection, "SELECT pg_sleep(600)"))
     status = branch.connection.info.transaction_status
     assert status is (TransactionStatus.INERROR if times == 1 else TransactionStatus.UNKNOWN)
     assert branch.connection.closed == (times == 2)
     with pytest.raises(BranchFailed):
         branch.prepare()
+
+
+def test_a_commit_whose_answer_was_not_read_is_repeated(
+    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
+) -> None:
+    """An interrupt has come between two stages. The branch must connect anew, so it has no stages."""
+    branch = _written(orders, names)
+    branch.prepare()
+    stages = branch.in_stages("commit")
+    assert stages is not None
+    next(stages)
+    with pytest.raises(KeyboardInterrupt):
+        stages.throw(KeyboardInterrupt)
+    assert branch.in_stages("commit") is None
+    _until_free(branch.commit)
+    assert _rows(look) == ["a"]
+
+
+def _until_free(work: Callable[[], None]) -> None:
+    while True:
+        with contextlib.suppress(ResourceBusy):  # the server still works on it
+            return work()
 
 
 def _is_active(look: psycopg.Connection[Any], backend_pid: int) -> bool:

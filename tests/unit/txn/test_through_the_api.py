@@ -6,8 +6,10 @@ import asyncio
 import contextlib
 import logging
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +26,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 import coordlib
 from coordlib.errors import ConfigError, FlavourError, ResourceNotTwoPhase, TransactionAborted, UsageError
 from coordlib.testing.databases import MariaDBServer, PostgreSQLServer
+from coordlib.txn.resources import statements
 from coordlib.txn.resources.mariadb import MariaDB
 from coordlib.txn.resources.postgresql import PostgreSQL
 from coordlib.txn.resources.sqlalchemy import SQLAlchemy
@@ -115,6 +118,48 @@ def test_each_kind_of_transaction_and_its_log_entries(
         stock["d"] = 1
     assert (counters["log_entries"], counters["two_phase"]) == (1, 1)
     assert (pg_names(conninfo), maria_names(options), stock["d"]) == (["a", "c", "d"], ["b", "d"], 1)
+
+
+@pytest.mark.parametrize("kind", ["psycopg", "sqlalchemy"])
+@pytest.mark.parametrize("writes", [True, False])
+def test_one_thread_sends_each_phase_to_all_servers_before_it_waits(
+    cluster: coordlib.Cluster, conninfo: str, monkeypatch: pytest.MonkeyPatch, kind: str, writes: bool
+) -> None:
+    """A branch costs four messages, or three if it only reads."""
+    engine = create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(conninfo))
+    steps: list[str] = []
+    exchange_gen, caller = statements.exchange_gen, threading.current_thread()
+
+    def noted(connection: Any, sql: str) -> Any:
+        if threading.current_thread() is not caller:
+            return (yield from exchange_gen(connection, sql))
+        steps.append(sql.split()[0])
+        answer = yield from exchange_gen(connection, sql)
+        steps.append("answer")
+        return answer
+
+    with contextlib.ExitStack() as stack:
+        stack.callback(engine.dispose)
+        make: Any = partial(PostgreSQL, conninfo=conninfo)
+        if kind == "sqlalchemy":
+            make = partial(SQLAlchemy, engine=engine)
+        resources = [make(name, is_durable=False) for name in "ab"]
+        for resource in resources:
+            stack.callback(resource.close)
+            cluster.resource(resource)
+        monkeypatch.setattr(statements, "exchange_gen", noted)
+        with cluster.transaction(timeout=60) as tx:
+            for resource in resources:
+                sql = f"INSERT INTO api_row VALUES ('{resource.name}')" if writes else "SELECT 1"
+                tx.enlist(resource).execute(text(sql) if kind == "sqlalchemy" else sql)
+        cluster.close()
+    vote = "PREPARE" if writes else "COMMIT"
+    assert steps == [
+        *["BEGIN;", "answer"] * 2,
+        *["SELECT", "SELECT", "answer", vote, "answer", vote, "answer", "answer"],
+        *["COMMIT", "COMMIT", "answer", "answer"] * writes,
+    ]
+    assert pg_names(conninfo) == ["a", "b"] * writes
 
 
 def test_an_async_service_enlists_databases(conninfo: str, caplog: pytest.LogCaptureFixture) -> None:

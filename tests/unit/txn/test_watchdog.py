@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import psycopg
@@ -15,13 +14,12 @@ import pytest
 
 from coordlib.txn.branches import BranchFailed, Vote
 from coordlib.txn.resources import watchdog as module
-from coordlib.txn.resources.common import ResourceBusy
 from coordlib.txn.resources.mariadb import MariaDB
 from coordlib.txn.resources.postgresql import PostgreSQL
 from coordlib.txn.resources.watchdog import Watchdog
 from tests.forking import in_child
 from tests.unit.txn.conftest import Clock, Names, stopped
-from tests.unit.txn.test_postgresql import _backend, _rows, _written, look, orders
+from tests.unit.txn.test_postgresql import _backend, _rows, _until_free, _written, look, orders
 
 __all__ = ["look", "orders"]
 
@@ -104,12 +102,6 @@ def test_a_server_that_hangs_after_the_vote_is_told_later(
         branch.commit()
     _until_free(branch.commit)
     assert _rows(look) == ["a"]
-
-
-def _until_free(work: Callable[[], None]) -> None:
-    while True:
-        with contextlib.suppress(ResourceBusy):  # the server still works on it
-            return work()
 
 
 def test_connecting_to_a_silent_server_ends_in_time(tmp_path: Any, names: Names) -> None:
