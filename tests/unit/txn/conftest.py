@@ -14,6 +14,7 @@ from typing import TypeVar
 import pytest
 
 from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQLServer, ServerMissing
+from coordlib.txn import commit
 from coordlib.txn.gtid import BranchName, GtidMinter, cluster_tag, node_tag, resource_tag
 from coordlib.txn.resources import watchdog
 from tests.programs import pause
@@ -73,6 +74,13 @@ class Names:
 @pytest.fixture
 def names() -> Names:
     return Names()
+
+
+@pytest.fixture
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The end of a block waits for its services, even if the machine pauses. By default it leaves them to recovery soon."""
+    for name in ("GRACE_MS", "ABORT_MS"):
+        monkeypatch.setattr(commit, name, 30_000)
 
 
 class Clock:

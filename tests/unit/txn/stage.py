@@ -37,10 +37,13 @@ from coordlib.txn.resources.mariadb import MariaDB
 from coordlib.wire.messages import RequestKind
 from tests.fleet import Fleet, Links
 
-__all__ = ["EVERYWHERE", "NOWHERE", "Bounds", "Process", "Stage"]
+__all__ = ["EVERYWHERE", "NOWHERE", "TIMEOUT_SECONDS", "Bounds", "Process", "Stage"]
 
 ROOT: Final = Path(__file__).resolve().parents[3]
-SESSION_TTL_SECONDS: Final = 2.0
+SESSION_TTL_SECONDS: Final = 4.0
+TIMEOUT_SECONDS: Final = 4.0
+"""Of a transaction whose timeout a test waits for. It and the session must outlast a pause of the machine of 2 s."""
+
 SEARCH_EVERY_MS: Final = 500
 """More often than by default, in all processes here: these tests mostly wait for searches."""
 

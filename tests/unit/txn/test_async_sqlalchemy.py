@@ -21,6 +21,8 @@ from coordlib.txn.branches import Finish, Vote
 from coordlib.txn.resources.sqlalchemy import AsyncSQLAlchemy
 from tests.unit.txn.conftest import Names
 
+pytestmark = pytest.mark.usefixtures("patient")
+
 Scenario = Callable[[AsyncCluster, AsyncSQLAlchemy], Awaitable[None]]
 Run = Callable[..., list[str]]
 

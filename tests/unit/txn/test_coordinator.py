@@ -167,8 +167,8 @@ def test_finished_branches_are_forgotten_in_batches(log: Log) -> None:
     decided = [log.commit(("orders", bqual("orders", 1))) for _ in range(600)]
     coordinator = log.cluster._coordinator
     coordinator._thread = threading.current_thread()  # so that no agent starts
-    coordinator._forget_at = FOREVER_MS
     for gtid in decided:
+        coordinator._forget_at = FOREVER_MS  # each batch sets it anew
         coordinator.forget([(gtid, bqual("orders", 1))])
     log.flush()
     assert not any(map(log.pending, decided))

@@ -136,13 +136,18 @@ def test_waiting_for_a_lock_ends_at_the_timeout(database: Database) -> None:
     sql(database.look, "INSERT INTO item VALUES ('a', 1)")
     holder = database.begin()
     sql(holder.connection, "UPDATE item SET amount = 2")
-    database.names.remaining = 0.05
     waiter = database.begin()
+    # Only now does the time run out: with a short timeout, a pause of the machine would end the branch as it begins.
+    if isinstance(database.resource, PostgreSQL):
+        assert sql(waiter.connection, "SHOW statement_timeout") == [("30s",)]
+        sql(waiter.connection, "SET LOCAL statement_timeout = 50")
+    else:
+        assert sql(waiter.connection, "SELECT @@max_statement_time") == [(30,)]
+        sql(waiter.connection, "SET max_statement_time = 0.05")
     with pytest.raises((psycopg.errors.QueryCanceled, pymysql.OperationalError)):
         sql(waiter.connection, "UPDATE item SET amount = 3")
     with pytest.raises(BranchFailed):
         waiter.prepare()
-    database.names.remaining = 30
     holder.rollback()
 
 

@@ -26,6 +26,8 @@ from coordlib.errors import ConfigError, TransactionAborted, UsageError
 from coordlib.txn.branches import Finish
 from coordlib.txn.resources.django import Django
 
+pytestmark = pytest.mark.usefixtures("patient")
+
 Register = Callable[..., Django]
 
 only_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)

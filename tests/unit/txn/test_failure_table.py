@@ -71,7 +71,7 @@ from coordlib.txn.service import RemoteParticipant, Status, decode_service_reply
 from coordlib.txn.transaction import Transaction
 from coordlib.wire.messages import RequestKind
 from tests.unit.txn.failing import shares
-from tests.unit.txn.stage import EVERYWHERE, NOWHERE, SEARCH_EVERY_MS, Bounds, Stage
+from tests.unit.txn.stage import EVERYWHERE, NOWHERE, SEARCH_EVERY_MS, TIMEOUT_SECONDS, Bounds, Stage
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(170)]
 
@@ -121,8 +121,8 @@ def book(stage: Stage, number: str, places: list[str], timeout: float = 30.0) ->
 
 def test_initiator_dies_before_any_prepare(stage: Stage) -> None:
     """Databases roll back when its connections close, the service at the timeout."""
-    stage.transfer("r1", crash="before-prepare", timeout=2.0).died()
-    stage.await_end("r1", NOWHERE, 2.0 + Bounds.look + Bounds.answer)
+    stage.transfer("r1", crash="before-prepare", timeout=TIMEOUT_SECONDS).died()
+    stage.await_end("r1", NOWHERE, TIMEOUT_SECONDS + Bounds.look + Bounds.answer)
 
 
 @pytest.mark.parametrize(
@@ -144,12 +144,12 @@ def test_initiator_dies_before_the_decision(stage: Stage, crash: str, places: li
 
 def test_a_stopped_initiator_is_aborted(stage: Stage) -> None:
     """Prepared participants ask for the outcome, which aborts the transaction. The initiator is told so when it goes on."""
-    initiator = stage.transfer("r3", WITH_MARIADB, pause="before-decide", timeout=3.0)
+    initiator = stage.transfer("r3", WITH_MARIADB, pause="before-decide", timeout=TIMEOUT_SECONDS)
     assert initiator.said() == "waiting"
     initiator.signal(signal.SIGSTOP)
     try:
         # MariaDB ends an idle session, and with it the branch's lock, at the transaction's timeout.
-        stage.await_end("r3", NOWHERE, 3.0 + Bounds.undecided)
+        stage.await_end("r3", NOWHERE, TIMEOUT_SECONDS + Bounds.undecided)
     finally:
         initiator.signal(signal.SIGCONT)
     initiator.go_on()
@@ -171,7 +171,7 @@ def test_initiator_dies_after_the_decision(stage: Stage, places: list[str]) -> N
 def test_service_dies_before_its_vote(stage: Stage) -> None:
     """The transaction is aborted."""
     host = stage.host("host-called")
-    initiator = stage.transfer("r6", timeout=3.0)
+    initiator = stage.transfer("r6", timeout=TIMEOUT_SECONDS)
     host.died()
     assert initiator.said().split()[0] in ("ServiceUnreachable", "aborted")
     stage.await_end("r6", NOWHERE, Bounds.told)
@@ -181,7 +181,7 @@ def test_service_dies_before_its_vote(stage: Stage) -> None:
 def test_service_dies_with_its_vote(stage: Stage) -> None:
     """It has prepared, but its vote is lost: aborted. After its restart it asks, and rolls back."""
     host = stage.host("host-promised")
-    initiator = stage.transfer("r7", timeout=3.0)
+    initiator = stage.transfer("r7", timeout=TIMEOUT_SECONDS)
     host.died()
     assert initiator.said() == "aborted vote-no"
     stage.host()
@@ -442,7 +442,7 @@ def test_the_quorum_is_lost_before_the_decision(stage: Stage, monkeypatch: pytes
     before_the_decision(monkeypatch, outage)
     outcome = "committed"
     try:
-        book(stage, "r14", ["first", "second", "vault"], timeout=1.5)
+        book(stage, "r14", ["first", "second", "vault"], timeout=TIMEOUT_SECONDS)
     except CoordError as error:
         outcome = type(error).__name__
     # Without a quorum nothing is decided, and prepared branches wait.

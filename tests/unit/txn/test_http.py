@@ -28,6 +28,8 @@ from coordlib.testing.databases import PostgreSQLServer
 from coordlib.txn.resources.postgresql import PostgreSQL
 from coordlib.txn.resources.sqlite import SQLite
 
+pytestmark = pytest.mark.usefixtures("patient")
+
 ORIGIN = "http://inventory"
 INSERT = "INSERT INTO http_row VALUES (%s)"
 LONG = 60.0

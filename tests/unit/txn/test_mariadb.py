@@ -315,7 +315,6 @@ def test_a_stopped_process_loses_its_prepared_branch_at_the_timeout(
     options: dict[str, Any], stock: MariaDB, names: Names, look: Connection
 ) -> None:
     """The server ends the session, so that others can finish the branch. The process itself then finds it finished."""
-    names.remaining = 2.0
     branch = _written(stock, names)
     branch.prepare()
     with contextlib.closing(MariaDB("stock", **options)) as elsewhere:
@@ -323,6 +322,8 @@ def test_a_stopped_process_loses_its_prepared_branch_at_the_timeout(
         (found,) = elsewhere.prepared()
         with pytest.raises(ResourceBusy):
             elsewhere.finish(found, True)
+        assert _sql(branch.connection, "SELECT @@wait_timeout") == ((30,),)
+        _sql(branch.connection, "SET wait_timeout = 1")  # the time passes
         assert _until_detached(lambda: elsewhere.finish(found, True)) is Finish.DONE
     assert _rows(look) == ["a"]
     with pytest.raises(pymysql.OperationalError):

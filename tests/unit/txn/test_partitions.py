@@ -14,7 +14,7 @@ import pytest
 from coordlib.api.transactions import coordinator
 from coordlib.testing.databases import PostgreSQLServer
 from tests.fleet import Links
-from tests.unit.txn.stage import EVERYWHERE, NOWHERE, SEARCH_EVERY_MS, Bounds, Process, Stage
+from tests.unit.txn.stage import EVERYWHERE, NOWHERE, SEARCH_EVERY_MS, TIMEOUT_SECONDS, Bounds, Process, Stage
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(170)]
 
@@ -57,12 +57,11 @@ def waiting(
 
 def test_a_vote_never_comes(stage: Stage, links: Links) -> None:
     """A database has prepared, but its vote is lost. The others wait until the timeout, no longer."""
-    timeout = 3.0
-    initiator = waiting(stage, "p0", pause="before-prepare", timeout=timeout)
+    initiator = waiting(stage, "p0", pause="before-prepare", timeout=TIMEOUT_SECONDS)
     links.cut([("second", "initiator")])
     initiator.go_on()
     stage.until(lambda: links.kept_bytes("second", "initiator"), Bounds.answer)
-    stage.await_end("p0", NOWHERE, timeout + Bounds.decided)
+    stage.await_end("p0", NOWHERE, TIMEOUT_SECONDS + Bounds.decided)
     links.heal()
     assert initiator.said() == "aborted vote-no"
     stage.rest(initiator)
@@ -100,7 +99,7 @@ def test_the_reply_to_the_decision_is_lost(stage: Stage, links: Links, is_killed
 
 def test_no_reply_comes_in_time(stage: Stage, links: Links) -> None:
     """The initiator raises TransactionOutcomeUnknown with the gtid, by which the outcome can be found."""
-    initiator = waiting(stage, "p3", timeout=2.0)
+    initiator = waiting(stage, "p3", timeout=TIMEOUT_SECONDS)
     links.cut([(member, "initiator") for member in MEMBERS])
     initiator.go_on()
     error, gtid = initiator.said().split()
@@ -145,7 +144,7 @@ def test_database_is_cut_off_from_the_initiator_after_the_decision(
 ) -> None:
     """Another process commits the branch; or it has committed, and only the reply is lost."""
     number = f"p7-{direction}"
-    initiator = waiting(stage, number, pause="after-decide", timeout=2.0)
+    initiator = waiting(stage, number, pause="after-decide", timeout=TIMEOUT_SECONDS)
     link = ("initiator", "second") if direction == "request" else ("second", "initiator")
     links.cut([link])
     initiator.go_on()

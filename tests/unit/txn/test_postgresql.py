@@ -276,9 +276,10 @@ def test_a_stalled_application_loses_its_locks_at_the_timeout(
 ) -> None:
     """The server ends the session, and the branch votes NO."""
     look.execute("INSERT INTO account VALUES ('a', 1)")
-    names.remaining = 0.05
     branch = _begin(orders, names)
     branch.connection.execute("SELECT * FROM account FOR UPDATE")
+    assert _one(branch.connection, "SHOW idle_in_transaction_session_timeout") == "30s"
+    branch.connection.execute("SET LOCAL idle_in_transaction_session_timeout = 50")  # the time passes
     look.execute("UPDATE account SET amount = 2")  # waits until the lock is free
     with pytest.raises(BranchFailed):
         branch.prepare()

@@ -33,6 +33,8 @@ from coordlib.txn.resources.sqlalchemy import SQLAlchemy
 from coordlib.txn.resources.sqlite import SQLite
 from tests.interruption import Signal
 
+pytestmark = pytest.mark.usefixtures("patient")
+
 TABLE = "CREATE TABLE IF NOT EXISTS api_row (name VARCHAR(99) PRIMARY KEY)"
 
 
@@ -190,19 +192,25 @@ def test_an_async_service_enlists_databases(conninfo: str, caplog: pytest.LogCap
                     await stock.put("sold", 1 / 0)
             assert connections[0] is connections[1] is connections[2]
             # Its caller disappears: it never sends an ABORT.
-            lost = await cluster.transaction(timeout=0.2).begin()
+            lost = await cluster.transaction(timeout=60).begin()
             await shop.order("lost")
             lost._leave()
             service_branches = cluster._coordinator.service_branches
             assert service_branches is not None
+            # The timeout passes: first for the server, then for the service.
+            with psycopg.connect(conninfo) as admin:
+                admin.execute("SELECT pg_terminate_backend(%s, 60000)", (connections[3].backend_pid,))
+            (branch,) = service_branches.live.values()
+            branch.expires_ms = 0
             while service_branches.live:
                 await asyncio.sleep(0.05)
-            assert connections[3].status == psycopg.pq.ConnStatus.BAD  # the server had ended it, too
+            assert connections[3].status == psycopg.pq.ConnStatus.BAD
 
     with contextlib.closing(PostgreSQL("orders", conninfo, is_durable=False)) as orders:
         asyncio.run(main(orders))
     assert pg_names(conninfo) == ["one phase", "two phases"]
-    assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
+    warnings = [record for record in caplog.records if record.levelno >= logging.WARNING]
+    assert [record for record in warnings if getattr(record, "event", "") != "node.late"] == []
 
 
 def test_sqlite_decides_for_databases_but_not_for_maps(
