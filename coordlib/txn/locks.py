@@ -65,7 +65,7 @@ def loss_of(locks: Sequence[HeldLock]) -> CoordError | None:
 
 def pin_gen(
     gtid: bytes, branches: Sequence[BranchKey], locks: Sequence[HeldLock], deadline_ms: int
-) -> OpGen[CoordError | None]:
+) -> OpGen[Exception | None]:
     """Let prepared branches pin these locks. Returns the error if that has failed, or may have."""
     by_shard: dict[int | None, list[tuple[bytes, int]]] = {}
     for lock in locks:
