@@ -18,14 +18,18 @@ from coordlib.cli.app import _parser
 
 DOCS = Path(__file__).parent
 TITLES = {
-    "async_cluster": "Cluster for asyncio",
-    "base": "Revisions and tokens",
-    "eventual": "Eventual maps",
-    "sequential": "Sequential maps",
-    "lock_kinds": "Locks of other kinds",
-    "folders": "Observers",
+    "cluster": "Cluster",
+    "locks": "Locks",
+    "maps": "Maps and counters",
+    "transactions": "Transactions and services",
+    "ids": "Ids",
+    "recipes": "Elections and groups",
+    "streams": "Streams and aggregates",
+    "consumers": "Consumers and projections",
+    "admin": "Members",
+    "core": "Codecs and numbers",
 }
-"""For the modules of `coordlib.api` whose name is not a good title."""
+"""Each part of `coordlib.api` has one page. They come in this order."""
 PACKAGES = ("coordlib.ids", "coordlib.testing", "coordlib.txn.resources")
 
 
@@ -56,13 +60,12 @@ def _api_pages() -> Iterator[tuple[str, str]]:
         blocks = [f"::: {module}.{name}" for name in names]
         return f"reference/{title.lower().replace(' ', '-')}.md", "\n\n".join([f"# {title}", *blocks])
 
-    titles = {
-        module: TITLES.get(module, module.replace("_", " ").capitalize()) for module in coordlib._MODULES
-    }
-    for module in sorted(titles, key=lambda module: ("cluster" not in module, titles[module])):
-        names = coordlib._MODULES[module].split()
-        names = sorted(names, key=lambda name: (name.startswith("Async"), f"Async{name}" not in names))
-        yield page(titles[module], "coordlib", names)
+    parts: dict[str, list[str]] = {part: [] for part in TITLES}
+    for module, text in coordlib._MODULES.items():
+        parts[module.partition(".")[0]] += text.split()
+    for part, names in parts.items():
+        names.sort(key=lambda name: (name.startswith("Async"), f"Async{name}" not in names, len(name)))
+        yield page(TITLES[part], "coordlib", names)
     yield (
         "reference/errors.md",
         "# Errors\n\n::: coordlib.errors\n    options: "
