@@ -18,7 +18,6 @@ A change of a number in KINDS, of the order of fields or of their types breaks p
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from operator import itemgetter
 from typing import Any, TypeAlias, get_args, get_origin, get_type_hints
 
 import cbor2
@@ -199,12 +198,16 @@ _Convert: TypeAlias = Callable[[Any], Any]
 _DecodeFields: TypeAlias = Callable[[list[Any]], Any]
 
 
+def _too_long(where: str, value: str | bytes, limit: int) -> MalformedMessage:
+    return MalformedMessage(f"{where}: {len(value)} long, the limit is {limit}")
+
+
 def _bounded(where: str, limit: int) -> _Convert:
     """Return a check of the length of bytes or str."""
 
     def check(value: Any) -> Any:
         if len(value) > limit:
-            raise MalformedMessage(f"{where}: {len(value)} long, the limit is {limit}")
+            raise _too_long(where, value, limit)
         return value
 
     return check
@@ -214,37 +217,34 @@ def _compile_record(cls: type[Any]) -> _DecodeFields:
     """
     Compile the decoder of one NamedTuple: from a list of raw fields to an instance.
 
-    It compares the types of all fields at once, then the smallest and largest of all integers. Only bytes,
-    str and nested fields cost a call each.
+    It compares the types of all fields at once. Only nested fields cost a call each.
     """
     hints = get_type_hints(cls)
-    names: tuple[str, ...] = cls._fields
+    label = cls.__name__
     signature: list[type] = []
     int_positions: list[int] = []
+    limits: list[tuple[int, int]] = []
     converts: list[tuple[int, _Convert]] = []
-    for position, name in enumerate(names):
-        raw_type, convert = _compile_field(cls.__name__, name, hints[name])
+    for position, name in enumerate(cls._fields):
+        raw_type, convert = _compile_field(label, name, hints[name])
         signature.append(raw_type)
         if raw_type is int:
             int_positions.append(position)
-        if convert is not None:
+        elif raw_type in (str, bytes):
+            limits.append((position, LIMITS[label, name]))
+        elif convert is not None:
             converts.append((position, convert))
-    # min() and max() need two values, so a single position is given twice.
-    numbers = (
-        itemgetter(*(int_positions * 2 if len(int_positions) == 1 else int_positions))
-        if int_positions
-        else None
-    )
-    label = cls.__name__
     new = tuple.__new__
 
     def decode_record(values: list[Any]) -> Any:
-        if list(map(type, values)) != signature:
+        if [*map(type, values)] != signature:
             raise MalformedMessage(f"{label}: fields of the wrong number or type")
-        if numbers is not None:
-            ints = numbers(values)
-            if min(ints) < 0 or max(ints) > INT_MAX:
+        for position in int_positions:
+            if not 0 <= values[position] <= INT_MAX:
                 raise MalformedMessage(f"{label}: integer out of range")
+        for position, limit in limits:
+            if len(values[position]) > limit:
+                raise _too_long(f"{label}.{cls._fields[position]}", values[position], limit)
         for position, convert in converts:
             values[position] = convert(values[position])
         return new(cls, values)
@@ -311,7 +311,6 @@ def _compile_pair(owner: str, name: str, parts: tuple[Any, ...]) -> _Convert:
 _ENTRIES_MAX = LIMITS["AppendEntries", "entries"]
 _ENTRY_DATA_MAX = LIMITS["Entry", "data"]
 _APPEND_SIGNATURE: list[type] = [int, int, int, int, int, list]
-_ENTRY_SIGNATURE: list[type] = [int, int, bytes]
 _ENTRY_KIND_MAX = 255
 
 
@@ -334,13 +333,15 @@ def _decode_append_entries(values: list[Any]) -> AppendEntries:
     append = entries.append
     new = tuple.__new__
     for raw in raw_entries:
-        if type(raw) is not list or list(map(type, raw)) != _ENTRY_SIGNATURE:
-            raise MalformedMessage("Entry: fields of the wrong number or type")
+        if type(raw) is not list or len(raw) != 3:
+            raise MalformedMessage("Entry: not an array of three fields")
         entry_term, kind, data = raw
+        if type(entry_term) is not int or type(kind) is not int or type(data) is not bytes:
+            raise MalformedMessage("Entry: fields of the wrong type")
         if not 0 <= entry_term <= INT_MAX or not 0 <= kind <= _ENTRY_KIND_MAX:
             raise MalformedMessage("Entry: integer out of range")
         if len(data) > _ENTRY_DATA_MAX:
-            raise MalformedMessage(f"Entry.data: {len(data)} long, the limit is {_ENTRY_DATA_MAX}")
+            raise _too_long("Entry.data", data, _ENTRY_DATA_MAX)
         index += 1
         append(new(Entry, (entry_term, index, kind, data)))
     return new(AppendEntries, (term, prev_index, prev_term, commit, round_, tuple(entries)))
