@@ -69,7 +69,8 @@ class Leader:
         self._lease = Lease(config.lease_ticks)
         self._heartbeat_at = now + config.heartbeat_ticks
         self._quorum_check_at: int | None = None  # counts from the first tick
-        self._notice_at = 0  # followers are told `_notice_index` then; 0: no notice is due
+        # Followers are told `_notice_index` then. 0: no notice is due. None: it counts from the next tick.
+        self._notice_at: int | None = 0
         self._notice_index = 0
         self._batch_at = 0  # entries that wait for a spare follower leave then; 0: none wait
         self.transfer_target = ""
@@ -207,7 +208,7 @@ class Leader:
         elif progress.commit_sent < log.commit_index:
             if progress.wants_commits:
                 self._send_commit(progress)
-            elif not self._notice_at:
+            elif self._notice_at == 0:
                 self._arm_notice()
         if self.transfer_target == sender and index == log.last_index:
             self._send_timeout_now()
@@ -284,7 +285,7 @@ class Leader:
         for progress in tracker.peers:
             if progress.wants_commits:
                 self._send_commit(progress)
-            elif not self._notice_at:
+            elif self._notice_at == 0:
                 self._arm_notice()
         # A leader leads its own removal to the end (Thesis §4.2.2).
         if not tracker.own.is_voter and log.configuration_index <= index:
@@ -298,7 +299,8 @@ class Leader:
     def _arm_notice(self) -> None:
         """Make sure that all followers hear of the present commit index before long."""
         self._notice_index = self._log.commit_index
-        self._notice_at = self._now + self._config.commit_notice_ticks
+        # The last tick may be long ago. Counted from there, the notices would leave at once, before the caller's reply.
+        self._notice_at = None
         if not self._config.commit_notice_ticks:
             self._send_notices()
 
@@ -477,6 +479,8 @@ class Leader:
                     self.is_send_due = True
         if self._notice_at and now >= self._notice_at:
             self._send_notices()
+        if self._notice_at is None:
+            self._notice_at = now + config.commit_notice_ticks
         if self._batch_at and now >= self._batch_at:
             self._batch_at = 0
             self.is_send_due = True
@@ -506,7 +510,7 @@ class Leader:
     def deadline(self) -> int:
         """When `tick` has something to do."""
         is_lease_due = self._config.reads_by_lease and self._reads.waiting and self.is_open
-        if self._quorum_check_at is None or is_lease_due:
+        if self._quorum_check_at is None or self._notice_at is None or is_lease_due:
             return self._now
         deadline = self._quorum_check_at
         if self.tracker.peers:

@@ -454,6 +454,8 @@ def test_a_commit_waits_a_little_for_an_entry_to_ride_on() -> None:
         for name in "bc":
             acknowledge(node, name, node.last_index)
         assert [m for _, m in drain(node) if isinstance(m, Heartbeat)] == []
+    node.tick(node.now + 20)  # the commits came long after the last tick
+    assert drain(node) == []
     assert node.deadline == node.now + 5
     node.tick(node.now + 5)
     told = [(to, m.commit) for to, m in drain(node) if isinstance(m, Heartbeat)]
