@@ -137,6 +137,7 @@ class LeaderInfo(NamedTuple):
     leader: str  # "": unknown
     endpoints: tuple[tuple[str, str], ...]  # (node id, endpoint) of every member
     cluster_uuid: bytes  # empty: the sender is not in a cluster yet
+    has_few_clients: bool = False  # if the sender leads, the client may send its local queries there
 
 
 class ClientInfo(NamedTuple):

@@ -109,6 +109,7 @@ class ClientKernel:
         self._detour_until = _NEVER
         self._up: dict[str, None] = {}  # connected members, oldest connection first
         self._leader = ""
+        self._leader_with_room = ""  # the leader, if it has said that it has few clients
         self._term = 0
         self.wanted_endpoints: dict[str, str] = {}
         self.are_endpoints_current = False
@@ -145,7 +146,7 @@ class ClientKernel:
             self._introduce(name)
 
     def _choose(self, now: int) -> None:
-        self.local.choose(self._up, self._leader, self.nearest, now)
+        self.local.choose(self._up, self._leader, self.nearest or self._leader_with_room, now)
 
     def _introduce(self, name: str) -> None:
         is_nearest = self._wants_session and name == self.nearest
@@ -210,6 +211,7 @@ class ClientKernel:
                 self._is_leaderless = not any(self.leaders_named.values())
                 if message.leader == name and message.term >= self._term:
                     self.wanted_endpoints, self.are_endpoints_current = dict(message.endpoints), True
+                    self._leader_with_room = name if message.has_few_clients else ""
                 elif message.term > self._term or self._leader not in self._up:
                     # Otherwise the leader tells its list. That of a follower may still have former members.
                     self.wanted_endpoints |= dict(message.endpoints)
@@ -221,7 +223,7 @@ class ClientKernel:
                     # What was sent to the last leader may be lost. The sender can pass it on: it knows the new one.
                     self._term, self._leader = message.term, message.leader
                     self._route(message.leader if message.leader in self._up else name, now)
-                    self._choose(now)
+                self._choose(now)
             elif isinstance(message, LocalReply):
                 self.local.receive(name, message, now)
             elif isinstance(message, StatusReply):

@@ -41,8 +41,8 @@ class LocalClient:
     """
     The local queries of this process's application.
 
-    It asks one member and stays with it: that of its own host, or else a follower, and not the same in each process. If
-    that member cannot tell, is silent or gone, it asks all open queries of another one.
+    It asks one member and stays with it: that of its own host, or else a leader that has few clients, or else a follower, and
+    not the same in each process. If that member cannot tell, is silent or gone, it asks all open queries of another one.
 
     Args:
         out: Takes the requests that have ended.
@@ -63,7 +63,7 @@ class LocalClient:
         self.pending_count = 0
         self._members: list[str] = []
         self.member: str | None = None
-        self._leader = self._nearest = ""
+        self._leader = self._preferred = ""
         self._choice = choice
         self._number = 0
         self._asked: dict[int, _Asked] = {}
@@ -119,18 +119,21 @@ class LocalClient:
 
     # -- the member that is asked
 
-    def choose(self, members: Collection[str], leader: str, nearest: str, now: int) -> None:
-        """Note which members can be reached, who leads, and which member is on this host."""
+    def choose(self, members: Collection[str], leader: str, preferred: str, now: int) -> None:
+        """Note which members can be reached, who leads, and which one to ask if it answers."""
         has_more = len(members) > len(self._members)
-        is_nearest_new = nearest in members and (nearest not in self._members or nearest != self._nearest)
-        self._members, self._leader, self._nearest = list(members), leader, nearest
-        if is_nearest_new:
-            self.member = nearest
+        chose_blindly = not self._leader and not preferred  # before it knew who leads
+        is_preferred_new = preferred in members and (
+            preferred not in self._members or preferred != self._preferred
+        )
+        self._members, self._leader, self._preferred = list(members), leader, preferred
+        if is_preferred_new:
+            self.member = preferred
             self.ask_again(now)
         elif self.member not in members:
             self.member = None
             self._leave(now)
-        elif has_more and self.member == leader != nearest:
+        elif (has_more or chose_blindly) and self.member == leader != preferred:
             self._leave(now)
 
     def _leave(self, now: int) -> bool:

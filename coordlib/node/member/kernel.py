@@ -82,6 +82,9 @@ STATUS_EVERY_MS: Final = 1000
 REPLIES_SIZE_BYTES_MAX: Final = 2 * 1024 * 1024
 """Of the replies in one message. Others go into the next message."""
 
+FEW_CLIENTS_MAX: Final = 16
+"""A leader serves the watches of so many clients, one hop sooner than a follower. More of them would delay its writes."""
+
 _NEVER: Final = 1 << 62
 
 
@@ -523,7 +526,8 @@ class MemberKernel:
             record for record in self.membership.records.values() if record.disk_id or not record.since
         ]
         endpoints = tuple((record.name, self.membership.endpoints[record.name]) for record in records)
-        return LeaderInfo(self.log.term, self.log.leader, endpoints, self.cluster_uuid)
+        has_few_clients = len(self._clients) <= FEW_CLIENTS_MAX
+        return LeaderInfo(self.log.term, self.log.leader, endpoints, self.cluster_uuid, has_few_clients)
 
     # -- for calls between applications --------------------------------------------------------------------
 

@@ -135,6 +135,20 @@ def test_a_client_goes_around_a_silent_leader_and_returns_later(world: World) ->
     assert world.run(DETOUR_MS, lambda: client.kernel.session.leader == leader.name)
 
 
+def test_a_leader_serves_the_watches_of_its_first_clients_only(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader = leader_of(world)
+    monkeypatch.setattr("coordlib.node.member.kernel.FEW_CLIENTS_MAX", len(leader.kernel._clients) + 1)
+    asked = []
+    for name in ("c1", "c2"):
+        client = world.start_client(name, list(world.members.values()))
+        world.run(1000)
+        asked.append(client.kernel.local.member)
+    assert asked[0] == leader.name
+    assert asked[1] not in (None, leader.name)
+
+
 def test_a_wait_for_a_lock_is_no_silence(world: World) -> None:
     holder, waiter = world.start_client("c1"), world.start_client("c2")
     run(holder, _LockBase(holder, "door")._acquire_gen(5))
