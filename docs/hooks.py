@@ -64,7 +64,7 @@ def _api_pages() -> Iterator[tuple[str, str]]:
     for module, text in coordlib._MODULES.items():
         parts[module.partition(".")[0]] += text.split()
     for part, names in parts.items():
-        names.sort(key=lambda name: (name.startswith("Async"), f"Async{name}" not in names, len(name)))
+        names.sort(key=lambda name: ("Async" in name, name not in TITLES[part], f"Async{name}" not in names))
         yield page(TITLES[part], "coordlib", names)
     yield (
         "reference/errors.md",
