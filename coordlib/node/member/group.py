@@ -163,9 +163,12 @@ class ConsensusGroup:
     @property
     def deadline(self) -> int:
         """When `tick` must be called at the latest."""
-        if self._has_garbage or (self.log.committed and self.service.term):
+        service = self.service
+        if self._has_garbage or (self.log.committed and service.term):
             return 0
-        return min(self._apply_at, self.service.next_expiry, self.service.next_tidy, self.local.next_ms)
+        return min(
+            self._apply_at, service.next_expiry, service.next_tidy, service.next_round, self.local.next_ms
+        )
 
     def tick(self, now: int) -> None:
         """End silent sessions, save a snapshot when the log has grown long, and free old state. All in small steps."""
@@ -175,6 +178,8 @@ class ConsensusGroup:
             self.service.expire_sessions(now, stalled_ms)
         if now >= self.service.next_tidy:
             self.service.tidy(now)
+        if now >= self.service.next_round:
+            self.service.confirm_keep_alives(now)
         if now >= self.local.next_ms:
             self.local.tick(now)
         # A large state is not saved for a small log: the log may grow to the size of the last snapshot.

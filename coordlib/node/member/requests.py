@@ -49,6 +49,12 @@ STALL_MS: Final = 1000
 EXPIRE_AGAIN_MS: Final = 50
 """When to try again, if the end of sessions could not be logged."""
 
+KEEP_ALIVE_ROUND_MS: Final = 100
+"""Keep-alives share one quorum round in this time, or in a hundredth of their TTL. So a fleet costs the followers little."""
+
+SESSIONS_PER_MS: Final = 32
+"""A look at all sessions is followed by a pause of 1 ms for so many. Otherwise a fleet that falls silent occupies the leader."""
+
 _OPERATIONS: Final = (RequestKind.TRANSFER, RequestKind.BACKUP)
 _READS: Final = (RequestKind.QUERY, RequestKind.WAIT, RequestKind.KEEP_ALIVE, *_OPERATIONS)
 _NEVER: Final = 1 << 62
@@ -84,6 +90,7 @@ class RequestService:
         term: In which this member leads; 0: it follows.
         next_expiry: When `expire_sessions` must be called at the latest.
         next_tidy: The same for `tidy`.
+        next_round: The same for `confirm_keep_alives`.
         check_known: Refuses a command that other members cannot apply.
         operate: Answers a request of an operator, when the leadership is confirmed.
     """
@@ -117,6 +124,9 @@ class RequestService:
         # Reads.
         self._reads_asked = 0  # leadership is being confirmed for so many
         self._reads: list[tuple[int, _Read]] = []  # confirmed; wait until this index is applied
+        self._keep_alives: list[_Read] = []  # wait for their round; they count in `_reads_asked`
+        self._round_ms = -_NEVER  # when the last round for keep-alives began
+        self.next_round = _NEVER
         # Session -> sequence -> requests that wait, by id. A client that asks again, on another route, replaces its request.
         self._waits: dict[int, dict[int, dict[int, _Read]]] = {}
         self._waits_count = 0
@@ -153,7 +163,7 @@ class RequestService:
         for proposed in self._proposed.values():
             for source, request_id in proposed.askers:
                 self._reply(source, request_id, ReplyStatus.UNKNOWN, hint)
-        waiting = [*self._held, *(read for _, read in self._reads)]
+        waiting = [*self._held, *self._keep_alives, *(read for _, read in self._reads)]
         for keep_alives in (*self._expiring.values(), *(waits for _, waits in self._clearing.values())):
             waiting += keep_alives
         for waits in self._waits.values():
@@ -300,8 +310,11 @@ class RequestService:
             # The end of the session is in the log. An answer now would promise what may not be true.
             self._expiring[session].append(_Read(source, request))
             return
+        pause_ms = 0
         if session in self._deadlines:
-            self._deadlines[session] = now + self._machine.sessions.ttl_ms(session)
+            ttl_ms = self._machine.sessions.ttl_ms(session)
+            self._deadlines[session] = now + ttl_ms
+            pause_ms = min(KEEP_ALIVE_ROUND_MS, ttl_ms // 100)
             self._count_transactions(session, request.body)
             if session in self._checkpointed:
                 # The next leader would start from the remaining time in the log: clear that first.
@@ -312,8 +325,11 @@ class RequestService:
                     self._clearing[session] = entry.index, []
                 self._clearing[session][1].append(_Read(source, request))
                 return
-        # Never by a lease: others rely on this answer for longer than a lease lasts.
-        self._confirm(source, request, by_quorum=True)
+        self._keep_alives.append(_Read(source, request))
+        self._reads_asked += 1
+        self.next_round = min(self.next_round, self._round_ms + pause_ms)
+        if now >= self.next_round:
+            self.confirm_keep_alives(now)
 
     def _count_transactions(self, session: int, counts: bytes) -> None:
         """The clients count, because the log has no entry for most aborts, nor for a commit in one database."""
@@ -325,9 +341,21 @@ class RequestService:
             interval_ms = max(1, interval_ms)
             self.transaction_rates[session] = commits * 60_000 // interval_ms, aborts * 60_000 // interval_ms
 
-    def _confirm(self, source: Asker, request: WireRequest, *, by_quorum: bool = False) -> None:
+    def confirm_keep_alives(self, now: int) -> None:
+        """Begin one quorum round for all keep-alives that have arrived since the last one."""
+        reads, self._keep_alives = self._keep_alives, []
+        self._round_ms, self.next_round = now, _NEVER
+        for read in reads:
+            try:
+                # Never by a lease: others rely on this answer for longer than a lease lasts.
+                self._log.confirm_read(read, by_quorum=True)
+            except CoordError as error:
+                self._reads_asked -= 1
+                self._failed(read.source, read.request, error, is_confirmed=False)
+
+    def _confirm(self, source: Asker, request: WireRequest) -> None:
         """Answer a request when it is certain that this member still leads."""
-        self._log.confirm_read(_Read(source, request), by_quorum=by_quorum)
+        self._log.confirm_read(_Read(source, request), by_quorum=False)
         self._reads_asked += 1
 
     # -- what the log brings -------------------------------------------------------------------------------
@@ -524,6 +552,7 @@ class RequestService:
                 else:
                     next_look = checkpoint_at
             self.next_expiry = min(self.next_expiry, next_look)
+        self.next_expiry = max(self.next_expiry, now + len(self._deadlines) // SESSIONS_PER_MS)
         if quiet and self.propose_internal(Sessions.checkpoint.encode(quiet), now) is not None:
             self._checkpointed.update(session for session, _ in quiet)
         if not due:

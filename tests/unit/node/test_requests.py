@@ -337,6 +337,45 @@ def test_a_keep_alive_between_a_checkpoint_and_its_application_waits_for_the_cle
     assert leader.replies()[asked].status == ReplyStatus.OK
 
 
+def test_keep_alives_share_a_quorum_round_that_begins_after_they_arrived() -> None:
+    leader = ready_leader()
+    first, *others = [leader.open() for _ in range(4)]
+    alone = leader.keep_alive(first)
+    waiting = [leader.keep_alive(session) for session in others]
+    leader.apply()
+    assert list(leader.replies()) == [alone]
+    assert leader.group.deadline == leader.now + TTL_MS // 100
+    leader.pass_time(TTL_MS // 100)
+    assert leader.replies() == {}
+    leader.commit()
+    assert [id for id, reply in leader.replies().items() if reply.status == ReplyStatus.OK] == waiting
+
+
+@pytest.mark.parametrize("has_noticed", [False, True])
+def test_a_keep_alive_that_waits_for_its_round_goes_to_the_next_leader(has_noticed: bool) -> None:
+    leader = ready_leader()
+    session = leader.open()
+    leader.keep_alive(session)
+    waiting = leader.keep_alive(session)
+    leader.log.elect("n2")
+    if has_noticed:
+        leader.group.take_news(leader.now)
+    leader.pass_time(TTL_MS // 100)
+    assert leader.replies()[waiting] == Reply(waiting, ReplyStatus.NOT_LEADER, b"n2")
+
+
+def test_a_fleet_that_falls_silent_is_logged_in_batches() -> None:
+    leader = ready_leader()
+    for _ in range(320):
+        leader.open()
+        leader.pass_time(1)
+    index = leader.log.last_index
+    while leader.machine.sessions:
+        leader.pass_time(max(1, leader.group.deadline - leader.now))
+        leader.apply()
+    assert leader.log.last_index - index < 200  # of 640, with a checkpoint and an expiry for each
+
+
 def test_a_new_leader_counts_the_whole_ttl_or_what_was_logged() -> None:
     """A session lives at least for its TTL, or for the logged rest of it, under each new leader."""
     leader = ready_leader()
