@@ -22,10 +22,15 @@ _OVERSIZE_SLACK: Final = 64 * 1024
 
 _KEY_SIZE: Final = 32
 
+# A router may have thousands of connections, and pings them so much more rarely. Their other ends ping, too, and each
+# ping says when to give up waiting for more.
+_ROUTER_HEARTBEAT_FACTOR: Final = 5
+
 
 def set_router_options(socket: zmq.Socket[bytes], settings: TransportSettings) -> None:
     """Set all options of an accepting socket except its key. Call it before bind, which reads them."""
-    _set_options(socket, settings, settings.control_queue_frames_max)
+    heartbeat_ms = _ROUTER_HEARTBEAT_FACTOR * settings.heartbeat_interval_ms
+    _set_options(socket, settings, settings.control_queue_frames_max, heartbeat_ms)
     for option, value in (
         (zmq.ROUTER_MANDATORY, 1),  # an error for a reply to an unknown route, instead of silence
         (zmq.ROUTER_HANDOVER, 0),
@@ -46,7 +51,7 @@ def set_dealer_options(
     is_ipv6: bool,
 ) -> None:
     """Set all options of a connecting socket. Call it before connect, which reads them."""
-    _set_options(socket, settings, queue_frames_max)
+    _set_options(socket, settings, queue_frames_max, settings.heartbeat_interval_ms)
     for option, value in (
         (zmq.IMMEDIATE, 1),  # queue nothing before the connection is up
         (zmq.RECONNECT_IVL, settings.reconnect_interval_ms),
@@ -61,16 +66,18 @@ def set_dealer_options(
     socket.setsockopt(zmq.CURVE_SECRETKEY, keys.client_secret)
 
 
-def _set_options(socket: zmq.Socket[bytes], settings: TransportSettings, queue_frames_max: int) -> None:
+def _set_options(
+    socket: zmq.Socket[bytes], settings: TransportSettings, queue_frames_max: int, heartbeat_ms: int
+) -> None:
     for option, value in (
         (zmq.LINGER, 0),
         (zmq.SNDHWM, queue_frames_max),
         (zmq.RCVHWM, settings.control_queue_frames_max),
         (zmq.MAXMSGSIZE, settings.frame_size_bytes_max + _OVERSIZE_SLACK),
         (zmq.HANDSHAKE_IVL, settings.handshake_timeout_ms),
-        (zmq.HEARTBEAT_IVL, settings.heartbeat_interval_ms),
+        (zmq.HEARTBEAT_IVL, heartbeat_ms),
         (zmq.HEARTBEAT_TIMEOUT, settings.heartbeat_timeout_ms),
-        (zmq.HEARTBEAT_TTL, settings.heartbeat_timeout_ms),
+        (zmq.HEARTBEAT_TTL, heartbeat_ms + settings.heartbeat_timeout_ms),
         (zmq.TCP_KEEPALIVE, 1),
         (zmq.TCP_KEEPALIVE_IDLE, 10),
         (zmq.TCP_KEEPALIVE_INTVL, 5),

@@ -80,7 +80,8 @@ _WAIT_SECONDS_MAX: Final = 3600.0
 
 # The largest unfinished message of a connection is the largest frame and this.
 _UNDELIVERED_SLACK: Final = 1024 * 1024
-_FLOOD_CHECK_SECONDS: Final = 0.25
+_FLOOD_CHECK_SECONDS: Final = 0.25  # if the thread is awake anyway
+_FLOOD_CHECK_IDLE_SECONDS: Final = 2.0  # otherwise
 _FLOOD_CHECK_SUSPECT_SECONDS: Final = 0.02
 _FLOOD_CHECKS_MAX: Final = 16
 
@@ -186,7 +187,8 @@ class ZmqTransport:
         self._connections: dict[int, _Connection] = {}
         self._connection_last = 0
         self._names: Names | None = None
-        self._due = 0.0  # time of the next `_run_due_work`
+        self._due = 0.0  # a wait ends then, for `_run_due_work`
+        self._check_at = 0.0  # from then on, that also follows any other wait
         self._raw_connections: dict[int, RawConnection] = {}  # by inode; the one checked longest ago is first
 
         self._router: _Source | None = None
@@ -369,7 +371,7 @@ class ZmqTransport:
                         dirty[source] = None
                         self._drain(source, events)
             now = monotonic()
-            if now >= self._due:
+            if now >= self._due or now >= self._check_at:
                 self._run_due_work(now, events)
             # Return also if all frames were dropped: a flood of bad frames must not block the caller.
             is_full = self._frames_left <= 0 or self._bytes_left <= 0
@@ -451,7 +453,7 @@ class ZmqTransport:
         self._selector.register(waker.fileno, system.POLLIN)
         self._context = zmq.Context(io_threads=1)
         self._context.set(zmq.MAX_SOCKETS, _SOCKETS_MAX)
-        self._due = monotonic() + _FLOOD_CHECK_SECONDS
+        self._due = self._check_at = monotonic() + _FLOOD_CHECK_SECONDS
 
     def _open_source(
         self, source: _SourceT, kind: int, events: int, set_options: Callable[[_Socket], None]
@@ -921,7 +923,7 @@ class ZmqTransport:
     # -- timed work --------------------------------------------------------------------------------
 
     def _run_due_work(self, now: float, events: list[TransportEvent]) -> None:
-        due = now + _FLOOD_CHECK_SECONDS
+        due, self._check_at = now + _FLOOD_CHECK_IDLE_SECONDS, now + _FLOOD_CHECK_SECONDS
         for connection in list(self._connections.values()):
             if connection.has_socket:
                 continue

@@ -26,6 +26,7 @@ __all__ = ["ClientDriver", "Learnt"]
 NO_SESSION: Final = SessionView(0)  # of a client that is still opening its sockets
 START_GRACE_SECONDS: Final = 2.0  # beyond the start timeout, for a node thread that does not answer
 MEMBER_STATUS_SECONDS: Final = 1.0  # `stats` waits so long for the member of this host
+PING_MS_MAX: Final = 5000
 
 
 @dataclass
@@ -62,6 +63,8 @@ class ClientDriver(Driver[ClientKernel]):
         super().__init__(settings.name or f"client-{os.getpid()}-{os.urandom(3).hex()}", settings)
         self.supervisor = supervisor
         self._settings = settings
+        # Each member answers the pings of all clients. A session needs only enough to replace a dead connection in time.
+        self._ping_ms = min(max(self._ping_ms, settings.timing.session_ttl_ms // 5), PING_MS_MAX)
         self._learnt = learnt or Learnt({})
         self._wants_session = wants_session
         self._process = system.identify_process(os.getpid())

@@ -173,6 +173,7 @@ class Driver(Generic[K]):
     clock: Callable[[], int] = staticmethod(monotonic_ms)
     wall_clock: Callable[[], int] = staticmethod(wall_ms)
     _reconnect_ms_max: int
+    _ping_ms = 1000  # the transport probes its connections so often
     _poll_ms_max = 1000
     _busy: str  # why the node thread may be late
 
@@ -368,6 +369,7 @@ class Driver(Generic[K]):
         keys = self._keys.curve if self._needs_keys else ()
         settings = TransportSettings(
             keys=tuple(TransportKeys(*pair) for pair in keys),
+            heartbeat_interval_ms=self._ping_ms,
             reconnect_interval_ms_max=self._reconnect_ms_max,
         )
         self._transport = transport = self._make_transport(settings)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import zmq
 
 from coordlib.errors import ConfigError, StartError
 from coordlib.system import Waker
@@ -25,7 +26,7 @@ from coordlib.transport.base import (
     TransportKeys,
     TransportSettings,
 )
-from coordlib_zmq import ZmqTransport
+from coordlib_zmq import ZmqTransport, options
 from coordlib_zmq.listen import Endpoint as Address
 from coordlib_zmq.listen import parse_endpoint
 from coordlib_zmq.raw import identify
@@ -338,6 +339,16 @@ def test_without_free_descriptors_a_connection_is_retried(
 
 
 # -- waiting ---------------------------------------------------------------------------------------
+
+
+def test_a_route_outlives_the_pause_between_two_pings_of_its_peer() -> None:
+    """Each ping tells the other end how long to wait for more. A router pings rarely, since it may have thousands of peers."""
+    settings = _settings(heartbeat_interval_ms=4000)
+    with zmq.Context() as context, context.socket(zmq.DEALER) as dealer, context.socket(zmq.ROUTER) as router:
+        options.set_dealer_options(dealer, settings, settings.keys[0], queue_frames_max=1, is_ipv6=False)
+        options.set_router_options(router, settings)
+        assert (dealer.heartbeat_ivl, dealer.heartbeat_ttl) == (4000, 7000)
+        assert (router.heartbeat_ivl, router.heartbeat_ttl) == (20_000, 23_000)
 
 
 def test_an_idle_loop_sleeps(server: Endpoint, client: Endpoint) -> None:
