@@ -83,6 +83,9 @@ WIRE_VERSION_MAX: Final = 1
 REKEY_MESSAGES: Final = 2**30
 REKEY_AGE_SECONDS: Final = 3600.0
 
+HALF_OPEN_MAX: Final = 4096  # a whole fleet sends HELLO at once to a member that has restarted
+OPEN_MAX: Final = 32_768  # above `Tuning.clients_max`
+
 NAME_CHARACTERS_MAX: Final = 255
 DISK_ID_SIZE_MAX: Final = 64
 HANDSHAKE_SIZE_MAX: Final = 4096
@@ -576,8 +579,8 @@ class Responder:
         identity: ChannelIdentity,
         *,
         random_bytes: RandomBytes,
-        half_open_max: int = 256,
-        open_max: int = 4096,
+        half_open_max: int = HALF_OPEN_MAX,
+        open_max: int = OPEN_MAX,
     ) -> None:
         _check_identity(identity)
         self._keys = keys

@@ -204,9 +204,12 @@ class ClientKernel:
                 if hint is not None and name in self._up:
                     self._refused(name, hint, now)
             elif isinstance(message, LeaderInfo):
+                is_known = self._cluster_of.get(name) == message.cluster_uuid
                 if not self._note_cluster(name, message.cluster_uuid):
                     return
-                self._introduce(name)
+                # Not again at each election: a new leader has no time for a message of every client.
+                if not is_known or name == self.nearest:
+                    self._introduce(name)
                 self.leaders_named[name] = message.leader
                 self._is_leaderless = not any(self.leaders_named.values())
                 if message.leader == name and message.term >= self._term:

@@ -47,6 +47,9 @@ __all__ = ["Links", "MemberListener", "PeerListener"]
 HELLO_AGAIN_MS: Final = 1000
 """A handshake without an answer is repeated after this time."""
 
+HELLO_AGAIN_MS_MAX: Final = 8000
+"""A client doubles that time up to this one. A new HELLO voids the last, so a busy member would never catch up."""
+
 CLIENTS_NAMED_MAX: Final = 20
 
 _HANDSHAKE_TEXTS: Final = {
@@ -64,7 +67,7 @@ class _Connection:
     """A connection that this node has opened, and keeps open."""
 
     __slots__ = (
-        *("endpoint", "established_ms", "hello_ms", "id", "initiator"),
+        *("endpoint", "established_ms", "hello_ms", "hello_wait_ms", "id", "initiator"),
         *("is_established", "is_named", "is_up", "lane", "name"),
     )
 
@@ -78,6 +81,7 @@ class _Connection:
         self.is_up = False  # the transport is connected
         self.is_established = False  # the handshake is done
         self.hello_ms = 0
+        self.hello_wait_ms = HELLO_AGAIN_MS
         self.established_ms = 0
 
 
@@ -421,6 +425,7 @@ class Links:
     def _start_over(self, connection: _Connection, now: int) -> None:
         """Begin a new handshake. It ends the old session, so the kernel must hear first that the peer is down."""
         self._lost(connection)
+        connection.hello_wait_ms = HELLO_AGAIN_MS
         self._hello(connection, now)
 
     def _hello(self, connection: _Connection, now: int, *, is_rekey: bool = False) -> None:
@@ -436,7 +441,9 @@ class Links:
             if not connection.is_up:
                 continue
             if not connection.is_established:
-                if now - connection.hello_ms >= HELLO_AGAIN_MS:
+                if now - connection.hello_ms >= connection.hello_wait_ms:
+                    if not self._identity.is_member:
+                        connection.hello_wait_ms = min(2 * connection.hello_wait_ms, HELLO_AGAIN_MS_MAX)
                     self._hello(connection, now)
             elif (
                 connection.initiator.needs_rekey((now - connection.established_ms) / 1000)

@@ -279,8 +279,7 @@ class MemberKernel:
             self.profiles.forget(name)
             self.gossip.member_gone(name, self._now)
         self.group.service.log_clock.keep_voters(self.membership.voters)
-        for route in self._clients:
-            self.out.send_client(route, self._leader_info())
+        self._tell_clients()
         if isinstance(self.log, Formation):
             self.log.members_changed()
 
@@ -693,8 +692,12 @@ class MemberKernel:
                 text = f"{leader!r} leads term {term}"
                 out.say(logging.INFO, "leader.changed", text, term=term, leader=leader)
             self._tell_status(now)  # at once: without a quorum's clocks, the leader cannot date anything
+        self._tell_clients()
+
+    def _tell_clients(self) -> None:
+        info = self._leader_info()
         for route in self._clients:
-            out.send_client(route, self._leader_info())
+            self.out.send_client(route, info)
 
     def _send_replies(self) -> None:
         service = self.group.service

@@ -53,7 +53,7 @@ KEEP_ALIVE_ROUND_MS: Final = 100
 """Keep-alives share one quorum round in this time, or in a hundredth of their TTL. So a fleet costs the followers little."""
 
 SESSIONS_PER_MS: Final = 32
-"""A look at all sessions is followed by a pause of 1 ms for so many. Otherwise a fleet that falls silent occupies the leader."""
+"""After a scan of all sessions, the next waits 1 ms for so many. Otherwise a fleet that falls silent occupies the leader."""
 
 _OPERATIONS: Final = (RequestKind.TRANSFER, RequestKind.BACKUP)
 _READS: Final = (RequestKind.QUERY, RequestKind.WAIT, RequestKind.KEEP_ALIVE, *_OPERATIONS)

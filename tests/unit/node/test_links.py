@@ -275,6 +275,26 @@ def test_an_unanswered_hello_is_repeated(bench: Bench) -> None:
     assert 3 <= len(bench.wires.sent) <= 5
 
 
+def test_a_client_gives_a_busy_member_more_time_for_each_hello(bench: Bench) -> None:
+    client = identity("c1", is_member=False)
+    links = Links(cast(Transport, bench.wires), KEYS, client, bench.ears, random_bytes=os.urandom)
+    links.connect("tcp://10.0.0.2:7400", "n2")
+    links.receive([ConnectionUp(1)], 0)
+    repeated = []
+    for second in range(1, 32):
+        bench.wires.sent.clear()
+        links.tick(1000 * second)
+        repeated += [second] * len(bench.wires.sent)
+    assert repeated == [1, 3, 7, 15, 23, 31]
+
+
+def test_a_fleet_may_send_its_hellos_before_any_of_it_goes_on(bench: Bench) -> None:
+    bench.wires.clients_max = 300
+    fleet = {b"%d" % n: bench.greet(b"%d" % n, identity(f"c{n}", is_member=False)) for n in range(300)}
+    assert not any(bench.arrive(route, client.seal(QUERY)) for route, client in fleet.items())
+    assert bench.warnings == []
+
+
 def connected(bench: Bench) -> Responder:
     """Establish a connection to n2 and return its other end."""
     bench.links.connect("tcp://10.0.0.2:7400", "n2")

@@ -343,6 +343,7 @@ def test_keep_alives_share_a_quorum_round_that_begins_after_they_arrived() -> No
     alone = leader.keep_alive(first)
     waiting = [leader.keep_alive(session) for session in others]
     leader.apply()
+    leader.group.tick(leader.now)
     assert list(leader.replies()) == [alone]
     assert leader.group.deadline == leader.now + TTL_MS // 100
     leader.pass_time(TTL_MS // 100)
