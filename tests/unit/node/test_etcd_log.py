@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -363,6 +364,7 @@ def test_the_secret_changes_while_members_run(fleet: Fleet) -> None:
     assert "another secret" in str(fleet.launch(new).fatal)
     for secrets in ((new, old), (new,)):
         before, running = running, fleet.launch(*secrets)
+        fleet.until(partial(before.kernel.can_reach, running.name))
         fleet.do(before, transfer_gen(before.application, running.name))
         assert fleet.get(before) == "confidential"
         fleet.close(before)
