@@ -1,6 +1,6 @@
 """Raft without I/O: one member of one group as a value. This is its manual.
 
-Where to begin: with `RawNode`, which is all that callers use. Its parts own their fields:
+Where to begin: with `rawnode.RawNode`, which is all that callers use. Its parts own their fields:
 
 ============  ============================================================================  ====================
 module        does                                                                          begin with
@@ -53,11 +53,3 @@ docs/internals/divergence.md says where we differ from the paper, and why that i
 Source: Ongaro, Ousterhout, "In Search of an Understandable Consensus Algorithm" (Raft), and Ongaro,
 "Consensus: Bridging Theory and Practice" (Thesis). The shape of the loop is etcd-io/raft's.
 """
-
-from __future__ import annotations
-
-from coordlib.raft.config import RaftConfig
-from coordlib.raft.progress import ProgressState, ProgressView
-from coordlib.raft.rawnode import RawNode, Ready, Role
-
-__all__ = ["ProgressState", "ProgressView", "RaftConfig", "RawNode", "Ready", "Role"]

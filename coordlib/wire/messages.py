@@ -6,8 +6,7 @@ their sender: the authenticated channel knows its node, role and incarnation.
 Wire: the order and meaning of fields is part of the wire format; see docs/internals/formats.md.
 """
 
-from __future__ import annotations
-
+# No `from __future__ import annotations`: each process would compile the annotation of each field at its start.
 from enum import IntEnum
 from struct import Struct
 from typing import Final, NamedTuple, TypeAlias

@@ -14,10 +14,10 @@ from coordlib.api.cluster.base import ClusterBase
 from coordlib.api.cluster.signals import stopped_by_signals
 from coordlib.api.consumers.consumer_groups import AsyncConsumerGroup
 from coordlib.api.consumers.projections import AsyncProjection
-from coordlib.api.core.base import AsyncBlock
+from coordlib.api.core.base import NOT_GIVEN, AsyncBlock
 from coordlib.api.core.codec import Codec
 from coordlib.api.core.routing import shard_for
-from coordlib.api.core.values import NOT_GIVEN, K, V
+from coordlib.api.core.values import K, V
 from coordlib.api.core.write_buffer import enclosing
 from coordlib.api.ids import AsyncIds, Generators
 from coordlib.api.locks.cache import AsyncKeptLock

@@ -24,8 +24,8 @@ from typing import (
 from coordlib import fork
 from coordlib.api.cluster.base import ClusterBase
 from coordlib.api.cluster.signals import stopped_by_signals
+from coordlib.api.core.base import NOT_GIVEN
 from coordlib.api.core.routing import shard_for
-from coordlib.api.core.values import NOT_GIVEN
 from coordlib.api.locks.cache import KeptLock
 from coordlib.api.locks.grants import GrantCallback
 from coordlib.api.locks.kinds import RLock, RWLock, Semaphore

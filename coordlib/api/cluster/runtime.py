@@ -20,9 +20,8 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
 
 from coordlib import fork
-from coordlib.api.core.base import AnyPart, Background, LastingPart, Node, NodeDriver, Part
+from coordlib.api.core.base import NOT_GIVEN, AnyPart, Background, LastingPart, Node, NodeDriver, Part
 from coordlib.api.core.routing import Router, sender
-from coordlib.api.core.values import NOT_GIVEN
 from coordlib.api.locks.grants import Grant, GrantCallbacks
 from coordlib.backoff import backoff
 from coordlib.config import ClientSettings, Timing, milliseconds

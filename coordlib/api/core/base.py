@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, NewType, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Never, NewType, Protocol, TypeVar, cast
 
 from coordlib.config import milliseconds
 from coordlib.errors import CoordError, FlavourError, NoQuorum, Overloaded
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 __all__ = [
     "ABSENT",
     "LOOK_AGAIN_SECONDS",
+    "NOT_GIVEN",
     "Absent",
     "AnyPart",
     "AsyncBlock",
@@ -56,6 +57,15 @@ __all__ = [
 T = TypeVar("T")
 log = logging.getLogger("coordlib")
 LOOK_AGAIN_SECONDS: Final = 0.1
+
+
+class _NotGiven:
+    def __repr__(self) -> str:  # `help()` shows it in signatures
+        return "<not given>"
+
+
+NOT_GIVEN: Never = cast(Never, _NotGiven())
+"""The default of an argument that may have any value, also None."""
 
 
 class Absent:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Generic, cast
+from typing import TYPE_CHECKING, Any, Generic
 
 from coordlib.api.core import versions
 from coordlib.api.core.codec import CANONICAL, Codec, Unfit
@@ -11,7 +11,7 @@ from coordlib.cbor import CBORError
 from coordlib.config import plain_name
 from coordlib.errors import CoordError, KeyMissing, UsageError, ValueUnreadable
 
-__all__ = ["NOT_GIVEN", "HasValues"]
+__all__ = ["HasValues"]
 
 if TYPE_CHECKING:
     # Type checkers know this module, installed or not. Thanks to the defaults, `Map` is short for `Map[Any, Any]`, and `get`
@@ -28,15 +28,6 @@ else:
     from typing import TypeVar
 
     K, V = TypeVar("K"), TypeVar("V")
-
-
-class _NotGiven:
-    def __repr__(self) -> str:  # `help()` shows it in signatures
-        return "<not given>"
-
-
-NOT_GIVEN: Never = cast("Never", _NotGiven())
-"""The default of an argument that may have any value, also None."""
 
 
 class HasValues(Generic[K, V]):

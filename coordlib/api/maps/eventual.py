@@ -15,7 +15,7 @@ from functools import reduce
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from coordlib.api.core.base import Node, Revision, deadline_of
+from coordlib.api.core.base import NOT_GIVEN, Node, Revision, deadline_of
 from coordlib.api.core.codec import (
     EVERYTHING,
     Codec,
@@ -25,7 +25,7 @@ from coordlib.api.core.codec import (
     encode_name,
     key_range,
 )
-from coordlib.api.core.values import NOT_GIVEN, HasValues, K, V
+from coordlib.api.core.values import HasValues, K, V
 from coordlib.api.core.versions import merge_all
 from coordlib.api.core.write_buffer import enclosing
 from coordlib.api.maps.map import KeyRange, encode_range, updated_items

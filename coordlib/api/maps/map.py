@@ -24,11 +24,11 @@ from functools import partial
 from itertools import starmap
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypedDict, Unpack, cast
 
-from coordlib.api.core.base import ABSENT, Absent, Node, Revision, ask_gen
+from coordlib.api.core.base import ABSENT, NOT_GIVEN, Absent, Node, Revision, ask_gen
 from coordlib.api.core.codec import CANONICAL, Codec, Span, decode_key, encode_key, encode_name, key_range
 from coordlib.api.core.guards import Guard, guard_of
 from coordlib.api.core.routing import shard_for
-from coordlib.api.core.values import NOT_GIVEN, HasValues, K, V
+from coordlib.api.core.values import HasValues, K, V
 from coordlib.api.core.write_buffer import Enclosing, enclosing
 from coordlib.api.maps.backends import (
     KeyExpiry,

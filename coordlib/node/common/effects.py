@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from coordlib.ops.request import Request, SessionState, SessionView
 from coordlib.raft.messages import SnapshotMeta
-from coordlib.storage.base import DiskIdentity, Persist
+
+if TYPE_CHECKING:
+    from coordlib.storage.base import DiskIdentity, Persist
 
 __all__ = [
     "AbortSnapshot",

@@ -26,7 +26,7 @@ from coordlib.node.common.effects import OWN, CompactLog, Effects
 from coordlib.node.log.configuration import ConfigurationEntry
 from coordlib.node.log.peers import Peers
 from coordlib.node.log.transfer import CHUNKS_IN_FLIGHT_MAX, SnapshotReceiver, SnapshotSaver, SnapshotSenders
-from coordlib.raft import RaftConfig, RawNode, Ready
+from coordlib.raft.config import RaftConfig
 from coordlib.raft.messages import (
     AppendReply,
     Configuration,
@@ -37,6 +37,7 @@ from coordlib.raft.messages import (
     SnapshotMeta,
     VoteReply,
 )
+from coordlib.raft.rawnode import RawNode, Ready
 from coordlib.storage.base import CORRUPT_REMEDY, EventStorage, Persist, RecoveredGroup
 from coordlib.wire.messages import Announce, EventsChunk, Form, SnapshotAck, SnapshotChunk
 

@@ -23,8 +23,8 @@ from coordlib.node.common.effects import (
     SendEvents,
     WriteSnapshot,
 )
-from coordlib.raft import RawNode
 from coordlib.raft.messages import Configuration, InstallSnapshot, SnapshotMeta, SnapshotStatus
+from coordlib.raft.rawnode import RawNode
 from coordlib.storage.base import EventStorage
 from coordlib.wire.messages import EventsChunk, SnapshotAck, SnapshotChunk
 

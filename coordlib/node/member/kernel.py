@@ -45,7 +45,7 @@ from coordlib.node.member.profiles import Profiles
 from coordlib.node.member.reconfiguration import Reconfiguration
 from coordlib.node.member.scrubber import Scrubber
 from coordlib.quotas import Quotas, warnings_of
-from coordlib.raft import RawNode
+from coordlib.raft.rawnode import RawNode
 from coordlib.sharding import mismatch
 from coordlib.storage.base import DiskIdentity, EventStorage, RecoveredGroup
 from coordlib.wire.messages import (

@@ -27,8 +27,8 @@ from coordlib.machine.members import REPLACED, MemberRecord, Members
 from coordlib.node.common.effects import Effects
 from coordlib.node.log.configuration import ConfigurationEntry
 from coordlib.node.member.group import ConsensusGroup
-from coordlib.raft import RawNode
 from coordlib.raft.messages import Configuration, EntryKind
+from coordlib.raft.rawnode import RawNode
 
 __all__ = ["Reconfiguration", "next_configuration"]
 

@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 from coordlib.errors import CoordError, StartError, StorageCorrupt, StorageFailed
-from coordlib.raft import Role
+from coordlib.raft.rawnode import Role
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.choices import Stream
 from coordlib.testing.simulation.fault_kinds import LEADER_KINDS, Fault

@@ -46,8 +46,8 @@ from coordlib.ops.request import (
     Success,
     Together,
 )
-from coordlib.raft import RawNode
 from coordlib.raft.messages import Entry, SnapshotMeta
+from coordlib.raft.rawnode import RawNode
 from coordlib.storage.base import DiskIdentity, Persist, SnapshotWriter
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow, SimulatedFileSystem

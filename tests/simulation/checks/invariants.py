@@ -53,7 +53,6 @@ from typing import Any, Final, NamedTuple, cast
 from coordlib.machine import commands
 from coordlib.machine.effects import Applied, SessionOpened
 from coordlib.machine.limits import Limits
-from coordlib.raft import RawNode, Ready
 from coordlib.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -64,6 +63,7 @@ from coordlib.raft.messages import (
     RequestVote,
     VoteReply,
 )
+from coordlib.raft.rawnode import RawNode, Ready
 from coordlib.storage.base import DiskIdentity, Persist, RecoveredGroup
 from coordlib.testing.simulation.violation import Violation
 from tests.simulation.checks.configurations import Configurations

@@ -14,8 +14,9 @@ from coordlib.machine.snapshots import SnapshotSource
 from coordlib.node.common.effects import OWN, DiskEffect, Effects, EndTransfer, SendChunk, WriteSnapshot
 from coordlib.node.log.replicated_log import ReplicatedLog
 from coordlib.node.log.transfer import SnapshotReceiver, SnapshotSenders
-from coordlib.raft import RaftConfig, RawNode
+from coordlib.raft.config import RaftConfig
 from coordlib.raft.messages import Configuration, HardState, SnapshotMeta, SnapshotStatus
+from coordlib.raft.rawnode import RawNode
 from coordlib.storage.memory import MemoryEvents
 from coordlib.testing.simulation.processes import MemberProcess
 from coordlib.testing.simulation.surroundings import NetworkProfile

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from coordlib.cbor import decode, encode
-from coordlib.raft import RaftConfig, RawNode, Ready
+from coordlib.raft.config import RaftConfig
 from coordlib.raft.messages import (
     Configuration,
     Entry,
@@ -15,6 +15,7 @@ from coordlib.raft.messages import (
     RaftMessage,
     SnapshotMeta,
 )
+from coordlib.raft.rawnode import RawNode, Ready
 
 EMPTY = HardState(0, "")
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from coordlib.errors import NotLeader
-from coordlib.raft import RawNode, Role
 from coordlib.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -22,6 +21,7 @@ from coordlib.raft.messages import (
     TimeoutNow,
     VoteReply,
 )
+from coordlib.raft.rawnode import RawNode, Role
 from tests.unit.raft.harness import drain, log_of, make_node
 
 ABC = ("a", "b", "c")

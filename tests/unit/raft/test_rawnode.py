@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordlib.errors import ConfigError, InvariantViolation, NotLeader, Overloaded, UsageError
-from coordlib.raft import ProgressState, RaftConfig, RawNode, Role
+from coordlib.raft.config import RaftConfig
 from coordlib.raft.log import ENTRY_OVERHEAD_BYTES, RaftLog, refuse_configuration
 from coordlib.raft.messages import (
     AppendEntries,
@@ -29,6 +29,8 @@ from coordlib.raft.messages import (
     TimeoutNow,
     VoteReply,
 )
+from coordlib.raft.progress import ProgressState
+from coordlib.raft.rawnode import RawNode, Role
 from tests.unit.raft.harness import drain, encode_configuration, log_of, make_node
 
 ABC = ("a", "b", "c")

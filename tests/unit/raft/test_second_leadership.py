@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from coordlib.raft import ProgressState
 from coordlib.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -17,6 +16,7 @@ from coordlib.raft.messages import (
     SnapshotStatus,
     VoteReply,
 )
+from coordlib.raft.progress import ProgressState
 from tests.unit.raft.harness import Member
 
 ABC = ("a", "b", "c")
