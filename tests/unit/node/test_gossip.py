@@ -23,10 +23,11 @@ SOON_MS = 100
 
 
 @pytest.fixture
-def world() -> Iterator[World]:
+def world(request: pytest.FixtureRequest) -> Iterator[World]:
     """Five members that remember deletions for half a minute. Gossip needs no heartbeats, so they are rare."""
     timing = Timing(heartbeat_ms=300, election_ms_min=1200, election_ms_max=1800)
-    with World(1, members=5, timing=timing, tuning=Tuning(eventual_memory_ms=MEMORY_MS)) as world:
+    tuning = Tuning(eventual_memory_ms=getattr(request, "param", MEMORY_MS))
+    with World(1, members=5, timing=timing, tuning=tuning) as world:
         world.start_all()
         world.run(2000)
         yield world
@@ -373,7 +374,9 @@ def test_a_write_that_dies_with_its_member_is_flushed_through_another(world: Wor
     assert safe.reply == b"" and "a" in everywhere(world)
 
 
+@pytest.mark.parametrize("world", [10 * MEMORY_MS], indirect=True)
 def test_a_client_leaves_a_silent_member_and_returns_later(world: World) -> None:
+    """With a long memory: a member that has just raised its horizon takes a write one round later."""
     client = client_of(world, "n2")
     world.member("n2").pause()
     put(client, "a")
