@@ -17,10 +17,12 @@ WITH_LOG := $(if $(LOG),--log $(LOG))
 SHARDS ?=
 WITH_SHARDS := $(if $(SHARDS),--shards $(SHARDS))
 
-# DB=postgres or DB=mariadb: the demo also starts database servers, from installed binaries.
+# Orders across two services, a kill -9, and an audit. SCENES="leader service disk" says what fails.
+# DB=postgres or DB=mariadb keeps the books in temporary servers, from installed binaries.
+SCENES ?= leader
 DB ?=
-demo: $(STAMP)
-	@$(PY) -m examples.demo $(WITH_SHARDS) $(WITH_LOG) $(if $(DB),--db $(DB))
+demo: $(VENV)/.installed-library $(if $(DB),$(VENV)/.extra-$(DB:postgres=postgresql)) $(if $(LOG),$(VENV)/.extra-etcd)
+	@$(PY) -m examples.demo --scenes $(SCENES) $(WITH_SHARDS) $(WITH_LOG) $(if $(DB),--db $(DB))
 
 # Two web services with one transaction, until Ctrl-C. Needs installed PostgreSQL. See docs/guide/web-services.md.
 shop: $(STAMP)
@@ -32,11 +34,11 @@ WORKERS ?= $(shell expr $$(getconf _NPROCESSORS_ONLN) + 1)
 # CELLS=rest runs the cells that `make test` leaves out.
 CELLS ?= $(or $(LOG),$(if $(SHARDS),shards))
 test: $(STAMP)
-	$(PY) -m pytest --numprocesses $(WORKERS) --dist worksteal -m "not slow" $(if $(CELLS),--cells $(CELLS) tests/contract) $(ARGS)
+	$(PY) -m pytest --quiet --numprocesses $(WORKERS) --dist worksteal -m "not slow" $(if $(CELLS),--cells $(CELLS) tests/contract) $(ARGS)
 
 # The tests that take many seconds each: real servers, browsers, and long runs under faults.
 test-slow: $(STAMP)
-	$(PY) -m pytest --numprocesses $(WORKERS) --dist worksteal -m slow
+	$(PY) -m pytest --quiet --numprocesses $(WORKERS) --dist worksteal -m slow
 
 lint: $(STAMP)
 	$(PY) -m ruff check .
@@ -44,8 +46,7 @@ lint: $(STAMP)
 	$(PY) -m mypy
 
 # A broken link or a page outside the navigation is an error. `.venv/bin/mkdocs serve` shows changes as you write.
-docs: $(STAMP)
-	$(PY) -m pip install --quiet --disable-pip-version-check -e '.[docs]'
+docs: $(VENV)/.extra-docs
 	NO_MKDOCS_2_WARNING=1 $(PY) -m mkdocs build --strict
 	@echo "Open build/site/index.html"
 
@@ -101,10 +102,23 @@ nemesis: $(STAMP)
 
 install: $(STAMP)
 
-# The stamp is written last, so that an interrupted installation starts again.
-$(STAMP): pyproject.toml
+# A stamp is written last, so that an interrupted installation starts again.
+INSTALL := $(PY) -m pip install --quiet --disable-pip-version-check --editable
+
+$(VENV)/.created:
 	$(PYTHON) -m venv $(VENV)
-	$(PY) -m pip install --quiet --disable-pip-version-check -e '.[test,lint]'
+	@touch $@
+
+$(VENV)/.installed-library: pyproject.toml | $(VENV)/.created
+	$(INSTALL) .
+	@touch $@
+
+$(VENV)/.extra-%: pyproject.toml | $(VENV)/.created
+	$(INSTALL) '.[$*]'
+	@touch $@
+
+$(STAMP): pyproject.toml | $(VENV)/.created
+	$(INSTALL) '.[test,lint]'
 	@touch $@
 
 clean:

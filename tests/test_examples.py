@@ -28,7 +28,7 @@ def solo(tmp_path: Path) -> Iterator[Members]:
 
 
 def environment(**values: str) -> dict[str, str]:
-    inherited = {k: v for k, v in os.environ.items() if not k.startswith(("COORDLIB_", "ORDERS_"))}
+    inherited = {k: v for k, v in os.environ.items() if not k.startswith("COORDLIB_")}
     paths = [str(ROOT), str(ROOT / "transports"), *filter(None, [os.environ.get("PYTHONPATH")])]
     return {**inherited, "PYTHONPATH": os.pathsep.join(paths), **values}
 
@@ -52,12 +52,9 @@ def test_every_example_has_a_test() -> None:
         "asyncio_service.py",
         "client_worker.py",
         "feature_flags.py",
-        "orders_service.py",  # the demo runs it
-        "placing_orders.py",
         "presence.py",
         "quickstart.py",
         "scheduler.py",
-        "teller.py",  # the demo runs it
         "test_orders_under_faults.py",
         "transfer.py",
         "worker_pool.py",
@@ -172,19 +169,6 @@ def test_a_table_follows_the_accounts_in_spite_of_kill_9(solo: Members) -> None:
         COORDLIB_SECRET=solo.secret,
     )
     assert "the table is right" in out
-
-
-def test_order_service_reports_missing_configuration() -> None:
-    done = subprocess.run(
-        [sys.executable, str(EXAMPLES / "orders_service.py")],
-        env=environment(),
-        capture_output=True,
-        text=True,
-        timeout=30,
-        check=False,
-    )
-    assert done.returncode == 2
-    assert "Set COORDLIB_CLUSTER, COORDLIB_NODE, COORDLIB_MEMBERS" in done.stderr
 
 
 @pytest.mark.slow

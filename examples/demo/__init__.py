@@ -1,4 +1,5 @@
-"""The demo: `python -m examples.demo`, or `make demo`. Begin with story.py.
+"""
+The demo: `make demo`, or `python -m examples.demo`.
 
-It runs orders_service.py, placing_orders.py and teller.py of the folder above, kills them, and checks their records.
+The application is `orders.py` and `ledger.py`: read them first. `story.py` runs it and kills it, and `books.py` checks the result.
 """

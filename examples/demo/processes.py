@@ -1,137 +1,156 @@
-"""The applications of the demo as processes."""
+"""The processes of the demo: three hosts, two services, and on request the servers of a database or of etcd."""
 
-from __future__ import annotations
-
+import json
 import os
 import select
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Sequence
+from contextlib import ExitStack, suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final
 
 import coordlib
-from coordlib.errors import StartError
+from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQLServer
+from coordlib.testing.etcd import EtcdCluster
+from coordlib.testing.ports import free_endpoints
+from coordlib.wire.keys import generate_secret
+from examples.demo.books import OPENING, Book
+from examples.demo.hosts import kill_member
 
-__all__ = ["Application"]
+HOSTS: Final = ("host-1", "host-2", "host-3")
+SERVICES: Final = tuple(OPENING)
+WAIT_SECONDS: Final = 70.0
+"""For any step. A step takes seconds, unless the machine is overloaded."""
 
-PROGRAM: Final = "orders_service.py"
-EXAMPLES: Final = Path(__file__).resolve().parent.parent
+ROOT: Final = Path(__file__).resolve().parents[2]
 
 
-class Application:
-    """
-    A process of the order service, or of another program in examples/.
+class DemoFailed(Exception):
+    """A process has ended by itself, or a step did not happen in time."""
 
-    It never outlives the demo: it stops when its standard input ends, which happens even if the demo is killed.
-    """
 
-    def __init__(
-        self,
-        name: str,
-        environment: dict[str, str],
-        log_path: Path,
-        *,
-        program: str = PROGRAM,
-        arguments: Sequence[str] = (),
-    ) -> None:
+class Program:
+    """A module of the demo in its own process. It ends with its input, and so even if the demo is killed."""
+
+    def __init__(self, name: str, arguments: list[str], directory: Path, variables: dict[str, str]) -> None:
         self.name = name
-        self._log_path = log_path
-        # The application must import the same package as the demo.
-        root = str(Path(coordlib.__file__).resolve().parent.parent)
-        inherited = {k: v for k, v in os.environ.items() if not k.startswith(("COORDLIB_", "ORDERS_"))}
-        paths = [root, str(Path(root) / "transports"), *filter(None, [inherited.get("PYTHONPATH")])]
-        with open(log_path, "ab") as log:
-            # In a new session, so that Ctrl-C reaches only the demo. The demo then stops the applications.
-            self._process = subprocess.Popen(
-                [sys.executable, str(EXAMPLES / program), *arguments],
+        self._log = directory / f"{name}.log"
+        inherited = {key: value for key, value in os.environ.items() if not key.startswith("COORDLIB_")}
+        paths = os.pathsep.join(filter(None, [str(ROOT), inherited.get("PYTHONPATH")]))
+        with self._log.open("ab") as log:
+            self.process = subprocess.Popen(
+                [sys.executable, "-m", *arguments],
+                bufsize=0,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
-                env={**inherited, **environment, "PYTHONPATH": os.pathsep.join(paths)},
-                start_new_session=True,
+                cwd=directory,
+                env={**inherited, "PYTHONPATH": paths, **variables},
+                start_new_session=True,  # Ctrl-C reaches only the demo, which then cleans up
             )
 
-    @property
-    def pid(self) -> int:
-        return self._process.pid
+    def send(self, line: str) -> None:
+        assert self.process.stdin is not None
+        with suppress(BrokenPipeError):  # `receive` says that it has ended
+            self.process.stdin.write(f"{line}\n".encode())
 
-    @property
-    def has_ended(self) -> bool:
-        return self._process.poll() is not None
+    def receive(self) -> str:
+        """Return its next line. Raises DemoFailed, with the end of its log, if none comes."""
+        output = self.process.stdout
+        assert output is not None
+        is_readable = select.select([output], [], [], WAIT_SECONDS)[0]
+        if is_readable and (line := output.readline()):
+            return line.decode().strip()
+        log = "\n".join(self._log.read_text(errors="replace").splitlines()[-10:])
+        raise DemoFailed(f"{self.name} {'has ended' if is_readable else 'does not answer'}. Its log:\n{log}")
 
-    def send(self, command: str) -> None:
-        assert self._process.stdin is not None
-        try:
-            self._process.stdin.write(command.encode() + b"\n")
-            self._process.stdin.flush()
-        except BrokenPipeError:
-            pass  # it has ended; `expect` reports that
 
-    def expect(self, word: str, timeout_seconds: float) -> None:
+class Deployment(ExitStack):
+    """
+    All processes and files. The end of the `with` block removes them.
+
+    Attributes:
+        running: The program of each host and service that runs.
+        servers: The database server of each service, if it has one.
+        client: The demo's own handle. `open` makes it.
+    """
+
+    client: coordlib.Cluster
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.directory = Path(self.enter_context(TemporaryDirectory(prefix="coordlib-demo-")))
+        self.running: dict[str, Program] = {}
+        self.books: dict[str, Book] = {}
+        self.servers: dict[str, DatabaseServer] = {}
+        self._variables: dict[str, str] = {}
+
+    def open(self, database: str, *, has_etcd: bool, shards: int) -> None:
         """
-        Wait until the application prints the line `word`.
+        Start everything, and wait until it is ready.
 
-        Raises: StartError: It printed something else, printed nothing in time, or has ended. The message has
-            the end of its log.
+        Raises:
+            ServerMissing: The database or etcd is not installed.
         """
-        out = self._process.stdout
-        assert out is not None
-        deadline = time.monotonic() + timeout_seconds
-        line = b""
-        while not line.endswith(b"\n"):
-            readable, _, _ = select.select([out], [], [], max(0.0, deadline - time.monotonic()))
-            piece = os.read(out.fileno(), 1) if readable else b""
-            if not piece:
-                state = "has ended" if readable else f"did not answer within {timeout_seconds:g} s"
-                raise StartError(
-                    f"{self.name} (process {self.pid}) {state}; expected {word!r}:{self.log_end()}"
-                )
-            line += piece
-        if line.strip() != word.encode():
-            raise StartError(f"{self.name} printed {line.decode()!r}; expected {word!r}:{self.log_end()}")
+        for service in SERVICES:
+            self.books[service] = self._open_book(service, database)
+            self.books[service].create(OPENING[service])
+        # Ports for several shards come from a range that outgoing connections do not take while a host is down.
+        endpoints, secret = free_endpoints(HOSTS, max(2, shards)), generate_secret(os.urandom)
+        self._variables = {
+            "COORDLIB_CLUSTER": "demo",
+            "COORDLIB_MEMBERS": ",".join(map("=".join, endpoints.items())),
+            "COORDLIB_SECRET": secret,
+            "COORDLIB_SHARDS": str(shards),
+            "COORDLIB_START_TIMEOUT": str(WAIT_SECONDS),
+        }
+        if has_etcd:
+            etcd = self.enter_context(EtcdCluster(directory=str(self.directory)))
+            self._variables["COORDLIB_LOG"] = etcd.url
+        self.callback(lambda: self.kill(*self.running))
+        self.start(*HOSTS, *SERVICES)
+        client = coordlib.connect(
+            list(endpoints.values()), cluster="demo", secret=secret, request_timeout=WAIT_SECONDS
+        )
+        self.callback(client.close, timeout=0)
+        client.start()
+        self.client = client
 
-    def log_end(self) -> str:
-        """Return the last lines of its log, indented, for an error message."""
-        try:
-            lines = self._log_path.read_text("utf-8", "replace").splitlines()[-6:]
-        except OSError:
-            return ""
-        return "".join(f"\n    {line}" for line in lines)
+    def _open_book(self, service: str, database: str) -> Book:
+        if database == "postgres":
+            self.servers[service] = postgres = self.enter_context(PostgreSQLServer(fsync="on"))
+            return Book(database, postgres.dsn())
+        if database == "mariadb":
+            mariadb = self.enter_context(MariaDBServer("--innodb-flush-log-at-trx-commit=1"))
+            self.servers[service] = mariadb
+            Book(database, json.dumps(mariadb.options())).run("CREATE DATABASE books")
+            return Book(database, json.dumps(mariadb.options("books")))
+        return Book("file", str(self.directory / f"{service}.db"))
 
-    def pause(self) -> None:
-        """Send SIGSTOP, and return when none of its threads runs."""
-        os.kill(self.pid, signal.SIGSTOP)
-        os.waitpid(self.pid, os.WUNTRACED)
+    def start(self, *names: str) -> None:
+        """Start these hosts and services, and wait until they are ready."""
+        for name in names:
+            home = self.directory / name
+            home.mkdir(mode=0o700, exist_ok=True)
+            if name in SERVICES:
+                arguments, own = ["examples.demo.ledger", name, *self.books[name]], {}
+            else:
+                place = "TMPDIR" if "COORDLIB_LOG" in self._variables else "COORDLIB_DATA_DIR"
+                arguments, own = ["examples.demo.orders"], {"COORDLIB_NODE": name, place: str(home)}
+            self.running[name] = Program(name, arguments, self.directory, self._variables | own)
+        for name in names:
+            self.running[name].receive()
 
-    def kill(self) -> None:
-        """Send SIGKILL, and return when the process is dead."""
-        self._process.kill()
-        self._process.wait()
-        self._close_pipes()
-
-    def close(self, timeout_seconds: float) -> bool:
-        """Let the process stop by itself; kill it after the timeout. Return whether it stopped in time, with exit code 0."""
-        process = self._process
-        self._close_pipes(only_input=True)
-        try:
-            code = process.wait(timeout_seconds)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            code = process.wait()
-        self._close_pipes()
-        return code == 0
-
-    def end_input(self) -> None:
-        """Ask the process to stop, without waiting."""
-        self._close_pipes(only_input=True)
-
-    def _close_pipes(self, *, only_input: bool = False) -> None:
-        for pipe in (self._process.stdin, None if only_input else self._process.stdout):
-            if pipe is not None:
+    def kill(self, *names: str) -> None:
+        """Send SIGKILL to all processes of these hosts and services, and wait until they are dead."""
+        for name in names:
+            with self.running.pop(name).process as process:
+                # Neither the shop nor its member may see the end of the other, and react.
+                process.send_signal(signal.SIGSTOP)
                 try:
-                    pipe.close()
-                except BrokenPipeError:
-                    pass  # buffered data has no reader any more
+                    kill_member(self.directory / name)
+                finally:
+                    process.kill()
+            kill_member(self.directory / name)  # one that was just starting

@@ -6,13 +6,17 @@ import asyncio
 import itertools
 import json
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import closing
 from pathlib import Path
 from time import monotonic, monotonic_ns
 from typing import Any, Final, TypeAlias
 
+from coordlib.api.core.codec import decode_key, decode_value
+from coordlib.machine.maps import VALUE_AT, Maps
+from coordlib.node.process.restore import load_directory, open_directory
 from coordlib.testing.checkers import check
 from coordlib.testing.history import HistoryWriter, Operation, load
-from examples.demo.hosts import stored_maps
+from examples.demo.hosts import locked_directories
 from tests.faults.rig.fleet import CLUSTER, Fleet, LivenessError
 from tests.faults.rig.workloads.base import UnderFaults, Verdict, read_notes
 from tests.faults.rig.workloads.registers import MAPS, OWN, UNIQUE
@@ -82,8 +86,20 @@ async def _check_disks(fleet: Fleet, contents: dict[str, Contents]) -> None:
     await asyncio.gather(*(fleet.kill(name) for name in fleet.members))
     for name in fleet.members:
         items = {key: value for one in contents[name].values() for key, value in one.items()}
-        if stored_maps(fleet.disks[name].data_dir, CLUSTER, name, MAPS) != items:
+        if _stored_items(fleet.disks[name].data_dir, name) != items:
             fleet.violations.append(f"the disk of {name} differs from what its application has read")
+
+
+def _stored_items(data_dir: Path, node: str) -> dict[Any, Any]:
+    """The items of all maps, from the disk of a stopped member."""
+    items = {}
+    for directory in locked_directories(data_dir):
+        with closing(open_directory(str(directory), CLUSTER, node)) as storage:
+            tables = load_directory(storage, storage.open()).kind(Maps).maps
+        for name in MAPS:
+            if (table := tables.get(name.encode())) is not None:
+                items |= {decode_key(key): decode_value(record[VALUE_AT:]) for key, record in table.items()}
+    return items
 
 
 async def _visits(fleet: Fleet) -> dict[str, int]:

@@ -1,0 +1,74 @@
+"""
+The shop of one host. It starts the host's member of the cluster, and places orders.
+
+Each line of its input is an order: `CUSTOMER ITEM COUNT`. It prints the id of the order, and then the outcome.
+With a fourth word, `pause`, the order stops before its decision until the next line comes.
+"""
+
+import sys
+
+import coordlib
+from coordlib.txn.branches import Vote
+
+PRICES = {"apples": 2, "pears": 3, "plums": 5}
+TIMEOUT_SECONDS = 60  # long, to show that recovery does not wait for it
+
+
+def place(cluster: coordlib.Cluster, order: int, customer: str, item: str, count: int) -> None:
+    """Take the goods and the money, and record the order. Or do nothing, whichever process dies."""
+    price = count * PRICES[item]
+    with (
+        cluster.lock(f"customer {customer}", timeout=TIMEOUT_SECONDS),
+        cluster.lock(f"item {item}", timeout=TIMEOUT_SECONDS),
+        cluster.transaction(timeout=TIMEOUT_SECONDS),
+    ):
+        cluster.service("inventory").withdraw(order, item, count)
+        cluster.service("billing").withdraw(order, customer, price)
+        cluster.map("orders")[order] = {"inventory": [item, count], "billing": [customer, price]}
+
+
+class Pause:
+    """Only for the demo: a branch that delays its vote, so that a process can be killed in the middle of a commit."""
+
+    name = "pause"
+    bqual = b"pause"
+    is_last_resource = False
+
+    def __init__(self) -> None:
+        self.resource = self
+
+    def prepare(self) -> Vote:
+        sys.stdin.readline()
+        return Vote.READ_ONLY
+
+    def commit(self) -> None: ...
+
+    def commit_one_phase(self) -> None: ...
+
+    def rollback(self) -> None: ...
+
+
+def main() -> None:
+    with coordlib.Cluster.from_env() as cluster:
+        print("ready", flush=True)
+        for line in sys.stdin:
+            customer, item, count, *pauses = line.split()
+            order = cluster.ids("orders").mint()
+            print(order, flush=True)
+            try:
+                if pauses:
+                    with cluster.transaction(timeout=TIMEOUT_SECONDS) as tx:
+                        place(cluster, order, customer, item, int(count))  # joins this transaction
+                        tx.enlist(Pause())
+                else:
+                    place(cluster, order, customer, item, int(count))
+            except coordlib.DefiniteError as error:
+                print("refused", error.args[0].partition("\n")[0], flush=True)
+            except coordlib.IndeterminateError:
+                print("unknown", flush=True)
+            else:
+                print("placed", flush=True)
+
+
+if __name__ == "__main__":
+    main()
