@@ -38,7 +38,7 @@ test: $(STAMP)
 
 # The tests that take many seconds each: real servers, browsers, and long runs under faults.
 test-slow: $(STAMP)
-	$(PY) -m pytest --quiet --numprocesses $(WORKERS) --dist worksteal -m slow
+	$(PY) -m pytest --quiet --numprocesses $(WORKERS) --dist worksteal -m slow $(ARGS)
 
 lint: $(STAMP)
 	$(PY) -m ruff check .

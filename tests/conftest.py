@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,17 @@ settings.register_profile(
     "repeatable", settings(), derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("repeatable")
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """One line for each missing program. The reason of such a skip is "NAME is not installed: COMMAND"."""
+    skipped = terminalreporter.stats.get("skipped", [])
+    reasons = Counter(report.longrepr[2].removeprefix("Skipped: ") for report in skipped)
+    missing = {reason: count for reason, count in reasons.items() if " is not installed: " in reason}
+    for reason, count in sorted(missing.items()):
+        terminalreporter.write_line(f"{count} skipped, because {reason}", yellow=True)
+    if others := len(skipped) - sum(missing.values()):
+        terminalreporter.write_line(f"{others} skipped for other reasons: ARGS=-rs lists them")
 
 
 def pytest_collection_finish() -> None:

@@ -15,6 +15,9 @@ from typing import Self
 
 HERE = Path(__file__).resolve().parents[1]
 BEGIN = "import os, sys, time, coordlib; cluster = coordlib.Cluster.from_env()\n"
+NO_CPYTHON_TESTS = (
+    f"CPython's test suite is not installed: apt-get install libpython3.{sys.version_info.minor}-testsuite"
+)
 
 
 class Program:

@@ -32,6 +32,16 @@ _ENVIRONMENT: Final = (
 )
 
 
+_GROUPS: Final = {
+    "common commands": ("status", "doctor", "serve", "keys"),
+    "data": ("locks", "map", "tx", "stream", "ids"),
+    "members": ("members", "transfer", "move"),
+    "backup and recovery": ("backup", "restore", "repair"),
+    "testing": ("check",),
+}
+"""The commands, as `--help` lists them."""
+
+
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one subcommand and return its exit code. Errors are printed as one message, without a traceback."""
     arguments = _parser().parse_args(argv)
@@ -56,14 +66,21 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="coordlib", description=coordlib.__doc__)
+    parser = argparse.ArgumentParser(
+        prog="coordlib",
+        usage="coordlib [-h] [--version] COMMAND ...",
+        description="Inspect and operate a cluster. `coordlib COMMAND --help` explains a command.",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("--version", action="version", version=f"coordlib {coordlib.__version__}")
-    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
+    commands = parser.add_subparsers(
+        prog="coordlib", dest="command", required=True, metavar="COMMAND", help=argparse.SUPPRESS
+    )
+    summaries: dict[str, str] = {}
 
     def command(name: str, text: str, *, epilog: str = "") -> argparse.ArgumentParser:
-        sub = commands.add_parser(
-            name, help=text, description=text[0].upper() + text[1:] + ".", epilog=epilog
-        )
+        summaries[name] = text
+        sub = commands.add_parser(name, description=text[0].upper() + text[1:] + ".", epilog=epilog)
         sub.set_defaults(module=f"coordlib.cli.{name}")
         return sub
 
@@ -155,6 +172,11 @@ def _parser() -> argparse.ArgumentParser:
         help="most steps of the search for each key; default: 500000",
     )
 
+    # argparse cannot group commands.
+    parser.epilog = "\n\n".join(
+        "\n".join([f"{title}:", *(f"  {name:<10}{summaries[name]}" for name in names)])
+        for title, names in _GROUPS.items()
+    )
     return parser
 
 

@@ -34,7 +34,7 @@ class Receipt(NamedTuple):
 
 
 class Book(NamedTuple):
-    """A table of entries. The kind is "file", "postgres" or "mariadb"; the address is a path, a conninfo, or options as JSON."""
+    """A table of entries: in a "file" with its path, in "postgres" with a conninfo, or in "mariadb" with options as JSON."""
 
     kind: str
     address: str

@@ -110,6 +110,9 @@ class Story:
         victim, members = self._leader(), self._deployment.client.members
         self._kill(victim)
         shutil.rmtree(self._deployment.directory / victim)
+        until(
+            lambda: all(each.is_up != (each.name == victim) for each in members.list()), "two members are up"
+        )
         members.replace(victim, timeout=WAIT_SECONDS)
         say(f"Its directory is deleted. An operator runs: coordlib members replace {victim}")
         self._deployment.start(victim)

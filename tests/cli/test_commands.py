@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 import coordlib
 from coordlib.cli import main
+from coordlib.cli.app import _parser
 from coordlib.cli.doctor import _file_system_problem
 from coordlib.wire.keys import ClusterKeys
 from tests.cli.conftest import Members, free_endpoint
@@ -33,22 +37,16 @@ def test_version_and_wrong_arguments_exit_like_argparse(capsys: pytest.CaptureFi
     assert coordlib.__version__ in capsys.readouterr().out
 
 
-def test_every_command_has_a_help_text(capsys: pytest.CaptureFixture[str]) -> None:
-    for command in (
-        "serve",
-        "status",
-        "locks",
-        "map",
-        "stream",
-        "ids",
-        "keys",
-        "doctor",
-        "check",
-    ):
+def test_the_help_lists_every_command_and_the_common_ones_first(capsys: pytest.CaptureFixture[str]) -> None:
+    text = subprocess.check_output([sys.executable, "-m", "coordlib", "--help"], text=True)
+    listed = re.findall(r"^  (\w+)  ", text, re.MULTILINE)
+    (commands,) = (action.choices for action in _parser()._actions if action.dest == "command")
+    assert (listed[0], sorted(listed)) == ("status", sorted(commands or ()))
+    for command in listed:
         with pytest.raises(SystemExit) as caught:
             main([command, "--help"])
         assert caught.value.code == 0
-        assert f"coordlib {command}" in capsys.readouterr().out
+        assert f"usage: coordlib {command}" in capsys.readouterr().out
 
 
 def doctor_environment(monkeypatch: pytest.MonkeyPatch, secret: str, endpoint: str, directory: Path) -> None:

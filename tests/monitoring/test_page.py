@@ -35,7 +35,7 @@ def browser() -> Iterator[Any]:
     program, driver = shutil.which("chromium"), shutil.which("chromedriver")
     if program is None or driver is None:
         assert not IS_REQUIRED, "chromium and chromedriver are required"
-        pytest.skip("needs chromium and chromedriver")
+        pytest.skip("Chromium is not installed: apt-get install chromium chromium-driver")
     options = webdriver.ChromeOptions()
     options.binary_location = program
     for argument in ("headless", "no-sandbox", "disable-gpu", "disable-dev-shm-usage", "no-proxy-server"):

@@ -124,6 +124,7 @@ class Coordinator:
         self._sweep_at = 0
         self._pending: frozenset[tuple[bytes, bytes]] = frozenset()  # branches at the last sweep
         self._in_doubt: dict[str, tuple[InDoubt, ...]] = {}  # by resource, at its last search
+        self._search_errors: dict[str, str] = {}  # by resource, if its last search failed
 
     # -- names
 
@@ -477,8 +478,12 @@ class Coordinator:
             self.search(resource)
 
     def _log_failed_search(self, resource: Resource, error: Exception) -> None:
+        """Warn once, until the error changes or a search succeeds."""
+        if self._search_errors.get(resource.name) == str(error):
+            return
+        self._search_errors[resource.name] = str(error)
         log.warning(
-            "resource %r could not be searched: %s",
+            "resource %r could not be searched, which is retried in the background: %s",
             resource.name,
             error,
             extra={"event": "transaction.search"},
@@ -510,6 +515,10 @@ class Coordinator:
             # It is searched again later. The other resources go on.
             self._log_failed_search(resource, error)
             return False
+        if self._search_errors.pop(resource.name, None) is not None:
+            log.info(
+                "resource %r can be searched again", resource.name, extra={"event": "transaction.search"}
+            )
         if recovered.in_doubt and not self._timed_session:
             self._node.run(self._learn_time_gen(self._session))  # for their age
         # Under load, each search meets branches of other processes between their vote and the decision.

@@ -70,7 +70,7 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
 
     Args:
         name: The same in every process that reaches this database, and another one for every other database of the cluster.
-            The default is made from the alias and its NAME, HOST and PORT.
+            The default is "alias:NAME@HOST:PORT", without the parts that are not set.
         alias: Its key in `DATABASES`.
         is_durable: As for `PostgreSQL` and `MariaDB`.
         has_markers: As for `MariaDB`.
@@ -90,7 +90,7 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         if alias not in db.connections.settings:
             raise ConfigError(f"DATABASES has no alias {alias!r}")
         self.alias = alias
-        super().__init__(name or "{}:{NAME}@{HOST}:{PORT}".format(alias, **self._settings))
+        super().__init__(name or _default_name(alias, self._settings))
         self._current: Callable[[], Any] = lambda: None
         self._is_in_any: Callable[[], bool] = lambda: False
         self._adapter = self._make_adapter(is_durable, has_markers)
@@ -421,6 +421,11 @@ class SavepointBranch:
             with _not_enlisting():
                 self.connection.savepoint_rollback(self._savepoint)
             self.commit()
+
+
+def _default_name(alias: str, settings: dict[str, Any]) -> str:
+    parts = {"NAME": ":", "HOST": "@", "PORT": ":"}
+    return alias + "".join(f"{mark}{settings[key]}" for key, mark in parts.items() if settings[key])
 
 
 def _close(wrapper: Any) -> None:

@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 
 import coordlib
+from tests.programs import NO_CPYTHON_TESTS
 
-lock_tests = pytest.importorskip("test.lock_tests")
-mapping_tests = pytest.importorskip("test.mapping_tests")
+lock_tests = pytest.importorskip("test.lock_tests", reason=NO_CPYTHON_TESTS)
+mapping_tests = pytest.importorskip("test.mapping_tests", reason=NO_CPYTHON_TESTS)
 BarrierSuite: Any = lock_tests.BarrierTests
 MappingSuite: Any = mapping_tests.TestMappingProtocol
 

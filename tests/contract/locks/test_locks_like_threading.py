@@ -11,8 +11,9 @@ from typing import Any
 import pytest
 
 import coordlib
+from tests.programs import NO_CPYTHON_TESTS
 
-lock_tests = pytest.importorskip("test.lock_tests", reason="this Python was installed without its test suite")
+lock_tests = pytest.importorskip("test.lock_tests", reason=NO_CPYTHON_TESTS)
 
 NOT_APPLICABLE = {
     "test_repr": "repr() does not ask the cluster",

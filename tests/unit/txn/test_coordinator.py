@@ -346,8 +346,12 @@ class Broken(MemoryJournal):
         raise StorageFailed("no space left on the device")
 
 
-def test_a_broken_journal_is_logged_and_tried_again(log: Log, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_broken_journal_is_logged_once_and_tried_again(log: Log, caplog: pytest.LogCaptureFixture) -> None:
     """The node itself is well, so nothing else would show it."""
     resource = JournalResource("s", Broken(), cast(Handler, None))
+    for _ in range(3):
+        assert not log.cluster._coordinator.search(resource)
+    assert sum("no space left" in message for message in caplog.messages) == 1
+    assert log.cluster._coordinator.search(JournalResource("s", MemoryJournal(), cast(Handler, None)))
     assert not log.cluster._coordinator.search(resource)
-    assert "no space left" in caplog.text
+    assert sum("no space left" in message for message in caplog.messages) == 2

@@ -382,7 +382,8 @@ def test_a_database_that_cannot_prepare_is_refused_in_a_transaction(
     connections.settings["notes"] = connections.configure_settings(
         {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
     )["default"]
-    with contextlib.closing(cluster.resource(Django(alias="notes"))):
+    with contextlib.closing(cluster.resource(Django(alias="notes"))) as notes:
+        assert notes.name == "notes::memory:"  # it has no HOST and no PORT
         with pytest.raises(ConfigError, match="COORDLIB_DATABASES"), cluster.transaction():
             run("SELECT 1", alias="notes")
         with pytest.raises(UsageError, match="registered already"):
