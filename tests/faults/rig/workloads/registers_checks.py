@@ -92,7 +92,7 @@ async def _check_disks(fleet: Fleet, contents: dict[str, Contents]) -> None:
 
 def _stored_items(data_dir: Path, node: str) -> dict[Any, Any]:
     """The items of all maps, from the disk of a stopped member."""
-    items = {}
+    items: dict[Any, Any] = {}
     for directory in locked_directories(data_dir):
         with closing(open_directory(str(directory), CLUSTER, node)) as storage:
             tables = load_directory(storage, storage.open()).kind(Maps).maps
