@@ -42,7 +42,7 @@ logging.getLogger("coordlib").addHandler(
     logging.NullHandler()
 )  # log lines about simulated faults are not needed
 
-MARKS_FROM_SEEDS = 300
+MARKS_FROM_SEEDS = 100
 """A campaign with so many seeds must reach every situation at least once."""
 UNKNOWN_SHARE_MAX = 0.01
 SHRUNK_MAX = 3
