@@ -7,6 +7,7 @@ import json
 import re
 from collections.abc import Iterator
 from importlib import import_module
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -111,3 +112,14 @@ def on_files(files: Any, config: Any) -> None:
 
 def on_page_markdown(markdown: str, **_: Any) -> str:
     return re.sub(r"^<!-- test\n.*?^-->$", "", markdown, flags=re.M | re.S)
+
+
+def on_page_content(html: str, **_: Any) -> str:
+    """Give each cell the title of its column. On a phone, site.css shows the cells of a row one below the other."""
+
+    def with_titles(table: re.Match[str]) -> str:
+        heads = re.findall(r"<th\b[^>]*>(.*?)</th>", table[0], flags=re.S)
+        titles = cycle(re.sub("<.*?>", "", head).replace('"', "&quot;") for head in heads)
+        return re.sub(r"<td\b", lambda _: f'<td data-title="{next(titles)}"', table[0])
+
+    return re.sub(r"<table>\s*<thead>.*?</table>", with_titles, html, flags=re.S)
