@@ -6,11 +6,14 @@ import os
 import socket
 import threading
 import time
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
+
+import pytest
 
 import coordlib
 from coordlib.api.cluster import base as cluster_base
@@ -24,6 +27,7 @@ from coordlib.node.common.driver import monotonic_ms
 from coordlib.ops.request import OpGen, Request
 from coordlib.wire.keys import generate_secret
 from coordlib.wire.messages import RequestKind
+from tests.programs import until
 
 SECRET = generate_secret(bytes)
 OTHER_SECRET = generate_secret(lambda size: b"x" * size)
@@ -161,3 +165,12 @@ class Trio:
         for node in self.nodes.values():
             node._node.close(timeout)
         self.nodes.clear()
+
+
+def assert_start_fails(cluster: coordlib.Cluster, cause: str) -> None:
+    """The error at the start timeout names the cause. That timeout begins when the node has had the time to find it."""
+    with closing(cluster):
+        cluster.start(wait=False)
+        until(lambda: cause in str(cluster.stats()))
+        with pytest.raises(StartError, match=cause):
+            cluster.start()

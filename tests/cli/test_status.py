@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from coordlib import StartError
 from coordlib.cli import main
 from coordlib.cli.status import render
 from coordlib.monitoring.health import Survey
 from coordlib.node.client.driver import ClientDriver
 from coordlib.wire.keys import generate_secret
 from tests.cli.conftest import Members, free_endpoint
+from tests.clusters import assert_start_fails
 from tests.monitoring.conftest import TOKEN, Site
 from tests.programs import until
 
@@ -123,8 +123,7 @@ def test_a_wrong_secret_of_a_member_is_explained(
 ) -> None:
     """The member does not start. The status of the others has the reason."""
     environment.close("c")
-    with pytest.raises(StartError, match="COORDLIB_SECRET"):
-        environment.make("c", secret=OTHER_SECRET, start_timeout=1.5).start()
+    assert_start_fails(environment.make("c", secret=OTHER_SECRET, start_timeout=1.5), "COORDLIB_SECRET")
     assert main(["status"]) == 1
     out = capsys.readouterr().out
     assert "a wrong secret" in out

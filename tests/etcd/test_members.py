@@ -6,7 +6,6 @@ import json
 import os
 import subprocess
 import sys
-from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -18,7 +17,7 @@ from coordlib.cli import main
 from coordlib.cli.http import serving
 from coordlib.testing.etcd import EtcdCluster, free_ports
 from tests.cli.conftest import SECRET, _no_settings
-from tests.clusters import OTHER_SECRET
+from tests.clusters import OTHER_SECRET, assert_start_fails
 from tests.etcd.servers import etcdctl, servers
 from tests.etcd.test_client import PASSWORD, Secured, secured
 from tests.programs import until
@@ -100,13 +99,8 @@ def test_a_user_needs_only_the_prefix(secured: Secured) -> None:
 
 
 def test_a_start_without_etcd_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
-    with closing(Cluster("shop", log="etcd://127.0.0.1:1", secret=SECRET, start_timeout=1)) as cluster:
-        cluster.start(wait=False)
-        until(
-            lambda: "refuses" in str(cluster.stats())
-        )  # the member's process may need longer than the timeout
-        with pytest.raises(StartError, match=r"etcd at 127\.0\.0\.1:1: it refuses connections"):
-            cluster.start()
+    cluster = Cluster("shop", log="etcd://127.0.0.1:1", secret=SECRET, start_timeout=0.2)
+    assert_start_fails(cluster, "etcd at 127.0.0.1:1: it refuses connections")
     monkeypatch.setitem(sys.modules, "coordlib.node.etcd.driver", None)
     with pytest.raises(ConfigError, match=r"coordlib\[etcd\]"):
         Cluster("shop", log="etcd://127.0.0.1:1", secret=SECRET)

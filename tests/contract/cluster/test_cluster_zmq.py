@@ -10,7 +10,7 @@ import pytest
 
 import coordlib
 from coordlib.config import Tuning
-from tests.clusters import OTHER_SECRET, SECRET, Trio
+from tests.clusters import OTHER_SECRET, SECRET, Trio, assert_start_fails
 from tests.programs import until
 
 
@@ -99,18 +99,15 @@ def test_a_wrong_secret_is_reported_on_both_sides(trio: Trio, caplog: pytest.Log
     gone = next(name for name in trio.nodes if name != trio.leader)
     trio.nodes.pop(gone).close()
     stranger = trio.make(gone, secret=OTHER_SECRET, start_timeout=2.0)
-    with caplog.at_level(logging.WARNING, "coordlib"), pytest.raises(coordlib.StartError) as caught:
-        stranger.start()
-    assert "COORDLIB_SECRET" in str(caught.value)
+    with caplog.at_level(logging.WARNING, "coordlib"):
+        assert_start_fails(stranger, "COORDLIB_SECRET")
     texts = [record.getMessage() for record in caplog.records if "secret" in record.getMessage()]
     assert any(text.startswith(name) for text in texts for name in trio.nodes), texts
     assert len(texts) < 12, "the log repeats itself"
     node = next(iter(trio.nodes.values()))
     node.map("m")["k"] = 1
     assert any(key.startswith("refused") for key in node.stats()["wire"])
-    client = trio.connect(secret=OTHER_SECRET, start_timeout=1.0)
-    with pytest.raises(coordlib.StartError, match="COORDLIB_SECRET"):
-        client.start()
+    assert_start_fails(trio.connect(secret=OTHER_SECRET, start_timeout=0.2), "COORDLIB_SECRET")
 
 
 def test_a_request_without_a_quorum_ends_at_its_deadline(make_trio: Callable[..., Trio]) -> None:
