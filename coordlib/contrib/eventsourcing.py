@@ -12,11 +12,10 @@ Invariant: the library's versions rise within a stream. They may begin with any 
 
 from __future__ import annotations
 
-import operator
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice, pairwise, takewhile
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import quote
 from uuid import UUID
 
@@ -29,6 +28,8 @@ from coordlib.api.core.routing import stream_shard
 from coordlib.contrib.common import cluster_of
 
 __all__ = ["AggregateRecorder", "ApplicationRecorder", "Factory", "ProcessRecorder", "TrackingRecorder"]
+
+T = TypeVar("T")
 
 
 @contextmanager
@@ -70,7 +71,19 @@ class _Recorder:
     def __init__(self, cluster: coordlib.Cluster, name: str) -> None:
         self.cluster = cluster
         self._name = quote(name, safe="").replace("-", "%2D")  # a "-" would end the category
-        self._atomically = cluster.transactional(operator.call)
+
+    def _atomically(self, work: Callable[[], T]) -> T:
+        """
+        Do the work in a transaction.
+
+        After a conflict, the next run nearly always raises IntegrityError. So it begins at once: among many writers, the wait
+        for a turn could use up its time.
+        """
+        try:
+            with self.cluster.transaction():
+                return work()
+        except coordlib.TransactionConflict:
+            return self.cluster.transactional(work)()
 
 
 class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
