@@ -22,6 +22,7 @@ from functools import partial
 from typing import Final
 
 from coordlib import cbor
+from coordlib.backoff import backoff
 from coordlib.config import Timing, Tuning
 from coordlib.errors import (
     ClusterClosed,
@@ -65,6 +66,10 @@ FLUSH_SIZE_BYTES_MAX: Final = 4 * 1024 * 1024
 RESEND_MS: Final = 1000
 RESEND_MS_MAX: Final = 5000
 BACK_OFF_MS: Final = 20
+BACK_OFF_MS_MAX: Final = 500
+KEEP_ALIVES_MAX: Final = 16
+"""The answers to so many unanswered keep-alives still count."""
+
 MARKS_MAX: Final = 16
 """More are not kept while this process is behind."""
 
@@ -101,6 +106,7 @@ class SessionClient:
         self._request_id = int.from_bytes(random_bytes(4), "big")
         self.has_outgoing = False  # whether `flush` may have something to send
         self._keep_alives: dict[int, int] = {}  # request id -> when it was sent
+        self._pauses = self._retry_at = 0  # see `_retry_time`
         self._keep_alive_due = False
         self._expiries: list[Expiry] = []
         self._grant_waits: dict[int, Request] = {}  # by sequence
@@ -247,6 +253,8 @@ class SessionClient:
             self._keep_alive_due = False
             self._request_id += 1
             self._keep_alives[self._request_id] = now
+            if len(self._keep_alives) > KEEP_ALIVES_MAX:
+                del self._keep_alives[next(iter(self._keep_alives))]
             body = self._take_transaction_counts()
             out.append(
                 WireRequest(self._request_id, RequestKind.KEEP_ALIVE, self.view.session_id, 0, 0, body)
@@ -321,7 +329,7 @@ class SessionClient:
     def leader_changed(self, leader: str, now: int) -> None:
         """Send all unanswered requests to this leader. It may be the same one, over a new connection."""
         self.leader = leader
-        self._hold_until = 0
+        self._hold_until = self._pauses = self._retry_at = 0
         # In the order of their request ids, which is the order in which they were submitted.
         self._queue = deque(self._pending.values())
         for request in self._queue:
@@ -329,8 +337,7 @@ class SessionClient:
         if self._opening is not None and self._queue and self._queue[0] is not self._opening:
             self._queue.remove(self._opening)
             self._queue.appendleft(self._opening)
-        if self._keep_alives:
-            self._keep_alives.clear()
+        if self._keep_alives:  # they stay valid: a busy leader may answer each only after the next change
             self._keep_alive_due = self.view.state in (SessionState.CONNECTED, SessionState.SUSPENDED)
         self.has_outgoing = bool(self._queue) or self._keep_alive_due
 
@@ -340,13 +347,14 @@ class SessionClient:
         """Take replies. Returns the leader that a refusing member names, "" if it knows none; None: nothing was refused."""
         hint: str | None = None
         for request_id, status, body in replies:
-            if status == ReplyStatus.NOT_LEADER:
+            if status == ReplyStatus.OK:
+                self._pauses = 0
+            elif status == ReplyStatus.NOT_LEADER:
                 hint = body.decode("utf-8", "replace")
             request = self._pending.get(request_id)
             if request is None:
-                sent_ms = self._keep_alives.pop(request_id, None)
-                if sent_ms is not None:
-                    self._keep_alive_answered(status, body, sent_ms, now)
+                if request_id in self._keep_alives:
+                    self._keep_alive_answered(request_id, status, body, now)
                 elif request_id == NOTICE_ID:
                     self._take_notice(body)
                 continue
@@ -368,9 +376,21 @@ class SessionClient:
             elif status == ReplyStatus.ERROR:
                 self._refused_before_append(request, _error_of(body), now)
             else:
-                self._hold_until = now + BACK_OFF_MS  # or until `leader_changed`, if that is earlier
+                self._hold_until = self._retry_time(now)  # or until `leader_changed`, if that is earlier
                 self._queue_again(request)
         return hint
+
+    def _retry_time(self, now: int) -> int:
+        """
+        When to ask again after a member could not answer. Refusals during a pause share it.
+
+        Pauses grow, or a fleet's retries would leave the members no time to elect a leader. Members announce a new one.
+        """
+        if now >= self._retry_at:
+            limit_ms = max(BACK_OFF_MS, min(BACK_OFF_MS_MAX, self._timing.keep_alive_ms // 2))
+            self._retry_at = now + backoff(self._pauses, BACK_OFF_MS, limit_ms)
+            self._pauses += 1
+        return self._retry_at
 
     def _take_notice(self, body: bytes) -> None:
         """A notice states a committed fact. So it may be late, repeated, or from a deposed leader."""
@@ -450,9 +470,10 @@ class SessionClient:
         ttl = self._timing.session_ttl_ms
         return sent_ms + ttl - (ttl * self._timing.drift_percent + 99) // 100
 
-    def _keep_alive_answered(self, status: int, body: bytes, sent_ms: int, now: int) -> None:
+    def _keep_alive_answered(self, request_id: int, status: int, body: bytes, now: int) -> None:
         if status == ReplyStatus.OK:
-            view = self.view
+            view, sent_ms = self.view, self._keep_alives[request_id]
+            self._keep_alives = {later: at for later, at in self._keep_alives.items() if later > request_id}
             if view.state in (SessionState.CONNECTED, SessionState.SUSPENDED):
                 view.valid_until_ms = max(view.valid_until_ms, self._promise(sent_ms))
                 self._mark(commands.decode_reply(body)[0], sent_ms)
@@ -461,9 +482,12 @@ class SessionClient:
                     self._set_state(SessionState.CONNECTED)
         elif status == ReplyStatus.ERROR and isinstance(_error_of(body), SessionExpired):
             self._lose(now)
-        elif self.view.state in (SessionState.CONNECTED, SessionState.SUSPENDED):
+        elif request_id == max(self._keep_alives) and self.view.state in (
+            SessionState.CONNECTED,
+            SessionState.SUSPENDED,
+        ):
             # Not for a closed session: it sends no keep-alive, and this time would stay due for ever.
-            self._next_keep_alive = min(self._next_keep_alive, now + BACK_OFF_MS)
+            self._next_keep_alive = min(self._next_keep_alive, self._retry_time(now))
 
     # -- how old the state is that this process reads ------------------------------------------------------
 
@@ -545,8 +569,6 @@ class SessionClient:
             # An unanswered one is not sent again: each counts from its own sending.
             self._keep_alive_due = self.has_outgoing = True
             self._next_keep_alive = now + self._timing.keep_alive_ms
-            while len(self._keep_alives) > 16:
-                del self._keep_alives[next(iter(self._keep_alives))]
         if now >= self._next_scan:
             self._scan(now)
 

@@ -265,13 +265,24 @@ def test_a_keep_alive_counts_from_its_sending(client: Client) -> None:
     assert client.session.view.valid_until_ms == sent + 8000 - 80
 
 
-def test_a_keep_alive_of_an_old_leader_is_ignored(client: Client) -> None:
-    """Only the present leader can prolong a session, so it gets a new keep-alive at once."""
-    request = keep_alive(client)
-    before = client.session.view.valid_until_ms
+def test_a_late_answer_counts_after_a_change_of_member(client: Client) -> None:
+    """A majority confirmed it after its sending, and later leaders count anew. A busy leader may answer no sooner."""
+    request, sent = keep_alive(client), client.now
+    client.now += 1000
     assert [r.kind for r in client.lead("n2")] == [RequestKind.KEEP_ALIVE]
     client.answer(request)
-    assert client.session.view.valid_until_ms == before
+    assert client.session.view.valid_until_ms == sent + 8000 - 80
+
+
+def test_refused_keep_alives_become_rarer_until_there_is_a_leader(client: Client) -> None:
+    request, pauses = keep_alive(client), []
+    for _ in range(7):
+        client.answer(request, ReplyStatus.NOT_LEADER)
+        pauses.append(client.session.deadline - client.now)
+        (request,) = client.tick(pauses[-1])
+    assert pauses == [20, 40, 80, 160, 320, 500, 500]
+    client.answer(request, ReplyStatus.NOT_LEADER)
+    assert [r.kind for r in client.lead("n2")] == [RequestKind.KEEP_ALIVE]
 
 
 def test_a_session_without_replies_is_suspended(client: Client) -> None:
