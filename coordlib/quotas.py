@@ -27,7 +27,7 @@ REMEDIES: Final = {
     "id_workers_max": "close handles that mint ids, so that their workers are used again",
     "tx_outcomes_max": "finish transactions (`coordlib tx in-doubt` shows them)",
     "eventual_size_bytes_max": "delete keys of eventual maps",
-    "eventual_total_bytes_max": "lower `eventual_memory_ms`, for which deleted keys are remembered, and give new keys a ttl",
+    "eventual_total_bytes_max": "wait until deletions are forgotten, after three days, and give new keys a ttl",
 }
 """
 Every shared limit. The others bound one value, one request or one session, or the oldest data gives way.

@@ -448,9 +448,7 @@ def _outcome(state: _State) -> str:
     if state.status is TxStatus.UNKNOWN:
         return "unknown: it is too old to be remembered, or from before a restore from a backup"
     if state.status is TxStatus.COMMITTED:
-        rest = (
-            f"{len(state.pending)} branches are unfinished" if state.pending else "all branches are finished"
-        )
+        rest = f"unfinished branches: {len(state.pending)}" if state.pending else "all branches are finished"
         return f"committed at log index {state.revision}; {rest}"
     where = f" at log index {state.revision}" if state.revision else ""
     return f"aborted{where} ({state.reason})"

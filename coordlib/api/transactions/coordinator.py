@@ -527,9 +527,10 @@ class Coordinator:
         for in_doubt in recovered.in_doubt:
             if in_doubt.branch in seen:
                 log.warning(
-                    "transaction %s is in doubt in %r: %s",
+                    "transaction %s is in doubt in %r, as branch %s: %s",
                     text_of(in_doubt.branch.gtid),
                     resource.name,
+                    in_doubt.branch.bqual.hex(),
                     in_doubt.why,
                     extra={"event": "transaction.in-doubt"},
                 )

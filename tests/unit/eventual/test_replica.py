@@ -353,7 +353,7 @@ def test_a_full_replica_refuses_writes_and_accepts_deletions() -> None:
 
 def test_deletions_have_a_limit_too() -> None:
     replica = new_replica(size_bytes_max=2000)
-    with pytest.raises(QuotaExceeded, match=r"eventual_total_bytes_max is 4000.*eventual_memory_ms"):
+    with pytest.raises(QuotaExceeded, match=r"eventual_total_bytes_max is 4000.*three days"):
         for number in range(20):
             put(replica, b"%d" % number, b"")
             delete(replica, b"%d" % number)
