@@ -47,3 +47,27 @@ def test_a_client_that_takes_a_lock_imports_no_member_and_no_other_feature(tmp_p
         imported = set(subprocess.check_output(command, text=True, timeout=60).split())
     assert "coordlib.api.locks.lock" in imported
     assert imported.intersection(NOT_FOR_A_LOCK) == set()
+
+
+FIRST_USES = """
+import datetime, sys
+import coordlib
+from coordlib import fork
+
+class Finder:
+    def find_spec(self, name, *_):
+        if not fork.importing._is_owned():
+            print(name)
+
+with coordlib.local() as cluster:
+    sys.meta_path.insert(0, Finder())
+    cluster.map("times")["now"] = datetime.datetime.now()
+    cluster.backup(sys.argv[1])
+    del sys.meta_path[0]
+"""
+
+
+def test_a_fork_waits_for_the_imports_of_a_first_use(tmp_path: Path) -> None:
+    """A child that is forked during the import of another thread would wait for ever when it needs the module."""
+    command = [sys.executable, "-c", FIRST_USES, str(tmp_path / "backup")]
+    assert subprocess.check_output(command, text=True, timeout=60).split() == []

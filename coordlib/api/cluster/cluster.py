@@ -702,7 +702,8 @@ class Cluster(ClusterBase):
             CommitTimeout: It has not taken over in time.
             NoQuorum: No leader answers. The transfer may have begun.
         """
-        from coordlib.api.admin.operating import transfer_gen
+        with fork.importing:
+            from coordlib.api.admin.operating import transfer_gen
 
         return self._node.run(transfer_gen(self._node, to))
 
@@ -719,7 +720,8 @@ class Cluster(ClusterBase):
             ConditionFailed: The leader changed during each of three attempts.
             OSError: The file cannot be written.
         """
-        from coordlib.api.admin.operating import backup_gen
+        with fork.importing:
+            from coordlib.api.admin.operating import backup_gen
 
         return self._node.run(backup_gen(self._node, path))
 

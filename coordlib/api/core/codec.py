@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import cbor2
 
-from coordlib import cbor
+from coordlib import cbor, fork
 from coordlib.config import plain_name
 from coordlib.errors import QuotaExceeded, UsageError
 
@@ -175,10 +175,11 @@ def _check_text(value: str) -> None:
 
 def _tag(value: Any) -> cbor2.CBORTag:
     # Imported here: a program with neither such values nor maps needs none of them.
-    from datetime import date, datetime
-    from decimal import Decimal
-    from uuid import UUID
-    from zoneinfo import ZoneInfo
+    with fork.importing:
+        from datetime import date, datetime
+        from decimal import Decimal
+        from uuid import UUID
+        from zoneinfo import ZoneInfo
 
     kind = type(value)
     if kind is datetime:
@@ -219,8 +220,9 @@ def _restore(content: Any, _: bool) -> Any:
 
 
 def _restore_datetime(text: str, zone: str | None = None, fold: int = 0) -> Any:
-    from datetime import datetime
-    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+    with fork.importing:
+        from datetime import datetime
+        from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
     value = datetime.fromisoformat(text)
     try:
