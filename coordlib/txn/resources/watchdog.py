@@ -34,6 +34,7 @@ class _Watched(NamedTuple):
     file: int
     identity: int  # file numbers are reused; this tells whether it is still the same socket
     until: float
+    is_extended: bool = False
 
 
 class Watchdog:
@@ -48,6 +49,8 @@ class Watchdog:
     def watch(self, file: int, seconds: float) -> int:
         """
         Shut this socket down after `seconds`, unless `unwatch` is called with the returned number before.
+
+        A socket with an unread answer gets `GRACE_SECONDS` more: its thread may be waiting for another server.
 
         Raises:
             OSError: The socket is closed.
@@ -76,11 +79,29 @@ class Watchdog:
                 if idle_checks > _IDLE_CHECKS_MAX:
                     self._thread = None
                     return
-                now = monotonic()
-                late = [number for number, watched in self._watched.items() if now >= watched.until]
-                expired = [self._watched.pop(number) for number in late]
+                expired = self._take_expired(monotonic())
             for watched in expired:
                 _shut_down(watched)
+
+    def _take_expired(self, now: float) -> list[_Watched]:
+        expired = []
+        for number, watched in list(self._watched.items()):
+            if now < watched.until:
+                continue
+            if watched.is_extended or not _has_answer(watched.file):
+                expired.append(self._watched.pop(number))
+            else:
+                self._watched[number] = watched._replace(until=now + GRACE_SECONDS, is_extended=True)
+        return expired
+
+
+def _has_answer(file: int) -> bool:
+    poller = system.open_poll()
+    poller.register(file, system.POLLIN)
+    try:
+        return any(events & system.POLLIN for _, events in poller.poll(0))
+    except OSError:  # it is closed
+        return False
 
 
 def _shut_down(watched: _Watched) -> None:

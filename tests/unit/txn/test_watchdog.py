@@ -57,6 +57,25 @@ def test_only_watched_sockets_are_shut_down(pair: tuple[socket.socket, socket.so
     assert ours.recv(1) == b"x"
 
 
+def test_a_socket_with_an_unread_answer_is_shut_down_later(
+    pair: tuple[socket.socket, socket.socket], clock: Clock
+) -> None:
+    """One thread commits in several databases. While it waits for a silent one, it cannot read the answer of a healthy one."""
+    healthy, server = pair
+    silent, other_server = socket.socketpair()
+    with silent, other_server:
+        watchdog = Watchdog()
+        server.send(b"x")
+        watchdog.watch(healthy.fileno(), 1)
+        watchdog.watch(silent.fileno(), 1)
+        clock.now += 1
+        assert silent.recv(1) == b""
+        healthy.send(b"y")
+        assert server.recv(1) == b"y"
+        clock.now += module.GRACE_SECONDS
+        assert server.recv(1) == b""
+
+
 @pytest.mark.parametrize("phase", ["prepare", "commit_one_phase", "rollback"])
 def test_a_server_that_hangs_before_the_vote_is_a_no(
     orders: PostgreSQL, names: Names, look: psycopg.Connection[Any], clock: Clock, phase: str
