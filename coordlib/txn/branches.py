@@ -167,6 +167,9 @@ class Branch(Protocol):
     returns "prepare" or "commit" as `coordlib.ops.parallel.Stages`. Then one thread serves several branches at once. A
     stage may wait only for the answer to the one before it. None: call the method itself.
 
+    A branch on a connection of the application may have `abandon()`, which must neither block nor raise. It is called before
+    the branch is left to the background. The application goes on then, so the branch must no longer share the connection.
+
     If its database can read from a snapshot, it must have `has_snapshot() -> bool`: whether later reads may miss what others
     have committed by now. A lock that is taken then is a conflict. After True the branch need not be able to commit.
     """

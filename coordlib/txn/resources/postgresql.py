@@ -471,6 +471,11 @@ class _Branch(BranchBase[PostgreSQL, Any]):
         # 0 would mean no limit.
         return max(1, min(int(self._remaining_s() * 1000), 2**31 - 1))
 
+    def abandon(self) -> None:
+        """See `Branch`. Closing rolls back, unless the branch is prepared. A library cleans up its own connection."""
+        if self._watched and not self._owns_connection and not self._is_managed:
+            _close_at_once(self.connection)
+
     def _begin_gen(self) -> Flow[None]:
         connection = self.connection
         if connection.autocommit:
@@ -597,7 +602,10 @@ class _Branch(BranchBase[PostgreSQL, Any]):
             yield from statements.commit_gen(connection, is_two_phase=not self._is_managed)
         except psycopg.Error as exc:
             if not connection.closed:
-                yield from self._rollback_unprepared_gen()
+                if connection.pgconn.transaction_status == TransactionStatus.IDLE:
+                    self._end()  # the server has rolled back, and the driver would refuse to do it again
+                else:
+                    yield from self._rollback_unprepared_gen()
                 raise BranchFailed(f"{self.resource.name!r} did not commit: {_text(exc)}") from exc
             self._end()
             yield from self._find_outcome_gen(exc)
@@ -800,13 +808,23 @@ class AsyncPostgreSQLBranch(_Branch, LoopBranch):
 
 def _begin_branch(*arguments: Any, **options: Any) -> PostgreSQLBranch:
     branch = PostgreSQLBranch(*arguments, **options)
-    run(branch._begin_gen())
+    try:
+        run(branch._begin_gen())
+    except BaseException:
+        branch.abandon()
+        branch._unwatch()
+        raise
     return branch
 
 
 async def _abegin_branch(*arguments: Any, **options: Any) -> AsyncPostgreSQLBranch:
     branch = AsyncPostgreSQLBranch(*arguments, **options)
-    await arun(branch._begin_gen())
+    try:
+        await arun(branch._begin_gen())
+    except BaseException:
+        branch.abandon()
+        branch._unwatch()
+        raise
     return branch
 
 
@@ -878,7 +896,7 @@ def _refuse(*arguments: object, **options: object) -> NoReturn:
     raise psycopg.ProgrammingError(HAS_ENDED)
 
 
-def _close_at_once(connection: psycopg.AsyncConnection[Any]) -> None:
+def _close_at_once(connection: _AnyConnection) -> None:
     """Close without waiting. Nothing but the end of the session is left to send."""
     connection.pgconn.finish()
 

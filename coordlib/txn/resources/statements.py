@@ -162,8 +162,9 @@ def _receive(connection: psycopg.Connection[Any]) -> list[PGresult]:
                 if result is None:
                     break
                 results.append(result)
-        except psycopg.Error:
-            raise  # libpq knows that the connection is lost
+        except psycopg.Error:  # libpq knows that the connection is lost
+            if interrupt is None:
+                raise
         except BaseException:
             pgconn.finish()  # the answer would be left unread
             raise

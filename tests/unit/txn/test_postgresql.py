@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -13,6 +14,7 @@ import pytest
 from psycopg.pq import TransactionStatus
 from psycopg.rows import dict_row
 
+from coordlib import system
 from coordlib.errors import ConfigError, FlavourError, InvariantViolation, UsageError
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.txn.branches import (
@@ -303,6 +305,21 @@ def test_the_applications_connection_is_given_back(
     assert _rows(look) == ["1", "2"]
 
 
+def test_the_applications_connection_stays_open_after_a_refused_commit(
+    orders: PostgreSQL, names: Names
+) -> None:
+    """After a conflict, the transaction runs again on the same connection."""
+    with psycopg.connect(orders._conninfo) as own:
+        for _ in range(2):
+            branch = orders.enlist(own, names.gtid(), names.bqual("orders"), names.remaining_s)
+            own.execute(
+                "CREATE TABLE late (i int UNIQUE INITIALLY DEFERRED); INSERT INTO late VALUES (1), (1)"
+            )
+            with pytest.raises(BranchFailed, match="duplicate key"):
+                branch.commit_one_phase()
+            assert own.info.transaction_status is TransactionStatus.IDLE
+
+
 def test_some_connections_cannot_be_enlisted(orders: PostgreSQL, names: Names) -> None:
     """Those in autocommit mode, in a transaction, or of another kind."""
     arguments = (names.gtid(), names.bqual("orders"), names.remaining_s)
@@ -561,6 +578,25 @@ def test_ctrl_c_leaves_a_connection_in_a_known_state(
         branch.prepare()
 
 
+def test_ctrl_c_is_raised_although_the_connection_is_lost_after_it(
+    orders: PostgreSQL, names: Names, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The server hangs, and the watchdog ends the wait. A commit would retry after the driver's error, and return."""
+    branch, wait = _begin(orders, names), statements._wait
+
+    def interrupted(file: int, *_: object) -> None:
+        monkeypatch.setattr(statements, "_wait", wait)
+        with system.duplicate_socket(file) as duplicate:
+            duplicate.shutdown(socket.SHUT_RDWR)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(statements, "_wait", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        run(statements.exchange_gen(branch.connection, "SELECT pg_sleep(600)"))
+    assert branch.connection.closed
+    branch.rollback()
+
+
 def test_a_commit_whose_answer_was_not_read_is_repeated(
     orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
 ) -> None:
@@ -591,7 +627,7 @@ def _is_active(look: psycopg.Connection[Any], backend_pid: int) -> bool:
 def test_an_interrupt_while_a_branch_begins_closes_its_connection(
     orders: PostgreSQL, names: Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also a connection from the pool: nobody else could close it."""
+    """Also one from the pool, which nobody else could close. And the application's, whose driver would refuse a rollback."""
 
     def interrupted(*_: object) -> Any:
         raise interrupt
@@ -605,6 +641,10 @@ def test_an_interrupt_while_a_branch_begins_closes_its_connection(
     with pytest.raises(KeyboardInterrupt):
         _begin(orders, names)
     assert kept.closed
+    with psycopg.connect(orders._conninfo) as own:
+        with pytest.raises(KeyboardInterrupt):
+            orders.enlist(own, names.gtid(), names.bqual("orders"), names.remaining_s)
+        assert own.closed
     monkeypatch.undo()
 
     async def work() -> None:

@@ -28,7 +28,7 @@ from coordlib.errors import ConfigError, FlavourError, ResourceNotTwoPhase, Tran
 from coordlib.testing.databases import MariaDBServer, PostgreSQLServer
 from coordlib.txn.resources import statements
 from coordlib.txn.resources.mariadb import MariaDB
-from coordlib.txn.resources.postgresql import PostgreSQL
+from coordlib.txn.resources.postgresql import PostgreSQL, PostgreSQLBranch
 from coordlib.txn.resources.sqlalchemy import SQLAlchemy
 from coordlib.txn.resources.sqlite import SQLite
 from tests.interruption import Signal
@@ -162,6 +162,50 @@ def test_one_thread_sends_each_phase_to_all_servers_before_it_waits(
         *["COMMIT", "COMMIT", "answer", "answer"] * writes,
     ]
     assert pg_names(conninfo) == ["a", "b"] * writes
+
+
+def test_a_connection_of_the_application_is_refused_if_the_block_ends_before_its_branch(
+    cluster: coordlib.Cluster, conninfo: str
+) -> None:
+    """Two threads would use it, and one could wait for ever for an answer that the other has read."""
+    with (
+        contextlib.closing(PostgreSQL("orders", conninfo, is_durable=False)) as orders,
+        psycopg.connect(conninfo) as own,
+    ):
+        cluster.resource(orders)
+        with pytest.raises(UsageError, match="ack="), cluster.transaction(ack="decided", timeout=60) as tx:
+            tx.enlist(orders, using=own)
+        cluster.close()
+
+
+def test_the_background_does_not_share_a_connection_with_the_application(
+    cluster: coordlib.Cluster, conninfo: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After an interrupt it is closed. A late rollback would undo the next transaction on it, whose COMMIT succeeds."""
+    commit_gen, caller = statements.commit_gen, threading.current_thread()
+    may_roll_back, rollback = threading.Event(), PostgreSQLBranch.rollback
+
+    def interrupted(connection: Any, *, is_two_phase: bool) -> Any:
+        yield from commit_gen(connection, is_two_phase=is_two_phase)
+        raise KeyboardInterrupt
+
+    def late(branch: PostgreSQLBranch) -> None:
+        if threading.current_thread() is not caller:
+            may_roll_back.wait()
+        rollback(branch)
+
+    with contextlib.ExitStack() as stack:
+        orders = stack.enter_context(contextlib.closing(PostgreSQL("orders", conninfo, is_durable=False)))
+        own = stack.enter_context(contextlib.closing(psycopg.connect(conninfo)))
+        stack.callback(cluster.close)
+        stack.callback(may_roll_back.set)
+        cluster.resource(orders)
+        monkeypatch.setattr(statements, "commit_gen", interrupted)
+        monkeypatch.setattr(PostgreSQLBranch, "rollback", late)
+        with pytest.raises(KeyboardInterrupt), cluster.transaction(timeout=60) as tx:
+            tx.enlist(orders, using=own).execute("INSERT INTO api_row VALUES ('a')")
+        assert own.closed
+    assert pg_names(conninfo) == ["a"]
 
 
 def test_an_async_service_enlists_databases(conninfo: str, caplog: pytest.LogCaptureFixture) -> None:
