@@ -7,7 +7,7 @@ STAMP := $(VENV)/.installed
 # Tests and benchmarks start many processes, which should share the compiled modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install demo shop shop-faults test test-slow lint docs bench simulate mutants conditions kill9 bank duplicates nemesis powercuts clean
+.PHONY: demo shop shop-faults test test-slow lint docs bench simulate mutants conditions kill9 bank duplicates nemesis powercuts clean
 
 # LOG=etcd runs demo, test, kill9 or nemesis with the log in three etcd servers, from the installed program.
 LOG ?=
@@ -99,8 +99,6 @@ powercuts: $(STAMP)
 nemesis: $(STAMP)
 	$(PY) -m tests.faults.rig $(WITH_LOG) --members 3
 	$(PY) -m tests.faults.rig $(WITH_LOG) --members 5
-
-install: $(STAMP)
 
 # A stamp is written last, so that an interrupted installation starts again.
 INSTALL := $(PY) -m pip install --quiet --disable-pip-version-check --editable
