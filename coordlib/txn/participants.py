@@ -25,6 +25,7 @@ __all__ = [
     "LocalParticipant",
     "Participant",
     "PrepareResult",
+    "abandon_branches",
     "finish_all_gen",
     "finished_branches",
     "next_before_vote",
@@ -102,6 +103,13 @@ def next_before_vote(participants: Sequence[Participant], *steps: str) -> Do | N
             ):
                 return participant._do(step)
     return None
+
+
+def abandon_branches(participants: Sequence[Participant]) -> None:
+    """The background will end these, and the application goes on: see `abandon` of `Branch`."""
+    for participant in participants:
+        if isinstance(participant, LocalParticipant) and hasattr(participant.branch, "abandon"):
+            participant.branch.abandon()
 
 
 def finish_all_gen(

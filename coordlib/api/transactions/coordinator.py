@@ -42,7 +42,7 @@ from coordlib.txn.commit import CommitContext, Counters, Unfinished
 from coordlib.txn.gtid import GtidMinter, mint_ms_of, text_of
 from coordlib.txn.journal import JournalResource
 from coordlib.txn.outcomes import ALL_HIGHEST
-from coordlib.txn.participants import LocalParticipant
+from coordlib.txn.participants import abandon_branches
 from coordlib.txn.recovery import InDoubt, complete_gen, recover_gen, sweep_gen, time_gen
 from coordlib.txn.service import ServiceCall, Status, Verb, decode_service_reply
 from coordlib.txn.service_branches import ServiceBranch, ServiceBranches
@@ -318,9 +318,7 @@ class Coordinator:
             return
         try:
             self._unfinished.add(gtid)
-            for participant in unfinished.participants:
-                if isinstance(participant, LocalParticipant) and hasattr(participant.branch, "abandon"):
-                    participant.branch.abandon()
+            abandon_branches(unfinished.participants)
             self._finishers.submit(lambda: self._finish(unfinished))
         except BaseException:
             self._unfinished.discard(gtid)

@@ -61,7 +61,7 @@ from coordlib.txn.branches import BranchFailed, Enlistable
 from coordlib.txn.commit import abort_gen, commit_gen, finish_gen, leave_to_recovery
 from coordlib.txn.gtid import node_tag
 from coordlib.txn.outcomes import ALL_OUTCOMES
-from coordlib.txn.participants import next_before_vote
+from coordlib.txn.participants import abandon_branches, next_before_vote
 from coordlib.txn.service import RemoteParticipant
 from coordlib.txn.transaction import CommitResult, State
 from coordlib.txn.transaction import Transaction as Record
@@ -516,6 +516,8 @@ class _TransactionBase:
 
     def _end_soon(self, end: OpGen[None]) -> None:
         """Run it for the thread or task of the block, which cannot await it."""
+        assert self._record is not None
+        abandon_branches(self._record.participants)
         self._end_later(end)
 
     def _end_later(self, end: OpGen[None]) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Self
 
 from coordlib.txn.resources.common import CONNECT_S, arun, missing_driver
@@ -233,3 +233,7 @@ class _Asyncpg(_Bridge):
 
     def close(self) -> None:
         self._driver.terminate()
+
+    def finish(self) -> None:
+        with suppress(RuntimeError):  # its event loop is closed
+            self.close()

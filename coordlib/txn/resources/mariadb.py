@@ -492,6 +492,12 @@ class MariaDBBranch(BranchBase[MariaDB, _Connection]):
         elif self._state != "ended":
             self._finish(False)
 
+    def abandon(self) -> None:
+        """See `Branch`. Closing rolls back, unless the branch is prepared."""
+        if self._state != "ended" and not self._owns_connection:
+            # Justification: after the public `close`, that of the application would raise.
+            self.connection._force_close()  # type: ignore[attr-defined]
+
     # -- the vote
 
     def _end_statements(self) -> bool:

@@ -472,8 +472,8 @@ class _Branch(BranchBase[PostgreSQL, Any]):
         return max(1, min(int(self._remaining_s() * 1000), 2**31 - 1))
 
     def abandon(self) -> None:
-        """See `Branch`. Closing rolls back, unless the branch is prepared. A library cleans up its own connection."""
-        if self._watched and not self._owns_connection and not self._is_managed:
+        """See `Branch`. Closing rolls back, unless the branch is prepared."""
+        if self._watched and not self._owns_connection:
             _close_at_once(self.connection)
 
     def _begin_gen(self) -> Flow[None]:
@@ -811,7 +811,8 @@ def _begin_branch(*arguments: Any, **options: Any) -> PostgreSQLBranch:
     try:
         run(branch._begin_gen())
     except BaseException:
-        branch.abandon()
+        if not branch._is_managed:  # a library cleans up its own connection
+            branch.abandon()
         branch._unwatch()
         raise
     return branch

@@ -338,6 +338,7 @@ class SQLAlchemyBranch:
         self._is_sealed = False  # SQLAlchemy has prepared, or does so now
         self._failure: Exception | None = None  # of a flush or a listener
         self._has_ended = False  # SQLAlchemy knows that the transaction has ended
+        self._is_abandoned = False  # the application tells SQLAlchemy, by a rollback
         self.session: Session | None = None
         self._begin(target)
 
@@ -380,7 +381,7 @@ class SQLAlchemyBranch:
 
     def _refuse_another(self, session: Session, transaction: object, connection: Connection) -> None:
         """Refuse a second connection. SQLAlchemy would prepare its transaction under a name that recovery does not know."""
-        if connection is self.connection or self._has_ended:
+        if connection is self.connection or self._has_ended or self._is_abandoned:
             return
         if self._branch._state == "ended":
             why = "was committed, rolled back or closed: leave that to the transaction, or use begin_nested()"
@@ -451,6 +452,12 @@ class SQLAlchemyBranch:
         self._branch.rollback()
         self._end_in_sqlalchemy(commit=False)
 
+    def abandon(self) -> None:
+        """See `Branch`. The application's session refuses work until the application rolls it back or closes it."""
+        if not self._owns_session:
+            self._is_abandoned = True
+            self._branch.abandon()
+
     def in_stages(self, method: str) -> Stages | None:
         """See `Branch`. A session that is not sealed has none, because its listeners may wait for anything."""
         if self.needs_seal or not hasattr(self._branch, "in_stages"):
@@ -500,11 +507,9 @@ class SQLAlchemyBranch:
 
     def _end_in_sqlalchemy(self, *, commit: bool) -> None:
         """End SQLAlchemy's transaction object. The database has ended the transaction already, so nothing is sent."""
-        if self._has_ended:
+        if self._has_ended or self._is_abandoned:
             return
-        self._has_ended = True
-        if self.session is not None:
-            event.remove(self.session, "after_begin", self._refuse_another)
+        self._mark_ended()
         is_failed = False
         try:
             if commit:
@@ -523,6 +528,11 @@ class SQLAlchemyBranch:
             if self._owns_session or is_failed:
                 self._target.close()
 
+    def _mark_ended(self) -> None:
+        self._has_ended = True
+        if self.session is not None:
+            event.remove(self.session, "after_begin", self._refuse_another)
+
     # -- called by SQLAlchemy
 
     def handle_prepare(self) -> None:
@@ -539,8 +549,11 @@ class SQLAlchemyBranch:
         )
 
     def handle_rollback(self) -> None:
-        # The application may give up an active branch. After prepare, only the decision ends it.
-        if self._branch._state == "active":
+        if self._is_abandoned and not self._has_ended:
+            self._mark_ended()
+            self.connection.invalidate()  # the engine's pool must not lend it again
+        elif self._branch._state == "active":
+            # The application may give up an active branch. After prepare, only the decision ends it.
             self._branch.rollback()
 
 

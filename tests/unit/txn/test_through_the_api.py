@@ -16,20 +16,24 @@ from typing import Any
 import psycopg
 import pymysql
 import pytest
+from psycopg.conninfo import conninfo_to_dict
 from psycopg.rows import dict_row, tuple_row
 from pymysql.cursors import Cursor, DictCursor
 from sqlalchemy import create_engine, event, text
 from sqlalchemy.exc import IntegrityError, InvalidRequestError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import coordlib
+from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.errors import ConfigError, FlavourError, ResourceNotTwoPhase, TransactionAborted, UsageError
 from coordlib.testing.databases import MariaDBServer, PostgreSQLServer
+from coordlib.txn.commit import Unfinished
 from coordlib.txn.resources import statements
 from coordlib.txn.resources.mariadb import MariaDB
 from coordlib.txn.resources.postgresql import PostgreSQL, PostgreSQLBranch
-from coordlib.txn.resources.sqlalchemy import SQLAlchemy
+from coordlib.txn.resources.sqlalchemy import AsyncSQLAlchemy, SQLAlchemy
 from coordlib.txn.resources.sqlite import SQLite
 from tests.interruption import Signal
 
@@ -206,6 +210,130 @@ def test_the_background_does_not_share_a_connection_with_the_application(
             tx.enlist(orders, using=own).execute("INSERT INTO api_row VALUES ('a')")
         assert own.closed
     assert pg_names(conninfo) == ["a"]
+
+
+@pytest.fixture
+def go_on(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], None]]:
+    """Interrupts a commit after its votes. The background ends the branches only during the call of the result."""
+    may_finish, has_finished, finish = threading.Event(), threading.Event(), Coordinator._finish
+
+    def interrupted(*_: object) -> bytes:
+        raise Signal
+
+    def late(coordinator: Coordinator, unfinished: Unfinished) -> None:
+        may_finish.wait()
+        try:
+            finish(coordinator, unfinished)
+        finally:
+            has_finished.set()
+
+    def go_on() -> None:
+        may_finish.set()
+        has_finished.wait()
+
+    monkeypatch.setattr("coordlib.txn.commit._decide_body", interrupted)
+    monkeypatch.setattr(Coordinator, "_finish", late)
+    yield go_on
+    may_finish.set()
+
+
+def test_the_background_does_not_share_a_connection_of_pymysql(
+    cluster: coordlib.Cluster, bills: MariaDB, options: dict[str, Any], go_on: Callable[[], None]
+) -> None:
+    """It is not thread-safe."""
+    with pymysql.connect(**options) as own:
+        with pytest.raises(Signal), cluster.transaction(timeout=60) as tx:
+            insert(tx.enlist(bills, using=own), "a")
+            cluster.map("stock")["a"] = 1
+        was_open = own.open
+        go_on()
+    assert not was_open
+    assert maria_names(options) == []
+
+
+@pytest.mark.parametrize("kind", ["session", "connection"])
+@pytest.mark.parametrize("driver", ["psycopg", "pymysql", "psycopg_async", "asyncpg"])
+def test_the_background_does_not_end_the_next_transaction_of_sqlalchemy(
+    driver: str,
+    kind: str,
+    conninfo: str,
+    options: dict[str, Any],
+    go_on: Callable[[], None],
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """The application rolls back after an interrupt, and goes on. A late rollback would undo its first statement."""
+    url = f"{'mariadb' if driver == 'pymysql' else 'postgresql'}+{driver}://"
+    arguments: dict[str, Any] = options if driver == "pymysql" else conninfo_to_dict(conninfo)
+    if driver == "asyncpg":
+        arguments["database"] = arguments.pop("dbname")
+    a, b, c = (text(f"INSERT INTO api_row VALUES ('{name}')") for name in "abc")
+
+    def in_a_thread() -> None:
+        engine = create_engine(url, connect_args=arguments)
+        with (
+            coordlib.local() as cluster,
+            Session(engine, twophase=True) if kind == "session" else engine.connect() as own,
+        ):
+            orm = cluster.resource(SQLAlchemy("orm", engine, is_durable=False))
+            with pytest.raises(Signal), cluster.transaction(timeout=60) as tx:
+                tx.enlist(orm, using=own).execute(a)
+                cluster.map("stock")["a"] = 1
+            own.rollback()
+            own.execute(b)
+            go_on()
+            own.execute(c)
+            own.commit()
+        orm.close()
+        engine.dispose()
+
+    async def in_a_task() -> None:
+        engine = create_async_engine(url, connect_args=arguments)
+        async with (
+            coordlib.AsyncCluster.local() as cluster,
+            AsyncSession(engine, twophase=True) if kind == "session" else engine.connect() as own,
+        ):
+            orm = await cluster.resource(AsyncSQLAlchemy("orm", engine, is_durable=False))
+            with pytest.raises(Signal):
+                async with cluster.transaction(timeout=60) as tx:
+                    await (await tx.enlist(orm, using=own)).execute(a)
+                    await cluster.map("stock").put("a", 1)
+            await own.rollback()
+            await own.execute(b)
+            await asyncio.to_thread(go_on)
+            await own.execute(c)
+            await own.commit()
+        await engine.dispose()
+
+    if "async" in driver:
+        asyncio.run(in_a_task())
+    else:
+        in_a_thread()
+    assert (maria_names(options) if driver == "pymysql" else pg_names(conninfo)) == ["b", "c"]
+    assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
+
+
+def test_an_async_block_that_misses_its_end_does_not_share_a_connection(conninfo: str) -> None:
+    """An interrupt has hit just before `__aexit__`. The task goes on, and the background rolls back."""
+
+    async def work() -> None:
+        async with (
+            await psycopg.AsyncConnection.connect(conninfo) as own,
+            coordlib.AsyncCluster.local() as cluster,
+        ):
+            orders = await cluster.resource(PostgreSQL("orders", conninfo, is_durable=False))
+            tx, has_ended = cluster.transaction(timeout=60), asyncio.Event()
+            clean_up = tx._watch_block()
+            assert clean_up is not None
+            await tx.__aenter__()
+            await tx.enlist(orders, using=own)
+            tx.on_abort(partial(asyncio.get_running_loop().call_soon_threadsafe, has_ended.set))
+            clean_up()
+            was_closed = own.closed
+            await has_ended.wait()
+        orders.close()
+        assert was_closed
+
+    asyncio.run(work())
 
 
 def test_an_async_service_enlists_databases(conninfo: str, caplog: pytest.LogCaptureFixture) -> None:
