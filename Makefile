@@ -37,8 +37,9 @@ test: $(STAMP)
 	$(PY) -m pytest --quiet --numprocesses $(WORKERS) --dist worksteal -m "not slow" $(if $(CELLS),--cells $(CELLS) tests/contract) $(ARGS)
 
 # The tests that take many seconds each: real servers, browsers, and long runs under faults.
+# The timeout is only for one that hangs: some compute for half a minute, beside others that start dozens of processes.
 test-slow: $(STAMP)
-	$(PY) -m pytest --quiet --numprocesses $(WORKERS) --dist worksteal -m slow $(ARGS)
+	$(PY) -m pytest --quiet --numprocesses $(WORKERS) --dist worksteal --timeout 600 -m slow $(ARGS)
 
 lint: $(STAMP)
 	$(PY) -m ruff check .

@@ -127,7 +127,6 @@ def test_faults_break_only_the_shop_without_tokens() -> None:
         env=environment(),
         capture_output=True,
         text=True,
-        timeout=100,
         check=False,
     )
     assert done.returncode == 0, done.stdout
