@@ -87,7 +87,8 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.fixture
 def redis_client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     if not shutil.which("redis-server"):
-        pytest.skip("Redis is not installed: apt-get install redis-server")
+        end = pytest.fail if os.environ.get("REQUIRE_DATABASES") == "1" else pytest.skip
+        end("Redis is not installed: apt-get install redis-server")
     directory = tmp_path_factory.mktemp("redis")
     command = ["redis-server", "--port", "0", "--unixsocket", "socket"]
     with subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE, text=True) as server:
