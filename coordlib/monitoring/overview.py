@@ -291,7 +291,7 @@ class _Tables:
         return Table("Recent events", ("Stream", "Type", ">Position", ">Age"), rows)
 
     def _stuck_transactions(self) -> Table:
-        """Under load, many young transactions have unfinished branches. The listing has the oldest first."""
+        """Only old transactions count as stuck: under load, young ones with unfinished branches are normal."""
         pending, has_more = self._ask(Transactions.listing.encode(None, ROWS_MAX, True))
         now_ms, _, _ = self._ask(Transactions.clock.encode())
         rows = [
