@@ -298,16 +298,28 @@ class _LockBase:
             LockTimeout, LockCancelled: Not granted. The others are those of `Lock.acquire`.
         """
         attempt = attempt or _Attempt()
+        may_be_granted = (
+            False  # an earlier try: until its withdrawal arrives, or the cluster ends its session
+        )
         try:
             self._attempts[attempt] = None
             while True:
                 try:
                     grant = self._grant = yield from self._try_gen(timeout, attempt)
                     return grant
+                except LockTimeout as error:
+                    if may_be_granted:
+                        error.add_note(
+                            "After an outage, the holder may also be a lost session of this process."
+                        )
+                    raise
                 except (NoQuorum, IndeterminateError, SessionExpired) as error:
                     self._check_cancelled(attempt)
                     if not attempt.may_go_on or self._node.clock() >= self._deadline_of(timeout, attempt):
+                        if may_be_granted and isinstance(error, NoQuorum):
+                            raise self._unconfirmed() from error
                         raise
+                    may_be_granted = may_be_granted or not isinstance(error, NoQuorum)
                     extra = {"event": "wait.stalled", "lock": self.name}
                     log.warning("lock %r: the wait goes on: %s", self.name, error, extra=extra)
                 yield Pause(LOOK_AGAIN_SECONDS)
@@ -435,12 +447,15 @@ class _LockBase:
         except BaseException as error:
             yield Withdrawal(ask, self._release_body)
             if isinstance(error, CoordError):
-                raise CommitTimeout(
-                    f"lock {self.name!r} was not granted in time, and the withdrawal could not be confirmed: it is retried "
-                    "in the background",
-                    lock=self.name,
-                ) from error
+                raise self._unconfirmed() from error
             raise
+
+    def _unconfirmed(self) -> CommitTimeout:
+        return CommitTimeout(
+            f"lock {self.name!r} was not granted in time, and the cluster has not confirmed the withdrawal. The request may "
+            "block others until the withdrawal arrives, or its session ends",
+            lock=self.name,
+        )
 
     def _release_gen(self, grant: Grant) -> OpGen[bool]:
         """Release it, and wait for the cluster. Returns whether the lock was still held."""
@@ -589,7 +604,8 @@ class Lock(_LockBase):
         After a timeout, `cancel` or an interrupt it is not granted any more: the request is withdrawn. In a `with` block whose
         grant has ended, the end of the block releases the new grant.
 
-        The wait goes on through outages, and takes a new place in the queue if the session of the process ends.
+        The wait goes on through outages, and takes a new place in the queue if the session of the process ends. The
+        old request may then block the lock, also for this call, until the cluster has ended that session too.
 
         Args:
             blocking: Whether to wait for another holder. Even False waits up to 0.5 s for a process that has `keep=True`.

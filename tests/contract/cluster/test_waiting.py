@@ -101,3 +101,30 @@ def test_a_waiter_that_has_lost_another_lock_is_told() -> None:
     with Simulation(1, members=1, session_ttl=3) as sim:
         application = sim.start("waiter", main)
         sim.run_until(lambda: application.is_done, seconds=60)
+
+
+def test_an_unanswered_request_may_take_a_lock_until_its_lost_session_ends() -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        sim.cut("n1", "waiter", one_way=True)
+        sim.after(0.1, lambda: sim.crash("n1"))
+        sim.after(3, sim.heal)
+        with pytest.raises(coordlib.LockTimeout, match="lost session"), cluster.lock("a", timeout=4):
+            pass
+        assert cluster.lock("a").acquire(timeout=3)
+
+    with Simulation(1, members=1, session_ttl=3) as sim:
+        application = sim.start("waiter", main)
+        sim.run_until(lambda: application.is_done, seconds=60)
+
+
+def test_a_wait_that_has_asked_for_the_lock_does_not_say_that_nothing_happened() -> None:
+    """Its first request may hold the lock. Its last one is never sent."""
+
+    def main(cluster: coordlib.Cluster) -> None:
+        sim.cut("n1", "waiter", one_way=True)
+        with pytest.raises(coordlib.IndeterminateError):
+            cluster.lock("a").acquire(timeout=5)
+
+    with Simulation(1, members=1, session_ttl=3) as sim:
+        application = sim.start("waiter", main)
+        sim.run_until(lambda: application.is_done, seconds=60)

@@ -22,6 +22,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from time import monotonic_ns
 from typing import Any, Final, TypeVar
 
@@ -206,36 +207,40 @@ class _Locks(_Worker):
         name = f"lock-{monotonic_ns() // LOCK_LIFE_NS}-{self.rng.randrange(LOCKS)}{{0}}"
         # Without callbacks: the checks use only the grant's own answers.
         lock = self._work._cluster.lock(name)
-        owner = {"owner": self.client, "ttl_ns": None}
-        wait_seconds = self.rng.choice((0, 0.2, 1.0, 4.0))
-        grant = self.note(
-            "acquire",
-            f"lock/{name}",
-            owner,
-            lambda: lock.acquire(timeout=wait_seconds),
-            lambda grant: {"ok": grant is not None, "token": grant and int(grant.token)},
-        )
+        grant = self._acquire(lock, self.rng.choice((0, 0.2, 1.0, 4.0)))
         if grant is None:
             return
         try:
             self._hold(name, grant)
         finally:
-            if self.rng.random() < 0.5:
-                # It may take effect much later. For the history that is the same as a grant that expires.
-                _release(lock, wait=None)
-            else:
-                self.note(
-                    "release",
-                    f"lock/{name}",
-                    {"token": int(grant.token)},
-                    lambda: _release(lock, wait=True),
-                    lambda was_held: {"ok": was_held},
-                )
+            # A lost lock may stay taken, until the cluster ends the session. So that release has no known outcome.
+            with suppress(coordlib.LockLost):
+                if self.rng.random() < 0.5:
+                    lock.release()  # for the history, this is a grant that expires
+                else:
+                    given, release = {"token": int(grant.token)}, partial(lock.release, wait=True)
+                    self.note("release", f"lock/{name}", given, release, lambda _: {"ok": True})
         if self.is_sabotaged("two-holders", 1):
             # Claim to hold the lock after its release.
             began = monotonic_ns()
             self._work._stopping.wait(1.0)
             self._work._notes.note(lock=name, token=int(grant.token), from_ns=began, to_ns=monotonic_ns())
+
+    def _acquire(self, lock: coordlib.Lock, timeout: float) -> coordlib.Grant | None:
+        """A call that loses its session is two operations: its request in that session may be granted, and nobody sees it."""
+        key, owner = f"lock/{lock.name}", {"owner": self.client, "ttl_ns": None}
+        called_ns, session = monotonic_ns(), lock._node.driver.view
+        try:
+            return self.note(
+                "acquire",
+                key,
+                owner,
+                lambda: lock.acquire(timeout=timeout),
+                lambda grant: {"ok": grant is not None, "token": grant and int(grant.token)},
+            )
+        finally:
+            if not session.is_valid(lock._node.clock()):
+                self._work._history.invoke(f"{self.client}.lost", "acquire", key, owner, called_ns)
 
     def _hold(self, name: str, grant: coordlib.Grant) -> None:
         token = int(grant.token)
@@ -268,11 +273,3 @@ class _Visits(_Worker):
             if self._work._stopping.is_set():
                 return
             note(visits=self.client, safe=self._count)
-
-
-def _release(lock: coordlib.Lock, wait: bool | None) -> bool:
-    try:
-        lock.release(wait=wait)
-    except coordlib.LockLost:
-        return False
-    return True
