@@ -15,6 +15,7 @@ from coordlib import fork
 from coordlib.api.core.base import Node
 from coordlib.api.core.write_buffer import enclosing
 from coordlib.errors import UsageError
+from coordlib.ops.request import Do, OpGen, Together
 from coordlib.txn.branches import Branch
 from coordlib.txn.participants import LocalParticipant
 from coordlib.txn.transaction import Transaction as Record
@@ -71,8 +72,10 @@ async def aenlist(tx: Any, resource: Any, using: Any, read_only: bool) -> Any:
         return known
     if hasattr(resource, "abegin"):
         branch = await _branch_maker(tx, record, resource, using, "a")()
-    else:
+    elif using is ...:
         branch = await _begin_in_thread(tx, _branch_maker(tx, record, resource, using, ""))
+    else:
+        branch = await tx._node.arun(_begin_shared_gen(_branch_maker(tx, record, resource, using, "")))
     try:
         _add_branch(tx, record, branch, read_only)
     except BaseException:
@@ -147,6 +150,18 @@ def _add_branch(tx: Any, record: Record, branch: Branch, read_only: bool) -> Non
     """
     tx._require_active()
     record.enlist(branch, expects_read_only=read_only)
+
+
+def _begin_shared_gen(begin: Callable[[], Branch]) -> OpGen[Branch]:
+    """Begin on the application's connection. A cancelled task waits for the rollback, because it may go on to use that."""
+    begun: list[Branch] = []
+    try:
+        yield Do(lambda: begun.append(begin()))
+    except asyncio.CancelledError:
+        if begun:
+            yield Together([Do(begun[0].rollback)])  # its error must not replace the cancellation
+        raise
+    return begun[0]
 
 
 async def _begin_in_thread(tx: Any, begin: Callable[[], Any]) -> Any:

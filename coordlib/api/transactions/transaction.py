@@ -508,6 +508,8 @@ class _TransactionBase:
                 extra={"event": "transaction.forgotten"},
             )
             self._enclosing.is_forgotten = True
+            if self._record is not None:
+                abandon_branches(self._record.participants)
             self._abandon(self._end_later)
 
     # Python ignores the exception of a signal handler in a finalizer. So the usual case must run no Python code there:

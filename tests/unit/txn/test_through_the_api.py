@@ -212,6 +212,48 @@ def test_the_background_does_not_share_a_connection_with_the_application(
     assert pg_names(conninfo) == ["a"]
 
 
+def test_a_dropped_transaction_shares_no_connection_with_the_application(
+    cluster: coordlib.Cluster, orders: PostgreSQL, conninfo: str
+) -> None:
+    with contextlib.closing(psycopg.connect(conninfo)) as own:
+        tx = cluster.transaction(timeout=60).begin()
+        tx.enlist(orders, using=own).execute("INSERT INTO api_row VALUES ('a')")
+        del tx
+        assert own.closed
+        with pytest.raises(UsageError, match="without commit"):
+            cluster.map("stock").get("a")
+    assert pg_names(conninfo) == []
+
+
+def test_a_task_cancelled_while_it_enlists_gets_its_connection_back(options: dict[str, Any]) -> None:
+    """A late rollback would undo its next transaction."""
+
+    async def main(own: Any) -> None:
+        task, loop, is_cancelled = asyncio.current_task(), asyncio.get_running_loop(), threading.Event()
+        assert task is not None
+
+        class Cancelling(MariaDB):
+            def enlist(self, *arguments: Any) -> Any:
+                branch = super().enlist(*arguments)
+                loop.call_soon_threadsafe(lambda: (task.cancel(), is_cancelled.set()))
+                is_cancelled.wait()
+                return branch
+
+        with contextlib.closing(Cancelling("bills", is_durable=False, **options)) as bills:
+            async with coordlib.AsyncCluster.local() as cluster:
+                await cluster.resource(bills)
+                with pytest.raises(asyncio.CancelledError):
+                    async with cluster.transaction(timeout=60) as tx:
+                        await tx.enlist(bills, using=own)
+                task.uncancel()
+                insert(own, "a")
+                own.commit()
+
+    with pymysql.connect(**options) as own:
+        asyncio.run(main(own))
+    assert maria_names(options) == ["a"]
+
+
 @pytest.fixture
 def go_on(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], None]]:
     """Interrupts a commit after its votes. The background ends the branches only during the call of the result."""
