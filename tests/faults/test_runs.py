@@ -22,6 +22,7 @@ RUNS: dict[str, tuple[str, ...]] = {
     "halves": ("--faults", "kill-application,kill-member,pause-member,pause-application", "--seed", "3"),
     "sabotaged": ("--faults", "cut-two-way", "--sabotage", "lost-write,stale-read,two-holders,no-effect"),
 }
+HANG_SECONDS = 400  # four runs share the machine with other tests
 IS_REQUIRED = os.environ.get("REQUIRE_FAULTS") == "1"
 if IS_REQUIRED:
     # This seed cuts the power before it kills the processes.
@@ -49,7 +50,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, _Done]]
         started[name] = process, directory
     done = {}
     for name, (process, directory) in started.items():
-        text, _ = process.communicate(timeout=100)
+        text, _ = process.communicate(timeout=HANG_SECONDS)
         assert members_in(directory) == []
         done[name] = _Done(process.returncode, text, sorted(directory.iterdir()))
     yield done
@@ -105,7 +106,7 @@ def test_a_power_cut_finds_an_fsync_that_does_nothing(runs: dict[str, _Done]) ->
 def test_a_child_that_keeps_the_lease_of_its_parent_mints_duplicates(tmp_path: Path) -> None:
     arguments = ("--workload", "ids", "--faults", "fork-client", "--sabotage", "fork-keeps-lease")
     command = [*COMMAND, *arguments, "--dir", str(tmp_path)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS, check=False)
     assert done.returncode == 1
     assert "and again by" in done.stdout
 

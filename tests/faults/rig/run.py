@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import random
 import shutil
 from collections.abc import AsyncIterator, Sequence
@@ -30,6 +31,7 @@ __all__ = ["SABOTAGES", "Outcome", "Settings", "run"]
 
 QUIET_SECONDS: Final = (0.2, 0.8)
 FIRST_ROUND_SECONDS_MAX: Final = 240.0
+MORE_ROUNDS_MAX: Final = 6
 PROGRESS_SECONDS_MAX: Final = 30.0
 PROGRESS_LEAST: Final = 5
 NO_EFFECT: Final = "no-effect"
@@ -68,6 +70,9 @@ class Outcome:
     errors: dict[str, int] = field(default_factory=dict)
     leaders: int = 0
     seconds: float = 0.0
+
+    def has_observed(self, fault: str) -> bool:
+        return any(effect.is_observed for effect in self.effects[fault])
 
     def lines(self) -> list[str]:
         """Return one line for each fault: its name, how often it was applied, and its observed effects."""
@@ -123,7 +128,7 @@ async def run(settings: Settings, workspace: Workspace) -> Outcome:
         if outcome.violations:
             _keep_data(fleet, directory)
     for name, effects in outcome.effects.items():
-        if not any(effect.is_observed for effect in effects):
+        if not outcome.has_observed(name):
             outcome.violations.append(f"fault {name} was applied {len(effects)} times without an effect")
     outcome.seconds = monotonic() - began
     return outcome
@@ -228,16 +233,24 @@ async def _apply_faults(settings: Settings, fleet: Fleet, rng: random.Random, ou
 async def _apply_in_turn(
     faults: Sequence[Fault], nemesis: Nemesis, deadline: float, outcome: Outcome
 ) -> None:
-    """Apply all faults one after another, each at least once. Repeat in a new order until the deadline."""
-    is_first_round = True
-    while is_first_round or monotonic() < deadline:
+    """
+    Apply all faults one after another, each at least once. Repeat in a new order until the deadline.
+
+    A fault can miss: a slow link delays nothing while its host is down. So then repeat those that have had no effect yet.
+    """
+
+    async def apply_round(faults: Sequence[Fault], until: float) -> None:
         for fault in nemesis.rng.sample(faults, len(faults)):
-            now = monotonic()
-            if now > deadline + FIRST_ROUND_SECONDS_MAX or (now > deadline and not is_first_round):
+            if monotonic() > until:
                 return
             outcome.effects[fault.name].append(await fault.apply(nemesis))
             await asyncio.sleep(nemesis.rng.uniform(*QUIET_SECONDS))
-        is_first_round = False
+
+    await apply_round(faults, deadline + FIRST_ROUND_SECONDS_MAX)
+    while monotonic() < deadline:
+        await apply_round(faults, deadline)
+    for _ in range(MORE_ROUNDS_MAX):
+        await apply_round([fault for fault in faults if not outcome.has_observed(fault.name)], math.inf)
 
 
 async def _check_progress(fleet: Fleet) -> None:
