@@ -17,7 +17,6 @@ import threading
 from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from pathlib import Path
 from time import monotonic, sleep
-from types import TracebackType
 from typing import Any, Self, TypeVar
 
 import coordlib
@@ -41,28 +40,19 @@ class Application:
 
     Args:
         program: The module to run with `python -m`.
-        environment: Added to the environment of this process.
-        directory: That of the member which it starts, if any.
+        directory: That of the member which it starts.
     """
 
     def __init__(
-        self,
-        name: str,
-        given: dict[str, Any],
-        log_path: str,
-        *,
-        program: str = "tests.fleet",
-        environment: Mapping[str, str] = {},
-        directory: Path | None = None,
+        self, name: str, given: dict[str, Any], log_path: str, *, program: str, directory: Path
     ) -> None:
         self.name = name
-        self._directory = directory
+        self._directory: Path | None = directory
         self.log_path = log_path
         with open(log_path, "ab") as log:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", program],
                 cwd=ROOT,
-                env={**os.environ, **environment},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
@@ -212,60 +202,36 @@ class Fleet:
         self._links = links
         names = [f"n{number + 1}" for number in range(members)]
         if links is None:
-            self.endpoints = free_endpoints(names, settings.get("shards", 1))
+            self.endpoints = free_endpoints(names)
         else:
             self.endpoints = {name: links.endpoints(name)[name] for name in names}  # their own addresses
         self.members: dict[str, Application] = {}
 
     def __enter__(self) -> Self:
         try:
-            self.launch()
-            self.start()
+            for name in self.endpoints:
+                self.restart(name, is_waited_for=False)
+            for member in self.members.values():
+                member.reply()
         except BaseException:
             self.close()
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
-    def launch(self) -> None:
-        """Start the processes, without their members."""
-        for name in self.endpoints:
-            self.members[name] = self._member(name)
-
-    def start(self) -> None:
-        """Start all members at the same time."""
-        for member in self.members.values():
-            member.begin("start")
-        for member in self.members.values():
-            member.reply()
-
     def _member(self, name: str) -> Application:
+        directory = Path(self._directory, name)
         arguments = {
             "node": name,
             "members": self.endpoints if self._links is None else self._links.endpoints(name),
             "secret": self.secret,
-            "data_dir": str(self.data_dir(name)),
+            "data_dir": str(directory),
             **self._settings,
         }
         given = {"positional": ["bench"], "arguments": arguments}
-        directory = self.data_dir(name)
-        environment = (
-            {"TMPDIR": str(directory)} if "log" in arguments else {}
-        )  # for the member's runtime directory
-        log = self._log_path(name)
-        return Application(
-            name, given, log, program=self._program, environment=environment, directory=directory
-        )
-
-    def data_dir(self, name: str) -> Path:
-        return Path(self._directory, name)
-
-    def _log_path(self, name: str) -> str:
-        return os.path.join(self._directory, f"{name}.log")
+        return Application(name, given, f"{directory}.log", program=self._program, directory=directory)
 
     def restart(self, name: str, *, is_waited_for: bool = True) -> None:
         """Restart a member with its own disk. With `is_waited_for=False`, call its `reply()` later."""
@@ -274,12 +240,12 @@ class Fleet:
         if is_waited_for:
             self.members[name].reply()
 
-    def leader(self, timeout_seconds: float = 10.0, *, shard: int = 0) -> Application:
+    def leader(self, timeout_seconds: float = 10.0) -> Application:
         """Return the leader, when all running members agree on it."""
         deadline = monotonic() + timeout_seconds
         while True:
             stats = [member.do("stats") for member in self.members.values()]
-            named = {own.get("shards", [own])[shard].get("leader", "") for own in stats}
+            named = {own.get("leader", "") for own in stats}
             if len(named) == 1 and (name := named.pop()) in self.members:
                 return self.members[name]
             if monotonic() > deadline:
