@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
+import random
 import socket
-import threading
 import time
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -51,6 +52,42 @@ def members_on(ports: list[int]) -> dict[str, str]:
     return {f"n{i}": f"tcp://127.0.0.1:{port}" for i, port in enumerate(ports, 1)}
 
 
+def single_member(directory: Path | None, **changes: Any) -> dict[str, Any]:
+    """The arguments of `Cluster` for a cluster with one member, on a free port."""
+    members = members_on(free_ports(1))
+    return {
+        "name": "shop",
+        "node": "n1",
+        "members": members,
+        "secret": SECRET,
+        "data_dir": directory,
+        **changes,
+    }
+
+
+def environment_of(directory: Path) -> dict[str, str]:
+    """The same as `single_member`, for `Cluster.from_env`."""
+    return {
+        "COORDLIB_CLUSTER": "shop",
+        "COORDLIB_NODE": "n1",
+        "COORDLIB_MEMBERS": f"n1=tcp://127.0.0.1:{free_ports(1)[0]}",
+        "COORDLIB_SECRET": SECRET,
+        "COORDLIB_DATA_DIR": str(directory),
+    }
+
+
+def client_of(
+    cluster: coordlib.Cluster, kind: Any = coordlib.Cluster, suffix: str = "", **options: Any
+) -> Any:
+    """Another handle with a session of its own, also for `local()`. It has not started."""
+    known = cluster._node.observer_settings
+    assert known is not None
+    endpoint = known.endpoints[-1] + suffix
+    return kind.connect(
+        endpoint, cluster=known.cluster, secret=known.secrets, transport=known.transport, **options
+    )
+
+
 def node_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> Node:
     """The node that has the locks and maps, also if there are shards."""
     return shard_for(cluster._node, "any")
@@ -90,24 +127,21 @@ class Trio:
             )
         return made
 
-    def start(self) -> None:
-        for attempt in range(PORT_ATTEMPTS):
-            self.members = members_on(free_ports(3))
-            try:
-                self.start_together(list(self.members))
-                return
-            except StartError as error:
-                self.close()
-                if attempt == PORT_ATTEMPTS - 1 or "taken" not in str(error):
-                    raise
+    def start(
+        self, names: Sequence[str] = ("n1", "n2", "n3"), *, kinds: Mapping[str, Any] = {}, leader: str = ""
+    ) -> None:
+        """
+        Form a new cluster. Members on threads do not wait for an election timeout.
 
-    def start_at_once(self, names: list[str], *, leader: str, kinds: dict[str, Any]) -> None:
-        """Start members of these names, and let one campaign before its election timeout. `kinds` are classes of handles."""
+        Args:
+            kinds: The class of a member's handle, if that is not `Cluster`.
+            leader: It campaigns at once. By default any member.
+        """
         for attempts_left in reversed(range(PORT_ATTEMPTS)):
             self.members = dict(zip(names, members_on(free_ports(3)).values(), strict=True))
             self.nodes = {name: self.make(name, kinds.get(name, coordlib.Cluster)) for name in names}
             try:
-                self._elect(leader)
+                self._elect(leader or random.choice(names))
                 return
             except StartError as error:
                 self.close(timeout=0)
@@ -131,25 +165,13 @@ class Trio:
                     server.driver.ask(partial(hurry, server.driver, name == leader), 30)
             time.sleep(0.02)
 
-    def start_together(self, names: list[str]) -> None:
-        errors: list[BaseException] = []
-
-        def start(cluster: coordlib.Cluster) -> None:
-            try:
-                cluster.start()
-            except BaseException as error:
-                errors.append(error)
-
-        threads = []
+    def restart(self, names: Sequence[str]) -> None:
+        """Start closed members again, from their disks."""
         for name in names:
             self.nodes[name] = self.make(name)
-            threads.append(threading.Thread(target=start, args=(self.nodes[name],)))
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-        if errors:
-            raise errors[0]
+            self.nodes[name].start(wait=False)
+        for name in names:
+            self.nodes[name].start()
 
     @property
     def leader(self) -> str:
@@ -165,6 +187,11 @@ class Trio:
         for node in self.nodes.values():
             node._node.close(timeout)
         self.nodes.clear()
+
+    def discard(self) -> None:
+        """Stop at once, at the end of a test. The last members have no quorum, and nobody to hand over to."""
+        with patch("coordlib.node.process.server.STOP_SECONDS", 0):
+            self.close(timeout=0)
 
 
 def assert_start_fails(cluster: coordlib.Cluster, cause: str) -> None:

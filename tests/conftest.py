@@ -71,11 +71,13 @@ def make_trio(tmp_path: Path) -> Iterator[Callable[..., Trio]]:
         trio = Trio(tmp_path, **settings)
         trios.append(trio)
         trio.start()
+        for node in trio.nodes.values():
+            node.start()
         return trio
 
     yield make
     for trio in trios:
-        trio.close()
+        trio.discard()
 
 
 @pytest.fixture

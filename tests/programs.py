@@ -1,4 +1,4 @@
-"""Processes: programs of their own that use a cluster, and the limits of this one."""
+"""Threads and processes: programs of their own that use a cluster, and the limits of this one."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ import resource
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Self
@@ -52,6 +54,31 @@ class Program:
             self.kill()
         assert self.process.stdout is not None
         self.process.stdout.close()
+
+
+class Background:
+    """Runs a function on a thread. `result()` returns its result, or raises its error."""
+
+    def __init__(self, function: Callable[..., object]) -> None:
+        self._future = Future[object]()
+        self._thread = threading.Thread(target=self._run, args=[function], daemon=True)
+        self._thread.start()
+
+    def _run(self, function: Callable[[], object]) -> None:
+        try:
+            self._future.set_result(function())
+        except BaseException as error:
+            self._future.set_exception(error)
+
+    def result(self) -> object:
+        self._thread.join()
+        return self._future.result()
+
+
+def in_threads(count: int, function: Callable[[], object]) -> None:
+    """Run a function on so many threads at once, and wait for them all."""
+    for thread in [Background(function) for _ in range(count)]:
+        thread.result()
 
 
 def until(condition: Callable[[], object], seconds: float = 30.0) -> None:

@@ -32,11 +32,10 @@ def members(kind: Kind, request: pytest.FixtureRequest) -> Iterator[Any]:
     directory = request.getfixturevalue("tmp_path_factory").mktemp("members")
     trio = Trio(directory, election_timeout=(3.0, 4.5), session_ttl=10.0)
     try:
-        trio.start_at_once(["local", "n2", "n3"], leader="n2", kinds={"local": kind})
+        trio.start(["local", "n2", "n3"], leader="n2", kinds={"local": kind})
         yield trio.nodes.pop("local")
     finally:
-        with patch("coordlib.node.process.server.STOP_SECONDS", 0):  # the leader has nobody to hand over to
-            trio.close(timeout=0)
+        trio.discard()
         shutil.rmtree(directory, ignore_errors=True)  # each member has reserved space for its log
 
 

@@ -7,6 +7,7 @@ A cell is a face (threads or asyncio) and a backend (local, members, etcd or sha
 - `async def test_...(cluster)` is about tasks, for example their cancellation. It runs on all backends with an `AsyncCluster`.
 - `@pytest.mark.threads_only("why")` is about what only `Cluster` has, for example signals. It runs on all backends, too.
 - `@pytest.mark.refused_on("etcd")` uses a feature that this backend lacks. There it must end with the words of `REFUSALS`.
+- `@pytest.mark.sends_nothing` checks what a handle does by itself, such as refusing arguments. It runs on `local()` alone.
 - A test without `cluster` makes its own clusters, processes or simulation, and runs once.
 
 `--cells all` runs every cell, and `--cells etcd` those of one backend. The default runs each test in its first cell, and a
@@ -48,7 +49,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         faces = ["asyncio"]
     elif metafunc.definition.get_closest_marker("threads_only"):
         faces = ["threads"]
-    cells = [Cell(face, backend) for backend in BACKENDS for face in faces]
+    backends = ["local"] if metafunc.definition.get_closest_marker("sends_nothing") else BACKENDS
+    cells = [Cell(face, backend) for backend in backends for face in faces]
     rest = [cell for cell in cells[1:] if not _is_in_sample(metafunc.definition.name, cell)]
     wanted = metafunc.config.getoption("--cells")
     if wanted == "sample":
@@ -61,8 +63,14 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
-    if config.getoption("--cells") == "rest":
-        items[:] = [item for item in items if "cell" in item.fixturenames]
+    """Leave out the tests that have none of the wanted cells."""
+
+    def is_wanted(item: pytest.Function) -> bool:
+        if "cell" in item.fixturenames:
+            return isinstance(item.callspec.params["cell"], Cell)
+        return bool(config.getoption("--cells") != "rest")
+
+    items[:] = filter(is_wanted, items)
 
 
 def _is_in_sample(test: str, cell: Cell) -> bool:

@@ -49,7 +49,7 @@ def test_the_whole_cluster_restarts_from_its_disks(trio: Trio) -> None:
     with trio.connect() as client:
         uuids = {node._node.cluster_uuid for node in (*trio.nodes.values(), client)}
     trio.close()
-    trio.start_together(names)
+    trio.restart(names)
     assert {node._node.cluster_uuid for node in trio.nodes.values()} == uuids
     assert len(uuids) == 1
     assert trio.nodes["n3"].map("m")["k"] == "kept"
@@ -68,7 +68,7 @@ def test_a_follower_far_behind_catches_up_by_a_snapshot(make_trio: Callable[...,
         expected[i] = "x" * 500
         writer.map("m")[i] = expected[i]
     assert trio.nodes[trio.leader].stats()["first_index"] > 50
-    trio.start_together([gone])
+    trio.restart([gone])
     back = trio.nodes[gone]
     until(lambda: back.map("m", consistency="sequential").get(99) == expected[99])
     assert back.map("m").snapshot() == expected

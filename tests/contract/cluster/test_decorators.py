@@ -78,11 +78,16 @@ def test_locked_refuses_wrong_arguments_at_once() -> None:
 
 
 @every_decorator
-def test_a_class_is_refused(decorator: Any) -> None:
-    """Only its constructor would be protected."""
+def test_a_class_and_a_function_of_the_wrong_kind_are_refused(decorator: Any) -> None:
+    """Only the constructor would be protected. A generator would run later. A plain function would block the event loop."""
     for cluster in (coordlib.local(), coordlib.AsyncCluster.local()):
         with pytest.raises(coordlib.UsageError, match="decorate each method"):
             decorator(cluster)(contextlib.ExitStack)
+        for function in (generator, async_generator):
+            with pytest.raises(coordlib.FlavourError, match="is a generator"):
+                decorator(cluster)(function)
+    with pytest.raises(coordlib.FlavourError, match="async def"):
+        decorator(coordlib.AsyncCluster.local())(print)
 
 
 def test_the_transactions_of_a_former_leader_do_not_commit(cluster: coordlib.Cluster) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import sys
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -15,27 +14,15 @@ import pytest
 import coordlib
 from coordlib import system
 from coordlib.txn.resources.sqlite import SQLite
-from tests.clusters import SECRET, free_ports
+from tests.clusters import SECRET, environment_of, single_member
 from tests.forking import in_child
+from tests.programs import Program
 
 pytestmark = [
     pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork"),
     # The parent has a node thread on purpose: this is what the test is about.
     pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning"),
 ]
-
-HERE = Path(__file__).resolve().parents[3]
-
-
-def member(directory: Path, port: int) -> coordlib.Cluster:
-    return coordlib.Cluster(
-        "shop",
-        node="n1",
-        members={"n1": f"tcp://127.0.0.1:{port}"},
-        secret=SECRET,
-        data_dir=directory,
-        start_timeout=10.0,
-    )
 
 
 def refused(call: Callable[[], Any]) -> None:
@@ -85,10 +72,10 @@ def test_a_started_local_cluster_is_refused_in_the_child() -> None:
 @pytest.mark.parametrize("kind", ["member", "client"])
 def test_a_child_attaches_by_itself(kind: str, tmp_path: Path) -> None:
     """All handles of the parent work. What the parent holds stays the parent's."""
-    port = free_ports(1)[0]
-    endpoint = f"tcp://127.0.0.1:{port}"
-    with member(tmp_path / "d", port) as host:
-        cluster = host if kind == "member" else coordlib.connect(endpoint, cluster="shop", secret=SECRET)
+    arguments = single_member(tmp_path / "d")
+    with coordlib.Cluster(**arguments) as host:
+        client = coordlib.connect(arguments["members"]["n1"], cluster="shop", secret=SECRET)
+        cluster = host if kind == "member" else client
         numbers, lock, ids = cluster.map("m"), cluster.lock("a"), cluster.ids()
         minted = ids.mint()
         numbers["k"] = "from the parent"
@@ -124,7 +111,7 @@ class Adder:
 @pytest.mark.parametrize("is_started", [False, True])
 def test_a_child_has_the_resources_and_services_of_its_parent(tmp_path: Path, is_started: bool) -> None:
     """They may be registered before the start. The parent need not start at all."""
-    cluster = member(tmp_path / "d", free_ports(1)[0])
+    cluster = coordlib.Cluster(**single_member(tmp_path / "d"))
     if is_started:
         cluster.start()
     store = cluster.resource(SQLite("store", tmp_path / "store.db"))
@@ -143,45 +130,26 @@ def test_a_child_has_the_resources_and_services_of_its_parent(tmp_path: Path, is
 
 
 PARENT = """
-import os, sys, time
-import coordlib
-cluster = coordlib.Cluster("shop", node="n1", members={"n1": "tcp://127.0.0.1:" + sys.argv[2]},
-                           secret=sys.argv[3], data_dir=sys.argv[1])
 cluster.start()
 cluster.map("m")["k"] = "kept"
-child = os.fork()
-if not child:
-    print("child", os.getpid(), flush=True)
-    os.close(1)
-    time.sleep(60)
-    os._exit(0)
+if not os.fork():
+    print(os.getpid(), flush=True)
 time.sleep(60)
+os._exit(0)
 """
 
 
 def test_a_killed_parent_restarts_while_its_child_lives(tmp_path: Path) -> None:
     """The child holds neither the port nor the directory."""
-    import subprocess
-
-    port = free_ports(1)[0]
-    parent = subprocess.Popen(
-        [sys.executable, "-W", "ignore", "-c", PARENT, str(tmp_path / "d"), str(port), SECRET],
-        stdout=subprocess.PIPE,
-        text=True,
-        cwd=HERE,
-        env={**os.environ, "PYTHONPATH": f"{HERE}{os.pathsep}{HERE / 'transports'}"},
-    )
-    assert parent.stdout is not None
-    child = int(parent.stdout.readline().split()[1])
+    environment = environment_of(tmp_path / "d")
+    with Program(PARENT, environment) as parent:
+        child = int(parent.line())
     try:
-        parent.send_signal(signal.SIGKILL)
-        parent.wait(10)
-        with member(tmp_path / "d", port) as cluster:
+        with coordlib.Cluster.from_env(environment) as cluster:
             assert cluster.map("m")["k"] == "kept"
         os.kill(child, 0)  # it is still there
     finally:
         os.kill(child, signal.SIGKILL)
-        parent.stdout.close()
 
 
 def test_a_child_does_not_use_the_locks_that_its_parent_keeps_or_owns() -> None:
@@ -200,7 +168,7 @@ def test_a_child_does_not_use_the_locks_that_its_parent_keeps_or_owns() -> None:
 
 
 def test_a_child_that_ends_without_a_word_leaves_no_lock_behind(tmp_path: Path) -> None:
-    with member(tmp_path / "d", free_ports(1)[0]) as cluster:
+    with coordlib.Cluster(**single_member(tmp_path / "d")) as cluster:
         task = cluster.locked("a")(lambda: None)
         in_child(lambda: [task() for _ in range(5)])
         assert cluster.lock("a").contenders() == []

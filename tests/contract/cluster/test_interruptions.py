@@ -38,6 +38,7 @@ pytestmark = pytest.mark.threads_only("signal handlers interrupt the main thread
 NONSENSE = (-1, -0.5, math.nan, math.inf, "5", True, b"")
 
 
+@pytest.mark.sends_nothing
 def test_a_timeout_that_is_none_is_refused_before_anything_is_changed(cluster: coordlib.Cluster) -> None:
     """A cluster that was asked to close with it is still open."""
     calls: list[Callable[..., object]] = [

@@ -22,29 +22,14 @@ import pytest
 
 import coordlib
 from coordlib.txn.resources import SQLite
-from tests.clusters import OTHER_SECRET, SECRET, free_ports
-from tests.programs import until
+from tests.clusters import OTHER_SECRET, SECRET, free_ports, members_on, single_member
+from tests.contract.locks.test_locks import wait_for_waiters
+from tests.programs import Background, in_threads, until
 
 
-def settings(directory: Path | None, **changes: Any) -> dict[str, Any]:
-    """The settings of a cluster with one member."""
-    port = free_ports(1)[0]
-    return {
-        "name": "shop",
-        "node": "n1",
-        "members": {"n1": f"tcp://127.0.0.1:{port}"},
-        "secret": SECRET,
-        "data_dir": directory,
-        "start_timeout": 5.0,
-        **changes,
-    }
-
-
-def lonely(directory: Path, **changes: Any) -> dict[str, Any]:
+def lonely(directory: Path) -> dict[str, Any]:
     """The settings of a member whose only peer is down."""
-    ports = free_ports(2)
-    members = {"n1": f"tcp://127.0.0.1:{ports[0]}", "n2": f"tcp://127.0.0.1:{ports[1]}"}
-    return settings(directory, members=members, start_timeout=0.5, **changes)
+    return single_member(directory, members=members_on(free_ports(2)), start_timeout=0.5)
 
 
 def open_descriptors() -> set[str]:
@@ -61,9 +46,9 @@ def test_constructing_starts_nothing(tmp_path: Path) -> None:
     """No thread, no descriptor, no file."""
     threads, descriptors = threading.enumerate(), open_descriptors()
     handles = [
-        coordlib.Cluster(**settings(tmp_path / "data")),
-        coordlib.AsyncCluster(**settings(tmp_path / "data")),
-        coordlib.Cluster(**settings(tmp_path / "data", isolation="process")),
+        coordlib.Cluster(**single_member(tmp_path / "data")),
+        coordlib.AsyncCluster(**single_member(tmp_path / "data")),
+        coordlib.Cluster(**single_member(tmp_path / "data", isolation="process")),
         coordlib.connect("tcp://127.0.0.1:1", cluster="shop", secret=SECRET),
         coordlib.local(),
     ]
@@ -86,11 +71,7 @@ def test_the_first_use_starts_a_handle() -> None:
         use(cluster)
         cluster.close()
     cluster = coordlib.local()
-    threads = [threading.Thread(target=uses[0], args=(cluster,)) for _ in range(8)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    in_threads(8, partial(uses[0], cluster))
     assert cluster.map("m")["k"] == 1
     assert cluster.is_ready()
     cluster.close()
@@ -114,8 +95,9 @@ def test_one_thread_waits_to_register_everything(tmp_path: Path) -> None:
     assert names.count("coordlib-registrations") == 1
 
 
-def test_a_registration_that_fails_is_repeated_ever_more_rarely() -> None:
+def test_a_registration_that_fails_is_repeated_ever_more_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its database may be down for hours."""
+    monkeypatch.setattr("coordlib.api.cluster.runtime.REGISTER_SECONDS", 0.04)
     times: list[float] = []
     cluster = coordlib.local()
 
@@ -125,18 +107,8 @@ def test_a_registration_that_fails_is_repeated_ever_more_rarely() -> None:
 
     cluster._node.register("a database", fail)
     with cluster:
-        until(lambda: len(times) == 5)
+        until(lambda: len(times) >= 5)
     assert times[4] - times[3] > 0.3
-
-
-def test_start_and_close_may_be_repeated() -> None:
-    """The second call does nothing."""
-    cluster = coordlib.local()
-    cluster.start()
-    cluster.start()
-    cluster.map("m")["k"] = 1
-    cluster.close()
-    cluster.close()
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
@@ -219,7 +191,7 @@ def test_close_frees_everything(tmp_path: Path) -> None:
     """Threads, descriptors, the port and the directory."""
     with coordlib.local():
         pass  # makes all that a process has only once
-    arguments = settings(tmp_path / "data")
+    arguments = single_member(tmp_path / "data")
     with coordlib.Cluster(**arguments) as first:
         first.map("m")["k"] = 1
     threads, descriptors = threading.enumerate(), open_descriptors()
@@ -230,38 +202,22 @@ def test_close_frees_everything(tmp_path: Path) -> None:
 
 
 def test_close_ends_waiting_requests() -> None:
-    cluster = coordlib.local()
-    cluster.start()
-    cluster.lock("a").acquire()
-    ended: list[BaseException] = []
-    asked = threading.Event()
-
-    def wait() -> None:
-        asked.set()
-        try:
-            cluster.lock("a").acquire()
-        except coordlib.CoordError as error:
-            ended.append(error)
-
-    thread = threading.Thread(target=wait)
-    thread.start()
-    asked.wait(5)
-    while cluster.lock("a").info().waiters == 0:
-        pass
-    cluster.close()
-    thread.join(5)
-    assert not thread.is_alive()
-    assert len(ended) == 1
+    with coordlib.local() as cluster:
+        cluster.lock("a").acquire()
+        waiter = Background(cluster.lock("a").acquire)
+        wait_for_waiters(cluster.lock("a"), 1)
+    with pytest.raises(coordlib.CoordError):
+        waiter.result()
 
 
 # -- failures to start -------------------------------------------------------------------------------------
 
 
-def fails_to_start(arguments: dict[str, Any], error: type[coordlib.CoordError], *words: str) -> None:
+def fails_to_start(arguments: dict[str, Any], *words: str) -> None:
     """Start it. It must fail with this message, and leave nothing behind."""
     threads = set(threading.enumerate())
     cluster = coordlib.Cluster(**arguments)
-    with pytest.raises(error) as caught:
+    with pytest.raises(coordlib.StartError) as caught:
         cluster.start()
     for word in words:
         assert word in str(caught.value), caught.value
@@ -273,13 +229,12 @@ def test_a_port_in_use_is_named_in_the_error(tmp_path: Path) -> None:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = taken.getsockname()[1]
-        members = {"n1": f"tcp://127.0.0.1:{port}"}
-        fails_to_start(settings(tmp_path / "d", members=members), coordlib.StartError, str(port), "taken")
+        fails_to_start(single_member(tmp_path / "d", members=members_on([port])), str(port), "taken")
 
 
 def test_the_error_names_members_that_do_not_answer(tmp_path: Path) -> None:
     """It also says what a new cluster needs."""
-    fails_to_start(lonely(tmp_path / "d"), coordlib.StartError, "n2", "does not answer", "0.5 s")
+    fails_to_start(lonely(tmp_path / "d"), "n2", "does not answer", "0.5 s")
 
 
 def test_a_member_that_waits_for_others_says_so(
@@ -287,8 +242,11 @@ def test_a_member_that_waits_for_others_says_so(
 ) -> None:
     """In the log, long before its start fails."""
     monkeypatch.setattr("coordlib.node.common.driver.NO_QUORUM_MS", 100)
+    cluster = coordlib.Cluster(**lonely(tmp_path / "d"), isolation="thread")
+    cluster.start(wait=False)
+    until(lambda: "a new one forms" in caplog.text)
     with pytest.raises(coordlib.StartError) as caught:
-        coordlib.Cluster(**lonely(tmp_path / "d"), isolation="thread").start()
+        cluster.start()
     records = [record for record in caplog.records if getattr(record, "event", "") == "node.no-quorum"]
     (text,) = [record.getMessage() for record in records if getattr(record, "node", "") == "n1"]
     assert "a new one forms when all 2 members run at once" in text
@@ -298,22 +256,22 @@ def test_a_member_that_waits_for_others_says_so(
 def test_an_unusable_directory_is_named_in_the_error(tmp_path: Path) -> None:
     """The test uses a file, because root may write everywhere."""
     (tmp_path / "d").write_text("")
-    fails_to_start(settings(tmp_path / "d"), coordlib.StartError, str(tmp_path / "d"), "data_dir")
+    fails_to_start(single_member(tmp_path / "d"), str(tmp_path / "d"), "data_dir")
 
 
 def test_another_nodes_directory_is_refused(tmp_path: Path) -> None:
     """A directory belongs to one node name."""
-    with coordlib.Cluster(**settings(tmp_path / "d")):
+    with coordlib.Cluster(**single_member(tmp_path / "d")):
         pass
     port = free_ports(1)[0]
-    other = settings(tmp_path / "d", node="n9", members={"n9": f"tcp://127.0.0.1:{port}"})
-    fails_to_start(other, coordlib.StartError, "n1", "n9")
-    fails_to_start(settings(tmp_path / "d", name="other"), coordlib.StartError, "shop", "other")
+    other = single_member(tmp_path / "d", node="n9", members={"n9": f"tcp://127.0.0.1:{port}"})
+    fails_to_start(other, "n1", "n9")
+    fails_to_start(single_member(tmp_path / "d", name="other"), "shop", "other")
 
 
 def test_a_failed_start_may_be_tried_again(tmp_path: Path) -> None:
     (tmp_path / "d").write_text("")
-    cluster = coordlib.Cluster(**settings(tmp_path / "d"))
+    cluster = coordlib.Cluster(**single_member(tmp_path / "d"))
     with pytest.raises(coordlib.StartError):
         cluster.start()
     (tmp_path / "d").unlink()
@@ -356,7 +314,7 @@ def test_a_client_without_a_member_names_its_endpoints() -> None:
 def test_invalid_settings_are_refused_at_construction(changes: dict[str, Any], word: str) -> None:
     """The message names the setting."""
     with pytest.raises(coordlib.ConfigError) as caught:
-        coordlib.Cluster(**settings(Path("/nowhere"), **changes))
+        coordlib.Cluster(**single_member(Path("/nowhere"), **changes))
     assert word in str(caught.value)
     assert SECRET not in str(caught.value)
 
@@ -364,7 +322,7 @@ def test_invalid_settings_are_refused_at_construction(changes: dict[str, Any], w
 def test_an_unknown_transport_is_refused_at_construction() -> None:
     """The message lists the known ones."""
     with pytest.raises(coordlib.TransportNotFound, match="zmq"):
-        coordlib.Cluster(**settings(None, transport="pigeons"))
+        coordlib.Cluster(**single_member(None, transport="pigeons"))
 
 
 # -- from the environment and from files -------------------------------------------------------------------
@@ -394,7 +352,7 @@ def test_the_environment_describes_a_client(tmp_path: Path, monkeypatch: pytest.
         coordlib.connect(cluster="shop", secret=SECRET)
     with pytest.raises(coordlib.ConfigError, match="secret"):
         coordlib.connect("tcp://127.0.0.1:1", cluster="shop")
-    arguments = settings(tmp_path / "d")
+    arguments = single_member(tmp_path / "d")
     monkeypatch.setenv("COORDLIB_CLUSTER", "shop")
     monkeypatch.setenv("COORDLIB_SECRET", f"{SECRET}, {OTHER_SECRET}")
     monkeypatch.setenv("COORDLIB_MEMBERS", f"n1={arguments['members']['n1']}")

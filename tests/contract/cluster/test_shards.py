@@ -23,7 +23,7 @@ from coordlib.sharding import shard_of, tag_of
 from coordlib.storage.files import DirectoryLocked, PosixFileSystem
 from coordlib.testing.ports import free_endpoints
 from coordlib.txn.outcomes import _listing
-from tests.clusters import SECRET
+from tests.clusters import SECRET, client_of
 from tests.contract.transactions.test_transactions import Store, _resolve
 from tests.programs import until
 
@@ -37,19 +37,10 @@ def cluster() -> Iterator[coordlib.Cluster]:
         yield cluster
 
 
-def connect(cluster: coordlib.Cluster, kind: Any = coordlib.Cluster, suffix: str = "", **options: Any) -> Any:
-    """A client that has not started, and so does not know the number of shards."""
-    known = cluster._node.observer_settings
-    assert known is not None
-    endpoint = known.endpoints[-1] + suffix
-    return kind.connect(
-        endpoint, cluster=known.cluster, secret=known.secrets, transport=known.transport, **options
-    )
-
-
 @pytest.fixture
 def client(cluster: coordlib.Cluster) -> Iterator[coordlib.Cluster]:
-    with closing(connect(cluster)) as client:
+    """It has not started, and so does not know the number of shards."""
+    with closing(client_of(cluster)) as client:
         yield client
 
 
@@ -116,7 +107,7 @@ def test_one_entry_needs_one_tag(client: coordlib.Cluster, use: Callable[..., ob
         with pytest.raises((UsageError, coordlib.TransactionAborted), match="same part in braces"):
             use(client, a, b)
     assert not a
-    with coordlib.local(shards=1) as plain, closing(connect(plain)) as early:
+    with coordlib.local(shards=1) as plain, closing(client_of(plain)) as early:
         use(early, early.map("{a}"), early.map("{b}"))
 
 
@@ -170,7 +161,7 @@ def test_a_reader_goes_on_after_any_event(cluster: coordlib.Cluster, client: coo
 
 def test_a_task_waits_for_the_events_of_all_shards(cluster: coordlib.Cluster) -> None:
     async def main() -> None:
-        async with connect(cluster, coordlib.AsyncCluster) as client, client.subscribe() as events:
+        async with client_of(cluster, coordlib.AsyncCluster) as client, client.subscribe() as events:
             for tag in reversed(TAGS):
                 event, _ = await asyncio.gather(anext(events), client.stream(tag).append(("Paid", {})))
                 assert event.stream == tag
@@ -279,7 +270,7 @@ def test_members_that_count_differently_form_no_cluster(tmp_path: Path) -> None:
 
 
 def test_a_client_does_not_take_another_shard_for_the_first(cluster: coordlib.Cluster) -> None:
-    client = connect(cluster, suffix="-shard-1")
+    client = client_of(cluster, suffix="-shard-1")
     until(lambda: "first port" in str(client.stats()["problems"]))
     assert not client.is_ready()
     client.close(timeout=0)

@@ -23,7 +23,7 @@ import pytest
 import coordlib
 from coordlib.node.process import host_supervisor
 from coordlib.system import monotonic_ms
-from tests.clusters import OTHER_SECRET, SECRET, Trio, free_ports, member_of
+from tests.clusters import OTHER_SECRET, SECRET, Trio, environment_of, free_ports, member_of, members_on
 from tests.forking import in_child
 from tests.programs import Program, has_ended, host_of, pause, until
 
@@ -32,14 +32,7 @@ from tests.programs import Program, has_ended, host_of, pause, until
 def environment(tmp_path: Path) -> Iterator[dict[str, str]]:
     """Of a member. At the end, no process runs it any more."""
     directory = tmp_path / "d"
-    yield {
-        "COORDLIB_CLUSTER": "shop",
-        "COORDLIB_NODE": "n1",
-        "COORDLIB_MEMBERS": f"n1=tcp://127.0.0.1:{free_ports(1)[0]}",
-        "COORDLIB_SECRET": SECRET,
-        "COORDLIB_DATA_DIR": str(directory),
-        "COORDLIB_START_TIMEOUT": "10",
-    }
+    yield environment_of(directory)
     if (
         (directory / "lock").exists()
         and (directory / "lock").read_text()
@@ -48,6 +41,16 @@ def environment(tmp_path: Path) -> Iterator[dict[str, str]]:
         if not has_ended(pid):
             os.kill(pid, signal.SIGTERM)  # do not wait for other applications
         until(lambda: has_ended(pid))
+
+
+def address_of(environment: dict[str, str]) -> tuple[str, int]:
+    return "127.0.0.1", int(environment["COORDLIB_MEMBERS"].rpartition(":")[2])
+
+
+def add_second_member(environment: dict[str, str], directory: Path) -> dict[str, str]:
+    """Returns the environment of the other member."""
+    environment["COORDLIB_MEMBERS"] = ",".join(map("=".join, members_on(free_ports(2)).items()))
+    return {**environment, "COORDLIB_NODE": "n2", "COORDLIB_DATA_DIR": str(directory)}
 
 
 def logged(caplog: pytest.LogCaptureFixture, event: str) -> list[str]:
@@ -100,7 +103,7 @@ def test_the_member_runs_from_the_first_handle_to_the_last(
             first.close()
             second.map("m")["k"] = 1
             assert host_of(tmp_path / "d") == pid
-    socket.create_server(("127.0.0.1", int(environment["COORDLIB_MEMBERS"].rpartition(":")[2]))).close()
+    socket.create_server(address_of(environment)).close()
     until(lambda: has_ended(pid))
 
 
@@ -119,9 +122,7 @@ def test_the_log_of_the_member_reaches_one_application(
     """With its fields, and from its first line on."""
     make = partial(coordlib.Cluster.from_env, environment)
     with caplog.at_level(logging.INFO, "coordlib"), make(), make() as cluster:
-        with socket.create_connection(
-            ("127.0.0.1", int(environment["COORDLIB_MEMBERS"].rpartition(":")[2]))
-        ) as probe:
+        with socket.create_connection(address_of(environment)) as probe:
             probe.sendall(b"GET / HTTP/1.1\r\n\r\n" * 10)
         until(lambda: logged(caplog, "wire.refused-protocol"))
         cluster.map("m")["k"] = 1
@@ -240,8 +241,7 @@ def test_an_automatic_restart_forms_no_cluster(
     environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture, is_left_empty: bool
 ) -> None:
     """The new cluster would give the same fencing tokens again. Only a new handle may form one."""
-    environment["COORDLIB_REQUEST_TIMEOUT"] = "0.5"
-    with coordlib.Cluster.from_env(environment) as cluster:
+    with coordlib.Cluster.from_env({**environment, "COORDLIB_REQUEST_TIMEOUT": "0.5"}) as cluster:
         pid = host_of(tmp_path / "d")
         (tmp_path / "d").rename(tmp_path / "old")
         if is_left_empty:
@@ -477,7 +477,7 @@ def test_a_start_in_the_background_is_tried_again(
 ) -> None:
     """Also while the application makes no call."""
     with closing(coordlib.Cluster.from_env(environment)) as cluster:
-        with socket.create_server(("127.0.0.1", int(environment["COORDLIB_MEMBERS"].rpartition(":")[2]))):
+        with socket.create_server(address_of(environment)):
             cluster.start(wait=False)
             driver = cluster._node.driver
             until(lambda: logged(caplog, "member.failed"))
@@ -526,32 +526,15 @@ def test_the_working_directory_does_no_harm_to_the_members_process(
         assert program.line() == "started"
 
 
-def test_errors_of_the_members_process_reach_the_application(
-    environment: dict[str, str], tmp_path: Path
-) -> None:
-    (tmp_path / "d").write_text("")
-    with pytest.raises(coordlib.StartError, match="data_dir"):
-        coordlib.Cluster.from_env(environment).start()
-    (tmp_path / "d").unlink()
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        members = f"n1=tcp://127.0.0.1:{taken.getsockname()[1]}"
-        environment.update(COORDLIB_MEMBERS=members)
-        with pytest.raises(coordlib.StartError, match="taken"):
-            coordlib.Cluster.from_env(environment).start()
-
-
 def test_an_application_that_was_killed_while_it_waited_starts_again(
     environment: dict[str, str], tmp_path: Path
 ) -> None:
     """Its member still waits for a quorum, in a process of its own."""
-    ports = free_ports(2)
-    environment["COORDLIB_MEMBERS"] = f"n1=tcp://127.0.0.1:{ports[0]},n2=tcp://127.0.0.1:{ports[1]}"
+    other = add_second_member(environment, tmp_path / "n2")
     with Program("cluster.start()", environment) as program:
         until((tmp_path / "d" / "socket").exists)
         program.kill()
-    other = {**environment, "COORDLIB_NODE": "n2", "COORDLIB_DATA_DIR": str(tmp_path / "n2")}
-    other["COORDLIB_ISOLATION"] = "thread"
-    second = coordlib.Cluster.from_env(other)
+    second = coordlib.Cluster.from_env({**other, "COORDLIB_ISOLATION": "thread"})
     second.start(wait=False)
     with coordlib.Cluster.from_env(environment) as cluster:
         cluster.map("m")["k"] = 1
@@ -735,11 +718,8 @@ def test_a_cluster_may_be_away_when_an_application_starts(
     environment: dict[str, str], tmp_path: Path
 ) -> None:
     """`start(wait=False)` returns at once. A use fails clearly after its timeout. When the others come, all is well."""
-    ports = free_ports(2)
-    environment["COORDLIB_MEMBERS"] = f"n1=tcp://127.0.0.1:{ports[0]},n2=tcp://127.0.0.1:{ports[1]}"
-    environment["COORDLIB_REQUEST_TIMEOUT"] = "0.3"
-    other = {**environment, "COORDLIB_NODE": "n2", "COORDLIB_DATA_DIR": str(tmp_path / "n2")}
-    cluster = coordlib.Cluster.from_env(environment)
+    other = add_second_member(environment, tmp_path / "n2")
+    cluster = coordlib.Cluster.from_env({**environment, "COORDLIB_REQUEST_TIMEOUT": "0.3"})
     cluster.start(wait=False)
     try:
         assert not cluster.is_ready()
@@ -747,7 +727,7 @@ def test_a_cluster_may_be_away_when_an_application_starts(
             cluster.map("m")["k"] = 1
         with coordlib.Cluster.from_env(other):
             until(cluster.is_ready)
-            cluster.map("m")["k"] = 1
+            assert cluster.lock("a").acquire(timeout=60)  # a write would have only the short request timeout
     finally:
         cluster.close()
     assert not cluster.is_ready()

@@ -267,6 +267,7 @@ def test_a_closed_worker_ends_although_its_handle_starts_again(cluster: coordlib
     group.close()
 
 
+@pytest.mark.sends_nothing
 @pytest.mark.parametrize(
     ("how", "text"),
     [

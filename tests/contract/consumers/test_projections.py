@@ -270,6 +270,7 @@ def test_events_of_other_types_do_not_count_as_lag_for_long(
         until(lambda: projection.lag() == 0)
 
 
+@pytest.mark.sends_nothing
 def test_a_connection_that_commits_by_itself_is_refused(cluster: coordlib.Cluster, connect: Any) -> None:
     def connect_wrongly() -> Any:
         connection = connect()
@@ -396,6 +397,7 @@ async def test_it_leaves_the_pool_of_the_event_loop_free(
         await projection.close()
 
 
+@pytest.mark.sends_nothing
 def test_a_wrong_view_or_hook_is_refused_at_once(cluster: coordlib.Cluster, connect: Any) -> None:
     with closing(connect()) as connection:
         for into in (connection, "views.db"):

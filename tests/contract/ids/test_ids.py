@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
-from collections.abc import Callable
 from itertools import islice, pairwise
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -21,31 +18,10 @@ from coordlib.machine.limits import Limits
 from coordlib.node.common.driver import monotonic_ms
 from coordlib.ops.request import OpGen, Request
 from coordlib.wire.messages import RequestKind
-from tests.clusters import SECRET, free_ports
+from tests.clusters import LOCAL_OWNER, client_of
+from tests.programs import Background, in_threads
 
 TINY = Layout(time_bits=41, sequence_bits=12, worker_bits=1, name="two workers")
-
-
-def member(directory: Path, **settings: Any) -> coordlib.Cluster:
-    port = free_ports(1)[0]
-    return coordlib.Cluster(
-        "shop",
-        node="n1",
-        members={"n1": f"tcp://127.0.0.1:{port}"},
-        secret=SECRET,
-        data_dir=directory,
-        start_timeout=15.0,
-        **settings,
-    )
-
-
-def client_of(cluster: coordlib.Cluster, endpoint: str, name: str = "") -> coordlib.Cluster:
-    return coordlib.connect(endpoint, cluster="shop", secret=SECRET, name=name)
-
-
-def endpoint_of(cluster: coordlib.Cluster) -> str:
-    (row,) = cluster.stats()["members"].values()
-    return str(row["endpoint"])
 
 
 def leased(cluster: coordlib.Cluster, name: str = "default") -> int:
@@ -112,6 +88,7 @@ def test_ids_of_every_preset_layout_can_be_inspected(cluster: coordlib.Cluster, 
     assert layout is not JS53 or ids.mint() < 1 << 53
 
 
+@pytest.mark.sends_nothing
 def test_a_name_has_one_generator_in_a_handle(cluster: coordlib.Cluster) -> None:
     """A second call returns it. Another layout, or something that is not a layout, is refused."""
     ids = cluster.ids("orders", layout=JS53)
@@ -158,11 +135,7 @@ def test_threads_share_one_request_for_a_window(cluster: coordlib.Cluster) -> No
         together.wait()
         minted.extend([ids.mint() for _ in range(100)])
 
-    threads = [threading.Thread(target=mint) for _ in range(20)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    in_threads(20, mint)
     assert len(set(minted)) == 2000
     assert ids.counters["leases"] == 1
 
@@ -179,12 +152,11 @@ async def test_tasks_share_one_request_for_a_window(cluster: coordlib.AsyncClust
     assert ids.counters["leases"] == 1
 
 
-def test_each_process_has_its_own_worker(tmp_path: Path) -> None:
+def test_each_process_has_its_own_worker() -> None:
     """With two workers, a third process is refused until one of the others closes."""
-    with member(tmp_path / "d") as cluster:
-        endpoint = endpoint_of(cluster)
+    with coordlib.local() as cluster:
         ours = cluster.ids("t", layout=TINY)
-        with client_of(cluster, endpoint) as client, client_of(cluster, endpoint) as another:
+        with client_of(cluster) as client, client_of(cluster) as another:
             theirs = client.ids("t", layout=TINY)
             minted = [*ours.mint_many(1000), *theirs.mint_many(1000)]
             assert len(set(minted)) == 2000
@@ -201,14 +173,12 @@ def test_each_process_has_its_own_worker(tmp_path: Path) -> None:
         assert leased(cluster, "t") == 1
 
 
-def test_async_clusters_return_their_windows(tmp_path: Path) -> None:
+def test_async_clusters_return_their_windows() -> None:
     """A generator that never minted returns nothing."""
-    with member(tmp_path / "d") as cluster:
-        endpoint = endpoint_of(cluster)
+    with coordlib.local() as cluster:
 
-        async def work() -> int:
-            client = coordlib.connect_async(endpoint, cluster="shop", secret=SECRET)
-            async with client:
+        async def work() -> Any:
+            async with client_of(cluster, coordlib.AsyncCluster) as client:
                 client.ids("never")
                 return await client.ids().mint()
 
@@ -216,12 +186,12 @@ def test_async_clusters_return_their_windows(tmp_path: Path) -> None:
         assert leased(cluster) == 0
 
 
-def test_inspect_names_the_process_that_minted_an_id(tmp_path: Path) -> None:
+def test_inspect_names_the_process_that_minted_an_id() -> None:
     """The name of the member or client. None for an id that was never granted."""
-    with member(tmp_path / "d") as cluster, client_of(cluster, endpoint_of(cluster), "worker-7") as client:
+    with coordlib.local() as cluster, client_of(cluster, name="worker-7") as client:
         ours, theirs = cluster.ids().mint(), client.ids().mint()
         ids = cluster.ids()
-        assert ids.inspect(ours).node == f"n1.{os.getpid()}"
+        assert ids.inspect(ours).node == LOCAL_OWNER
         info = ids.inspect(theirs)
         assert (info.node, info.worker, info.id) == ("worker-7", 1, theirs)
         assert ids.inspect(theirs - (1 << 50)).node is None
@@ -229,8 +199,7 @@ def test_inspect_names_the_process_that_minted_an_id(tmp_path: Path) -> None:
             ids.inspect(-1)
 
         async def ask() -> Any:
-            client = coordlib.connect_async(endpoint_of(cluster), cluster="shop", secret=SECRET)
-            async with client:
+            async with client_of(cluster, coordlib.AsyncCluster) as client:
                 return await client.ids().inspect(theirs)
 
         assert asyncio.run(ask()) == info
@@ -246,24 +215,13 @@ def test_first_windows_are_small(cluster: coordlib.Cluster) -> None:
         assert 0 < span.total_seconds() * 1000 <= expected_ms
 
 
-def error_of(mint: Callable[[], int]) -> type[BaseException]:
-    try:
-        mint()
-    except coordlib.CoordError as error:
-        return type(error)
-    raise AssertionError("minted")
-
-
 def test_closing_ends_the_wait_for_a_window() -> None:
-    cluster = coordlib.local()
-    with cluster:
+    with coordlib.local() as cluster:
         ids = cluster.ids()
         asked = threading.Event()
         # The request is lost, as by a leader that crashes.
         ids._begin = lambda operation: asked.set()
-        results: list[type[BaseException]] = []
-        thread = threading.Thread(target=lambda: results.append(error_of(ids.mint)))
-        thread.start()
+        waiter = Background(ids.mint)
         asked.wait()
-    thread.join()
-    assert results == [coordlib.ClusterClosed]
+    with pytest.raises(coordlib.ClusterClosed):
+        waiter.result()

@@ -13,6 +13,7 @@ import pytest
 import coordlib
 from coordlib.ids.layout import Layout
 from coordlib.testing import Simulation
+from tests.programs import in_threads
 
 SLOW = Layout(time_bits=32, sequence_bits=0, worker_bits=8, unit_ms=1000, name="one a second")
 
@@ -215,11 +216,7 @@ def test_minting_too_fast_waits_and_then_fails() -> None:
             except coordlib.Overloaded as error:
                 refused.append(error)
 
-        threads = [threading.Thread(target=ask) for _ in range(20)]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
+        in_threads(20, ask)
         return took
 
     with Simulation(7, request_timeout=5) as simulation:

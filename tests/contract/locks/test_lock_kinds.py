@@ -17,8 +17,8 @@ from coordlib.api.locks import cache as kept_locks
 from coordlib.node.member.requests import RequestService
 from coordlib.testing import Simulation
 from tests.clusters import LOCAL_OWNER, entries, node_of
-from tests.contract.locks.test_locks import Background, lose_session, run_simulated, wait_for_waiters
-from tests.programs import until
+from tests.contract.locks.test_locks import lose_session, run_simulated, wait_for_waiters
+from tests.programs import Background, until
 
 Make = Callable[..., Any]
 KINDS: dict[str, Make] = {
@@ -498,6 +498,7 @@ def test_threads_and_recalls_race_for_a_kept_lock(cluster: coordlib.Cluster) -> 
     assert notes[::2] == notes[1::2] == sorted(set(notes))
 
 
+@pytest.mark.sends_nothing
 def test_a_callback_that_would_never_run_is_refused(cluster: coordlib.Cluster) -> None:
     for kind in ["lock", "rlock", "rwlock", "semaphore", "election"]:
         for name in ("on_lost", "on_suspended"):

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
@@ -20,38 +20,13 @@ from coordlib.machine.sessions import Sessions
 from coordlib.node.common.driver import Driver, monotonic_ms
 from coordlib.ops.request import Request, SessionState, SessionView
 from coordlib.testing import Simulation
-from tests.clusters import LOCAL_OWNER, Trio, member_of, node_of
-
-
-class Background:
-    """Runs a function on a thread. `result()` returns its result, or raises its error."""
-
-    def __init__(self, function: object) -> None:
-        self._function = function
-        self._value: object = None
-        self._error: BaseException | None = None
-        self._thread = threading.Thread(target=self._run, daemon=True)
-        self._thread.start()
-
-    def _run(self) -> None:
-        try:
-            self._value = self._function()  # type: ignore[operator]  # a callable
-        except BaseException as error:
-            self._error = error
-
-    def result(self) -> object:
-        self._thread.join()
-        if self._error is not None:
-            raise self._error
-        return self._value
+from tests.clusters import LOCAL_OWNER, client_of, member_of, node_of
+from tests.programs import Background, until
 
 
 def wait_for_waiters(lock: coordlib.Lock, count: int) -> None:
     """Wait until the lock has so many waiters in the cluster."""
-    for _ in range(10_000):
-        if lock.info().waiters == count:
-            return
-    raise AssertionError(f"{lock.info()} instead of {count} waiters")
+    until(lambda: lock.info().waiters == count)
 
 
 def test_a_grant_is_held_until_it_is_released(cluster: coordlib.Cluster) -> None:
@@ -201,10 +176,9 @@ def test_a_guard_is_of_the_same_cluster(cluster: coordlib.Cluster) -> None:
         rates.put("eur", 1, guard=late)
 
 
-def test_a_guard_of_another_handle_is_accepted(trio: Trio) -> None:
+def test_a_guard_of_another_handle_is_accepted() -> None:
     """If both are of one cluster."""
-    host = trio.nodes["n1"]
-    with trio.connect() as client, client.lock("a") as grant:
+    with coordlib.local() as host, client_of(host) as client, client.lock("a") as grant:
         host.map("rates").put("eur", 1, guard=grant)
         assert client.map("rates")["eur"] == 1
 
@@ -222,19 +196,7 @@ def test_a_decorated_function_runs_while_holding_the_lock(cluster: coordlib.Clus
     assert not cluster.lock("invoice-7").locked()
 
 
-def test_decorators_refuse_the_wrong_kind_of_function(cluster: coordlib.Cluster) -> None:
-    """A generator would run after the release. A plain function would block the event loop."""
-
-    def generator() -> Iterator[int]:
-        yield 1
-
-    with pytest.raises(coordlib.FlavourError):
-        cluster.locked("a")(generator)
-    unstarted = coordlib.AsyncCluster.local()
-    with pytest.raises(coordlib.FlavourError):
-        unstarted.locked("a")(lambda: None)
-
-
+@pytest.mark.sends_nothing
 def test_locked_without_a_name_is_refused(cluster: coordlib.Cluster) -> None:
     """`@cluster.locked` takes the function for one that names the lock. The call must not silently do nothing."""
 
@@ -246,6 +208,7 @@ def test_locked_without_a_name_is_refused(cluster: coordlib.Cluster) -> None:
         decorated(42)  # type: ignore[arg-type]  # as a caller of the decorated function does
 
 
+@pytest.mark.sends_nothing
 def test_invalid_timeouts_are_refused_before_anything_is_sent(cluster: coordlib.Cluster) -> None:
     """By the handle, and by each acquire."""
     for timeout in [-2, float("nan"), "5", True]:
@@ -414,9 +377,7 @@ def test_another_thread_can_leave_a_block(cluster: coordlib.Cluster) -> None:
     with contextlib.ExitStack() as stack:
         stack.enter_context(cluster.lock("handed-on"))
         moved = stack.pop_all()
-    thread = threading.Thread(target=moved.close)
-    thread.start()
-    thread.join()
+    Background(moved.close).result()
     assert not cluster.lock("handed-on").locked()
 
 

@@ -11,9 +11,9 @@ import pytest
 
 import coordlib
 from coordlib.testing import Simulation
-from tests.clusters import Trio
+from tests.clusters import client_of
 from tests.contract.locks.test_lock_kinds import KINDS, Make, every_kind
-from tests.contract.locks.test_locks import Background
+from tests.programs import Background
 
 for_any_thread = pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "rlock"])
 
@@ -134,11 +134,11 @@ def test_a_commit_ends_one_acquisition_of_a_reentrant_lock(cluster: coordlib.Clu
     assert not cluster.lock("a").locked()
 
 
-def test_a_transaction_does_not_release_the_grant_of_another_handle(trio: Trio) -> None:
+def test_a_transaction_does_not_release_the_grant_of_another_handle() -> None:
     """In its own session, the number of that acquisition means another one."""
     with (
-        trio.connect() as first,
-        trio.connect() as second,
+        coordlib.local() as first,
+        client_of(first) as second,
         first.semaphore("a", 2) as theirs,
         second.semaphore("a", 2),
     ):

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 import coordlib
 from coordlib.errors import LockLost, QuotaExceeded, TransactionConflict, UsageError
+from tests.programs import in_threads
 
 
 def test_threads_count_together(cluster: coordlib.Cluster) -> None:
@@ -20,11 +19,7 @@ def test_threads_count_together(cluster: coordlib.Cluster) -> None:
     def work() -> None:
         values.extend([cluster.counter("hits").add() for _ in range(20)])
 
-    threads = [threading.Thread(target=work) for _ in range(4)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    in_threads(4, work)
     assert sorted(values) == list(range(1, 81))
     assert hits.value() == 80
     assert hits.add(-80) == 0
@@ -94,7 +89,7 @@ def test_a_transaction_reads_counters_and_maps_at_one_revision(cluster: coordlib
     totals["hits"] = 0
     with pytest.raises(TransactionConflict), cluster.transaction():
         assert totals["hits"] == 0
-        in_a_thread(lambda: totals.put("hits", 1))
+        in_threads(1, lambda: totals.put("hits", 1))
         hits.value()
     with pytest.raises(TransactionConflict), cluster.transaction():
         assert hits.value() == 0
@@ -104,10 +99,4 @@ def test_a_transaction_reads_counters_and_maps_at_one_revision(cluster: coordlib
 
 def change_outside(cluster: coordlib.Cluster, amount: int) -> None:
     """Add to "hits" in no transaction."""
-    in_a_thread(lambda: cluster.counter("hits").add(amount))
-
-
-def in_a_thread(function: Callable[[], object]) -> None:
-    thread = threading.Thread(target=function)
-    thread.start()
-    thread.join()
+    in_threads(1, lambda: cluster.counter("hits").add(amount))

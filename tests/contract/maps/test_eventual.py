@@ -16,6 +16,7 @@ from coordlib.errors import CommitTimeout, ForkedError, KeyMissing, UsageError
 from coordlib.testing import Simulation
 from tests.contract.locks.test_locks import run_simulated
 from tests.forking import in_child
+from tests.programs import until
 
 
 @dataclass
@@ -182,7 +183,7 @@ def test_a_value_disappears_when_its_time_is_over(cluster: coordlib.Cluster) -> 
     online.update({"eve": 1}, ttl=0.05)
     assert online.setdefault("joe", 1, ttl=0.05) == 1
     online.put("bob", 2, ttl=600)
-    soon(lambda: list(online) == ["bob"])
+    until(lambda: list(online) == ["bob"])
 
 
 def test_a_watch_tells_of_a_value_that_disappears() -> None:
@@ -221,18 +222,11 @@ def test_a_watch_tells_of_changes(cluster: coordlib.Cluster) -> None:
     called: list[Any] = []
     watch = online.watch(on_change=called.append)
     online["dan"] = 1
-    soon(lambda: [change.key for change in called] == ["dan"])
+    until(lambda: [change.key for change in called] == ["dan"])
     watch.close()
 
 
 # -- on real sockets -----------------------------------------------------------------------------------------
-
-
-def soon(condition: Callable[[], object], seconds: float = 10.0) -> None:
-    end = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.01)
 
 
 @pytest.fixture
@@ -282,12 +276,12 @@ def test_members_and_clients_see_each_other_without_a_quorum(trio: Any, client: 
     for number, online in enumerate(maps):
         online[number] = "here"
     everybody = dict.fromkeys(range(4), "here")
-    soon(lambda: all(online == everybody for online in maps))
+    until(lambda: all(online == everybody for online in maps))
     client.map("online", consistency="eventual").flush(timeout=5)
     for name in ("n2", "n3"):
         trio.nodes.pop(name).close(timeout=1)
     maps[3]["client"] = "alone"
-    soon(lambda: maps[0].get("client") == "alone")
+    until(lambda: maps[0].get("client") == "alone")
     maps[0].flush(timeout=5)
     trio.nodes.pop("n1").close(timeout=0)
     with pytest.raises(CommitTimeout, match="not on a disk yet"):
@@ -296,5 +290,4 @@ def test_members_and_clients_see_each_other_without_a_quorum(trio: Any, client: 
     again = trio.nodes["n1"] = trio.make("n1")
     again.start(wait=False)
     online = again.map("online", consistency="eventual")
-    assert online[0] == "here"
-    soon(lambda: online["client"] == "more alone")
+    until(lambda: (online.get(0), online.get("client")) == ("here", "more alone"))

@@ -105,6 +105,7 @@ def test_a_range_is_read_in_the_order_of_its_keys(cluster: coordlib.Cluster, in_
                     assert list(read) == list(getattr(found, part)())
 
 
+@pytest.mark.sends_nothing
 def test_a_range_of_a_wrong_type_is_refused(cluster: coordlib.Cluster) -> None:
     ours = cluster.map("m")
     for wanted in (
@@ -238,6 +239,7 @@ def test_values_of_other_types_are_refused(cluster: coordlib.Cluster) -> None:
         assert "k" not in cluster.map("m")
 
 
+@pytest.mark.sends_nothing
 def test_keys_of_other_types_are_refused(cluster: coordlib.Cluster) -> None:
     """Keys are str, bytes and int. True is not the same key as 1."""
     key: Any

@@ -12,8 +12,9 @@ import pytest
 
 import coordlib
 from coordlib.testing import Simulation
-from tests.clusters import Trio
+from tests.clusters import Trio, client_of
 from tests.forking import in_child
+from tests.programs import until
 
 
 def test_reads_are_those_of_a_map(cluster: coordlib.Cluster) -> None:
@@ -91,6 +92,7 @@ def test_tasks_read_without_leaving_the_task() -> None:
         asyncio.run(main())
 
 
+@pytest.mark.sends_nothing
 def test_an_unknown_consistency_is_refused(cluster: coordlib.Cluster) -> None:
     with pytest.raises(coordlib.UsageError, match="'linearizable', 'sequential' or 'eventual'"):
         cluster.map("flags", consistency="strong")  # type: ignore[call-overload]
@@ -183,9 +185,9 @@ def test_a_value_that_was_waited_for_is_read_next(trio: Trio) -> None:
                 assert flags["ready"] == number
 
 
-def test_a_map_without_history_is_followed_as_well(trio: Trio) -> None:
+def test_a_map_without_history_is_followed_as_well() -> None:
     """A client cannot hear of single changes, and loads the map anew."""
-    with trio.connect() as client:
+    with coordlib.local() as cluster, client_of(cluster) as client:
         flags = client.map("flags", consistency="sequential")
         flags.keep_history(changes=0)
         for number in range(5):
@@ -200,13 +202,7 @@ def test_a_forked_child_has_a_copy_of_its_own(trio: Trio) -> None:
         flags["new"] = "before"
         assert flags["new"] == "before"
 
-        def check() -> None:
-            end = time.monotonic() + 10
-            while flags["new"] != "after":
-                assert time.monotonic() < end
-                time.sleep(0.01)
-
         later = threading.Timer(0.5, flags.put, ("new", "after"))
         later.start()
-        in_child(check)
+        in_child(lambda: until(lambda: flags["new"] == "after"))
         later.join()

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from contextlib import nullcontext
 
 import pytest
 
 import coordlib
 from coordlib import ABSENT, Put
-from tests.clusters import Trio
+from tests.clusters import client_of
 
 
 def test_a_key_with_a_ttl_ends(cluster: coordlib.Cluster) -> None:
@@ -92,14 +91,13 @@ def test_wrong_uses_of_a_ttl_are_refused(cluster: coordlib.Cluster) -> None:
     assert keys.snapshot() == {}
 
 
-def test_an_ephemeral_key_ends_with_its_process(make_trio: Callable[..., Trio]) -> None:
+def test_an_ephemeral_key_ends_with_its_process() -> None:
     """When it closes the cluster, long before its session would expire."""
-    trio = make_trio(session_ttl=600)
-    one, two = trio.nodes["n1"], trio.nodes["n2"]
-    one.map("workers").put("one", 1, ephemeral=True)
-    workers = two.map("workers")
-    workers.put("two", 2, ephemeral=True)
-    assert workers == {"one": 1, "two": 2}
-    one.close()
-    workers.wait_for("one", ABSENT, timeout=60)
-    assert workers == {"two": 2}
+    with coordlib.local() as two, client_of(two, session_ttl=600) as one:
+        one.map("workers").put("one", 1, ephemeral=True)
+        workers = two.map("workers")
+        workers.put("two", 2, ephemeral=True)
+        assert workers == {"one": 1, "two": 2}
+        one.close()
+        workers.wait_for("one", ABSENT, timeout=60)
+        assert workers == {"two": 2}

@@ -253,6 +253,7 @@ def test_errors_of_a_codec_are_errors_of_coordlib(cluster: coordlib.Cluster) -> 
             ours[key]
 
 
+@pytest.mark.sends_nothing
 def test_a_value_that_contains_itself_is_refused(cluster: coordlib.Cluster) -> None:
     order = Order("ann", [])
     order.parent = order
@@ -291,6 +292,7 @@ def test_equal_values_have_the_same_bytes() -> None:
     assert codec.decode(codec.encode(forwards)) == forwards
 
 
+@pytest.mark.sends_nothing
 def test_a_map_has_a_type_or_a_codec(cluster: coordlib.Cluster) -> None:
     with pytest.raises(coordlib.UsageError, match="not both"):
         cluster.map("m", value_type=int, codec=codec_for(int))

@@ -19,6 +19,7 @@ from coordlib import ABSENT
 from coordlib.machine import Machine
 from coordlib.testing import Simulation
 from tests.interruption import Signal, interrupted
+from tests.programs import until
 
 
 def take(watch: coordlib.Watch[Any, Any], count: int) -> list[Any]:
@@ -90,8 +91,7 @@ def test_close_ends_a_watch_that_waits_in_another_thread(cluster: coordlib.Clust
     seen: list[Any] = []
     thread = threading.Thread(target=lambda: seen.extend(watch))
     thread.start()
-    while watch._feed.request is None:
-        time.sleep(0.001)
+    until(lambda: watch._feed.request)
     watch.close()
     thread.join()
     assert (seen, list(watch)) == ([], [])
@@ -101,8 +101,7 @@ def test_closing_the_cluster_ends_a_watch_with_an_error(cluster: coordlib.Cluste
     watch = cluster.map("m").watch()
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(next, watch)
-        while watch._feed.request is None:
-            time.sleep(0.001)
+        until(lambda: watch._feed.request)
         cluster.close()
         assert isinstance(waiting.exception(), coordlib.ClusterClosed)
 
@@ -299,8 +298,11 @@ def test_a_watch_leaves_a_member_that_has_a_leader_but_applies_nothing() -> None
 def test_wait_for_a_key_or_for_a_value(cluster: coordlib.Cluster) -> None:
     m = cluster.map("m")
 
+    writers: list[threading.Timer] = []
+
     def later(write: Callable[[], object]) -> None:
-        threading.Timer(0.05, write).start()
+        writers.append(threading.Timer(0.05, write))
+        writers[-1].start()
 
     later(lambda: m.put("ready", "yes"))
     assert m.wait_for("ready", timeout=5) == "yes"
@@ -318,8 +320,11 @@ def test_wait_for_a_key_or_for_a_value(cluster: coordlib.Cluster) -> None:
     assert time.monotonic() - began > 0.09
     with pytest.raises(coordlib.WaitTimeout):
         m.wait_for("ready", timeout=0)
+    for writer in writers:  # a watch may see a write before its writer has the reply
+        writer.join()
 
 
+@pytest.mark.sends_nothing
 def test_wrong_arguments_are_refused(cluster: coordlib.Cluster) -> None:
     m = cluster.map("m")
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator
 from itertools import groupby, pairwise
 
 import pytest
@@ -124,16 +123,10 @@ async def test_all_first_calls_of_the_leading_process_run(cluster: coordlib.Asyn
     assert await asyncio.gather(*map(job, range(5))) == list(range(5))
 
 
+@pytest.mark.sends_nothing
 def test_bad_arguments_are_refused(cluster: coordlib.Cluster) -> None:
-    def generator() -> Iterator[None]:
-        yield
-
     with pytest.raises(coordlib.UsageError, match="needs the name"):
         cluster.leader_only(print)  # type: ignore[arg-type]
-    with pytest.raises(coordlib.FlavourError, match="generator"):
-        cluster.leader_only("e")(generator)
-    with pytest.raises(coordlib.FlavourError, match="async def"):
-        coordlib.AsyncCluster.local().leader_only("e")(print)
     with pytest.raises(coordlib.UsageError):
         cluster.election("e", payload=object())
     with pytest.raises(coordlib.UsageError, match="seconds"):

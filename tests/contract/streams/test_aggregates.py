@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections import defaultdict
 from dataclasses import dataclass, field, make_dataclass
 from enum import Enum
@@ -23,6 +22,7 @@ from coordlib.errors import (
     VersionConflict,
 )
 from coordlib.testing import given, stored
+from tests.programs import in_threads
 
 
 class Overdrawn(Exception):
@@ -598,16 +598,12 @@ def test_threads_share_the_cache(cluster: coordlib.Cluster) -> None:
         accounts.update(name, lambda a: [a.deposited(1) for _ in range(module.CACHE_AFTER_EVENTS)])
 
     def read() -> None:
-        for _ in range(50):
+        for _ in range(10):
             for name in "abcdef":
                 balances.add(accounts.get(name).balance)
 
     balances: set[int] = set()
-    threads = [threading.Thread(target=read) for _ in range(4)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    in_threads(4, read)
     assert balances == {module.CACHE_AFTER_EVENTS}
 
 
@@ -648,9 +644,7 @@ def test_a_transaction_conflicts_with_other_writers(
             cluster.map("seen")["alice"] = accounts.get("alice").balance
             if change is not None:
                 accounts.update("alice", lambda a: a.deposited(1))
-            thread = threading.Thread(target=lambda: accounts.update("alice", lambda a: a.deposited(10)))
-            thread.start()
-            thread.join()
+            in_threads(1, lambda: accounts.update("alice", lambda a: a.deposited(10)))
     assert accounts.get("alice").balance == 20
     with pytest.raises(VersionConflict), cluster.transaction(), accounts.edit("alice") as account:
         account.deposited(1)

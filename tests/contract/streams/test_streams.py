@@ -26,7 +26,8 @@ from coordlib.errors import (
     ValueUnreadable,
     VersionConflict,
 )
-from tests.contract.maps.test_counters import in_a_thread
+from tests.clusters import Trio
+from tests.programs import in_threads
 
 
 @dataclass(frozen=True)
@@ -148,7 +149,7 @@ def test_an_append_with_an_id_is_made_once_in_transactions(cluster: coordlib.Clu
                 assert order.append([Paid(1), Paid(2)], expected=0, id=UUID(int=1)) == result
     with pytest.raises(TransactionConflict), cluster.transaction(isolation=isolation):
         order.append(Paid(3), id=UUID(int=2))
-        in_a_thread(lambda: order.append(Paid(3), id=UUID(int=2)))
+        in_threads(1, lambda: order.append(Paid(3), id=UUID(int=2)))
     assert order.version() == 3
 
 
@@ -185,6 +186,7 @@ MISTAKES: list[tuple[Callable[[Any], object], str]] = [
 ]
 
 
+@pytest.mark.sends_nothing
 def test_mistakes_are_refused_before_anything_is_sent(cluster: coordlib.Cluster) -> None:
     for call, text in MISTAKES:
         with pytest.raises(UsageError, match=text):
@@ -234,7 +236,7 @@ def test_a_transaction_appends_to_several_streams_at_once(cluster: coordlib.Clus
         assert versions(order, after=1, limit=1) == [2]
         with pytest.raises(VersionConflict):
             order.append(Paid(8), expected=2)
-        in_a_thread(lambda: outside.append(versions(order)))
+        in_threads(1, lambda: outside.append(versions(order)))
         tx.stream("log").append(Paid(1))
     assert outside == [[1]]
     assert (versions(order), versions(user), totals["paid"]) == ([1, 2, 3], [1], 7)
@@ -264,7 +266,7 @@ def test_a_transaction_conflicts_if_its_versions_have_changed(
     def transact() -> None:
         with cluster.transaction():
             work(order)
-            in_a_thread(lambda: cluster.stream("order-17").append(Placed("b")))
+            in_threads(1, lambda: cluster.stream("order-17").append(Placed("b")))
 
     if is_conflict:
         with pytest.raises(TransactionConflict):
@@ -346,14 +348,13 @@ async def test_a_cancelled_wait_loses_no_event(cluster: coordlib.AsyncCluster) -
         assert (await anext(subscription)).position == 1
 
 
-def test_clients_and_members_read_the_same(make_trio: Callable[..., Any]) -> None:
-    """From the files of whichever member they are connected to, also after a restart of all."""
-    trio = make_trio()
-    client = trio.connect()
-    client.stream("order-1").append([Placed("a" * 1000)] * 600)
-    for node in (client, *trio.nodes.values()):
-        assert len(list(node.stream("order-1").read())) == 600
-        assert [event.version for event in islice(node.subscribe(after=0), 600)] == list(range(1, 601))
+def test_clients_and_members_read_the_same(trio: Trio) -> None:
+    """From the files of whichever member they are connected to."""
+    with trio.connect() as client:
+        client.stream("order-1").append([Placed("a" * 1000)] * 600)
+        for node in (client, *trio.nodes.values()):
+            assert len(list(node.stream("order-1").read())) == 600
+            assert [event.version for event in islice(node.subscribe(after=0), 600)] == list(range(1, 601))
 
 
 @pytest.mark.refused_on("etcd")
