@@ -272,10 +272,6 @@ class LogStorage(Protocol):
     def close(self) -> None:
         """Release the directory. Idempotent, never raises, and writes nothing after a failure."""
 
-    @property
-    def stats(self) -> dict[str, int]:
-        """Counters by stable names."""
-
 
 def check_format(path: str, version: int) -> None:
     """Raise StartError if a newer version of coordlib wrote the file at `path`."""

@@ -6,7 +6,6 @@ The data survives `close` and `open` of the same object, and nothing else.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NoReturn
 
 from coordlib.errors import CoordError, NotStarted, StartError, StorageCorrupt, invariant
 from coordlib.raft.messages import Entry, HardState, SnapshotMeta
@@ -18,7 +17,6 @@ from coordlib.storage.base import (
     RecoveredGroup,
     SnapshotReader,
     SnapshotWriter,
-    check_identity,
 )
 from coordlib.storage.files import UNLIMITED_BYTES
 
@@ -148,18 +146,12 @@ class MemoryStorage:
         self._identity: DiskIdentity | None = None
         self._groups: dict[int, _StoredGroup] = {}
         self._events: dict[int, MemoryEvents] = {}
-        self._counts = {"batches": 0, "entries": 0}
         self._is_open = False
         self._refusal: CoordError | None = NotStarted("call open() first")  # raised by every call, if set
 
     def _check(self) -> None:
-        if self._refusal is not None:
-            self._refuse()
-
-    def _refuse(self) -> NoReturn:
-        refusal = self._refusal
-        assert refusal is not None
-        raise type(refusal)(refusal.message, **refusal.details)
+        if (refusal := self._refusal) is not None:
+            raise type(refusal)(refusal.message, **refusal.details)
 
     def open(self) -> Recovered:
         if self._is_open:
@@ -169,7 +161,6 @@ class MemoryStorage:
             self._identity = DiskIdentity(
                 FORMAT_VERSION, self._node_id, self._new_disk_id, self._cluster_name, b"", ()
             )
-        check_identity(self._identity, "this storage", self._node_id, self._cluster_name)
         groups: dict[int, RecoveredGroup] = {}
         for group in sorted(self._groups):
             state = self._groups[group]
@@ -208,8 +199,7 @@ class MemoryStorage:
         self._identity = identity
 
     def write(self, batch: Sequence[Persist]) -> None:
-        if self._refusal is not None:
-            self._refuse()
+        self._check()
         for group, hard_state, entries, restored in batch:
             state = self._groups.get(group)
             if state is None:
@@ -234,9 +224,6 @@ class MemoryStorage:
                 elif position < len(stored):
                     del stored[position:]
                 stored.extend(entries)
-                self._counts["entries"] += len(entries)
-        if batch:
-            self._counts["batches"] += 1
 
     def create_snapshot(self, group: int, meta: SnapshotMeta) -> SnapshotWriter:
         self._check()
@@ -273,7 +260,3 @@ class MemoryStorage:
         if self._is_open:
             self._is_open = False
             self._refusal = NotStarted("this storage was closed; call open() first")
-
-    @property
-    def stats(self) -> dict[str, int]:
-        return {**self._counts, "groups": len(self._groups)}

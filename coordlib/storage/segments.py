@@ -173,13 +173,6 @@ class SegmentStorage:
         self._events: dict[int, EventFiles] = {}  # by group
         self._snapshot_files: dict[int, File] = {}  # open ones, by number
         self._snapshot_file_count = 0
-        self._counts = {
-            "batches": 0,
-            "entries": 0,
-            "bytes_written": 0,
-            "segments_removed": 0,
-            "snapshots_written": 0,
-        }
 
     # -- opening -----------------------------------------------------------------------------------
 
@@ -187,7 +180,7 @@ class SegmentStorage:
         if self._lock is not None:
             raise StartError(f"{self._directory} is open already", path=self._directory)
         if isinstance(self._refusal, FatalError):
-            self._refuse()
+            self._check()
         reason = self._fs.failure_of(self._directory)
         if reason is not None:
             raise StartError(
@@ -342,8 +335,7 @@ class SegmentStorage:
     # -- writing -----------------------------------------------------------------------------------
 
     def write(self, batch: Sequence[Persist]) -> None:
-        if self._refusal is not None:
-            self._refuse()
+        self._check()
         if not batch:
             return
         parts = [_PLACEHOLDER]
@@ -351,22 +343,17 @@ class SegmentStorage:
         try:
             if self._log_restarts:
                 self._encode_restarts(parts, before)
-            count = self._encode(batch, parts, before)
+            self._encode(batch, parts, before)
         except InvariantViolation as exc:
             self._refusal = exc  # `_groups` may be partly changed
             raise
-        if len(parts) == 1:
-            return
-        self._append(parts, before)
-        counts = self._counts
-        counts["batches"] += 1
-        counts["entries"] += count
+        if len(parts) > 1:
+            self._append(parts, before)
 
-    def _encode(self, batch: Sequence[Persist], parts: list[bytes], before: dict[int, _LogEnd]) -> int:
+    def _encode(self, batch: Sequence[Persist], parts: list[bytes], before: dict[int, _LogEnd]) -> None:
         pack = RECORD.pack
         append = parts.append
         highest = self._highest
-        count = 0
         for group, hard_state, entries, restored in batch:
             state = self._groups.get(group)
             if state is None:
@@ -398,13 +385,11 @@ class SegmentStorage:
                     expected += 1
                     append(pack(ENTRY, kind, 0, group, term, index, len(data)))
                     append(data)
-                count += len(entries)
                 expected -= 1
                 state.last_index = expected
                 state.last_term = term
                 if expected > highest.get(group, 0):
                     highest[group] = expected
-        return count
 
     def _encode_restarts(self, parts: list[bytes], before: dict[int, _LogEnd]) -> None:
         """Record the log restarts that a crash has prevented, before any entry that builds on them."""
@@ -449,12 +434,10 @@ class SegmentStorage:
                 path=self._directory,
             )
             raise
-        size = len(data)
-        self._position = position = position + size
+        self._position = position = position + len(data)
         self._last_checksum = chain
         self._sequence += 1
         self._has_new_batches = True
-        self._counts["bytes_written"] += size
         if is_first:
             self._remove_segments()
         if position + len(self._zeros) // 2 > self._filled_size:
@@ -528,8 +511,7 @@ class SegmentStorage:
         return file
 
     def set_identity(self, identity: DiskIdentity) -> None:
-        if self._refusal is not None:
-            self._refuse()
+        self._check()
         invariant(
             identity[:4] == self._identity[:4],
             "the first four fields of an identity never change",
@@ -543,8 +525,7 @@ class SegmentStorage:
     # -- snapshots and compaction ------------------------------------------------------------------
 
     def create_snapshot(self, group: int, meta: SnapshotMeta) -> SnapshotFileWriter:
-        if self._refusal is not None:
-            self._refuse()
+        self._check()
         self._snapshot_file_count += 1
         key = self._snapshot_file_count
         temporary = f"{self._directory}/snapshot-{key}.tmp"
@@ -590,15 +571,13 @@ class SegmentStorage:
             fs.rename(temporary, f"{directory}/{snapshot_name(group, meta.index)}")
             fs.sync_directory(directory)
             state.snapshot = meta
-            self._counts["snapshots_written"] += 1
             if newest is not None:
                 fs.unlink(f"{directory}/{snapshot_name(group, newest.index)}")
         except OSError as exc:
             self._fail(exc)
 
     def open_snapshot(self, group: int) -> SnapshotFileReader | None:
-        if self._refusal is not None:
-            self._refuse()
+        self._check()
         state = self._groups.get(group)
         if state is None or state.snapshot is None:
             return None
@@ -624,8 +603,7 @@ class SegmentStorage:
             raise
 
     def compact(self, group: int, index: int) -> None:
-        if self._refusal is not None:
-            self._refuse()
+        self._check()
         state = self._groups.get(group)
         invariant(
             state is not None and state.snapshot is not None and index <= state.snapshot.index,
@@ -654,11 +632,9 @@ class SegmentStorage:
             except OSError as exc:
                 self._fail(exc)
             del self._segments[0]
-            self._counts["segments_removed"] += 1
 
     def events(self, group: int) -> EventFiles:
-        if self._refusal is not None:
-            self._refuse()
+        self._check()
         if group not in self._events:
             file_size = EVENTS_SIZE_FACTOR * self._segment_size
             self._events[group] = EventFiles(
@@ -676,13 +652,8 @@ class SegmentStorage:
     # -- failing and closing -----------------------------------------------------------------------
 
     def _check(self) -> None:
-        if self._refusal is not None:
-            self._refuse()
-
-    def _refuse(self) -> NoReturn:
-        refusal = self._refusal
-        assert refusal is not None
-        raise type(refusal)(refusal.message, **refusal.details) from refusal
+        if (refusal := self._refusal) is not None:
+            raise type(refusal)(refusal.message, **refusal.details) from refusal
 
     def _fail(self, exc: OSError) -> NoReturn:
         failure = _translate(self._directory, exc)
@@ -730,15 +701,6 @@ class SegmentStorage:
                 file.close()
             except OSError:
                 pass  # all acknowledged data was fsynced
-
-    @property
-    def stats(self) -> dict[str, int]:
-        return {
-            **self._counts,
-            "segments": len(self._segments) + (self._file is not None),
-            "bytes": sum(segment.end for segment in self._segments) + self._position,
-            "groups": len(self._groups),
-        }
 
 
 def directory_error(directory: str, exc: OSError) -> StartError | StorageFailed:

@@ -1,7 +1,7 @@
 """The secure session between two nodes: handshake, sealing and authentication. Sans I/O.
 
 Frames come in and go out as bytes, the caller passes a source of random bytes, and there is no clock. Sockets
-belong to the transport, the content of messages to schema.py, the counting of bad input to quarantine.py.
+belong to the transport, the content of messages to schema.py, the quarantine of bad peers to quarantine.py.
 
 ::
 
@@ -324,13 +324,11 @@ class Initiator:
         *,
         expected_peer: str | None,
         random_bytes: RandomBytes,
-        epoch_index: int = 0,
     ) -> None:
         """
         Args:
             expected_peer: The node that must answer. None accepts any member.
             random_bytes: `os.urandom`, or a repeatable source in a simulation.
-            epoch_index: The place of the first secret to use.
         """
         _check_identity(identity)
         self._keys = keys
@@ -342,7 +340,6 @@ class Initiator:
         # After a re-key, this session opens messages that the other side sealed before it used the new one.
         self._previous: _Session | None = None
         self.epoch_index = 0
-        self.use_epoch(epoch_index)
 
     @property
     def is_established(self) -> bool:

@@ -21,7 +21,6 @@ Wire: a sealed message of a session. Only the length of the ciphertext varies::
 from __future__ import annotations
 
 import hmac
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from coordlib import cbor
@@ -33,8 +32,6 @@ if TYPE_CHECKING:
 
 __all__ = [
     "COUNTER_MAX",
-    "IV_SIZE",
-    "KEY_SIZE",
     "SEALED_OVERHEAD_MAX",
     "Encrypt0Opener",
     "Encrypt0Seal",
@@ -51,8 +48,6 @@ LABEL_KID: Final = 4
 
 ALG_HMAC_256_256: Final = 5
 
-KEY_SIZE: Final = 32
-IV_SIZE: Final = 12
 TAG_SIZE: Final = 16
 KID_SIZE: Final = 4
 COUNTER_MAX: Final = 2**32 - 1  # the Partial IV has four bytes
@@ -102,10 +97,6 @@ def _bstr_head(size: int) -> bytes:
     return b"\x5a" + size.to_bytes(4, "big")
 
 
-def _encode_protected(headers: Mapping[int, object]) -> bytes:
-    return cbor.encode_canonical(dict(headers)) if headers else b""
-
-
 def _read_headers(protected: object, unprotected: object) -> tuple[bytes, dict[Any, Any]]:
     """
     Return the protected bytes as they are authenticated, and both header maps as one.
@@ -150,7 +141,7 @@ def make_mac0(key: MACKey, payload: bytes, external_aad: bytes = b"", *, kid: by
     headers: dict[int, object] = {LABEL_ALG: ALG_HMAC_256_256}
     if kid is not None:
         headers[LABEL_KID] = kid
-    protected = _encode_protected(headers)
+    protected = cbor.encode_canonical(headers)
     return cbor.encode((protected, {}, payload, key.mac(_mac_structure(protected, external_aad, payload))))
 
 

@@ -1,98 +1,52 @@
-"""Counting bad input of each peer, and limiting how often a problem is logged.
+"""Quarantine for peers that keep failing authentication, and a limit on how often a problem is logged.
 
 Pure: the caller passes `now_ms`, the milliseconds of any monotonic clock. The logging itself happens elsewhere.
 """
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import deque
 from typing import Final
 
-__all__ = ["LogLimiter", "Misbehaviour"]
+__all__ = ["LogLimiter", "Quarantine"]
 
-_CODES_MAX: Final = 256
+FAILURES_MAX: Final = 10
+WINDOW_MS: Final = 10_000
+"""`FAILURES_MAX` failures within this time start a quarantine."""
+QUARANTINE_MS: Final = 30_000
+PEERS_MAX: Final = 1024
+"""More peers are not kept. The one with the oldest failure is dropped first."""
 
 
-class Misbehaviour:
-    """
-    Counts bad input by code and by peer, and quarantines peers that keep failing authentication.
+class Quarantine:
+    """Tells which peers keep failing authentication. A *peer* is any string that identifies the source."""
 
-    A *peer* is any string that identifies the source: an address or a node id. At most `peers_max` peers are
-    kept; the one with the oldest activity is dropped first.
-    """
+    __slots__ = ("_failures", "_until_ms")
 
-    QUARANTINE_CODES: Final = frozenset({"auth-failed"})
+    def __init__(self) -> None:
+        self._failures: dict[str, deque[int]] = {}  # their times; the peer that has failed last is at the end
+        # The end of each quarantine. Invariant: its peer is in `_failures`.
+        self._until_ms: dict[str, int] = {}
 
-    __slots__ = (
-        "_failures",
-        "_failures_max",
-        "_peers_max",
-        "_quarantine_ms",
-        "_until_ms",
-        "_window_ms",
-        "by_peer",
-        "totals",
-    )
-
-    def __init__(
-        self,
-        *,
-        failures_max: int = 10,
-        window_ms: int = 10_000,
-        quarantine_ms: int = 30_000,
-        peers_max: int = 1024,
-    ) -> None:
-        self._failures_max = failures_max
-        self._window_ms = window_ms
-        self._quarantine_ms = quarantine_ms
-        self._peers_max = peers_max
-        self.totals: Counter[str] = Counter()
-        self.by_peer: dict[str, Counter[str]] = {}  # oldest activity first
-        # Invariant: the peers of both are in by_peer.
-        self._failures: dict[str, deque[int]] = {}  # times of failed authentications
-        self._until_ms: dict[str, int] = {}  # end of the quarantine
-
-    def record(self, peer: str, code: str, now_ms: int) -> bool:
-        """Count one bad input. Return True if it starts a quarantine of the peer."""
-        self._count(peer, code)
-        if code not in self.QUARANTINE_CODES or self.is_quarantined(peer, now_ms):
+    def record(self, peer: str, now_ms: int) -> bool:
+        """Count one failed authentication. Return True if it starts a quarantine of the peer."""
+        failures = self._failures[peer] = self._failures.pop(peer, deque(maxlen=FAILURES_MAX))
+        if len(self._failures) > PEERS_MAX:
+            forgotten = next(iter(self._failures))
+            del self._failures[forgotten]
+            self._until_ms.pop(forgotten, None)
+        if self.is_quarantined(peer, now_ms):
             return False
-        failures = self._failures.setdefault(peer, deque(maxlen=self._failures_max))
         failures.append(now_ms)
-        if len(failures) < self._failures_max or now_ms - failures[0] > self._window_ms:
+        if len(failures) < FAILURES_MAX or now_ms - failures[0] > WINDOW_MS:
             return False
         failures.clear()
-        self._until_ms[peer] = now_ms + self._quarantine_ms
+        self._until_ms[peer] = now_ms + QUARANTINE_MS
         return True
 
     def is_quarantined(self, peer: str, now_ms: int) -> bool:
         """Whether to drop all input of this peer unread."""
-        until_ms = self._until_ms.get(peer)
-        if until_ms is None:
-            return False
-        if now_ms < until_ms:
-            return True
-        del self._until_ms[peer]
-        return False
-
-    def forgive(self, peer: str) -> None:
-        """Forget a peer's failures, after it has authenticated itself."""
-        self._failures.pop(peer, None)
-        self._until_ms.pop(peer, None)
-
-    def _count(self, peer: str, code: str) -> None:
-        if code not in self.totals and len(self.totals) >= _CODES_MAX:
-            code = "other"
-        self.totals[code] += 1
-        counts = self.by_peer.pop(peer, None)
-        if counts is None:
-            counts = Counter()
-            while len(self.by_peer) >= self._peers_max:
-                forgotten = next(iter(self.by_peer))
-                del self.by_peer[forgotten]
-                self.forgive(forgotten)
-        self.by_peer[peer] = counts
-        counts[code] += 1
+        return now_ms < self._until_ms.get(peer, now_ms)
 
 
 class LogLimiter:

@@ -129,14 +129,13 @@ def identify(fd: int, belongs: Callable[[socket.socket], bool], now: float) -> R
         return None
 
 
-def close_inherited(inodes: Collection[int], belongs: Callable[[socket.socket], bool]) -> int:
+def close_inherited(inodes: Collection[int], belongs: Callable[[socket.socket], bool]) -> None:
     """
-    Replace every inherited descriptor of ours by /dev/null, and return their number.
+    Replace every inherited descriptor of ours by /dev/null.
 
     While a forked child keeps them open, the parent's death closes no connection, and its port stays in use.
     The numbers stay allocated, so that inherited objects cannot damage new descriptors.
     """
-    replaced = 0
     for fd in system.open_descriptors():
         try:
             if not stat.S_ISSOCK(os.fstat(fd).st_mode):
@@ -149,10 +148,8 @@ def close_inherited(inodes: Collection[int], belongs: Callable[[socket.socket], 
                 null = os.open(os.devnull, os.O_RDWR)
                 os.dup2(null, fd, inheritable=False)
                 os.close(null)
-                replaced += 1
         except OSError:
             continue  # closed already, or an unknown address family
-    return replaced
 
 
 def _peer_name(twin: socket.socket) -> str:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Any, Final, Protocol, cast
 
-from coordlib.errors import AuthenticationError, CoordError, LocalProtocolError, ProtocolError
+from coordlib.errors import CoordError, LocalProtocolError, ProtocolError
 from coordlib.node.common.effects import LogEvent, Redirect
 from coordlib.transport.base import (
     ConnectionUp,
@@ -38,8 +38,9 @@ from coordlib.wire.channel import (
     RejectFrame,
     Responder,
 )
+from coordlib.wire.faults import SealBroken
 from coordlib.wire.keys import ClusterKeys
-from coordlib.wire.quarantine import LogLimiter, Misbehaviour
+from coordlib.wire.quarantine import LogLimiter, Quarantine
 from coordlib.wire.schema import decode_messages, encode_messages
 
 __all__ = ["Links", "MemberListener", "PeerListener"]
@@ -140,7 +141,7 @@ class Links:
         self._last_plaintext = b""
         # Member -> incarnation of its newest run, and number of the newest HELLO of that run.
         self._incarnations: dict[str, tuple[int, int]] = {}
-        self._misbehaviour = Misbehaviour()
+        self._quarantine = Quarantine()
         self._log_limiter = LogLimiter()
         self._is_anyone_quarantined = False
         self.deadline = 0
@@ -255,7 +256,7 @@ class Links:
                 kernel.client_gone(route, ())
 
     def _receive_on_route(self, route: bytes, frame: bytes, now: int) -> None:
-        if self._is_anyone_quarantined and self._misbehaviour.is_quarantined(route.hex(), now):
+        if self._is_anyone_quarantined and self._quarantine.is_quarantined(route.hex(), now):
             self.counters["quarantined"] += 1
             return
         try:
@@ -272,9 +273,7 @@ class Links:
                 self._fault("", result.code, f"refused a peer: {result.message}", now)
                 return
         except ProtocolError as error:
-            if isinstance(error, AuthenticationError) and self._misbehaviour.record(
-                route.hex(), error.code, now
-            ):
+            if isinstance(error, SealBroken) and self._quarantine.record(route.hex(), now):
                 self._is_anyone_quarantined = True
                 self._transport.drop_route(route)
             self._fault("", error.code, f"dropped a bad message: {error}", now)

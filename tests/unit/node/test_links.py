@@ -168,6 +168,19 @@ def test_a_sealed_message_that_makes_no_sense_is_dropped(bench: Bench) -> None:
     assert len(bench.warnings) == 1
 
 
+def test_only_forged_frames_put_a_route_in_quarantine(bench: Bench) -> None:
+    """The network can cause a replay or a malformed frame, and a wrong secret is answered with REJECT."""
+    peer = bench.greet(b"r1", identity("n2"))
+    stranger = Initiator(OTHER_KEYS, identity("n2"), expected_peer="n1", random_bytes=os.urandom)
+    for frame in [peer.seal(QUERY), b"x", peer.seal(b"x"), stranger.hello()] * 20:
+        bench.arrive(b"r1", frame)
+    assert bench.wires.dropped == []
+    for _ in range(10):
+        bench.arrive(b"r1", peer.seal(QUERY)[:-16] + bytes(16))
+    bench.arrive(b"r1", peer.seal(QUERY))
+    assert (bench.wires.dropped, len(bench.ears.heard)) == ([b"r1"], 1)
+
+
 def test_without_room_only_new_clients_are_refused(bench: Bench) -> None:
     """The clients that are there stay, and members can always connect."""
     clients = [bench.greet(route, identity("c", is_member=False)) for route in (b"r1", b"r2")]

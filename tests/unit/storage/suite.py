@@ -364,13 +364,6 @@ class StorageSuite(ABC):
         write_snapshot(self.storage, 0, make_meta(10, 3))
         assert make_entries(11, 12, 3) == self.restart()[0].entries
 
-    def test_stats_are_numbers_by_name(self) -> None:
-        self.storage.open()
-        self.append(make_entries(1, 5))
-        stats = self.storage.stats
-        assert all(isinstance(name, str) and isinstance(value, int) for name, value in stats.items())
-        assert stats["entries"] == 5
-
     # -- events of streams --------------------------------------------------------------------------------
 
     def append_events(self, first: int, last: int, size: int = 20) -> None:

@@ -243,11 +243,11 @@ def test_compact_removes_one_file_and_each_new_segment_another() -> None:
     unlinks = driver.fs.counts["unlink"]
     driver.storage.compact(0, 40)
     assert driver.fs.counts["unlink"] == unlinks + 1
-    before = driver.storage.stats["segments"]
+    before = len(driver.fs.paths())
     for index in range(41, 61):
         driver.write([Persist(0, None, make_entries(index, index, 40, 400))])
     assert driver.fs.counts["unlink"] > unlinks + 5
-    assert driver.storage.stats["segments"] <= before + 1
+    assert len(driver.fs.paths()) <= before + 1
 
 
 def test_compaction_keeps_segments_that_another_group_needs() -> None:

@@ -1,14 +1,14 @@
-"""Counting bad input, quarantine, and limits on log lines."""
+"""Quarantine, and limits on log lines."""
 
 from __future__ import annotations
 
-from coordlib.wire.quarantine import LogLimiter, Misbehaviour
+from coordlib.wire.quarantine import PEERS_MAX, LogLimiter, Quarantine
 
 
 def test_ten_failed_authentications_in_ten_seconds_start_a_quarantine() -> None:
     """It lasts 30 seconds."""
-    tracker = Misbehaviour()
-    started = [tracker.record("a", "auth-failed", 1000 * n) for n in range(10)]
+    tracker = Quarantine()
+    started = [tracker.record("a", 1000 * n) for n in range(10)]
     assert started == [False] * 9 + [True]
     assert tracker.is_quarantined("a", 9_000)
     assert tracker.is_quarantined("a", 38_999)
@@ -17,60 +17,34 @@ def test_ten_failed_authentications_in_ten_seconds_start_a_quarantine() -> None:
 
 
 def test_ten_failures_in_more_than_ten_seconds_start_no_quarantine() -> None:
-    tracker = Misbehaviour()
-    assert not any(tracker.record("a", "auth-failed", 1112 * n) for n in range(100))
+    tracker = Quarantine()
+    assert not any(tracker.record("a", 1112 * n) for n in range(100))
 
 
 def test_each_peer_is_counted_by_itself() -> None:
-    tracker = Misbehaviour()
-    assert not any(tracker.record(f"peer-{n}", "auth-failed", 0) for n in range(50))
-
-
-def test_other_faults_start_no_quarantine() -> None:
-    """The network can cause a replay or a malformed frame, and a wrong secret is answered with REJECT."""
-    tracker = Misbehaviour()
-    for code in ("replayed", "malformed", "wrong-secret", "malformed-authenticated"):
-        assert not any(tracker.record("a", code, 0) for _ in range(20))
-    assert tracker.totals["replayed"] == 20
-    assert tracker.by_peer["a"]["malformed"] == 20
+    tracker = Quarantine()
+    assert not any(tracker.record(f"peer-{n}", 0) for n in range(50))
 
 
 def test_a_second_quarantine_needs_ten_new_failures() -> None:
     """Failures before or during the first one do not count."""
-    tracker = Misbehaviour()
+    tracker = Quarantine()
     for _ in range(15):
-        tracker.record("a", "auth-failed", 0)
-    assert tracker.totals["auth-failed"] == 15
-    started = [tracker.record("a", "auth-failed", 30_000) for _ in range(10)]
+        tracker.record("a", 0)
+    started = [tracker.record("a", 30_000) for _ in range(10)]
     assert started == [False] * 9 + [True]
 
 
-def test_a_successful_handshake_clears_the_failures() -> None:
-    tracker = Misbehaviour()
-    for _ in range(9):
-        tracker.record("a", "auth-failed", 0)
-    tracker.forgive("a")
-    assert not tracker.record("a", "auth-failed", 0)
-    for _ in range(10):
-        tracker.record("a", "auth-failed", 0)
-    tracker.forgive("a")
-    assert not tracker.is_quarantined("a", 0)
-    tracker.forgive("never heard of")
-
-
-def test_the_counters_are_bounded() -> None:
-    """The peer with the oldest activity is dropped, with all its data."""
-    tracker = Misbehaviour(peers_max=3)
-    for _ in range(10):
-        tracker.record("first", "auth-failed", 0)
-    for n in range(1000):
-        tracker.record("kept", "malformed", 0)
-        tracker.record(f"peer-{n}", f"code-{n}", 0)
-    assert len(tracker.by_peer) == 3
-    assert tracker.by_peer["kept"]["malformed"] == 1000
+def test_the_peer_with_the_oldest_failure_is_forgotten_when_there_are_too_many() -> None:
+    tracker = Quarantine()
+    for peer in ["kept", "first"] * 10:
+        tracker.record(peer, 0)
+    tracker.record("kept", 0)
+    for n in range(PEERS_MAX - 1):
+        assert tracker.is_quarantined("first", 0)
+        tracker.record(f"peer-{n}", 0)
+    assert tracker.is_quarantined("kept", 0)
     assert not tracker.is_quarantined("first", 0)
-    assert len(tracker.totals) <= 257
-    assert tracker.totals.total() == 2010
 
 
 def test_a_problem_is_logged_at_once_and_then_once_a_minute() -> None:
