@@ -6,8 +6,10 @@ A call that returned has happened. A call that a crash interrupted has happened 
 from __future__ import annotations
 
 from collections.abc import Callable
-from copy import deepcopy
+from copy import copy
+from pathlib import Path
 from random import Random
+from typing import Any
 
 from coordlib.errors import StartError, StorageFailed
 from coordlib.raft.messages import Entry, HardState, SnapshotMeta
@@ -20,11 +22,21 @@ from tests.unit.storage.suite import make_entries, make_meta
 DIRECTORY = "/data"
 
 
-def make_storage(fs: FileSystem, **options: int) -> SegmentStorage:
-    options = {"segment_size_bytes": 5200, "fill_size_bytes": 300, **options}
-    return SegmentStorage(
-        fs, DIRECTORY, node_id="a", cluster_name="shop", new_disk_id=b"0123456789abcdef", **options
-    )
+def make_storage(fs: FileSystem, directory: str | Path = DIRECTORY, **options: Any) -> SegmentStorage:
+    """A storage of member "a", with small segments."""
+    identity = {"node_id": "a", "cluster_name": "shop", "new_disk_id": b"0123456789abcdef"}
+    options = {**identity, "segment_size_bytes": 5200, "fill_size_bytes": 300, **options}
+    return SegmentStorage(fs, str(directory), **options)
+
+
+def lose_unsynced(fs: SimulatedFileSystem) -> None:
+    """Crash, and lose all that was not synced."""
+    fs.crash_with(lambda change: [], lambda: False)
+
+
+def keep_unsynced(fs: SimulatedFileSystem) -> None:
+    """Crash, and lose nothing."""
+    fs.crash_with(lambda change: [change], lambda: True)
 
 
 class ModelGroup:
@@ -65,6 +77,13 @@ class Model:
         self.cluster_uuid = b""
         self.next: Model | None = None
 
+    def clone(self) -> Model:
+        twin = copy(self)
+        twin.groups = {number: copy(group) for number, group in self.groups.items()}
+        for group in twin.groups.values():
+            group.entries = list(group.entries)
+        return twin
+
     def recovered(self) -> tuple[bytes, dict[int, RecoveredGroup]]:
         nothing = RecoveredGroup(HardState(0, ""), None, [])
         groups = {number: group.recovered() for number, group in self.groups.items()}
@@ -91,7 +110,7 @@ class Model:
 
     def attempt(self, change: Callable[[Model], None], action: Callable[[], None]) -> None:
         """Run `action`. Apply `change` to the model for certain only if it returns."""
-        following = deepcopy(self)
+        following = self.clone()
         change(following)
         self.next = following
         action()
@@ -122,13 +141,19 @@ class Model:
 class Driver:
     """Runs random operations of a node on its storage, and the same ones on the model."""
 
-    def __init__(self, fs: SimulatedFileSystem, rng: Random, **options: int) -> None:
+    def __init__(self, fs: SimulatedFileSystem, rng: Random, **options: Any) -> None:
         self.fs = fs
         self.rng = rng
         self.options = options
         self.model = Model()
         self.storage: LogStorage = make_storage(fs, **options)
         self.term = 1
+
+    def clone(self, rng: Random) -> Driver:
+        """A driver on a copy of the disk, which can crash in another way."""
+        twin = Driver(self.fs.clone(), rng, **self.options)
+        twin.model = self.model.clone()
+        return twin
 
     def open(self) -> Recovered:
         """Open the directory and compare it with the model. May raise CrashNow."""

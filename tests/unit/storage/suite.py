@@ -137,12 +137,6 @@ class StorageSuite(ABC):
 
     # -- log ------------------------------------------------------------------------------------------
 
-    def test_written_entries_are_recovered(self) -> None:
-        self.storage.open()
-        entries = make_entries(1, 3)
-        self.write(Persist(0, HardState(1, "b"), entries))
-        assert {0: RecoveredGroup(HardState(1, "b"), None, entries)} == self.restart()
-
     def test_kind_and_content_of_entries_are_recovered(self) -> None:
         self.storage.open()
         entries = [

@@ -11,6 +11,7 @@ from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.memory import MemoryStorage
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import SimulatedFileSystem
+from tests.unit.storage.model import make_storage
 from tests.unit.storage.suite import StorageSuite
 
 
@@ -41,15 +42,7 @@ class TestSegmentStorageOnTheSimulatedFileSystem(StorageSuite):
         self.fs = SimulatedFileSystem()
 
     def make(self) -> LogStorage:
-        return SegmentStorage(
-            self.fs,
-            "/data",
-            node_id="a",
-            cluster_name="shop",
-            new_disk_id=b"d" * 16,
-            segment_size_bytes=1,
-            fill_size_bytes=512,
-        )
+        return make_storage(self.fs, segment_size_bytes=1, fill_size_bytes=512)
 
     def reopen(self) -> LogStorage:
         return self.make()

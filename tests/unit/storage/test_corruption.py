@@ -13,7 +13,7 @@ from coordlib.raft.messages import HardState
 from coordlib.storage.base import Persist
 from coordlib.storage.records import SEGMENT_HEADER_SIZE, scan_segment, segment_header
 from coordlib.testing.disk import SimulatedFileSystem
-from tests.unit.storage.model import DIRECTORY, Driver, make_storage
+from tests.unit.storage.model import DIRECTORY, Driver, keep_unsynced, make_storage
 from tests.unit.storage.suite import make_entries, make_meta, write_snapshot
 
 SEGMENT_1 = f"{DIRECTORY}/0000000000000001.log"
@@ -31,8 +31,21 @@ def make_log(
         driver.write([Persist(0, HardState(index, vote), make_entries(index, index, index, size))])
     if is_closed:
         driver.storage.close()
-    driver.fs.crash_with(lambda change: [change], lambda: True)
+    keep_unsynced(driver.fs)
     return driver
+
+
+def make_snapshot(payload: bytes) -> tuple[Driver, str]:
+    """Make a log with a snapshot, whose path is returned. The storage is open."""
+    driver = make_log(8)
+    driver.open()
+    write_snapshot(driver.storage, 0, make_meta(7, 7), payload)
+    (path,) = files(driver.fs, ".snap")
+    return driver, path
+
+
+def files(fs: SimulatedFileSystem, suffix: str) -> list[str]:
+    return [path for path in fs.paths() if path.endswith(suffix)]
 
 
 def batch_bounds(fs: SimulatedFileSystem, path: str = SEGMENT_1) -> list[tuple[int, int]]:
@@ -41,14 +54,10 @@ def batch_bounds(fs: SimulatedFileSystem, path: str = SEGMENT_1) -> list[tuple[i
     return [(batch.offset, batch.end) for batch in scan.batches]
 
 
-def reopen(fs: SimulatedFileSystem) -> None:
-    make_storage(fs).open()
-
-
 def assert_corrupt_and_untouched(fs: SimulatedFileSystem) -> None:
     before = {path: fs.content(path) for path in fs.paths()}
     with pytest.raises(StorageCorrupt, match="coordlib members replace"):
-        reopen(fs)
+        make_storage(fs).open()
     assert before == {path: fs.content(path) for path in fs.paths()}
 
 
@@ -168,7 +177,7 @@ def test_a_segment_of_one_large_batch_that_was_cut_short_is_corruption() -> None
 @pytest.mark.parametrize("is_closed", [False, True])
 def test_a_log_that_lost_its_newest_files_is_corruption(is_closed: bool) -> None:
     driver = make_log(20, size=400, is_closed=is_closed)
-    logs = [path for path in driver.fs.paths() if path.endswith(".log")]
+    logs = files(driver.fs, ".log")
     for count in range(1, len(logs) + 1):
         fs = driver.fs.clone()
         for path in logs[-count:]:
@@ -202,14 +211,14 @@ def test_a_torn_write_that_contains_copies_of_batches_is_still_cut() -> None:
         storage.open()
         entry = make_entries(4, 4, 4)[0]._replace(data=bytes(shift) + quoted)
         storage.write([Persist(0, None, [entry])])
-        fs.crash_with(lambda change: [change], lambda: True)
+        keep_unsynced(fs)
         fs.overwrite(SEGMENT_1, start, b"torn")
         driver.model.check(make_storage(fs).open())
 
 
 def test_a_missing_segment_in_the_middle_is_corruption() -> None:
     driver = make_log(20, size=400)
-    logs = [path for path in driver.fs.paths() if path.endswith(".log")]
+    logs = files(driver.fs, ".log")
     assert len(logs) >= 4
     for path in logs[:-1]:
         fs = driver.fs.clone()
@@ -222,10 +231,10 @@ def test_segments_that_a_crash_brings_back_are_removed_again() -> None:
     driver = make_log(20, size=400)
     driver.open()
     driver.snapshot(0, make_meta(18, 18))
-    before = [path for path in driver.fs.paths() if path.endswith(".log")]
+    before = files(driver.fs, ".log")
     for _ in range(10):
         driver.storage.compact(0, 18)
-    after = [path for path in driver.fs.paths() if path.endswith(".log")]
+    after = files(driver.fs, ".log")
     assert len(before) - len(after) >= 4
     for seed in range(20):
         rng = Random(seed)
@@ -264,7 +273,7 @@ def test_compaction_keeps_segments_that_another_group_needs() -> None:
     for _ in range(5):
         driver.storage.compact(1, 2)
     assert SEGMENT_1 not in driver.fs.paths()
-    driver.fs.crash_with(lambda change: [change], lambda: True)
+    keep_unsynced(driver.fs)
     driver.open()
     assert HardState(1, "a") == driver.model.groups[1].hard_state
 
@@ -299,12 +308,7 @@ def test_a_flipped_bit_anywhere_in_the_identity_is_corruption() -> None:
 
 
 def test_a_flipped_bit_in_a_snapshot_is_corruption_when_opened_or_read() -> None:
-    driver = make_log(8)
-    driver.open()
-    payload = bytes(range(100))
-    write_snapshot(driver.storage, 0, make_meta(7, 7), payload)
-    driver.fs.crash_with(lambda change: [change], lambda: True)
-    (path,) = [path for path in driver.fs.paths() if path.endswith(".snap")]
+    driver, path = make_snapshot(bytes(range(100)))
     for offset in range(len(driver.fs.content(path))):
         fs = driver.fs.clone()
         fs.flip_bit(path, offset, offset % 8)
@@ -317,11 +321,7 @@ def test_a_flipped_bit_in_a_snapshot_is_corruption_when_opened_or_read() -> None
 
 
 def test_a_truncated_snapshot_is_corruption() -> None:
-    driver = make_log(8)
-    driver.open()
-    write_snapshot(driver.storage, 0, make_meta(7, 7), bytes(300))
-    driver.fs.crash_with(lambda change: [change], lambda: True)
-    (path,) = [path for path in driver.fs.paths() if path.endswith(".snap")]
+    driver, path = make_snapshot(bytes(300))
     for size in range(0, len(driver.fs.content(path)), 5):
         fs = driver.fs.clone()
         fs.damage(path, fs.content(path)[:size])
@@ -329,10 +329,7 @@ def test_a_truncated_snapshot_is_corruption() -> None:
 
 
 def test_swapped_blocks_of_a_snapshot_are_corruption() -> None:
-    driver = make_log(8)
-    driver.open()
-    write_snapshot(driver.storage, 0, make_meta(7, 7), b"a" * 65536 + b"b" * 65536)
-    (path,) = [path for path in driver.fs.paths() if path.endswith(".snap")]
+    driver, path = make_snapshot(b"a" * 65536 + b"b" * 65536)
     content = driver.fs.content(path)
     start = content.index(b"a" * 100) - 4
     first, second = content[start : start + 65540], content[start + 65540 : start + 131080]
@@ -348,8 +345,8 @@ def test_a_compacted_log_without_its_snapshot_is_corruption() -> None:
     driver.open()
     driver.snapshot(0, make_meta(18, 18))
     driver.storage.compact(0, 18)
-    driver.fs.crash_with(lambda change: [change], lambda: True)
-    (path,) = [path for path in driver.fs.paths() if path.endswith(".snap")]
+    keep_unsynced(driver.fs)
+    (path,) = files(driver.fs, ".snap")
     driver.fs.unlink(path)
     assert_corrupt_and_untouched(driver.fs)
 
@@ -363,7 +360,7 @@ def test_an_older_copy_of_a_segment_is_corruption() -> None:
         driver.write([Persist(0, None, make_entries(index, index, 5, 300))])
     assert SEGMENT_2 in driver.fs.paths()
     assert len(batch_bounds(driver.fs)) >= 2
-    driver.fs.crash_with(lambda change: [change], lambda: True)
+    keep_unsynced(driver.fs)
     size = len(driver.fs.content(SEGMENT_1))
     driver.fs.overwrite(SEGMENT_1, 0, old.ljust(size, b"\0"))
     assert_corrupt_and_untouched(driver.fs)
@@ -373,18 +370,15 @@ def test_a_read_error_is_a_failure_and_not_an_empty_log() -> None:
     fs = make_log().fs
     fs.fail("pread", path="0001.log")
     with pytest.raises(StorageFailed):
-        reopen(fs)
+        make_storage(fs).open()
     make_log().model.check(make_storage(fs).open())
 
 
 @pytest.mark.parametrize("name", ["identity", "segment", "snapshot"])
 def test_a_newer_format_is_refused_with_advice_to_upgrade(name: str) -> None:
-    driver = make_log(8)
-    driver.open()
-    write_snapshot(driver.storage, 0, make_meta(7, 7))
+    driver, snapshot = make_snapshot(b"state")
     driver.storage.close()
     fs = driver.fs
-    snapshot = next(path for path in fs.paths() if path.endswith(".snap"))
     path, end = {"identity": (IDENTITY, 16), "segment": (SEGMENT_1, 40), "snapshot": (snapshot, 36)}[name]
     data = bytearray(fs.content(path))
     pack_into("<I", data, 8, 2)
@@ -397,7 +391,7 @@ def test_a_newer_format_is_refused_with_advice_to_upgrade(name: str) -> None:
     fs.overwrite(path, 0, bytes(data))
     before = {path: fs.content(path) for path in fs.paths()}
     with pytest.raises(StartError, match=r"format 2.*upgrade coordlib"):
-        reopen(fs)
+        make_storage(fs).open()
     assert before == {path: fs.content(path) for path in fs.paths()}
 
 

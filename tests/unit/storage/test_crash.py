@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import errno
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from copy import deepcopy
-from itertools import pairwise, product
+from itertools import count, pairwise, product
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -15,8 +16,9 @@ from hypothesis import strategies as st
 from coordlib.errors import StorageFailed, StorageFull
 from coordlib.raft.messages import HardState
 from coordlib.storage.base import Persist
+from coordlib.storage.files import PosixFileSystem
 from coordlib.testing.disk import CrashNow, PendingChange, SimulatedFileSystem
-from tests.unit.storage.model import DIRECTORY, Driver, make_storage
+from tests.unit.storage.model import DIRECTORY, Driver, keep_unsynced, lose_unsynced, make_storage
 from tests.unit.storage.suite import make_entries, make_meta
 
 FATES = ("keep", "lose", "random", "random", "reverse")
@@ -24,9 +26,9 @@ FATES = ("keep", "lose", "random", "random", "reverse")
 
 def crash(fs: SimulatedFileSystem, fate: str, rng: Random) -> None:
     if fate == "keep":
-        fs.crash_with(lambda change: [change], lambda: True)
+        keep_unsynced(fs)
     elif fate == "lose":
-        fs.crash_with(lambda change: [], lambda: False)
+        lose_unsynced(fs)
     elif fate == "reverse":
         fs.crash_with(lambda change: [change], lambda: rng.random() < 0.5, lambda changes: changes.reverse())
     else:
@@ -57,83 +59,70 @@ def script(driver: Driver) -> None:
     driver.storage.close()
 
 
-def test_the_script_uses_several_segments_and_removes_some() -> None:
+def crashed_runs(run: Callable[[Driver], None] = script, seed: int = 0, **options: int) -> Iterator[Driver]:
+    """Stop a run before its first effect on the disk, then before its second one, and so on. The last run is complete."""
+    for crash_at in count():
+        driver = Driver(SimulatedFileSystem(), Random(seed), **options)
+        driver.fs.crash_at = crash_at
+        try:
+            run(driver)
+            break
+        except CrashNow:
+            yield driver
+    yield driver
+
+
+def test_the_simulated_disk_ends_with_the_same_files_as_a_real_one(tmp_path: Path) -> None:
+    """The script has used several segments, removed some, and closed all files."""
     fs = SimulatedFileSystem()
-    driver = Driver(fs, Random(0))
-    script(driver)
+    script(Driver(fs, Random(0)))
+    script(Driver(PosixFileSystem(), Random(0), directory=tmp_path))  # type: ignore[arg-type]  # no crashes here
+    real = {
+        f"{DIRECTORY}/{path.name}": path.read_bytes() for path in tmp_path.iterdir() if path.name != "lock"
+    }
+    assert real == {path: fs.content(path) for path in fs.paths()}
     logs = [path for path in fs.paths() if path.endswith(".log")]
     assert len(logs) >= 2
     assert logs[0] != f"{DIRECTORY}/0000000000000001.log"
+    assert fs.open_files == 0
+    make_storage(fs).open()
+    assert fs.open_files == 1
 
 
 def test_a_crash_before_any_effect_loses_nothing_acknowledged() -> None:
     """Stop the machine before every write, sync, create, rename and unlink, with several outcomes each."""
-    total = SimulatedFileSystem()
-    script(Driver(total, Random(0)))
-    assert total.effects > 80
-    for crash_at in range(total.effects):
-        fs = SimulatedFileSystem()
-        driver = Driver(fs, Random(0))
-        fs.crash_at = crash_at
-        with pytest.raises(CrashNow):
-            script(driver)
+    for crash_at, driver in enumerate(crashed_runs()):
         for number, fate in enumerate(FATES):
             rng = Random(crash_at * 100 + number)
-            survivor = Driver(fs.clone(), rng)
-            survivor.model = deepcopy(driver.model)
+            survivor = driver.clone(rng)
             crash(survivor.fs, fate, rng)
             survivor.open_after_crash()
             survivor.check_snapshots()
             # Everything that open() returned is durable, so an immediate second crash changes nothing.
-            survivor.fs.crash_with(lambda change: [], lambda: False)
+            lose_unsynced(survivor.fs)
             survivor.open()
             survivor.check_snapshots()
             survivor.write([Persist(0, None, [])])
             survivor.write([survivor.persist(0), survivor.persist(1)])
+    assert crash_at > 80
 
 
-def test_a_process_killed_before_any_effect_loses_nothing_acknowledged() -> None:
-    """The process dies first, with its writes in the page cache. Then the machine crashes."""
-    total = SimulatedFileSystem()
-    script(Driver(total, Random(0)))
-    for crash_at in range(total.effects):
-        fs = SimulatedFileSystem()
-        driver = Driver(fs, Random(crash_at))
-        fs.crash_at = crash_at
-        with pytest.raises(CrashNow):
-            script(driver)
-        fs.kill()
-        driver.open()
-        fs.crash_with(lambda change: [], lambda: False)
-        driver.open()
-
-
-def test_a_crash_within_recovery_after_a_kill_loses_nothing_acknowledged() -> None:
-    """Recovered data may not be durable yet. Recovery must sync it before it removes older files."""
-    total = SimulatedFileSystem()
-    script(Driver(total, Random(0)))
-    for crash_at in range(total.effects):
-        fs = SimulatedFileSystem()
-        driver = Driver(fs, Random(crash_at))
-        fs.crash_at = crash_at
-        with pytest.raises(CrashNow):
-            script(driver)
-        fs.kill()
-        for opening in range(100):
-            survivor = Driver(fs.clone(), Random(crash_at * 100 + opening))
-            survivor.model = deepcopy(driver.model)
+def test_a_crash_during_or_after_recovery_from_a_kill_loses_nothing_acknowledged() -> None:
+    """The process has left its writes in the page cache. Recovery must sync them before it removes or returns anything."""
+    for crash_at, driver in enumerate(crashed_runs()):
+        for opening in count():
+            survivor = driver.clone(Random(crash_at * 100 + opening))
             survivor.fs.crash_at = opening
-            try:
+            with suppress(CrashNow):
                 survivor.open()
                 break
-            except CrashNow:
-                pass
             for _ in range(3):
-                last = Driver(survivor.fs.clone(), survivor.rng)
-                last.model = deepcopy(survivor.model)
+                last = survivor.clone(survivor.rng)
                 last.fs.crash(last.rng)
                 last.open()
                 last.check_snapshots()
+        lose_unsynced(survivor.fs)
+        survivor.open()
 
 
 @pytest.mark.parametrize(
@@ -158,7 +147,7 @@ def test_a_failure_of_any_effect_is_final_and_loses_nothing_acknowledged(operati
         if not is_killed:
             fs.crash(driver.rng)
         driver.open()
-        fs.crash_with(lambda change: [], lambda: False)
+        lose_unsynced(fs)
         driver.open()
 
 
@@ -177,14 +166,15 @@ def test_writes_after_a_failed_fsync_and_a_restart_survive_a_power_cut(operation
         driver.open()
         driver.term = 10
         assert not driver.run_until_crash(steps)
-        crash(fs, "lose", driver.rng)
+        lose_unsynced(fs)
         driver.open()
         driver.check_snapshots()
 
 
 def test_a_torn_write_stays_cut_although_the_fsync_of_the_cut_has_failed() -> None:
     """The second start sees zeros, but the disk still has the torn write. In a finished segment it would look like damage."""
-    fs, driver, _, offset, data = _last_write(600, 5)
+    driver, offset, data = _last_write(600, 5)
+    fs = driver.fs
     fs.crash_with(lambda change: [PendingChange(offset, data[:-1])] * (change.data == data), lambda: True)
     fs.fail("datasync")
     with pytest.raises(StorageFailed):
@@ -192,7 +182,7 @@ def test_a_torn_write_stays_cut_although_the_fsync_of_the_cut_has_failed() -> No
     fs.kill()
     driver.open()
     driver.write([Persist(0, None, make_entries(4, 4, 1, 1 << 14))])
-    crash(fs, "lose", driver.rng)
+    lose_unsynced(fs)
     driver.open()
 
 
@@ -213,15 +203,9 @@ def test_a_torn_write_stays_cut_although_the_fsync_of_the_cut_has_failed() -> No
 @pytest.mark.slow
 def test_a_start_on_a_full_disk_says_so_and_can_be_repeated(operation: str) -> None:
     """Whatever the last process has left, and whichever call finds the disk full."""
-    total = SimulatedFileSystem()
-    script(Driver(total, Random(0)))
     failures = 0
-    for crash_at in range(total.effects):
-        fs = SimulatedFileSystem()
-        driver = Driver(fs, Random(0))
-        fs.crash_at = crash_at
-        with pytest.raises(CrashNow):
-            script(driver)
+    for driver in crashed_runs():
+        fs = driver.fs
         fs.kill()
         fs.fail(operation, error=errno.ENOSPC, is_sticky=True)
         try:
@@ -230,7 +214,7 @@ def test_a_start_on_a_full_disk_says_so_and_can_be_repeated(operation: str) -> N
             failures += 1
         fs.kill()
         driver.open()
-        crash(fs, "lose", driver.rng)
+        lose_unsynced(fs)
         driver.open()
     assert failures
 
@@ -293,25 +277,21 @@ def run_with_crashes(seed: int, rounds: int, **options: int) -> None:
 
 def test_every_combination_of_lost_and_kept_changes_around_one_write_recovers() -> None:
     """All subsets of the unsynced changes of a write that starts a segment, in both orders."""
-    for crash_at in range(1, 30):
-        fs = SimulatedFileSystem()
-        driver = Driver(fs, Random(0))
+
+    def run(driver: Driver) -> None:
         driver.open()
         driver.write([Persist(0, HardState(1, "a"), make_entries(1, 3, 1, 250))])
-        fs.crash_at = fs.effects + crash_at
-        try:
-            driver.write([Persist(0, None, make_entries(4, 4, 1, 900))])
-            driver.write([Persist(0, None, make_entries(5, 5, 1, 10))])
-            return
-        except CrashNow:
-            pass
+        driver.write([Persist(0, None, make_entries(4, 4, 1, 900))])
+        driver.write([Persist(0, None, make_entries(5, 5, 1, 10))])
+
+    for driver in crashed_runs(run):
+        fs = driver.fs
         changes = len(fs.pending())
         names = len(fs._pending_names)
         assert changes + names <= 8
         for kept in product((False, True), repeat=changes + names + 1):
             fates = iter(kept)
-            survivor = Driver(fs.clone(), Random(0))
-            survivor.model = deepcopy(driver.model)
+            survivor = driver.clone(Random(0))
             is_reversed = next(fates)
             survivor.fs.crash_with(
                 lambda change, fates=fates: [change] if next(fates) else [],  # type: ignore[misc]
@@ -319,11 +299,10 @@ def test_every_combination_of_lost_and_kept_changes_around_one_write_recovers() 
                 list.reverse if is_reversed else None,
             )
             survivor.open()
-    raise AssertionError("the writes never ended")
 
 
-def _last_write(size: int, count: int = 1) -> tuple[SimulatedFileSystem, Driver, str, int, bytes]:
-    """Make a log whose last batch is written but not synced. Return (fs, driver, path, offset, bytes) of that batch."""
+def _last_write(size: int, entries: int) -> tuple[Driver, int, bytes]:
+    """Make a log whose last batch is written but not synced. Return the driver, and offset and bytes of that batch."""
     fs = SimulatedFileSystem()
     driver = Driver(fs, Random(0), segment_size_bytes=1 << 14)
     driver.open()
@@ -331,46 +310,44 @@ def _last_write(size: int, count: int = 1) -> tuple[SimulatedFileSystem, Driver,
     driver.write([Persist(0, None, make_entries(3, 3, 1, 50))])
     fs.crash_at = fs.effects + 1
     with pytest.raises(CrashNow):
-        driver.write([Persist(0, HardState(2, ""), make_entries(3, 2 + count, 2, size))])
-    writes = [(path, change) for path, change in fs.pending() if change.data is not None and any(change.data)]
-    ((path, (offset, data)),) = writes
+        driver.write([Persist(0, HardState(2, ""), make_entries(3, 2 + entries, 2, size))])
+    ((offset, data),) = [change for _, change in fs.pending() if change.data and any(change.data)]
     assert data is not None
-    return fs, driver, path, offset, data
+    return driver, offset, data
 
 
-def _open_with(fs: SimulatedFileSystem, driver: Driver, keep: list[PendingChange]) -> tuple[bool, list[str]]:
+def _open_with(driver: Driver, keep: list[PendingChange]) -> tuple[bool, list[str]]:
     """Crash, keeping only `keep` of the last write. Return whether the write was recovered, and the notes."""
-    survivor = Driver(fs.clone(), Random(0), segment_size_bytes=1 << 14)
-    survivor.model = deepcopy(driver.model)
+    survivor = driver.clone(Random(0))
     survivor.fs.crash_with(lambda change: keep if change.data and any(change.data) else [], lambda: True)
     notes = survivor.open().notes
     is_there = survivor.model.groups[0].hard_state.term == 2
     # A cut batch stays lost after new data overwrites its place.
     survivor.write([Persist(0, HardState(9, "b"), make_entries(4, 4, 9, 10))])
-    survivor.fs.crash_with(lambda change: [], lambda: False)
+    lose_unsynced(survivor.fs)
     assert survivor.open().notes == []
     return is_there, notes
 
 
 def test_a_last_write_torn_at_any_byte_is_cut_as_a_whole() -> None:
-    fs, driver, _, offset, data = _last_write(60, 3)
+    driver, offset, data = _last_write(60, 3)
     for size in range(len(data) + 1):
-        is_there, notes = _open_with(fs, driver, [PendingChange(offset, data[:size])] if size else [])
+        is_there, notes = _open_with(driver, [PendingChange(offset, data[:size])] if size else [])
         assert is_there == (size == len(data))
         assert len(notes) == (0 < size < len(data))
 
 
 def test_a_last_write_without_its_beginning_is_cut_as_a_whole() -> None:
     """Blocks can reach the disk in any order."""
-    fs, driver, _, offset, data = _last_write(60, 3)
+    driver, offset, data = _last_write(60, 3)
     for size in range(1, len(data)):
-        is_there, notes = _open_with(fs, driver, [PendingChange(offset + size, data[size:])])
+        is_there, notes = _open_with(driver, [PendingChange(offset + size, data[size:])])
         assert not is_there
         assert len(notes) == (1 if any(data[size:]) else 0)
 
 
 def test_a_last_write_with_missing_sectors_is_cut_as_a_whole() -> None:
-    fs, driver, _, offset, data = _last_write(600, 5)
+    driver, offset, data = _last_write(600, 5)
     bounds = [0, *range(512 - offset % 512, len(data), 512), len(data)]
     pieces = list(pairwise(bounds))
     assert 6 <= len(pieces) <= 8
@@ -380,24 +357,8 @@ def test_a_last_write_with_missing_sectors_is_cut_as_a_whole() -> None:
             for (start, end), is_kept in zip(pieces, kept, strict=True)
             if is_kept
         ]
-        is_there, _ = _open_with(fs, driver, parts)
+        is_there, _ = _open_with(driver, parts)
         assert is_there == all(kept)
-
-
-def test_an_interrupted_first_start_is_repeated() -> None:
-    """Nothing was acknowledged before the identity is durable, so the directory is initialized again."""
-    for crash_at in range(20):
-        for fate in FATES:
-            fs = SimulatedFileSystem()
-            fs.crash_at = crash_at
-            driver = Driver(fs, Random(crash_at))
-            try:
-                driver.open()
-                return
-            except CrashNow:
-                crash(fs, fate, driver.rng)
-            driver.open()
-            driver.write([Persist(0, HardState(1, "a"), make_entries(1, 1))])
 
 
 def test_the_simulated_disk_loses_a_rename_without_a_directory_sync() -> None:
@@ -408,11 +369,11 @@ def test_the_simulated_disk_loses_a_rename_without_a_directory_sync() -> None:
     file.datasync()
     fs.sync_directory("/data")
     fs.rename("/data/x.tmp", "/data/x")
-    fs.crash_with(lambda change: [], lambda: False)
+    lose_unsynced(fs)
     assert fs.paths() == ["/data/x.tmp"]
     fs.rename("/data/x.tmp", "/data/x")
     fs.sync_directory("/data")
-    fs.crash_with(lambda change: [], lambda: False)
+    lose_unsynced(fs)
     assert fs.paths() == ["/data/x"]
 
 
@@ -427,15 +388,5 @@ def test_the_simulated_disk_hides_what_a_failed_fsync_has_lost() -> None:
         file.datasync()
     file.datasync()
     assert file.pread(3, 0) == b"abc"
-    fs.crash_with(lambda change: [change], lambda: True)
+    keep_unsynced(fs)
     assert fs.content("/data/x") == b""
-
-
-def test_an_open_storage_holds_one_file_open() -> None:
-    fs = SimulatedFileSystem()
-    driver = Driver(fs, Random(0))
-    script(driver)
-    assert fs.open_files == 0
-    storage = make_storage(fs)
-    storage.open()
-    assert fs.open_files == 1

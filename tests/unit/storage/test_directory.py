@@ -9,6 +9,8 @@ import signal
 import stat
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
+from unittest.mock import create_autospec
 
 import pytest
 
@@ -16,21 +18,17 @@ from coordlib.errors import StartError, StorageFailed, StorageFull
 from coordlib.raft.messages import HardState
 from coordlib.storage import files
 from coordlib.storage.base import DiskIdentity, Persist
-from coordlib.storage.files import File, PosixFileSystem
+from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow, SimulatedFileSystem
 from tests.forking import fork_without_hooks, in_child
 from tests.programs import no_free_descriptors
-from tests.unit.storage.model import make_storage
+from tests.unit.storage.model import lose_unsynced, make_storage
 from tests.unit.storage.suite import make_entries, make_meta, write_snapshot
 
 
-def make(
-    directory: Path, *, node_id: str = "a", cluster_name: str = "shop", disk_id: bytes = b"d" * 16
-) -> SegmentStorage:
-    return SegmentStorage(
-        PosixFileSystem(), str(directory), node_id=node_id, cluster_name=cluster_name, new_disk_id=disk_id
-    )
+def make(directory: Path, **options: Any) -> SegmentStorage:
+    return make_storage(PosixFileSystem(), directory, **options)
 
 
 def test_a_directory_to_which_every_user_can_write_is_refused(tmp_path: Path) -> None:
@@ -46,14 +44,7 @@ def test_a_directory_to_which_every_user_can_write_is_refused(tmp_path: Path) ->
 
 def test_the_log_opens_files_when_no_descriptor_is_free(tmp_path: Path) -> None:
     """It has some in reserve, between the soft and the hard limit."""
-    storage = SegmentStorage(
-        PosixFileSystem(),
-        str(tmp_path),
-        node_id="a",
-        cluster_name="shop",
-        new_disk_id=b"d" * 16,
-        segment_size_bytes=1,
-    )
+    storage = make(tmp_path, segment_size_bytes=1)
     storage.open()
     with no_free_descriptors():
         with pytest.raises(OSError, match="Too many open files"):
@@ -99,14 +90,19 @@ def make_closed(directory: Path) -> None:
     storage.close()
 
 
+def count_open_files(directory: Path) -> int:
+    """Other threads and the garbage collector may open and close other files at any time."""
+    return sum(link.resolve().parent == directory for link in Path("/proc/self/fd").iterdir())
+
+
 def contents(directory: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in directory.iterdir() if path.name != "lock"}
 
 
 def test_an_existing_directory_keeps_its_disk_id(tmp_path: Path) -> None:
     make_closed(tmp_path)
-    storage = make(tmp_path, disk_id=b"e" * 16)
-    assert storage.open().identity.disk_id == b"d" * 16
+    storage = make(tmp_path, new_disk_id=b"e" * 16)
+    assert storage.open().identity.disk_id == b"0123456789abcdef"
     storage.close()
 
 
@@ -152,7 +148,7 @@ def test_a_forked_child_closes_its_files_and_leaves_the_parents_lock(tmp_path: P
     storage.open()
 
     def child() -> None:
-        assert not [link for link in Path("/proc/self/fd").iterdir() if link.resolve().parent == tmp_path]
+        assert count_open_files(tmp_path) == 0
         storage.close()
         with pytest.raises(StartError, match="locked by process"):
             make(tmp_path).open()
@@ -202,49 +198,17 @@ def test_a_forked_child_keeps_a_dead_parents_lock_unless_it_closed_its_files(
             os.close(fd)
 
 
-class _FaultyFile:
-    """A real file whose writes or syncs fail on request."""
-
-    def __init__(self, fs: FaultyFileSystem, file: File) -> None:
-        self._fs = fs
-        self._file = file
-        self.pread = file.pread
-        self.allocate = file.allocate
-        self.size = file.size
-        self.data_size = file.data_size
-        self.close = file.close
-
-    def pwrite(self, data: bytes | bytearray | memoryview, offset: int) -> None:
-        self._fs.check("pwrite")
-        self._file.pwrite(data, offset)
-
-    def datasync(self) -> None:
-        self._fs.check("datasync")
-        self._file.datasync()
+WRITES = {"pwrite": files._PosixFile.pwrite, "datasync": files._PosixFile.datasync}
 
 
-class FaultyFileSystem(PosixFileSystem):
-    failing = ""
-    error = errno.EIO
-    calls = 0
-
-    def check(self, operation: str) -> None:
-        self.calls += 1
-        if operation == self.failing:
-            self.failing = ""
-            raise OSError(self.error, os.strerror(self.error))
-
-    def open(self, path: str, *, create: bool = False) -> File:
-        return _FaultyFile(self, super().open(path, create=create))
-
-
-@pytest.mark.parametrize("operation", ["pwrite", "datasync"])
+@pytest.mark.parametrize("operation", WRITES)
 @pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC, errno.EDQUOT])
 def test_after_a_failed_write_this_process_never_opens_the_directory_again(
     tmp_path: Path, operation: str, error: int
 ) -> None:
     """The fault is over at once, but a later fsync that succeeds proves nothing. Closing and gc write nothing."""
-    _fail_and_close(tmp_path, operation, error)
+    with pytest.MonkeyPatch.context() as patch:
+        _fail_and_close(tmp_path, operation, error, patch)
     gc.collect()
     (tmp_path / "link").symlink_to(tmp_path)
     for path in (tmp_path, tmp_path / "link"):
@@ -259,17 +223,20 @@ def test_after_a_failed_write_this_process_never_opens_the_directory_again(
     in_child(next_process)
 
 
-def _fail_and_close(tmp_path: Path, operation: str, error: int) -> None:
-    fs = FaultyFileSystem()
-    storage = SegmentStorage(fs, str(tmp_path), node_id="a", cluster_name="shop", new_disk_id=b"d" * 16)
+def _fail_and_close(tmp_path: Path, operation: str, error: int, patch: pytest.MonkeyPatch) -> None:
+    storage = make(tmp_path)
     storage.open()
     storage.write([Persist(0, None, make_entries(1, 2))])
     snapshot = storage.create_snapshot(0, make_meta(1))
     snapshot.write(b"x")
-    fs.failing, fs.error = operation, error
+    calls = {name: create_autospec(method, side_effect=method) for name, method in WRITES.items()}
+    calls[operation].side_effect = OSError(error, os.strerror(error))
+    for name, call in calls.items():
+        patch.setattr(files._PosixFile, name, call)
     with pytest.raises(StorageFailed if error == errno.EIO else StorageFull, match="restart") as first:
         storage.write([Persist(0, None, make_entries(3, 3))])
-    calls = fs.calls
+    for call in calls.values():
+        call.reset_mock()
     again: list[Callable[[], object]] = [
         lambda: storage.write([Persist(0, None, make_entries(3, 3))]),
         lambda: storage.write([]),
@@ -286,7 +253,7 @@ def _fail_and_close(tmp_path: Path, operation: str, error: int) -> None:
         assert later.value.message == first.value.message
     snapshot.abort()
     storage.close()
-    assert calls == fs.calls
+    assert not any(call.called for call in calls.values())
     with pytest.raises(StorageFailed):
         storage.open()
 
@@ -341,7 +308,7 @@ def test_a_batch_larger_than_a_segment_gets_its_own_segment() -> None:
     storage.open()
     for index in range(1, 5):
         storage.write([Persist(0, None, make_entries(index, index, 1, 20_000 if index % 2 else 100))])
-    fs.crash_with(lambda change: [], lambda: False)
+    lose_unsynced(fs)
     assert [len(entry.data) for entry in make_storage(fs).open().groups[0].entries] == [
         20_000,
         100,
@@ -351,24 +318,16 @@ def test_a_batch_larger_than_a_segment_gets_its_own_segment() -> None:
 
 
 def test_all_file_descriptors_are_closed(tmp_path: Path) -> None:
-    before = len(os.listdir("/proc/self/fd"))
-    storage = SegmentStorage(
-        PosixFileSystem(),
-        str(tmp_path),
-        node_id="a",
-        cluster_name="shop",
-        new_disk_id=b"d" * 16,
-        segment_size_bytes=1,
-    )
+    storage = make(tmp_path, segment_size_bytes=1)
     storage.open()
     for index in range(1, 20):
         storage.write([Persist(0, None, make_entries(index, index, 1, 2000))])
-    assert len(os.listdir("/proc/self/fd")) == before + 2
+    assert count_open_files(tmp_path) == 2
     writer = storage.create_snapshot(0, make_meta(5))
     writer.write(b"x" * 70_000)
     storage.close()
     writer.abort()
-    assert len(os.listdir("/proc/self/fd")) == before
+    assert count_open_files(tmp_path) == 0
     with pytest.raises(StartError):
         make(tmp_path, node_id="b").open()
-    assert len(os.listdir("/proc/self/fd")) == before
+    assert count_open_files(tmp_path) == 0

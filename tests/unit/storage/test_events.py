@@ -12,7 +12,7 @@ from coordlib.errors import CoordError, StorageCorrupt, StorageFailed
 from coordlib.storage.events import parse_events_name
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow, SimulatedFileSystem
-from tests.unit.storage.model import DIRECTORY, make_storage
+from tests.unit.storage.model import DIRECTORY, lose_unsynced, make_storage
 from tests.unit.storage.suite import make_event, make_meta, write_snapshot
 
 
@@ -122,7 +122,7 @@ def test_a_snapshot_after_a_failed_fsync_and_a_restart_has_its_events(operation:
         end = member.next + 40
         member.storage.events(0).append(member.next, [event(place) for place in range(member.next, end)])
         write_snapshot(member.storage, 0, make_meta(1000), b"%d %d" % (member.first, end))
-        fs.crash_with(lambda change: [], lambda: False)
+        lose_unsynced(fs)
         member.start()
         assert member.next == end
 
@@ -245,7 +245,7 @@ def start_and_repair(member: Member) -> None:
 def test_a_damaged_file_is_repaired_for_good(path_index: int, damage: str) -> None:
     member = Member(damaged_disk(path_index, damage), 0)
     start_and_repair(member)
-    member.fs.crash_with(lambda change: [], lambda: False)
+    lose_unsynced(member.fs)
     member.start()
 
 

@@ -15,6 +15,7 @@ from coordlib.errors import StorageCorrupt, StorageFailed
 from coordlib.storage.eventual import EventualFile
 from coordlib.testing.disk import SimulatedFileSystem
 from tests.forking import in_child
+from tests.unit.storage.model import lose_unsynced
 
 
 def open_file(directory: Path) -> EventualFile:
@@ -119,7 +120,7 @@ def test_a_commit_whose_fsync_has_failed_is_durable_after_the_next_start(
     with monkeypatch.context() as patch:
         patch.setattr("coordlib.storage.database.PosixFileSystem", lambda: fs)
         loaded = contents(second)
-    fs.crash_with(lambda change: [], lambda: False)
+    lose_unsynced(fs)
     (third / "eventual.db-wal").write_bytes(fs.content(f"{second}/eventual.db-wal"))
     assert contents(third) == loaded == ([(b"m", b"a", 2, b"2")], b"not synced")
 

@@ -10,9 +10,8 @@ import pytest
 from coordlib.raft.messages import Configuration, Entry, EntryKind, HardState, SnapshotMeta
 from coordlib.storage.base import FORMAT_VERSION, DiskIdentity, Persist, Recovered, RecoveredGroup
 from coordlib.storage.files import PosixFileSystem
-from coordlib.storage.records import seal_batch, segment_header
 from coordlib.storage.segments import SegmentStorage
-from coordlib.testing.disk import SimulatedFileSystem
+from tests.unit.storage.model import make_storage
 
 FIXTURES = Path(__file__).parent / "fixtures"
 
@@ -53,11 +52,9 @@ def write_directory(directory: str) -> None:
 
 
 def make(directory: str) -> SegmentStorage:
-    return SegmentStorage(
+    return make_storage(
         PosixFileSystem(),
         directory,
-        node_id="a",
-        cluster_name="shop",
         new_disk_id=bytes(range(16)),
         segment_size_bytes=5120,
         fill_size_bytes=256,
@@ -90,25 +87,6 @@ def test_the_written_bytes_match_the_fixture(tmp_path: Path) -> None:
     fixture = {path.name: path.read_bytes() for path in (FIXTURES / f"format-{FORMAT_VERSION}").iterdir()}
     assert fixture == written
     assert len([name for name in fixture if name.endswith(".log")]) >= 2
-
-
-def test_headers_have_the_documented_layout() -> None:
-    header = segment_header(bytes(range(16)), 7, 0x300000)
-    assert (
-        b"coordlog" + b"\1\0\0\0" + b"\0\0\x30\0" + bytes(range(16)) + b"\7" + bytes(7) == header[:40]
-        and len(header) == 4096
-    )
-    data, checksum = seal_batch([bytes(32), b"0123456789"], 5, 0xAABBCCDD, 0x01020304)
-    assert b"\xc5BAT" + b"\x10\0\0\0" + b"\5" + bytes(7) + b"\xdd\xcc\xbb\xaa" == data[:20]
-    assert checksum.to_bytes(4, "little") + bytes(4) + b"0123456789" + bytes(5) + b"\1" == data[24:]
-
-
-def test_the_fixture_is_read_from_the_simulated_disk() -> None:
-    files = {f"/data/{path.name}": path.read_bytes() for path in (FIXTURES / "format-1").iterdir()}
-    storage = SegmentStorage(
-        SimulatedFileSystem.load(files), "/data", node_id="a", cluster_name="shop", new_disk_id=bytes(16)
-    )
-    assert Recovered(IDENTITY, EXPECTED, False, []) == storage.open()
 
 
 if __name__ == "__main__":

@@ -14,8 +14,10 @@ import pytest
 from coordlib.errors import ForkedError
 from coordlib.testing.suites.transport import Endpoint, cluster_keys, pump
 from coordlib.transport.base import ConnectionDown, ConnectionUp, TransportSettings
+from coordlib.transport.registry import TransportFactory
 from coordlib_memory import MemoryTransport
 from coordlib_zmq import ZmqTransport
+from tests.forking import in_child
 
 # Heartbeats are rare here, so a peer can notice the parent's death only by closed connections.
 _SETTINGS = TransportSettings(
@@ -32,7 +34,7 @@ from coordlib.testing.suites.transport import cluster_keys
 from coordlib.transport.base import ConnectionUp, TransportSettings
 from coordlib_zmq import ZmqTransport
 
-listen_at, connect_to, closes = sys.argv[1], sys.argv[2], sys.argv[3] == "closes"
+listen_at, connect_to = sys.argv[1:]
 transport = ZmqTransport(TransportSettings(keys=[cluster_keys()], heartbeat_interval_ms=60_000))
 print(transport.bind(listen_at), flush=True)
 connection = transport.connect(connect_to)
@@ -44,14 +46,13 @@ while not any(getattr(event, "frame", b"") == b"fork now" for event in transport
 child = os.fork()
 if child == 0:
     error = "none"
-    if closes:
-        try:
-            transport.poll(0)
-        except ForkedError:
-            error = "forked"
-        assert not transport.send(connection, b"from the child")
-        transport.wake()
-        transport.close()
+    try:
+        transport.poll(0)
+    except ForkedError:
+        error = "forked"
+    assert not transport.send(connection, b"from the child")
+    transport.wake()
+    transport.close()
     print(os.getpid(), error, flush=True)
     sys.stdin.read()  # until the test ends
     os._exit(0)
@@ -65,11 +66,11 @@ while True:  # the parent continues
 class Family:
     """A parent that listens and has a connection to our peer, and its forked child, which survives it."""
 
-    def __init__(self, listen_at: str, meet_at: str, *, closes: bool) -> None:
+    def __init__(self, listen_at: str, meet_at: str) -> None:
         self.peer = Endpoint(ZmqTransport(_SETTINGS))
         meeting = self.peer.transport.bind(meet_at)
         self.process = subprocess.Popen(
-            [sys.executable, "-c", _PARENT, listen_at, meeting, "closes" if closes else "keeps"],
+            [sys.executable, "-c", _PARENT, listen_at, meeting],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -104,9 +105,9 @@ class Family:
 @pytest.fixture(params=["tcp", "ipc"])
 def family(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Family]:
     if request.param == "tcp":
-        family = Family("tcp://127.0.0.1:0", "tcp://127.0.0.1:0", closes=True)
+        family = Family("tcp://127.0.0.1:0", "tcp://127.0.0.1:0")
     else:
-        family = Family(f"ipc://{tmp_path}/parent.sock", f"ipc://{tmp_path}/peer.sock", closes=True)
+        family = Family(f"ipc://{tmp_path}/parent.sock", f"ipc://{tmp_path}/peer.sock")
     yield family
     family.close()
 
@@ -127,18 +128,15 @@ def test_peers_notice_the_parents_death_while_a_child_lives(family: Family) -> N
     successor.transport.close()
 
 
-@pytest.mark.parametrize("transport", [ZmqTransport(_SETTINGS), MemoryTransport(_SETTINGS)])
-def test_an_unused_transport_can_be_closed_in_a_child(transport: ZmqTransport | MemoryTransport) -> None:
-    child = os.fork()
-    if child == 0:
-        status = 1
-        try:
+@pytest.mark.parametrize("kind", [ZmqTransport, MemoryTransport])
+def test_an_unused_transport_belongs_to_the_parent(kind: TransportFactory) -> None:
+    transport = kind(_SETTINGS)
+
+    def child() -> None:
+        with pytest.raises(ForkedError):
             transport.poll(0)
-        except ForkedError:
-            status = 0
-        finally:
-            os._exit(status)
-    assert os.waitpid(child, 0)[1] == 0
+
+    in_child(child)
     transport.poll(0)
     transport.close()
 
@@ -148,18 +146,14 @@ def test_memory_transports_of_a_child_do_not_reach_the_parent() -> None:
     bound = parent.transport.bind("memory://parent")
     connection = parent.transport.connect(bound)
     pump(parent, until=lambda: parent.saw(ConnectionUp(connection)))
-    child = os.fork()
-    if child == 0:
-        status = 1
-        try:
-            with pytest.raises(ForkedError):
-                parent.transport.poll(0)
-            fresh = Endpoint(MemoryTransport(_SETTINGS))
-            other = fresh.transport.connect(fresh.transport.bind("memory://parent"))
-            pump(fresh, until=lambda: fresh.saw(ConnectionUp(other)))
-            status = 0
-        finally:
-            os._exit(status)
-    assert os.waitpid(child, 0)[1] == 0
+
+    def child() -> None:
+        with pytest.raises(ForkedError):
+            parent.transport.poll(0)
+        fresh = Endpoint(MemoryTransport(_SETTINGS))
+        other = fresh.transport.connect(fresh.transport.bind("memory://parent"))
+        pump(fresh, until=lambda: fresh.saw(ConnectionUp(other)))
+
+    in_child(child)
     assert parent.transport.send(connection, b"x")
     parent.transport.close()

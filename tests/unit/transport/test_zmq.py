@@ -288,10 +288,11 @@ def test_invalid_keys_and_limits_are_refused() -> None:
 
 def test_the_constructor_opens_nothing() -> None:
     """It opens no descriptor and starts no thread, so a module may call it during import."""
-    descriptors, threads = len(os.listdir("/proc/self/fd")), threading.active_count()
+    descriptors, threads = set(os.listdir("/proc/self/fd")), set(threading.enumerate())
     transport = ZmqTransport(_settings())
-    assert len(os.listdir("/proc/self/fd")) == descriptors
-    assert threading.active_count() == threads
+    # What earlier tests have left may end at any time.
+    assert set(os.listdir("/proc/self/fd")) <= descriptors
+    assert set(threading.enumerate()) <= threads
     transport.close()
 
 
@@ -408,11 +409,8 @@ def test_a_reused_descriptor_is_left_alone() -> None:
         near = socket.create_connection(listener.getsockname())
         raw = identify(near.fileno(), lambda twin: True, 0.0)
         assert raw is not None
-        fd = near.fileno()
-        near.close()
-        with socket.create_connection(listener.getsockname()) as other:
-            # The system has reused the number.
-            assert other.fileno() == fd
+        with near, socket.create_connection(listener.getsockname()) as other:
+            os.dup2(other.fileno(), near.fileno())  # closes the first connection, and reuses its number
             assert not raw.cut()
             raw.sample(1.0)
             assert raw.undelivered == 0

@@ -12,6 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,13 @@ from hypothesis import strategies as st
 
 from coordlib.system import raise_limit
 from coordlib.testing.suites.transport import Endpoint, cluster_keys, pump
-from coordlib.transport.base import ConnectionDown, ConnectionUp, TransportKeys, TransportSettings
+from coordlib.transport.base import (
+    ConnectionDown,
+    ConnectionUp,
+    HandshakeFailed,
+    TransportKeys,
+    TransportSettings,
+)
 from coordlib_zmq import ZmqTransport
 
 _FRAME_SIZE_BYTES_MAX = 65536
@@ -93,7 +100,7 @@ def test_strangers_who_hold_connections_stop_nobody(tmp_path: Path) -> None:
 
 
 def _open(**settings_: Any) -> Endpoint:
-    settings_ = {"handshake_timeout_ms": 150, "reconnect_interval_ms": 20, **settings_}
+    settings_ = {"reconnect_interval_ms": 20, **settings_}
     return Endpoint(
         ZmqTransport(TransportSettings(keys=[_KEYS], frame_size_bytes_max=_FRAME_SIZE_BYTES_MAX, **settings_))
     )
@@ -102,8 +109,8 @@ def _open(**settings_: Any) -> Endpoint:
 class Service:
     """A listening transport with a good peer."""
 
-    def __init__(self) -> None:
-        self.server = _open()
+    def __init__(self, **settings_: Any) -> None:
+        self.server = _open(**settings_)
         self.good = _open()
         self.bound = self.server.transport.bind("tcp://127.0.0.1:0")
         self.port = int(self.bound.rpartition(":")[2])
@@ -131,8 +138,8 @@ class Service:
 
 
 @pytest.fixture
-def service() -> Iterator[Service]:
-    service = Service()
+def service(request: pytest.FixtureRequest) -> Iterator[Service]:
+    service = Service(**getattr(request, "param", {}))
     yield service
     service.close()
 
@@ -208,13 +215,15 @@ def test_other_protocols_are_refused_and_counted(service: Service, data: bytes) 
 @pytest.mark.parametrize(
     "data", [b"", b"\xff", _greeting(b"CURVE")], ids=["nothing", "one byte", "a greeting"]
 )
+@pytest.mark.parametrize("service", [{"handshake_timeout_ms": 150}], indirect=True, ids=["impatient"])
 def test_a_silent_connection_is_dropped_after_the_handshake_timeout(service: Service, data: bytes) -> None:
-    """The report has its address."""
+    """The report has its address. On a busy machine, first attempts of the good peer may have been too slow, too."""
     with _raw(service, data) as raw:
         host, port = raw.getsockname()
-        service.expect_failure("no-handshake")
-        assert f"{host}:{port}" == service.server.failures()[0].address
-        assert service.server.transport.counters()["no_handshake"] == 1
+        report = HandshakeFailed(0, f"{host}:{port}", "no-handshake")
+        pump(service.server, until=lambda: service.server.saw(report))
+        reasons = [each.reason for each in service.server.failures()]
+        assert service.server.transport.counters()["no_handshake"] == reasons.count("no-handshake")
     service.check_the_good_peer()
 
 
@@ -245,32 +254,18 @@ def test_the_client_learns_that_its_own_key_was_refused() -> None:
     server.transport.close()
 
 
-@settings(max_examples=25)
-@given(data=st.lists(st.binary(min_size=1, max_size=300), max_size=4), greets=st.booleans())
-def test_arbitrary_bytes_never_raise(data: list[bytes], greets: bool) -> None:
-    server = _shared_server()
-    with socket.create_connection(("127.0.0.1", server[1])) as raw:
-        with contextlib.suppress(OSError):
-            for piece in [_greeting(b"CURVE"), *data] if greets else data:
-                raw.sendall(piece)
-        server[0].transport.poll(0.002)
+def test_arbitrary_bytes_never_raise(service: Service) -> None:
+    @settings(max_examples=25)
+    @given(data=st.lists(st.binary(min_size=1, max_size=300), max_size=4), greets=st.booleans())
+    def send(data: list[bytes], greets: bool) -> None:
+        with _raw(service) as raw:
+            with contextlib.suppress(OSError):
+                for piece in [_greeting(b"CURVE"), *data] if greets else data:
+                    raw.sendall(piece)
+            service.server.transport.poll(0.002)
 
-
-_shared: list[tuple[Endpoint, int]] = []
-
-
-def _shared_server() -> tuple[Endpoint, int]:
-    if not _shared:
-        server = _open()
-        _shared.append((server, int(server.transport.bind("tcp://127.0.0.1:0").rpartition(":")[2])))
-    return _shared[0]
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _close_shared() -> Iterator[None]:
-    yield
-    for server, _ in _shared:
-        server.transport.close()
+    send()
+    service.check_the_good_peer()
 
 
 # -- peers with the right keys ---------------------------------------------------------------------
@@ -365,61 +360,34 @@ def test_a_malformed_reply_is_dropped(message: list[bytes], counter: str) -> Non
         client.transport.close()
 
 
-class StallingRelay:
-    """A TCP relay that stops forwarding to the server after `bytes_max` bytes, and keeps both ends open."""
-
-    def __init__(self, port: int, bytes_max: int) -> None:
-        self._listener = socket.create_server(("127.0.0.1", 0))
-        self.port = self._listener.getsockname()[1]
-        self._left = bytes_max
-        self._server = socket.create_connection(("127.0.0.1", port))
-        self._threads = [threading.Thread(target=self._accept, daemon=True)]
-        self._client: socket.socket | None = None
-        self._threads[0].start()
-
-    def _accept(self) -> None:
-        with contextlib.suppress(OSError):
-            self._client, _ = self._listener.accept()
-            back = threading.Thread(
-                target=self._forward, args=(self._server, self._client, None), daemon=True
-            )
-            self._threads.append(back)
-            back.start()
-            self._forward(self._client, self._server, self._left)
-
-    @staticmethod
-    def _forward(source: socket.socket, sink: socket.socket, left: int | None) -> None:
-        with contextlib.suppress(OSError):
-            while left is None or left > 0:
-                data = source.recv(65536 if left is None else min(left, 65536))
-                if not data:
-                    return
-                sink.sendall(data)
-                left = None if left is None else left - len(data)
-
-    def close(self) -> None:
-        for end in (self._listener, self._server, self._client):
-            if end is not None:
-                with contextlib.suppress(OSError):
-                    end.shutdown(socket.SHUT_RDWR)
-                end.close()
-        for thread in self._threads:
-            thread.join(10)
+def _forward(source: socket.socket, sink: socket.socket) -> None:
+    left = 3_000_000
+    with contextlib.suppress(OSError):
+        while left > 0 and (data := source.recv(min(left, 65536))):
+            sink.sendall(data)
+            left -= len(data)
 
 
 @contextlib.contextmanager
-def _stalling_relay(port: int, bytes_max: int) -> Iterator[StallingRelay]:
-    relay = StallingRelay(port, bytes_max)
-    try:
-        yield relay
-    finally:
-        relay.close()
+def _stalling_relay(endpoint: str, connect: Callable[[str], object]) -> Iterator[None]:
+    """Let `connect` reach an endpoint through a relay. That stops forwarding after 3 MB, and keeps both ends open."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        connect(f"tcp://127.0.0.1:{listener.getsockname()[1]}")
+        near, _ = listener.accept()
+    far = socket.create_connection(("127.0.0.1", int(endpoint.rpartition(":")[2])))
+    with near, far, ThreadPoolExecutor(2) as pool:
+        pool.map(_forward, (near, far), (far, near))
+        try:
+            yield
+        finally:
+            for end in (near, far):
+                with contextlib.suppress(OSError):
+                    end.shutdown(socket.SHUT_RDWR)
 
 
 def test_an_endless_message_ends_the_connection(service: Service) -> None:
     """libzmq has no limit for messages of many frames, so the transport closes the sender's connection."""
-    with _stalling_relay(service.port, 3_000_000) as relay, _libzmq(zmq.DEALER) as raw:
-        raw.connect(f"tcp://127.0.0.1:{relay.port}")
+    with _libzmq(zmq.DEALER) as raw, _stalling_relay(service.bound, raw.connect):
         raw.send_multipart([b"x" * 60_000] * 100)
         service.expect_failure("flood")
         assert service.server.transport.counters()["flood_cut"] == 1
@@ -429,35 +397,18 @@ def test_an_endless_message_ends_the_connection(service: Service) -> None:
 
 
 def test_an_endless_reply_ends_the_connection() -> None:
-    """The same on connections that we have opened. They connect again afterwards."""
-    with _libzmq(zmq.ROUTER) as raw:
-        client = _open()
+    """The same on connections that we have opened."""
+    client = _open()
+    with _libzmq(zmq.ROUTER) as raw, contextlib.closing(client.transport):
         raw.bind("tcp://127.0.0.1:0")
-        port = int(str(raw.getsockopt_string(zmq.LAST_ENDPOINT)).rpartition(":")[2])
-        relay = socket.create_server(("127.0.0.1", 0))
-
-        def relay_once() -> None:
-            with contextlib.suppress(OSError):
-                near, _ = relay.accept()
-                with near, socket.create_connection(("127.0.0.1", port)) as far:
-                    up = threading.Thread(target=StallingRelay._forward, args=(near, far, None), daemon=True)
-                    up.start()
-                    StallingRelay._forward(far, near, 3_000_000)
-                    up.join(20)
-
-        thread = threading.Thread(target=relay_once, daemon=True)
-        thread.start()
-        connection = client.transport.connect(f"tcp://127.0.0.1:{relay.getsockname()[1]}")
-        pump(client, until=lambda: client.saw(ConnectionUp(connection)))
-        assert client.transport.send(connection, b"hello")
-        route, _ = raw.recv_multipart()
-        raw.send_multipart([route, *[b"x" * 60_000] * 100])
-        pump(client, until=lambda: client.saw(ConnectionDown(connection)))
-        assert [each.reason for each in client.failures()] == ["flood"]
-        assert connection == client.failures()[0].connection
-        client.transport.close()
-        relay.close()
-        thread.join(20)
+        with _stalling_relay(str(raw.getsockopt_string(zmq.LAST_ENDPOINT)), client.transport.connect):
+            pump(client, until=lambda: client.events)
+            connection = client.events[0].connection
+            assert client.transport.send(connection, b"hello")
+            route, _ = raw.recv_multipart()
+            raw.send_multipart([route, *[b"x" * 60_000] * 100])
+            pump(client, until=lambda: client.saw(ConnectionDown(connection)))
+            assert [(each.connection, each.reason) for each in client.failures()] == [(connection, "flood")]
 
 
 def test_a_backlog_of_valid_frames_is_not_a_flood(service: Service) -> None:

@@ -77,11 +77,15 @@ def responder(
     return Responder(keys, identity, random_bytes=randomness(seed), **limits)
 
 
+def welcome(right: Responder, hello: bytes, route: bytes = ROUTE) -> bytes:
+    accepted = right.receive(route, hello)
+    assert isinstance(accepted, HelloAccepted)
+    return accepted.reply_frame
+
+
 def shake(left: Initiator, right: Responder, route: bytes = ROUTE, *, is_rekey: bool = False) -> None:
     """Run a whole handshake, up to Established."""
-    accepted = right.receive(route, left.hello(is_rekey=is_rekey))
-    assert isinstance(accepted, HelloAccepted)
-    assert isinstance(left.receive(accepted.reply_frame), Established)
+    assert isinstance(left.receive(welcome(right, left.hello(is_rekey=is_rekey), route)), Established)
 
 
 def connected(left: Initiator | None = None, right: Responder | None = None) -> tuple[Initiator, Responder]:
@@ -135,14 +139,27 @@ def test_frames_begin_with_the_magic_byte_and_the_version() -> None:
     assert len(left.seal(b"")) <= 2 + cose.SEALED_OVERHEAD_MAX
 
 
+def test_the_first_bytes_of_every_frame_are_those_of_the_documented_format() -> None:
+    left, right, stranger = initiator(), responder(), responder(ClusterKeys.from_secrets([OTHER], "shop"))
+    hello = left.hello()
+    reply = welcome(right, hello)
+    left.receive(reply)
+    sealed = left.seal(b"x" * 100)
+    assert hello[:3].hex() == reply[:3].hex() == "c10184"
+    assert rejection(stranger, hello).reply_frame[:3].hex() == "c10088"
+    assert rejection(stranger, sealed).reply_frame[:3].hex() == "c10082"
+    kid = sealed[9:13].hex()
+    assert (
+        sealed[:22].hex() == "c101" + "834f" + "a3010304" + "44" + kid + "0644" + "00000000" + "a0" + "5874"
+    )
+
+
 def test_nothing_can_be_sealed_before_the_session_is_live() -> None:
     """The initiator needs WELCOME, the responder the first message."""
     left, right = initiator(), responder()
     with pytest.raises(LocalProtocolError):
         left.seal(b"x")
-    accepted = right.receive(ROUTE, left.hello())
-    assert isinstance(accepted, HelloAccepted)
-    left.receive(accepted.reply_frame)
+    left.receive(welcome(right, left.hello()))
     with pytest.raises(LocalProtocolError):
         right.seal(ROUTE, b"x")
     assert right.peer_of(ROUTE) is None
@@ -165,10 +182,9 @@ def test_the_same_randomness_gives_the_same_frames() -> None:
 
     def run() -> list[bytes]:
         left, right = initiator(), responder()
-        accepted = right.receive(ROUTE, left.hello())
-        assert isinstance(accepted, HelloAccepted)
-        left.receive(accepted.reply_frame)
-        return [accepted.reply_frame, left.seal(b"x")]
+        reply = welcome(right, left.hello())
+        left.receive(reply)
+        return [reply, left.seal(b"x")]
 
     assert run() == run()
 
@@ -193,11 +209,10 @@ def test_rekeying_loses_no_message() -> None:
     hello = left.hello(is_rekey=True)
     assert left.is_established
     assert right.receive(ROUTE, left.seal(b"old 1")) == Opened(A, b"old 1", False)
-    accepted = right.receive(ROUTE, hello)
-    assert isinstance(accepted, HelloAccepted)
+    reply = welcome(right, hello)
     late = right.seal(ROUTE, b"sealed with the old session")
     assert right.receive(ROUTE, left.seal(b"old 2")) == Opened(A, b"old 2", False)
-    left.receive(accepted.reply_frame)
+    left.receive(reply)
     assert left.receive(late) == Opened(B, b"sealed with the old session", False)
     assert right.receive(ROUTE, left.seal(b"new")) == Opened(A, b"new", True, 2)
     assert left.receive(right.seal(ROUTE, b"new")) == Opened(B, b"new", True)
@@ -242,12 +257,11 @@ def test_messages_for_an_old_connection_do_not_open_on_a_new_one() -> None:
     assert rejection(right, stale[1], b"new route") == answer
     with pytest.raises(UnknownSession):
         right.receive(b"new route", stale[2])
-    accepted = right.receive(b"new route", left.hello())
-    assert isinstance(accepted, HelloAccepted)
+    reply = welcome(right, left.hello(), b"new route")
     # The answer to the burst concerns a session that the initiator has already dropped.
     with pytest.raises(UnknownSession):
         left.receive(answer.reply_frame)
-    left.receive(accepted.reply_frame)
+    left.receive(reply)
     with pytest.raises(UnknownSession):
         left.receive(answer.reply_frame)
     assert right.receive(b"new route", left.seal(b"x")) == Opened(A, b"x", True, 2)
@@ -257,15 +271,12 @@ def test_a_welcome_to_an_older_hello_is_ignored() -> None:
     """Of two pending HELLOs, only the answer to the newer one counts."""
     left, right = initiator(), responder()
     first, second = left.hello(), left.hello()
-    late = right.receive(ROUTE, first)
-    accepted = right.receive(ROUTE, second)
-    assert isinstance(late, HelloAccepted)
-    assert isinstance(accepted, HelloAccepted)
+    late, reply = welcome(right, first), welcome(right, second)
     with pytest.raises(UnknownSession):
-        left.receive(late.reply_frame)
-    assert isinstance(left.receive(accepted.reply_frame), Established)
+        left.receive(late)
+    assert isinstance(left.receive(reply), Established)
     with pytest.raises(UnknownSession):
-        left.receive(accepted.reply_frame)
+        left.receive(reply)
 
 
 def test_a_responder_without_the_session_asks_for_a_new_hello_at_growing_intervals() -> None:
@@ -372,21 +383,19 @@ def test_an_address_of_another_node_is_explained() -> None:
 def test_a_welcome_from_an_unexpected_node_is_refused() -> None:
     """The initiator checks it even if the responder did not."""
     left, right = initiator(expected_peer="b"), responder()
-    accepted = right.receive(ROUTE, left.hello())
-    assert isinstance(accepted, HelloAccepted)
+    reply = welcome(right, left.hello())
     left._expected_peer = "c"  # as if "b" answered a HELLO that is meant for "c"
     with pytest.raises(WrongPeer):
-        left.receive(accepted.reply_frame)
+        left.receive(reply)
     assert not left.is_established
 
 
 def test_a_welcome_from_a_client_is_refused() -> None:
     """The secret alone does not make a node a member."""
     left, right = initiator(expected_peer=None), responder(identity=CLIENT)
-    accepted = right.receive(ROUTE, left.hello())
-    assert isinstance(accepted, HelloAccepted)
+    reply = welcome(right, left.hello())
     with pytest.raises(WrongPeer):
-        left.receive(accepted.reply_frame)
+        left.receive(reply)
 
 
 def test_an_unknown_wire_version_is_answered_with_the_supported_ones() -> None:
@@ -597,9 +606,7 @@ def test_a_changed_or_truncated_handshake_establishes_nothing() -> None:
     """HELLO and WELCOME are refused, answered with REJECT, or ignored."""
     left, right = initiator(), responder(half_open_max=1000)
     hello = left.hello()
-    accepted = right.receive(ROUTE, hello)
-    assert isinstance(accepted, HelloAccepted)
-    welcome = accepted.reply_frame
+    reply = welcome(right, hello)
     before = right.half_open_count
     for position in range(len(hello)):
         changed = bytearray(hello)
@@ -610,14 +617,14 @@ def test_a_changed_or_truncated_handshake_establishes_nothing() -> None:
             except ProtocolError:
                 pass
     assert before == right.half_open_count
-    for position in range(len(welcome)):
-        changed = bytearray(welcome)
+    for position in range(len(reply)):
+        changed = bytearray(reply)
         changed[position] ^= 0x01
-        for frame in (bytes(changed), welcome[:position]):
+        for frame in (bytes(changed), reply[:position]):
             with pytest.raises(ProtocolError):
                 left.receive(frame)
     assert not left.is_established
-    assert left.receive(welcome) == Established(B)
+    assert left.receive(reply) == Established(B)
 
 
 def test_replayed_messages_are_refused() -> None:
@@ -643,9 +650,7 @@ def test_a_replayed_hello_takes_no_route_and_disturbs_no_session() -> None:
     """Without the ephemeral private key, the attacker can seal nothing, on this route or another."""
     left, right = initiator(), responder()
     hello = left.hello()
-    accepted = right.receive(ROUTE, hello)
-    assert isinstance(accepted, HelloAccepted)
-    left.receive(accepted.reply_frame)
+    left.receive(welcome(right, hello))
     right.receive(ROUTE, left.seal(b"x"))
     for route in (ROUTE, b"thief"):
         replayed = right.receive(route, hello)
@@ -673,10 +678,9 @@ def test_reflected_handshake_frames_are_refused() -> None:
     hello = left.hello()
     with pytest.raises(MalformedFrame):
         left.receive(hello)
-    accepted = right.receive(ROUTE, hello)
-    assert isinstance(accepted, HelloAccepted)
+    reply = welcome(right, hello)
     with pytest.raises(MalformedFrame):
-        right.receive(ROUTE, accepted.reply_frame)
+        right.receive(ROUTE, reply)
 
 
 def test_a_hello_without_the_secret_gets_no_reply() -> None:
@@ -859,11 +863,10 @@ def test_changed_frames_raise_only_protocol_errors(data: st.DataObject) -> None:
     """Frames of every kind, with some bytes replaced, removed, inserted or doubled."""
     left, right = connected()
     hello = left.hello(is_rekey=True)
-    accepted = right.receive(ROUTE, hello)
-    assert isinstance(accepted, HelloAccepted)
+    reply = welcome(right, hello)
     stranger = initiator(ClusterKeys.from_secrets([OTHER], "shop"))
     frames = [
-        *(hello, accepted.reply_frame, left.seal(b"abc"), right.seal(ROUTE, b"abc")),
+        *(hello, reply, left.seal(b"abc"), right.seal(ROUTE, b"abc")),
         *(
             rejection(right, stranger.hello(), b"1").reply_frame,
             rejection(right, left.seal(b""), b"2").reply_frame,

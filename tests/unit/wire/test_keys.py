@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import pickle
-from collections.abc import Callable
 
 import pytest
 import zmq
@@ -13,19 +12,7 @@ from zmq.utils import z85
 from coordlib.errors import ConfigError, ForkedError
 from coordlib.wire.keys import ClusterKeys, generate_secret, hkdf
 
-
-def counting() -> Callable[[int], bytes]:
-    """Random bytes that are the same in every run."""
-    state = [0]
-
-    def random_bytes(size: int) -> bytes:
-        state[0] += 1
-        return hkdf(state[0].to_bytes(8, "big"), salt=b"test", info=b"random", size=size)
-
-    return random_bytes
-
-
-SECRET = generate_secret(counting())
+SECRET = generate_secret(lambda size: bytes(range(100, 100 + size)))
 
 
 def test_a_generated_secret_encodes_32_random_bytes() -> None:
@@ -65,10 +52,10 @@ def test_hkdf_matches_rfc_5869() -> None:
 
 
 def test_every_form_of_a_secret_gives_the_same_keys() -> None:
-    """Text or bytes, with or without the newline at the end of a file."""
+    """Text or bytes, with or without the newline at the end of a file. A string is no list of secrets."""
     expected = ClusterKeys.from_secrets([SECRET], "shop")
-    for spelling in (SECRET, SECRET.encode(), SECRET + "\n"):
-        keys = ClusterKeys.from_secrets([spelling], "shop")
+    for spelling in (SECRET, [SECRET.encode()], [SECRET + "\n"]):
+        keys = ClusterKeys.from_secrets(spelling, "shop")
         assert expected.epoch_ids == keys.epoch_ids
         assert expected.curve == keys.curve
 
@@ -106,14 +93,6 @@ def test_several_secrets_keep_their_order_and_are_found_by_epoch() -> None:
     assert [keys.index_of(epoch_id) for epoch_id in keys.epoch_ids] == [0, 1]
     assert keys.index_of(b"none") is None
     assert len(keys.curve) == 2
-
-
-def test_a_string_is_one_secret() -> None:
-    """Not a sequence of one-character secrets."""
-    assert (
-        ClusterKeys.from_secrets(SECRET, "shop").epoch_ids
-        == ClusterKeys.from_secrets([SECRET], "shop").epoch_ids
-    )
 
 
 @pytest.mark.parametrize(

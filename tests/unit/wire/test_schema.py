@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterator
+from pathlib import Path
 from typing import Any, get_args
 
 import pytest
@@ -154,44 +157,13 @@ def test_every_message_has_a_number_and_an_example_here() -> None:
     assert everything == {type(message) for message in EXAMPLES}
 
 
-def test_numbers_of_kinds_do_not_change() -> None:
+def test_numbers_and_fields_of_kinds_are_those_of_the_documented_format() -> None:
     """Wire: a number is never changed or reused."""
-    assert {cls.__name__: number for cls, number in KINDS.items()} == {
-        "RequestVote": 1,
-        "VoteReply": 2,
-        "AppendEntries": 3,
-        "AppendReply": 4,
-        "Heartbeat": 5,
-        "HeartbeatReply": 6,
-        "InstallSnapshot": 7,
-        "TimeoutNow": 8,
-        "Requests": 9,
-        "Replies": 10,
-        "LeaderInfo": 11,
-        "StatusQuery": 12,
-        "StatusReply": 13,
-        "Refusal": 14,
-        "Announce": 15,
-        "Form": 16,
-        "MemberStatus": 17,
-        "SnapshotChunk": 18,
-        "SnapshotAck": 19,
-        "Serving": 20,
-        "ServiceCall": 21,
-        "ServiceReply": 22,
-        "LocalQuery": 23,
-        "LocalReply": 24,
-        "GossipQuery": 25,
-        "GossipReply": 26,
-        "EventsChunk": 27,
-        "ClientInfo": 28,
-        "SessionsEnded": 29,
-        "LogLine": 30,
-        "MemberList": 31,
-        "Profile": 32,
-        "EventsQuery": 33,
-        "EventsReply": 34,
-    }
+    page = (Path(__file__).parents[3] / "docs/internals/formats.md").read_text()
+    lines = re.findall(r"^\| (\d+) \| (\w+) \| (.*?) \| .* \|$", page, re.MULTILINE)
+    table = {name: (int(number), fields.split(": [[")[0]) for number, name, fields in lines}
+    for cls, number in KINDS.items():
+        assert table[cls.__name__] == (number, ", ".join(cls._fields))
 
 
 def test_encoded_messages_do_not_change() -> None:
@@ -347,84 +319,38 @@ def test_an_entry_kind_is_one_byte() -> None:
     refused(data)
 
 
-def gossip(change: Change, count: int = 1) -> GossipReply:
-    return GossipReply(1, 1, 1, 1, PLACE, True, (change,) * count, False, PLACE, Usage())
+def resized(value: Any, owner: str, field: str, size: int) -> Iterator[Any]:
+    """Yield copies of a nested value, in each of which one such field has this length."""
+    if not isinstance(value, tuple):
+        return
+    record: Any = value
+    if type(record).__name__ == owner:
+        name = field.removesuffix("[]")
+        old = getattr(record, name)
+        if name == field:
+            yield record._replace(**{name: stretched(old, size)})
+        elif isinstance(old[0], tuple):  # of a name and an endpoint
+            yield record._replace(**{name: ((old[0][0], stretched(old[0][1], size)),)})
+        else:
+            yield record._replace(**{name: (stretched(old[0], size),)})
+    for place, item in enumerate(record):
+        for new in resized(item, owner, field, size):
+            yield tuple.__new__(type(record), (*record[:place], new, *record[place + 1 :]))
+
+
+def stretched(value: Any, size: int) -> Any:
+    if not isinstance(value, tuple):
+        return ("n" if isinstance(value, str) else b"n") * size
+    if value and isinstance(value[0], Entry):
+        return tuple(value[0]._replace(index=value[0].index + place) for place in range(size))
+    return value[:1] * size
 
 
 def longer(where: tuple[str, str], by: int) -> Message:
-    """Return a message in which one field exceeds its greatest length by `by`."""
-    size = LIMITS[where] + by
-    names = tuple(f"n{n}" for n in range(size)) if size < 100_000 else ()
-    makers: dict[tuple[str, str], Any] = {
-        ("Configuration", "voters"): lambda: InstallSnapshot(1, SnapshotMeta(1, 1, Configuration(names))),
-        ("Configuration", "learners"): lambda: InstallSnapshot(
-            1, SnapshotMeta(1, 1, Configuration((), names))
-        ),
-        ("Configuration", "outgoing"): lambda: InstallSnapshot(
-            1, SnapshotMeta(1, 1, Configuration((), (), names))
-        ),
-        ("AppendEntries", "entries"): lambda: AppendEntries(
-            1, 0, 0, 0, 0, tuple(Entry(1, 1 + n, 1, b"") for n in range(size))
-        ),
-        ("Entry", "data"): lambda: AppendEntries(1, 0, 0, 0, 0, (Entry(1, 1, 1, bytes(size)),)),
-        ("WireRequest", "body"): lambda: Requests((WireRequest(1, 1, 1, 1, 1, bytes(size)),)),
-        ("Requests", "requests"): lambda: Requests((WireRequest(1, 1, 1, 1, 1, b""),) * size),
-        ("Requests", "client"): lambda: Requests((), bytes(size)),
-        ("Reply", "body"): lambda: Replies((Reply(1, 0, bytes(size)),)),
-        ("Replies", "replies"): lambda: Replies((Reply(1, 0, b""),) * size),
-        ("Replies", "client"): lambda: Replies((), bytes(size)),
-        ("LeaderInfo", "leader"): lambda: LeaderInfo(1, "n" * size, (), b""),
-        ("LeaderInfo", "endpoints"): lambda: LeaderInfo(1, "", (("n", "e"),) * size, b""),
-        ("LeaderInfo", "endpoints[]"): lambda: LeaderInfo(1, "", (("n", "e" * size),), b""),
-        ("LeaderInfo", "cluster_uuid"): lambda: LeaderInfo(1, "", (), b"u" * size),
-        ("Announce", "cluster_uuid"): lambda: Announce(
-            bytes(size), b"", b"", False, 1, 1, (), 0, 0, False, ""
-        ),
-        ("Announce", "disk_id"): lambda: Announce(b"", bytes(size), b"", False, 1, 1, (), 0, 0, False, ""),
-        ("Announce", "members_digest"): lambda: Announce(
-            b"", b"", bytes(size), False, 1, 1, (), 0, 0, False, ""
-        ),
-        ("Announce", "known_disks"): lambda: Announce(
-            b"", b"", b"", False, 1, 1, (("n", b""),) * size, 0, 0, False, ""
-        ),
-        ("Announce", "backs"): lambda: Announce(b"", b"", b"", False, 1, 1, (), 0, 0, False, "n" * size),
-        ("Form", "cluster_uuid"): lambda: Form(bytes(size), ()),
-        ("Profile", "features"): lambda: Profile(1, True, (Feature(0, 1),) * size),
-        ("Form", "disks"): lambda: Form(b"", (("n", b""),) * size),
-        ("MemberList", "cluster_uuid"): lambda: MemberList(bytes(size), (), 0, (), ()),
-        ("MemberList", "founders"): lambda: MemberList(b"", (("n", b""),) * size, 0, (), ()),
-        ("MemberList", "records"): lambda: MemberList(b"", (), 0, (MemberRecord("n"),) * size, ()),
-        ("MemberList", "endpoints"): lambda: MemberList(b"", (), 0, (), (("n", "e"),) * size),
-        ("MemberList", "endpoints[]"): lambda: MemberList(b"", (), 0, (), (("n", "e" * size),)),
-        ("Refusal", "code"): lambda: Refusal("c" * size, ""),
-        ("Refusal", "message"): lambda: Refusal("", "m" * size),
-        ("SnapshotChunk", "data"): lambda: SnapshotChunk(1, META, 1, 0, bytes(size)),
-        ("EventsChunk", "events"): lambda: EventsChunk(1, 1, 1, (b"",) * size),
-        ("EventsChunk", "events[]"): lambda: EventsChunk(1, 1, 1, (bytes(size),)),
-        ("ClientInfo", "cluster_uuid"): lambda: ClientInfo(bytes(size), 1, "", False),
-        ("ClientInfo", "process"): lambda: ClientInfo(b"", 1, "p" * size, False),
-        ("SessionsEnded", "sessions"): lambda: SessionsEnded((1,) * size),
-        ("LogLine", "text"): lambda: LogLine(10, "t" * size, b""),
-        ("LogLine", "fields"): lambda: LogLine(10, "", bytes(size)),
-        ("EventsReply", "events"): lambda: EventsReply(1, (b"",) * size),
-        ("EventsReply", "events[]"): lambda: EventsReply(1, (bytes(size),)),
-        ("StatusReply", "body"): lambda: StatusReply(1, bytes(size)),
-        ("ServiceCall", "body"): lambda: ServiceCall(1, 2, 3, 4, bytes(size)),
-        ("ServiceReply", "body"): lambda: ServiceReply(1, 0, bytes(size)),
-        ("LocalQuery", "body"): lambda: LocalQuery(1, 0, bytes(size)),
-        ("LocalReply", "body"): lambda: LocalReply(1, bytes(size)),
-        ("GossipQuery", "maps"): lambda: GossipQuery(1, 1, 1, PLACE, (b"m",) * size, ()),
-        ("GossipQuery", "maps[]"): lambda: GossipQuery(1, 1, 1, PLACE, (bytes(size),), ()),
-        ("GossipQuery", "seen"): lambda: GossipQuery(1, 1, 1, PLACE, (), (PLACE,) * size),
-        ("GossipReply", "changes"): lambda: gossip(Change(b"m", b"k", b""), size),
-        ("Change", "map"): lambda: gossip(Change(bytes(size), b"k", b"")),
-        ("Change", "key"): lambda: gossip(Change(b"m", bytes(size), b"")),
-        ("Change", "state"): lambda: gossip(Change(b"m", b"k", bytes(size))),
-    }
-    if where[0] == "MemberRecord":
-        field: dict[str, Any] = {where[1]: bytes(size) if where[1] == "disk_id" else "n" * size}
-        return MemberList(b"", (), 0, (MemberRecord("n")._replace(**field),), ())
-    message: Message = makers[where]()
+    """Return an example in which one field exceeds its greatest length by `by`."""
+    message: Message = next(
+        new for example in reversed(EXAMPLES) for new in resized(example, *where, LIMITS[where] + by)
+    )
     return message
 
 
