@@ -11,7 +11,6 @@ import pytest
 
 from coordlib import cbor
 from coordlib.api.admin.operating import backup_gen, transfer_gen
-from coordlib.api.core.base import ask_gen
 from coordlib.config import Tuning
 from coordlib.errors import ConditionFailed, FatalError
 from coordlib.machine import Machine
@@ -30,35 +29,31 @@ from coordlib.testing.simulation.processes import WALL_MS, MemberProcess
 from coordlib.testing.simulation.world import World
 from coordlib.txn.gtid import cluster_tag
 from coordlib.wire.messages import LeaderInfo, RequestKind
+from tests.unit.node.support import PATIENCE_MS, ask, leader_of, run, running
 from tests.unit.node.test_events import append, events_of
-from tests.unit.node.test_leadership import run
-from tests.unit.node.test_transfer import PATIENCE_MS, leader_of
 
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    with World(
+    with running(
         5, tuning=Tuning(snapshot_entries=30, chunk_size_bytes=2000), segment_size_bytes=8192
     ) as world:
-        world.start_all()
-        assert world.run(PATIENCE_MS, lambda: all(p.kernel.has_usable_leader for p in world.up_members))
         yield world
 
 
 def piece(member: MemberProcess, number: int = 0, name: str = "") -> tuple[str, bytes]:
-    process = member.application
-    name, data = run(process, ask_gen(process, RequestKind.BACKUP, cbor.encode((number, name))))
+    name, data = ask(member, RequestKind.BACKUP, cbor.encode((number, name)))
     return name, data
 
 
 def test_a_backup_has_the_state_and_the_events_of_its_beginning(world: World) -> None:
     """The cluster drops these events meanwhile, and each request comes twice."""
     leader = leader_of(world)
-    append(world, leader, 100)
+    append(leader, 100)
     name, header = piece(leader)
     digest = leader.machine.digest()
-    run(leader.application, ask_gen(leader.application, RequestKind.COMMAND, Streams.retain.encode(5, 0)))
-    append(world, leader, 100, 101)
+    ask(leader, RequestKind.COMMAND, Streams.retain.encode(5, 0))
+    append(leader, 100, 101)
     world.run(1000)
     pieces = [header]
     while data := piece(leader, len(pieces), name)[1]:
@@ -94,7 +89,7 @@ def test_the_next_leader_does_not_continue_a_backup(world: World) -> None:
 def test_a_backup_begins_again_after_the_death_of_the_leader(world: World, tmp_path: Path) -> None:
     """A cancelled one leaves no file."""
     leader, client, path = leader_of(world), world.start_client("c"), tmp_path / "backup"
-    append(world, leader, 50)
+    append(leader, 50)
     world.run(500)
     backup, cancelled = (
         client.start_operation(backup_gen(client, each)) for each in (path, tmp_path / "other")
@@ -111,7 +106,7 @@ def test_a_backup_begins_again_after_the_death_of_the_leader(world: World, tmp_p
 def test_a_repair_can_be_interrupted_anywhere(world: World) -> None:
     """No data is lost, the old cluster never gets the new state, and the member is never alone with the old one."""
     leader = leader_of(world)
-    append(world, leader, 40)
+    append(leader, 40)
     original, fs = leader.kernel.cluster_uuid, leader.fs
     leader.kill()
     for effects in count():

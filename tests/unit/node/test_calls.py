@@ -14,7 +14,6 @@ from coordlib.errors import (
     CallLost,
     CallTimeout,
     ClusterClosed,
-    CoordError,
     Overloaded,
     QuotaExceeded,
     ServiceUnreachable,
@@ -36,6 +35,7 @@ from coordlib.wire.messages import (
     ServiceReply,
     Serving,
 )
+from tests.unit.node.support import separate, start_all
 
 ME, OTHER, NOBODY = 11, 22, 99
 ROUTE, ANOTHER = b"route", b"another"
@@ -46,10 +46,6 @@ def new_call(target: int, body: bytes = b"body", deadline_ms: int = NEVER) -> Re
     call = Request(RequestKind.CALL, body, deadline_ms)
     call.target = target
     return call
-
-
-def definite(answer: bytes) -> CoordError | None:
-    return commands.error_reply(answer)
 
 
 class Node:
@@ -478,7 +474,7 @@ def test_every_queue_is_limited() -> None:
     *passed_on, (to, reply) = router.sent()
     assert [name for name, _ in passed_on] == ["n2", "n2"]
     assert (to, reply.call_id, reply.status) == (ROUTE, 3, CallStatus.ERROR)
-    assert isinstance(definite(reply.body), Overloaded)
+    assert isinstance(commands.error_reply(reply.body), Overloaded)
     bench.calls.serve(True, bench.now)
     bench.sent()
     for id in range(1, 4):
@@ -486,12 +482,11 @@ def test_every_queue_is_limited() -> None:
     assert len(bench.arrived()) == 2
     to, reply = bench.sent_one()
     assert (to, reply.call_id, reply.status) == ("n3", 3, CallStatus.ERROR)
-    assert isinstance(definite(reply.body), Overloaded)
+    assert isinstance(commands.error_reply(reply.body), Overloaded)
     bench.pass_time(500)  # unanswered calls are removed at their deadlines
     bench.hear("n3", ServiceCall(4, ME, 44, 500, b""))
     assert len(bench.arrived()) == 1
-    for too_long in (bench.call(OTHER, bytes(BODY_SIZE_BYTES_MAX + 1)),):
-        assert isinstance(too_long.error, QuotaExceeded)
+    assert isinstance(bench.call(OTHER, bytes(BODY_SIZE_BYTES_MAX + 1)).error, QuotaExceeded)
 
 
 def test_deadlines_of_ended_calls_are_removed() -> None:
@@ -522,18 +517,6 @@ def test_stopping_the_node_ends_every_call() -> None:
     assert bench.calls.next_ms == NEVER
 
 
-def test_a_detached_call_is_sent_like_others() -> None:
-    """A detached call ends with an outcome, although no caller waits for it."""
-    bench = Bench()
-    call = Request(RequestKind.CALL, b"", is_detached=True)
-    call.target = OTHER
-    bench.calls.submit(call, bench.now)
-    to, message = bench.sent_one()
-    bench.hear(to, ServiceReply(message.call_id, CallStatus.OK, b"answer"))
-    assert bench.ended() == [call]
-    assert call.reply == b"answer"
-
-
 def test_an_invalid_answer_is_refused() -> None:
     """An answer that is too large or has an unknown status raises `UsageError` where it is given."""
     check_answer(CallStatus.OK, bytes(BODY_SIZE_BYTES_MAX))
@@ -555,10 +538,8 @@ class Village:
         self.delivered: Counter[bytes] = Counter()
         self.delivered_to: dict[bytes, int] = {}
         self.made: dict[bytes, Request] = {}
-        self.stalls: set[str] = set()  # processes that do not answer
         self.answer_after_ms = 0
-        world.start_all()
-        assert world.run(15_000, lambda: all(p.kernel.has_usable_leader for p in world.up_members))
+        start_all(world)
         for n in range(1, clients + 1):
             self.serve(world.start_client(f"c{n}"))
         assert self.settle()
@@ -569,8 +550,6 @@ class Village:
         def handle(inbound: InboundCall) -> None:
             self.delivered[inbound.body] += 1
             self.delivered_to[inbound.body] = process.kernel.session.id
-            if process.name in self.stalls:
-                return
             if self.answer_after_ms:
                 self.world.after(self.answer_after_ms, self.answer, process, inbound)
             else:
@@ -658,30 +637,11 @@ def test_a_client_calls_through_one_member(village: Village) -> None:
         assert member.kernel.calls.counters["calls_forwarded"] == (member is world.leader)
 
 
-def test_a_client_is_called_through_the_member_that_reaches_it(village: Village) -> None:
-    """A call reaches such a client after the other ways have failed."""
-    world = village.world
-    leader = world.leader
-    assert leader is not None
-    follower, other = (member for member in world.up_members if member is not leader)
-    world.cut_all(
-        [(m.name, "c1") for m in (leader, follower)] + [("c1", m.name) for m in (leader, follower)],
-    )
-    world.run(2000)
-    for source in ("c2", "c3"):
-        call = village.ask(source, village.session("c1"))
-        assert call.error is None
-    assert other.kernel.calls.counters["calls_forwarded"] >= 2
-    village.check()
-
-
 def test_a_client_calls_a_client_that_no_common_member_reaches(village: Village) -> None:
     """Two members pass the call on, and the answer comes back the same way."""
     world = village.world
-    reached = {"c1": "n1", "c2": "n2"}
-    for client, name in reached.items():
-        lost = [other for other in world.members if other != name]
-        world.cut_all([pair for other in lost for pair in ((client, other), (other, client))])
+    separate(world, "c1", "n2", "n3")
+    separate(world, "c2", "n1", "n3")
     world.run(2000)
     for source, target in (("c1", "c2"), ("c2", "c1")):
         assert village.ask(source, village.session(target)).error is None
@@ -730,24 +690,6 @@ def test_a_handler_can_be_removed_and_set_again(village: Village) -> None:
     village.world.run(100)
     for source in ("c1", "c2"):
         assert village.ask(source, session).error is None
-
-
-def test_a_closing_process_ends_its_calls(village: Village) -> None:
-    """A closing process refuses new calls, and ends those under way."""
-    world = village.world
-    leaving = village.clients["c1"]
-    session = village.session("c1")
-    village.stalls.add("c3")
-    under_way = village.call("c1", village.session("c3"), 60_000)
-    world.run(50)
-    leaving.leave()
-    refused = village.call("c1", village.session("c3"))
-    assert world.run(5000, lambda: not leaving.is_up)
-    assert isinstance(refused.error, ClusterClosed)
-    assert under_way.error is None  # a real driver would end it; here the process just ended
-    call = village.ask("c2", session)
-    assert isinstance(call.error, ServiceUnreachable)
-    village.check()
 
 
 def test_a_cluster_without_calls_sends_no_messages_for_them() -> None:

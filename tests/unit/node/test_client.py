@@ -18,9 +18,7 @@ from coordlib.testing.simulation.processes import ImpatientNode
 from coordlib.testing.simulation.world import World
 from coordlib.transport.base import RouteEnded
 from coordlib.wire.messages import ClientInfo, LeaderInfo, LogLine
-from tests.unit.node.test_driver import make_kernel
-from tests.unit.node.test_leadership import run
-from tests.unit.node.test_transfer import PATIENCE_MS, leader_of
+from tests.unit.node.support import all_work, leader_of, make_kernel, run, running, separate
 
 SESSION_TTL = 2.0
 
@@ -31,16 +29,13 @@ class Members:
     def __init__(self, sim: Simulation) -> None:
         self.sim = sim
         self.world = world = sim.world
-        sim.run_until(lambda: all(p.kernel.has_usable_leader for p in world.up_members), seconds=15)
+        sim.run_until(lambda: all_work(world), seconds=15)
         assert world.leader is not None
         self.leader = world.leader.name
         self.followers = [name for name in world.members if name != self.leader]
 
-    def separate(self, one: str, *others: str) -> None:
-        self.world.cut_all([pair for other in others for pair in ((one, other), (other, one))])
-
     def let_reach(self, client: str, *names: str) -> None:
-        self.separate(client, *(name for name in self.world.members if name not in names))
+        separate(self.world, client, *(name for name in self.world.members if name not in names))
         self.world.start_client(client, [self.world.members[name] for name in names])
 
 
@@ -97,7 +92,7 @@ def test_a_client_leaves_a_member_that_has_lost_the_others() -> None:
         sim.run(2)
         lost = sim.world.up_clients[0].kernel.session.leader
         assert lost in members.followers
-        members.separate(lost, *(name for name in sim.world.members if name != lost))
+        separate(sim.world, lost, *sim.world.members)
         sim.run_until(lambda: application.is_done, seconds=9)
 
 
@@ -115,9 +110,7 @@ def test_a_client_that_finds_only_another_cluster_does_not_use_it() -> None:
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    with World(5) as world:
-        world.start_all()
-        assert world.run(PATIENCE_MS, lambda: all(p.kernel.has_usable_leader for p in world.up_members))
+    with running(5) as world:
         yield world
 
 
@@ -182,7 +175,7 @@ def test_a_member_forgets_a_client_whose_route_has_ended(world: World) -> None:
 
 def test_a_log_line_goes_to_exactly_one_client_of_the_host() -> None:
     """The oldest one. Clients of other hosts get none."""
-    kernel, line = make_kernel({"n1": "tcp://a:1"}), LogLine(30, "text", b"\xa0")
+    kernel, line = make_kernel(1), LogLine(30, "text", b"\xa0")
     for route, is_here in ((b"far", False), (b"first", True), (b"second", True)):
         kernel.client_attached(route, "client")
         kernel.client_messages(route, [(0, ClientInfo(b"", 0, "", is_here))], 0)

@@ -2,93 +2,33 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
 from coordlib.config import Timing, Tuning
-from coordlib.errors import ClusterClosed, CoordError, FatalError, StorageFailed
-from coordlib.machine.limits import Limits
+from coordlib.errors import ClusterClosed, FatalError, StorageFailed
 from coordlib.machine.maps import Maps
 from coordlib.node.client.kernel import ClientKernel
 from coordlib.node.common.driver import Flag
 from coordlib.node.common.effects import Effects
 from coordlib.node.member.driver import MemberDriver
-from coordlib.node.member.kernel import MemberKernel
 from coordlib.ops.request import Request
 from coordlib.raft.messages import HardState
-from coordlib.storage.base import FORMAT_VERSION, DiskIdentity, Persist
-from coordlib.storage.memory import MemoryEvents
+from coordlib.storage.base import Persist
 from coordlib.wire.messages import Replies, ReplyStatus, RequestKind, Requests, WireRequest
 from tests.replicas import new_replica
+from tests.unit.node.support import NOW, make_kernel
 
-NOW = 1000
 ROUTE = b"route"
 
 
-class Disk:
-    """A storage that fails with the given error, if any."""
-
-    def __init__(self, error: CoordError | None = None) -> None:
-        self.error = error
-        self.written: list[Persist] = []
-
-    def write(self, batch: list[Persist]) -> None:
-        if self.error is not None:
-            raise self.error
-        self.written += batch
-
-
-class Script:
-    """A kernel that returns the given effects."""
-
-    def __init__(self, *effects: Effects) -> None:
-        self.out = effects[0]
-        self.effects = list(effects)
-
-    def collect(self, now: int) -> Effects | None:
-        return self.effects.pop(0) if self.effects else None
-
-
-class Recorder:
-    """Links that only note their replies."""
-
-    def __init__(self) -> None:
-        self.replies: list[tuple[bytes, Any]] = []
-
-    def reply(self, route: bytes, messages: Any) -> bool:
-        self.replies.append((route, messages))
-        return True
-
-
-def driver_on(disk: Disk) -> MemberDriver:
-    driver = MemberDriver.__new__(MemberDriver)  # a driver without keys, transport and thread
-    driver._shard_text = ""
-    driver.name = "n1"
-    driver._links = cast(Any, Recorder())
-    driver._storage = cast(Any, disk)
-    driver._disk = cast(Any, object())
+def bare_driver() -> Any:
+    """A driver without keys, transport and thread."""
+    driver = MemberDriver.__new__(MemberDriver)
+    vars(driver).update(name="n1", _shard_text="", _links=Mock(), _storage=Mock(), _disk=Mock())
     return driver
-
-
-def make_kernel(members: dict[str, str], tuning: Tuning | None = None) -> MemberKernel:
-    return MemberKernel(
-        node_id="n1",
-        members=members,
-        timing=Timing(),
-        tuning=tuning or Tuning(),
-        limits=Limits(),
-        identity=DiskIdentity(FORMAT_VERSION, "n1", b"d" * 16, "shop", b"", ()),
-        recovered=None,
-        snapshot=(),
-        events=MemoryEvents(),
-        replica=new_replica(),
-        random_bytes=lambda size: b"\1" * size,
-        random_ticks=lambda low, high: low,
-        watch_process=lambda process: False,
-        now=NOW,
-    )
 
 
 def test_replies_leave_even_if_the_disk_fails() -> None:
@@ -96,10 +36,11 @@ def test_replies_leave_even_if_the_disk_fails() -> None:
     effects = Effects(0)
     effects.send_client(ROUTE, Replies(()))
     effects.persist = [Persist(0, HardState(1, "n1"), (), None)]
-    driver = driver_on(Disk(StorageFailed("the disk is gone")))
+    driver = bare_driver()
+    driver._storage.write.side_effect = StorageFailed("the disk is gone")
     with pytest.raises(StorageFailed):
-        driver._carry_out(cast(MemberKernel, Script(effects)), NOW)
-    assert cast(Recorder, driver._links).replies == [(ROUTE, [(0, Replies(()))])]
+        driver._carry_out(Mock(out=effects, collect=Mock(side_effect=[effects, None])), NOW)
+    driver._links.reply.assert_called_once_with(ROUTE, [(0, Replies(()))])
 
 
 def test_a_kernel_that_fails_still_tells_what_had_ended() -> None:
@@ -122,7 +63,7 @@ def test_a_kernel_that_fails_still_tells_what_had_ended() -> None:
 
 def test_reads_confirmed_as_the_leadership_is_lost_are_handed_back() -> None:
     """Such a read is answered with NOT_LEADER, so that its caller asks the next leader."""
-    kernel = make_kernel({"n1": "tcp://a:1"})
+    kernel = make_kernel(1)
     now = NOW
 
     def settle() -> list[tuple[int, int]]:
@@ -159,13 +100,13 @@ def test_reads_confirmed_as_the_leadership_is_lost_are_handed_back() -> None:
 
 
 def test_a_pause_is_logged_as_a_pause_and_not_as_a_lost_leader(caplog: pytest.LogCaptureFixture) -> None:
-    driver = driver_on(Disk())
+    driver = bare_driver()
     driver._started = Flag()
     driver._started.set()
     driver.late_ms_max = driver._quorum_warning_ms = 0
     driver._late_warned_ms, driver._stop_deadline_ms = -1_000_000, None
     driver._was_late(8000, NOW)
-    driver._look_for_leader(cast(Any, SimpleNamespace(has_usable_leader=False)), NOW + 10)
+    driver._look_for_leader(Mock(has_usable_leader=False), NOW + 10)
     (record,) = caplog.records
     assert "did not run for 8000 ms: this process or its machine was paused" in record.getMessage()
 

@@ -31,11 +31,7 @@ from coordlib.wire.keys import ClusterKeys, generate_secret
 from coordlib.wire.messages import RequestKind
 from tests.simulation.campaign.workload.eventual_maps import _Map, _Node
 from tests.simulation.etcd import EtcdProcess, SimulatedEtcd
-
-
-def client_on(process: Process) -> ClientProcess:
-    """A client itself, or the application beside a member."""
-    return process.application if isinstance(process, MemberProcess) else process
+from tests.unit.node.support import client_on, run
 
 
 class Fleet(World):
@@ -59,18 +55,11 @@ class Fleet(World):
     def until(self, condition: Callable[[], bool]) -> None:
         assert self.run(20_000, condition)
 
-    def do(self, process: Process, generator: Any) -> Any:
-        operation = client_on(process).start_operation(generator)
-        self.until(lambda: operation.is_done)
-        if operation.error is not None:
-            raise operation.error
-        return operation.result
-
     def put(self, process: Process, value: Any, key: str = "key") -> None:
-        self.do(process, _MapBase(client_on(process), "map")._put_gen(key, value, None))
+        run(process, _MapBase(client_on(process), "map")._put_gen(key, value, None))
 
     def get(self, process: Process) -> Any:
-        return self.do(process, _MapBase(client_on(process), "map")._get_gen("key", None))
+        return run(process, _MapBase(client_on(process), "map")._get_gen("key", None))
 
     def close(self, member: MemberProcess) -> None:
         member.leave()
@@ -100,7 +89,7 @@ def eventual(process: Any) -> _Map:
 
 def flush(fleet: Fleet, client: ClientProcess, **values: int) -> None:
     eventual(client).update(values)
-    fleet.do(client, eventual(client)._flush_gen(-1))
+    run(client, eventual(client)._flush_gen(-1))
 
 
 # -- members
@@ -110,7 +99,7 @@ def test_new_members_go_on_where_the_dead_ones_stopped(fleet: Fleet) -> None:
     """A client that knows one address, as that of a Service, even keeps its lock."""
     first = fleet.launch(endpoint="memory://service")
     client = fleet.start_client("c1", ["memory://service"])
-    grant = fleet.do(client, _LockBase(client, "lock")._acquire_gen(5))
+    grant = run(client, _LockBase(client, "lock")._acquire_gen(5))
     fleet.put(client, 1)
     flush(fleet, first.application, ann=7)
     first.crash()
@@ -119,7 +108,7 @@ def test_new_members_go_on_where_the_dead_ones_stopped(fleet: Fleet) -> None:
     fleet.launch(endpoint="memory://service")
     assert fleet.get(client) == 1
     assert not grant.lost
-    assert fleet.do(second, _LockBase(second.application, "other")._acquire_gen(5)).token > grant.token
+    assert run(second, _LockBase(second.application, "other")._acquire_gen(5)).token > grant.token
 
 
 def test_members_that_close_leave_their_data_and_nothing_else(fleet: Fleet) -> None:
@@ -179,7 +168,7 @@ def test_a_member_that_must_close_without_etcd_reports_its_unsaved_writes(fleet:
 def test_there_may_be_more_members_than_raft_allows(fleet: Fleet) -> None:
     members = [fleet.launch() for _ in range(17)]
     fleet.close(members[0])
-    records, _ = fleet.do(
+    records, _ = run(
         members[-1], ask_gen(members[-1].application, RequestKind.QUERY, Members.member_list.encode())
     )
     assert {record[0] for record in records} == {member.name for member in members[1:]}
@@ -200,7 +189,7 @@ def test_a_member_waits_while_another_one_has_its_name(fleet: Fleet) -> None:
 
 def test_transfers_and_priorities_choose_the_leader(fleet: Fleet) -> None:
     first, _, third = (fleet.launch() for _ in range(3))
-    fleet.do(first, transfer_gen(first.application, third.name))
+    run(first, transfer_gen(first.application, third.name))
     assert fleet.leader is third
     fleet.tuning = Tuning(priority=2)
     best = fleet.launch()
@@ -227,7 +216,7 @@ def test_streams_and_changes_of_members_are_refused_in_words(fleet: Fleet) -> No
         (RequestKind.COMMAND, Members.request.encode((), ["n1"], (), ()), "Start or stop a process"),
     ):
         with pytest.raises(UsageError, match=words):
-            fleet.do(member, ask_gen(member.application, kind, body))
+            run(member, ask_gen(member.application, kind, body))
 
 
 def test_a_command_is_refused_while_an_older_member_runs(fleet: Fleet) -> None:
@@ -365,7 +354,7 @@ def test_the_secret_changes_while_members_run(fleet: Fleet) -> None:
     for secrets in ((new, old), (new,)):
         before, running = running, fleet.launch(*secrets)
         fleet.until(partial(before.kernel.can_reach, running.name))
-        fleet.do(before, transfer_gen(before.application, running.name))
+        run(before, transfer_gen(before.application, running.name))
         assert fleet.get(before) == "confidential"
         fleet.close(before)
     fleet.run(1000)
@@ -436,7 +425,7 @@ def test_a_full_etcd_costs_writes_but_neither_reads_nor_locks(fleet: Fleet) -> N
     """The write that meets the quota may still happen. Later ones are refused."""
     fleet.launch()
     client = fleet.launch().application
-    grant = fleet.do(client, _LockBase(client, "lock")._acquire_gen(5))
+    grant = run(client, _LockBase(client, "lock")._acquire_gen(5))
     fleet.put(client, 1)
     fleet.etcd.full_until_ms = fleet.now + 60_000
     with pytest.raises(CommitTimeout):

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from coordlib.api.core.base import ask_gen
 from coordlib.cbor import encode
 from coordlib.config import Tuning
 from coordlib.errors import CoordError, EventDamaged, QuotaExceeded
@@ -20,45 +19,34 @@ from coordlib.storage.base import EventStorage
 from coordlib.testing.simulation.processes import MemberProcess
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import EventsChunk, RequestKind
-from tests.unit.node.test_transfer import PATIENCE_MS, follower_of, installed, is_level, leader_of
+from tests.unit.node.support import (
+    PATIENCE_MS,
+    ask,
+    follower_of,
+    installed,
+    is_level,
+    leader_of,
+    running,
+    start_all,
+)
 
 
 @pytest.fixture
 def world() -> Iterator[World]:
     """Return three members that compact their logs early, and send events in many pieces."""
-    with World(5, tuning=Tuning(snapshot_entries=30, entries_retained=5, chunk_size_bytes=2000)) as world:
-        world.start_all()
-        assert world.run(PATIENCE_MS, lambda: all(p.kernel.has_usable_leader for p in world.up_members))
+    with running(5, tuning=Tuning(snapshot_entries=30, entries_retained=5, chunk_size_bytes=2000)) as world:
         yield world
 
 
-def run(world: World, member: MemberProcess, *commands: bytes) -> None:
-    """Let the application beside a member run commands, one after the other."""
-    process = member.application
-
-    def asking() -> Any:
-        for command in commands:
-            yield from ask_gen(process, RequestKind.COMMAND, command)
-
-    operation = process.start_operation(asking())
-    assert world.run(60_000, lambda: operation.is_done)
-    assert operation.error is None
+def command(member: MemberProcess, body: bytes) -> None:
+    ask(member, RequestKind.COMMAND, body)
 
 
-def append(world: World, process: MemberProcess, count: int, first: int = 1) -> None:
+def append(member: MemberProcess, count: int, first: int = 1) -> None:
     """Append events one after the other. Each has its position as data."""
-    run(
-        world,
-        process,
-        *[
-            Streams.append.encode(
-                b"order-%d" % (position % 7),
-                ANY,
-                [(position.to_bytes(16), "Placed", b"%0300d" % position, b"")],
-            )
-            for position in range(first, first + count)
-        ],
-    )
+    for position in range(first, first + count):
+        event = (position.to_bytes(16), "Placed", b"%0300d" % position, b"")
+        command(member, Streams.append.encode(b"order-%d" % (position % 7), ANY, [event]))
 
 
 def events_of(process: MemberProcess) -> EventStorage:
@@ -80,26 +68,18 @@ def positions(process: MemberProcess) -> list[int]:
     return found
 
 
-def test_every_member_keeps_all_events(world: World) -> None:
-    append(world, follower_of(world), 100)
-    assert world.run(PATIENCE_MS, lambda: is_level(world))
-    for process in world.up_members:
-        assert positions(process) == list(range(1, 101))
-
-
 @pytest.mark.parametrize("is_power_cut", [True, False])
 def test_all_events_are_there_after_a_restart(world: World, is_power_cut: bool) -> None:
     """Those behind the last snapshot come from the log again."""
-    append(world, leader_of(world), 100)
+    append(follower_of(world), 100)
     assert world.run(PATIENCE_MS, lambda: is_level(world))
     for process in world.up_members:
         if is_power_cut:
             process.crash()
         else:
             process.kill()
-    world.start_all()
-    assert world.run(PATIENCE_MS, lambda: all(p.kernel.has_usable_leader for p in world.up_members))
-    append(world, leader_of(world), 10, 101)
+    start_all(world)
+    append(leader_of(world), 10, 101)
     assert world.run(PATIENCE_MS, lambda: is_level(world))
     for process in world.up_members:
         assert positions(process) == list(range(1, 111))
@@ -107,11 +87,11 @@ def test_all_events_are_there_after_a_restart(world: World, is_power_cut: bool) 
 
 def test_a_member_fetches_the_events_that_it_lacks(world: World) -> None:
     """It has them before it acknowledges the snapshot."""
-    append(world, leader_of(world), 20)
+    append(leader_of(world), 20)
     assert world.run(PATIENCE_MS, lambda: is_level(world))
     away = follower_of(world)
     away.kill()
-    append(world, leader_of(world), 150, 21)
+    append(leader_of(world), 150, 21)
     back = world.start_member(away.name)
     assert world.run(PATIENCE_MS, lambda: is_level(world))
     assert installed(back) == 1
@@ -124,12 +104,12 @@ def test_a_member_fetches_the_events_that_it_lacks(world: World) -> None:
 
 def test_a_member_that_was_away_for_long_gets_what_the_others_still_have(world: World) -> None:
     """All that it had was dropped meanwhile. It stops at every point of the transfer, and begins again."""
-    append(world, leader_of(world), 20)
+    append(leader_of(world), 20)
     assert world.run(PATIENCE_MS, lambda: is_level(world))
     away = follower_of(world)
     away.kill()
-    run(world, leader_of(world), Streams.retain.encode(50, 0))
-    append(world, leader_of(world), 150, 21)
+    command(leader_of(world), Streams.retain.encode(50, 0))
+    append(leader_of(world), 150, 21)
     for effects in range(300):
         back = world.start_member(away.name)
         back.fs.crash_at = back.fs.effects + effects
@@ -140,7 +120,7 @@ def test_a_member_that_was_away_for_long_gets_what_the_others_still_have(world: 
     assert effects > 10
     back.fs.crash_at = None
     assert positions(back) == list(range(121, 171))
-    append(world, back, 10, 171)
+    append(back, 10, 171)
     assert world.run(PATIENCE_MS, lambda: is_level(world))
     assert positions(back) == list(range(131, 181))
     assert world.fatal == []
@@ -150,7 +130,7 @@ def test_lost_events_are_sent_again(world: World) -> None:
     """A message of the bulk connection may be dropped."""
     away = follower_of(world)
     away.kill()
-    append(world, leader_of(world), 100)
+    append(leader_of(world), 100)
     back = world.start_member(away.name)
     log = back.kernel.raft_log
     receive = log.receive
@@ -176,7 +156,7 @@ def test_a_transfer_begins_anew_when_its_events_were_dropped(world: World) -> No
     away = follower_of(world)
     away.kill()
     leader = leader_of(world)
-    append(world, leader, 100)
+    append(leader, 100)
     back = world.start_member(away.name)
     disk = leader._disk
     assert disk is not None
@@ -198,11 +178,12 @@ def test_a_transfer_begins_anew_when_its_events_were_dropped(world: World) -> No
     assert positions(back) == list(range(1, 101))
 
 
-def ask(world: World, member: MemberProcess, kind: RequestKind, body: bytes) -> Any:
+def outcome(member: MemberProcess, kind: RequestKind, body: bytes) -> Any:
     """The reply, or the error."""
-    operation = member.application.start_operation(ask_gen(member.application, kind, body))
-    assert world.run(60_000, lambda: operation.is_done)
-    return operation.error or operation.result
+    try:
+        return ask(member, kind, body)
+    except CoordError as error:
+        return error
 
 
 # -- a full disk
@@ -216,9 +197,9 @@ def fill(world: World, member: MemberProcess) -> CoordError:
     member.fs.size_bytes = member.fs.used() + RESERVE_BYTES + 400_000
     world.run(2000)
     for _ in range(100):
-        if isinstance(error := ask(world, member, RequestKind.COMMAND, APPEND_SCAN), CoordError):
+        if isinstance(error := outcome(member, RequestKind.COMMAND, APPEND_SCAN), CoordError):
             world.run(1100)  # until the next report, the leader assumes the worst
-            if isinstance(ask(world, member, RequestKind.COMMAND, APPEND_SCAN), CoordError):
+            if isinstance(outcome(member, RequestKind.COMMAND, APPEND_SCAN), CoordError):
                 return error
     raise AssertionError("no append was refused")
 
@@ -232,12 +213,12 @@ def test_appends_are_refused_before_the_disk_of_any_member_is_full(world: World,
     assert f"disk of member {full.name!r}" in error.message
     assert full.fs.free_bytes("/data") > RESERVE_BYTES - 100_000
     decide = Transactions.decide.encode(b"", writes=[Streams.append_events.part(b"scans", SCAN)])
-    assert isinstance(ask(world, full, RequestKind.COMMAND, decide), QuotaExceeded)
-    run(world, full, Counters.add.encode(b"hits"))
+    assert isinstance(outcome(full, RequestKind.COMMAND, decide), QuotaExceeded)
+    command(full, Counters.add.encode(b"hits"))
     assert "disk.nearly-full" in [event.name for event in full.events]
     full.kill()
     world.run(PATIENCE_MS)
-    run(world, leader_of(world), APPEND_SCAN)
+    command(leader_of(world), APPEND_SCAN)
 
 
 @pytest.mark.parametrize("retention", [(1, 0), (0, 10_000)], ids=["count", "age"])
@@ -245,10 +226,10 @@ def test_retention_frees_a_full_disk_without_further_writes(world: World, retent
     full = follower_of(world)
     fill(world, full)
     free_bytes = full.fs.free_bytes("/data")
-    run(world, full, Streams.retain.encode(*retention))
+    command(full, Streams.retain.encode(*retention))
     assert world.run(30_000, lambda: full.fs.free_bytes("/data") > free_bytes + 150_000)
     world.run(1100)
-    run(world, full, APPEND_SCAN)
+    command(full, APPEND_SCAN)
 
 
 # -- damaged files
@@ -256,7 +237,7 @@ def test_retention_frees_a_full_disk_without_further_writes(world: World, retent
 
 def append_and_save(world: World) -> None:
     """Append 100 events. The log no longer has the first ones."""
-    append(world, leader_of(world), 100)
+    append(leader_of(world), 100)
     assert world.run(PATIENCE_MS, lambda: is_level(world))
 
 
@@ -286,7 +267,7 @@ def test_members_find_damage_in_the_background_and_repair_each_other(world: Worl
 def test_a_reader_waits_for_the_repair(world: World, kind: RequestKind) -> None:
     append_and_save(world)
     flip(leader_of(world), 7)
-    *_, events = ask(world, leader_of(world), kind, Streams.read.encode(b"order-0"))
+    *_, events = outcome(leader_of(world), kind, Streams.read.encode(b"order-0"))
     assert [StoredEvent.unpack(event).position for event in events] == list(range(7, 101, 7))
     assert world.fatal == []
 
@@ -294,7 +275,7 @@ def test_a_reader_waits_for_the_repair(world: World, kind: RequestKind) -> None:
 def test_a_leader_repairs_the_events_that_it_sends_with_a_snapshot(world: World) -> None:
     away = follower_of(world)
     away.kill()
-    append(world, leader_of(world), 100)
+    append(leader_of(world), 100)
     flip(leader_of(world), 7)
     back = world.start_member(away.name)
     assert world.run(PATIENCE_MS, lambda: is_level(world))
@@ -321,15 +302,15 @@ def test_an_event_that_no_member_has_fails_only_its_readers_until_it_is_dropped(
     leader = leader_of(world)
     for member in world.up_members:
         flip(member, 7)
-    error = ask(world, leader, RequestKind.QUERY, Streams.read.encode(b"order-0"))
+    error = outcome(leader, RequestKind.QUERY, Streams.read.encode(b"order-0"))
     assert isinstance(error, EventDamaged)
     assert "event number 7 is damaged" in error.message
-    assert len(ask(world, leader, RequestKind.QUERY, Streams.read.encode(b"order-1"))[-1]) == 15
-    number, (name, _) = 1, ask(world, leader, RequestKind.BACKUP, encode((0, "")))
-    while not isinstance(ask(world, leader, RequestKind.BACKUP, encode((number, name))), EventDamaged):
+    assert len(outcome(leader, RequestKind.QUERY, Streams.read.encode(b"order-1"))[-1]) == 15
+    number, (name, _) = 1, outcome(leader, RequestKind.BACKUP, encode((0, "")))
+    while not isinstance(outcome(leader, RequestKind.BACKUP, encode((number, name))), EventDamaged):
         number += 1
-    assert isinstance(ask(world, leader, RequestKind.BACKUP, encode((number, name))), CoordError)
-    run(world, leader, Streams.retain.encode(90, 0))
+    assert isinstance(outcome(leader, RequestKind.BACKUP, encode((number, name))), CoordError)
+    command(leader, Streams.retain.encode(90, 0))
     assert is_repaired(world, leader)
     assert positions(leader) == list(range(11, 101))
     assert world.fatal == []

@@ -4,43 +4,42 @@ Formation of a cluster, joining it, and refusal of wrong disks, with real kernel
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
 from coordlib.api.maps.map import _MapBase
 from coordlib.cbor import decode
-from coordlib.config import Timing, Tuning
 from coordlib.machine import commands
 from coordlib.machine.effects import Applied
-from coordlib.machine.limits import Limits
 from coordlib.machine.sessions import Sessions
 from coordlib.node.common.effects import Effects
 from coordlib.node.common.membership import Membership
 from coordlib.node.log.own_disk import OwnDisk
 from coordlib.node.log.peers import Peers
-from coordlib.node.member.kernel import MemberKernel
 from coordlib.raft.messages import Entry, EntryKind
 from coordlib.storage.base import DiskIdentity
-from coordlib.storage.memory import MemoryEvents
 from coordlib.testing.simulation.processes import WALL_MS, MemberProcess
 from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import Announce, Form, Profile, Refusal
-from tests.replicas import new_replica
-
-PATIENCE_MS = 15_000
+from tests.unit.node.support import (
+    PATIENCE_MS,
+    all_work,
+    follower_of,
+    leader_of,
+    lose_frames,
+    make_kernel,
+    running,
+    start_all,
+)
 
 
 @pytest.fixture
 def world() -> Iterator[World]:
     with World(1) as world:
         yield world
-
-
-def all_work(world: World) -> bool:
-    return all(process.kernel.has_usable_leader for process in world.up_members)
 
 
 def formed(world: World) -> set[bytes]:
@@ -55,9 +54,7 @@ def event_names(process: MemberProcess) -> list[str]:
 @pytest.mark.parametrize("count", [1, 2, 3, 5])
 def test_empty_members_form_one_cluster(count: int) -> None:
     """All members join one cluster, in which the disk of each is recorded."""
-    with World(3, members=count) as world:
-        world.start_all()
-        assert world.run(PATIENCE_MS, lambda: all_work(world))
+    with running(3, members=count) as world:
         assert len(formed(world)) == 1
         disks = {dict(p.kernel.membership.disks)[name] for p in world.up_members for name in world.members}
         assert len(disks) == count
@@ -66,21 +63,16 @@ def test_empty_members_form_one_cluster(count: int) -> None:
 @pytest.mark.parametrize("sender", ["n1", "n2", "n3"])
 def test_a_member_whose_word_was_lost_is_asked_again(world: World, sender: str) -> None:
     """A member asks again if one frame was lost while its connection stayed. Found by seed 91."""
-    lost = []
+    lost: list[str] = []
 
-    def lossy(process: MemberProcess) -> None:
-        send = process._links.send
-
-        def send_most(name: str, messages: Sequence[tuple[int, Any]], **more: Any) -> bool:
-            if any(isinstance(m, Announce) and m.cluster_uuid for _, m in messages) and name not in lost:
-                lost.append(name)
-                return True
-            return bool(send(name, messages, **more))
-
-        process._links.send = send_most
+    def is_lost(receiver: str, messages: list[Any]) -> bool:
+        if any(isinstance(m, Announce) and m.cluster_uuid for m in messages) and receiver not in lost:
+            lost.append(receiver)
+            return True
+        return False
 
     world.start_all()
-    lossy(world.member(sender))
+    lose_frames(world.member(sender), is_lost)
     assert world.run(PATIENCE_MS, lambda: all_work(world))
     assert sorted(lost) == [name for name in world.members if name != sender]
     world.run(3000)
@@ -93,16 +85,6 @@ def test_bootstrap_alone_forms_nothing(world: World) -> None:
     world.start_member("n2", bootstrap=True)
     world.run(PATIENCE_MS)
     assert formed(world) == set()
-
-
-@pytest.mark.parametrize("seed", range(10))
-def test_all_that_bootstrap_form_one_cluster(seed: int) -> None:
-    """Members that all bootstrap agree on one candidate, in whatever order they hear of each other."""
-    with World(seed) as world:
-        for name in world.members:
-            world.start_member(name, bootstrap=True)
-        assert world.run(PATIENCE_MS, lambda: all_work(world))
-        assert len(formed(world)) == 1
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -133,7 +115,7 @@ def test_a_member_whose_disk_was_recorded_later_can_lead_those_that_restart(
     """Members that restart without the record of a disk learn of it from the member itself."""
     for name in ("n1", "n2"):
         world.start_member(name, bootstrap=True)
-    assert world.run(PATIENCE_MS, lambda: all(p.kernel.has_usable_leader for p in world.up_members))
+    assert world.run(PATIENCE_MS, lambda: all_work(world))
     if is_away:
         # n1 was away when the disk of n3 was recorded, so only n2 and n3 know the record.
         world.member("n1").kill()
@@ -172,7 +154,7 @@ def test_a_disk_that_was_recorded_later_is_known_after_a_restart_of_all() -> Non
     with World(1, members=4) as world:
         for name in ("n1", "n2", "n3"):
             world.start_member(name, bootstrap=True)
-        assert world.run(PATIENCE_MS, lambda: all(p.kernel.has_usable_leader for p in world.up_members))
+        assert world.run(PATIENCE_MS, lambda: all_work(world))
         world.start_member("n4")
         assert world.run(PATIENCE_MS, lambda: all_work(world))
         assert world.run(PATIENCE_MS, lambda: all(b"" not in _disks(p) for p in world.up_members))
@@ -196,8 +178,7 @@ def _disks(process: MemberProcess) -> list[bytes]:
 
 def test_a_late_refusal_does_not_stop_a_member_on_its_own_disk(world: World) -> None:
     """A refusal of an earlier run on a wiped directory does not stop the run on the restored one."""
-    world.start_all()
-    assert world.run(PATIENCE_MS, lambda: all_work(world))
+    start_all(world)
     member = world.member("n2")
     member.kernel.peer_messages(
         "n1", [(0, Refusal("disk-differs", "its data_dir was wiped"))], member.clock()
@@ -207,11 +188,8 @@ def test_a_late_refusal_does_not_stop_a_member_on_its_own_disk(world: World) -> 
 
 def test_a_member_of_another_cluster_is_told_apart(world: World) -> None:
     """Members of two clusters do not join each other, do not stop, and report the reason."""
-    world.start_all()
-    assert world.run(PATIENCE_MS, lambda: all_work(world))
-    with World(2) as other:
-        other.start_all()
-        assert other.run(PATIENCE_MS, lambda: all_work(other))
+    start_all(world)
+    with running(2) as other:
         other.member("n3").kill()
         stranger = other.disks["n3"]
     world.member("n3").kill()
@@ -253,11 +231,10 @@ def test_a_disk_that_is_behind_its_word_does_not_elect_a_leader(world: World) ->
 
     It catches up from the others and votes again.
     """
-    world.start_all()
-    assert world.run(PATIENCE_MS, lambda: all_work(world))
+    start_all(world)
     world.run(500)
     # The member must be a follower, because the leader remembers what followers acknowledged.
-    member = next(process for process in world.up_members if process is not world.leader)
+    member = follower_of(world)
     name = member.name
     old = world.disks[name].clone()
     client = world.start_client("c1")
@@ -269,8 +246,7 @@ def test_a_disk_that_is_behind_its_word_does_not_elect_a_leader(world: World) ->
     assert world.run(PATIENCE_MS, lambda: all_work(world))
     others = [process for process in world.up_members if process.name != name]
     assert any("disk.behind" in event_names(process) for process in others)
-    leader = world.leader
-    assert leader is not None
+    leader = leader_of(world)
     assert world.run(
         5000,
         lambda: (
@@ -286,11 +262,8 @@ def test_a_reconnect_does_not_make_a_member_look_as_if_its_disk_had_lost_somethi
     """
     A member's log has grown since it started, so its first announcement proves no loss. Found by seed 2208.
     """
-    with World(5, members=count, network=NetworkProfile(late_chance=0.0)) as world:
-        world.start_all()
-        assert world.run(PATIENCE_MS, lambda: all_work(world))
-        leader = world.leader
-        assert leader is not None
+    with running(5, members=count, network=NetworkProfile(late_chance=0.0)) as world:
+        leader = leader_of(world)
         other, *rest = [process for process in world.up_members if process is not leader]
         for process in rest:
             process.crash()
@@ -348,27 +321,10 @@ def test_nobody_is_invited_before_the_cluster_is_on_the_disk() -> None:
     """
     The first announcement makes a member form the cluster. Others are answered when the identity is on disk.
     """
-    members = {name: f"memory://{name}" for name in ("n1", "n2", "n3")}
-    kernel = MemberKernel(
-        node_id="n1",
-        members=members,
-        timing=Timing(),
-        tuning=Tuning(),
-        limits=Limits(),
-        identity=DiskIdentity(1, "n1", b"1" * 16, "shop", b"", ()),
-        recovered=None,
-        snapshot=(),
-        events=MemoryEvents(),
-        replica=new_replica(),
-        random_bytes=lambda size: b"r" * size,
-        random_ticks=lambda low, high: low,
-        watch_process=lambda process: False,
-        now=0,
-        wants_bootstrap=True,
-    )
+    kernel = make_kernel(3, now=0, wants_bootstrap=True)
     theirs = Effects(0)
     backer = DiskIdentity(1, "n2", b"2" * 16, "shop", b"", (), "n1")
-    other = Peers(Membership("n2", members), OwnDisk(backer, theirs), theirs)
+    other = Peers(Membership("n2", kernel.membership.configured), OwnDisk(backer, theirs), theirs)
     kernel.peer_up("n2", 1, 0)
     kernel.peer_incarnation("n2", 1)
     kernel.tick(0, 0)

@@ -16,6 +16,7 @@ from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, 
 from coordlib.testing.simulation.surroundings import ClockProfile
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import GossipReply, RequestKind
+from tests.unit.node.support import separate
 
 LWW = LastWriterWins()
 MEMORY_MS = 30_000
@@ -292,14 +293,9 @@ def member_of(client: ClientProcess) -> str:
     return client.kernel.gossip._member
 
 
-def cut_from_members(world: World, name: str) -> None:
-    others = [other for other in world.members if other != name]
-    world.cut_all([pair for other in others for pair in ((name, other), (other, name))])
-
-
 def test_the_memory_of_one_member_is_enough_for_a_close_but_not_for_a_flush(world: World) -> None:
     client = client_of(world, "n2")
-    cut_from_members(world, "n2")
+    separate(world, "n2", *world.members)
     world.member("n2").write_slow_ms = 1500
     put(client, "a")
     safe = flush(client, 5000)
@@ -364,7 +360,7 @@ def test_flushes_end_although_more_follow_all_the_time() -> None:
 
 def test_a_write_that_dies_with_its_member_is_flushed_through_another(world: World) -> None:
     client = client_of(world, "n2")
-    cut_from_members(world, "n2")
+    separate(world, "n2", *world.members)
     world.member("n2").write_slow_ms = 1500
     put(client, "a")
     safe = flush(client, 10_000)
@@ -418,7 +414,7 @@ def test_a_client_leaves_a_member_that_is_cut_off_from_the_others(world: World, 
     world.run(2 * CUT_OFF_MS)
     assert not client.kernel.gossip._avoided
     others = [name for name in world.members if name != own]
-    world.cut_all([pair for other in others for pair in ((own, other), (other, own))])
+    separate(world, own, *others)
     put(world.member(others[0]), "news")
     world.run(CUT_OFF_MS + 3 * ROUND_MS)
     assert "news" in seen(client)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 
@@ -17,12 +16,10 @@ from coordlib.machine.counters import Counters
 from coordlib.machine.features import known_features
 from coordlib.node.member import profiles
 from coordlib.node.member.leadership import STALLS_MAX, STALLS_MS, succession
-from coordlib.ops.request import OpGen
 from coordlib.sharding import group_of
-from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import RequestKind
-from tests.unit.node.test_transfer import PATIENCE_MS, follower_of, leader_of, write
+from tests.unit.node.support import ask, follower_of, leader_of, run, write
 
 
 @pytest.fixture
@@ -38,14 +35,6 @@ def start(world: World, **priorities: int) -> None:
         world.tuning = Tuning(priority=priority)
         world.start_member(name)
     world.run(4000)
-
-
-def run(process: ClientProcess, generator: OpGen[Any]) -> Any:
-    operation = process.start_operation(generator)
-    assert process.world.run(PATIENCE_MS, lambda: operation.is_done)
-    if operation.error is not None:
-        raise operation.error
-    return operation.result
 
 
 def test_the_preferred_member_leads_whenever_it_is_there(world: World) -> None:
@@ -101,7 +90,7 @@ def test_a_member_with_priority_0_passes_on_what_only_it_has(world: World) -> No
     """If it never campaigned, these two would have no leader, although they are a quorum."""
     start(world, n1=0, n2=2, n3=1)
     world.member("n3").kill()
-    write(world, world.member("n2"), 3)
+    write(world.member("n2"), 3)
     world.member("n2").kill()
     start(world, n3=1)
     assert leader_of(world).name == "n3"
@@ -146,8 +135,8 @@ def test_a_transfer_that_cannot_succeed_says_why(world: World) -> None:
             run(leader.application, transfer_gen(leader.application, target))
     for body in (b"", b"\x01", cbor.encode(("a", 1))):
         with pytest.raises(RemoteProtocolError):
-            run(leader.application, ask_gen(leader.application, RequestKind.TRANSFER, body))
-    write(world, leader, 1)
+            ask(leader, RequestKind.TRANSFER, body)
+    write(leader, 1)
 
 
 def test_members_connect_at_once_to_one_that_has_restarted(world: World) -> None:
@@ -189,28 +178,28 @@ def test_a_command_is_refused_while_a_member_cannot_apply_it(
     start(world, n1=2, n2=1, n3=1)
     leader = leader_of(world)
     make_old(world, monkeypatch, "n3")
-    write(world, leader, 1)
+    write(leader, 1)
     last_index = leader.raft.last_index
     with pytest.raises(UpgradeNeeded, match="n3"):
-        run(leader.application, ask_gen(leader.application, RequestKind.COMMAND, ADD))
+        ask(leader, RequestKind.COMMAND, ADD)
     assert leader.raft.last_index == last_index
     world.member("n3").kill()
     world.run(100)
-    assert run(leader.application, ask_gen(leader.application, RequestKind.COMMAND, ADD)) == [1]
+    assert ask(leader, RequestKind.COMMAND, ADD) == [1]
     # It comes back too late, and must not end a feature that is in use.
     make_old(world, monkeypatch, "n3")
-    assert run(leader.application, ask_gen(leader.application, RequestKind.COMMAND, ADD)) == [2]
+    assert ask(leader, RequestKind.COMMAND, ADD) == [2]
 
 
 def test_older_members_that_are_down_count_if_a_quorum_needs_them(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     start(world, n1=2, n2=1, n3=1)
-    write(world, leader_of(world), 1)  # so that its application has a session
+    write(leader_of(world), 1)  # so that its application has a session
     for name in ("n2", "n3"):
         make_old(world, monkeypatch, name)
     for name in ("n2", "n3"):
         world.member(name).kill()
     world.run(50)
     with pytest.raises(UpgradeNeeded, match="n2, n3"):
-        run(leader_of(world).application, ask_gen(leader_of(world).application, RequestKind.COMMAND, ADD))
+        ask(leader_of(world), RequestKind.COMMAND, ADD)

@@ -114,6 +114,7 @@ class Bench:
             self.ears,
             random_bytes=os.urandom,
         )
+        self.responder = Responder(KEYS, identity("n2"), random_bytes=os.urandom)
 
     def receive(self, *events: Any) -> None:
         self.links.receive(events, self.now)
@@ -130,6 +131,13 @@ class Bench:
         welcome = self.arrive(route, initiator.hello())
         assert isinstance(initiator.receive(welcome), Established)
         return initiator
+
+    def welcome(self) -> FrameReceived:
+        """The answer of n2 to the last frame that was sent."""
+        connection, hello = self.wires.sent[-1]
+        accepted = self.responder.receive(b"%d" % connection, hello)
+        assert isinstance(accepted, HelloAccepted)
+        return FrameReceived(connection, b"", accepted.reply_frame)
 
     @property
     def warnings(self) -> list[str]:
@@ -268,10 +276,7 @@ def test_a_refused_handshake_is_a_problem_in_words(bench: Bench) -> None:
     assert len(bench.warnings) == 2
     assert any("10.0.0.9" in text for text in bench.warnings)
     bench.receive(ConnectionUp(1))
-    responder = Responder(KEYS, identity("n2"), random_bytes=os.urandom)
-    accepted = responder.receive(b"us", bench.wires.sent[-1][1])
-    assert isinstance(accepted, HelloAccepted)
-    bench.receive(FrameReceived(1, b"", accepted.reply_frame))
+    bench.receive(bench.welcome())
     assert bench.links.problems == {}
     assert bench.ears.calls == [("up", "n2")]
     assert bench.links.send("n2", [(0, StatusQuery(1))])
@@ -308,35 +313,37 @@ def test_a_fleet_may_send_its_hellos_before_any_of_it_goes_on(bench: Bench) -> N
     assert bench.warnings == []
 
 
-def connected(bench: Bench) -> Responder:
-    """Establish a connection to n2 and return its other end."""
+def connected(bench: Bench) -> None:
+    """Establish a connection to n2."""
     bench.links.connect("tcp://10.0.0.2:7400", "n2")
     bench.receive(ConnectionUp(1))
-    responder = Responder(KEYS, identity("n2"), random_bytes=os.urandom)
-    accepted = responder.receive(b"us", bench.wires.sent[-1][1])
-    assert isinstance(accepted, HelloAccepted)
-    bench.receive(FrameReceived(1, b"", accepted.reply_frame))
+    bench.receive(bench.welcome())
     bench.wires.sent.clear()
-    return responder
+
+
+def arrived(bench: Bench) -> list[Any]:
+    """The messages that n2 has got."""
+    results = [bench.responder.receive(b"1", frame) for _, frame in bench.wires.sent]
+    return [message for result in results for message in messages_in(result)]
+
+
+def messages_in(result: object) -> list[Any]:
+    assert isinstance(result, Opened)
+    return decode_messages(result.plaintext)
 
 
 def test_a_second_route_to_a_member_takes_over(bench: Bench) -> None:
     """A client may reach a member by two addresses. If one connection is lost, the other serves it after a moment."""
-    responder = connected(bench)
+    connected(bench)
     bench.wires.connection = 2
     bench.links.connect("tcp://10.1.0.2:7400")
 
-    def welcome() -> None:
-        accepted = responder.receive(b"us again", bench.wires.sent[-1][1])
-        assert isinstance(accepted, HelloAccepted)
-        bench.receive(FrameReceived(2, b"", accepted.reply_frame))
-
     bench.receive(ConnectionUp(2))
-    welcome()
+    bench.receive(bench.welcome())
     bench.receive(ConnectionDown(1))
     bench.now += 1000
     bench.links.tick(bench.now)
-    welcome()
+    bench.receive(bench.welcome())
     assert bench.links.send("n2", [(0, StatusQuery(1))])
     assert bench.wires.sent[-1][0] == 2
     assert bench.ears.calls == [("up", "n2"), ("down", "n2"), ("up", "n2")]
@@ -348,10 +355,7 @@ def test_a_welcome_read_after_its_connection_was_lost_establishes_nothing(bench:
     """
     bench.links.connect("tcp://10.0.0.2:7400", "n2")
     bench.receive(ConnectionUp(1))
-    responder = Responder(KEYS, identity("n2"), random_bytes=os.urandom)
-    accepted = responder.receive(b"us", bench.wires.sent[-1][1])
-    assert isinstance(accepted, HelloAccepted)
-    bench.receive(ConnectionDown(1), FrameReceived(1, b"", accepted.reply_frame))
+    bench.receive(ConnectionDown(1), bench.welcome())
     assert not bench.links.send("n2", [(0, StatusQuery(1))])
     bench.receive(ConnectionUp(1))
     assert not bench.links.send("n2", [(0, StatusQuery(1))])
@@ -402,24 +406,16 @@ def test_a_message_that_no_frame_can_hold_stops_nobody(bench: Bench) -> None:
 
 def test_messages_too_large_together_leave_in_several_frames(bench: Bench) -> None:
     """Messages keep their order over several frames, to members as to clients."""
-    responder = connected(bench)
+    connected(bench)
     client = bench.greet(b"r1", identity("c", is_member=False))
     bench.arrive(b"r1", client.seal(QUERY))
     bench.wires.replied.clear()
     assert bench.links.send("n2", MANY)
     assert bench.links.reply(b"r1", MANY)
-    received: list[Any] = []
-    for _, frame in bench.wires.sent:
-        opened = responder.receive(b"us", frame)
-        assert isinstance(opened, Opened)
-        received += decode_messages(opened.plaintext)
-    assert received == MANY
-    received.clear()
-    for _, frame in bench.wires.replied:
-        answer = client.receive(frame)
-        assert isinstance(answer, Opened)
-        received += decode_messages(answer.plaintext)
-    assert received == MANY
+    assert arrived(bench) == MANY
+    assert [
+        message for _, frame in bench.wires.replied for message in messages_in(client.receive(frame))
+    ] == MANY
     assert len(bench.wires.sent) == len(bench.wires.replied) > 1
 
 
@@ -427,13 +423,8 @@ def test_a_message_with_the_fields_of_the_last_one_is_not_taken_for_it(bench: Be
     """
     The last encoded message is kept for the next follower, and must not be used for another kind of message.
     """
-    responder = connected(bench)
+    connected(bench)
     sent = [Serving(7), TimeoutNow(7), Serving(7)]
-    received: list[Any] = []
     for message in sent:
         assert bench.links.send("n2", [(0, message)])
-    for _, frame in bench.wires.sent:
-        opened = responder.receive(b"us", frame)
-        assert isinstance(opened, Opened)
-        received += decode_messages(opened.plaintext)
-    assert [type(message) for _, message in received] == [Serving, TimeoutNow, Serving]
+    assert [type(message) for _, message in arrived(bench)] == [Serving, TimeoutNow, Serving]

@@ -21,6 +21,7 @@ from coordlib.testing.simulation.world import NetworkProfile, World
 from tests.simulation.campaign.workload.eventual_maps import _Map
 from tests.simulation.checks.invariants import Invariants
 from tests.simulation.checks.marks import Marks
+from tests.unit.node.support import run
 
 PATIENCE_MS = 20_000
 
@@ -45,11 +46,7 @@ class Site(World):
         assert self.run(PATIENCE_MS, lambda: bool(condition()))
 
     def do(self, generator: OpGen[Any], process: Any = None) -> Any:
-        operation = (process or self.client).start_operation(generator)
-        self.until(lambda: operation.is_done)
-        if operation.error is not None:
-            raise operation.error
-        return operation.result
+        return run(process or self.client, generator)
 
     def start(self, name: str, members: dict[str, str], *, is_new: bool = True) -> MemberProcess:
         """Start a node whose settings have itself and these members."""

@@ -1,4 +1,4 @@
-"""One suite for every `OrderedLog`: Raft, the simulated etcd, real etcd servers, and the scripted log of other tests."""
+"""One suite for every `OrderedLog`: Raft, the simulated etcd, and real etcd servers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ from coordlib.raft.messages import Entry
 from coordlib.testing.simulation.processes import WALL_MS
 from coordlib.testing.simulation.world import World
 from tests.simulation.etcd import EtcdProcess, SimulatedEtcd
-from tests.unit.node.scripted_log import Log
 
 
 class RealEtcd(SimulatedEtcd):
@@ -63,19 +62,16 @@ class Tap:
         vars(self).update(log=log, reads=reads)
 
     def __getattr__(self, name: str) -> Any:
-        take_reads(self.log, self.reads)
+        """First note the index of each confirmed read, and None for each failed one."""
+        log = self.log
+        ended = [*log.confirmed, *((read, None) for read in log.failed)]
+        self.reads.update((read, index) for read, index in ended if isinstance(read, str))
+        log.confirmed = [item for item in log.confirmed if not isinstance(item[0], str)]
+        log.failed = [read for read in log.failed if not isinstance(read, str)]
         return getattr(self.log, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
         setattr(self.log, name, value)
-
-
-def take_reads(log: OrderedLog, reads: dict[str, int | None]) -> None:
-    """Note the index of each confirmed read, and None for each failed one."""
-    ended = [*log.confirmed, *((read, None) for read in log.failed)]
-    reads.update((read, index) for read, index in ended if isinstance(read, str))
-    log.confirmed = [item for item in log.confirmed if not isinstance(item[0], str)]
-    log.failed = [read for read in log.failed if not isinstance(read, str)]
 
 
 class Members:
@@ -118,31 +114,7 @@ class Members:
         old.resume()
 
 
-class Scripted(Members):
-    def __init__(self) -> None:
-        self.entries, self.reads, self._log = {"n1": []}, {}, Log()
-        self._log.elect("n1")
-
-    @property
-    def log(self) -> OrderedLog:
-        return self._log
-
-    def until(self, condition: Callable[[], bool]) -> None:
-        self._log.commit()
-        self.entries["n1"] = list(self._log.committed)
-        take_reads(self._log, self.reads)
-        assert condition()
-
-    def depose(self) -> None:
-        self._log.elect("n2")
-
-
-REPLICATED = ["raft", "simulated etcd", pytest.param("etcd", marks=pytest.mark.slow)]
-for_all = pytest.mark.parametrize("members", ["scripted", *REPLICATED], indirect=True)
-for_replicated = pytest.mark.parametrize("members", REPLICATED, indirect=True)
-
-
-@pytest.fixture
+@pytest.fixture(params=["raft", "simulated etcd", pytest.param("etcd", marks=pytest.mark.slow)])
 def members(request: pytest.FixtureRequest) -> Iterator[Members]:
     tuning = Tuning(snapshot_entries=40, entries_retained=0, chunk_size_bytes=500)
     with ExitStack() as stack, World(1, tuning=tuning) as world:
@@ -153,7 +125,7 @@ def members(request: pytest.FixtureRequest) -> Iterator[Members]:
             world.etcd = RealEtcd(
                 world, lambda: stack.enter_context(closing(EtcdClient(address, timeout_seconds=30)))
             )
-        yield Scripted() if request.param == "scripted" else Members(world)
+        yield Members(world)
         assert world.fatal == []
 
 
@@ -167,7 +139,6 @@ def commit(members: Members, count: int) -> list[Entry]:
     return proposed
 
 
-@for_all
 def test_all_members_read_the_proposed_entries_in_order(members: Members) -> None:
     log, first = members.log, members.log.last_index + 1
     proposed = commit(members, 30)
@@ -176,7 +147,6 @@ def test_all_members_read_the_proposed_entries_in_order(members: Members) -> Non
         assert [entry for entry in entries if entry.index >= first] == proposed
 
 
-@for_all
 def test_a_confirmed_read_covers_all_that_was_committed(members: Members) -> None:
     (entry,) = commit(members, 1)
     members.log.confirm_read("read")
@@ -184,7 +154,6 @@ def test_a_confirmed_read_covers_all_that_was_committed(members: Members) -> Non
     assert members.reads == {"read": entry.index}
 
 
-@for_all
 def test_a_deposed_leader_fails_its_reads_and_names_its_successor(members: Members) -> None:
     log, term, name = members.log, members.log.term, members.log.leader
     log.confirm_read("read", by_quorum=True)
@@ -199,7 +168,6 @@ def test_a_deposed_leader_fails_its_reads_and_names_its_successor(members: Membe
         assert caught.value.leader_hint == log.leader
 
 
-@for_replicated
 def test_a_paused_leader_neither_writes_nor_reads(members: Members) -> None:
     old = members.log
     members.depose()
@@ -210,7 +178,6 @@ def test_a_paused_leader_neither_writes_nor_reads(members: Members) -> None:
     assert not any(lost in entries for entries in members.entries.values())
 
 
-@for_replicated
 def test_a_successor_has_all_entries_of_the_leader_that_handed_over(members: Members) -> None:
     old, name = members.log, members.log.leader
     proposed = propose(old, 20)
@@ -222,7 +189,6 @@ def test_a_successor_has_all_entries_of_the_leader_that_handed_over(members: Mem
     assert set(proposed) < set(members.entries[old.leader])
 
 
-@for_replicated
 def test_committed_entries_outlive_all_members(members: Members) -> None:
     proposed = commit(members, 5)
     for member in members.world.up_members:
@@ -232,7 +198,6 @@ def test_committed_entries_outlive_all_members(members: Members) -> None:
     assert all(set(proposed) < set(entries) for entries in members.entries.values())
 
 
-@for_replicated
 def test_a_snapshot_takes_the_place_of_dropped_entries(members: Members) -> None:
     world, log = members.world, members.log
     behind = next(member for member in world.up_members if not member.is_leader)

@@ -16,8 +16,7 @@ from coordlib.testing.simulation.processes import ClientProcess, MemberProcess
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import ClientInfo, SessionsEnded
 from tests.unit.machine.driver import Driver
-from tests.unit.node.test_leadership import run
-from tests.unit.node.test_transfer import PATIENCE_MS, follower_of, leader_of
+from tests.unit.node.support import PATIENCE_MS, follower_of, leader_of, run, running
 
 TTL_MS = 20_000
 SOON_MS = 500
@@ -51,9 +50,7 @@ def test_a_session_is_reported_although_this_member_has_not_applied_its_opening(
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    with World(5, timing=Timing(session_ttl_ms=TTL_MS)) as world:
-        world.start_all()
-        assert world.run(PATIENCE_MS, lambda: all(p.kernel.has_usable_leader for p in world.up_members))
+    with running(5, timing=Timing(session_ttl_ms=TTL_MS)) as world:
         yield world
 
 

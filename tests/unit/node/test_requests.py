@@ -21,10 +21,9 @@ from coordlib.node.common.effects import Asker
 from coordlib.node.common.membership import Membership
 from coordlib.node.member.group import ConsensusGroup
 from coordlib.storage.memory import MemoryEvents
-from coordlib.testing.simulation.processes import MemberProcess, Operation
-from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import TRANSACTION_COUNTS, Reply, ReplyStatus, RequestKind, WireRequest
 from tests.unit.node.scripted_log import Log
+from tests.unit.node.support import follower_of, leader_of, run, running
 
 TTL_MS = 4000
 TIMING = Timing(session_ttl_ms=TTL_MS)
@@ -486,23 +485,13 @@ def test_a_wait_ends_with_the_acquisition_that_is_withdrawn() -> None:
     A leader would otherwise keep each wait that timed out until its session ends, and refuse new ones. Found
     by seed 0.
     """
-    with World(1) as world:
-        world.start_all()
-        assert world.run(15_000, lambda: all(p.kernel.has_usable_leader for p in world.up_members))
-        leader = world.leader
-        assert leader is not None
-        other = next(process for process in world.up_members if process is not leader)
-
-        def acquire(member: MemberProcess, timeout: float | None) -> Operation:
-            process = member.application
-            lock = _LockBase(process, "door")
-            operation = process.start_operation(lock._acquire_gen(timeout))
-            assert world.run(5000, lambda: operation.is_done)
-            return operation
-
-        assert acquire(other, None).error is None
-        for process in (leader, other):
-            assert isinstance(acquire(process, 0.05).error, LockTimeout)
+    with running(1) as world:
+        leader = leader_of(world)
+        other = follower_of(world)
+        run(other, _LockBase(other.application, "door")._acquire_gen(None))
+        for member in (leader, other):
+            with pytest.raises(LockTimeout):
+                run(member, _LockBase(member.application, "door")._acquire_gen(0.05))
         world.run(1000)
         service = leader.service
         assert service is not None

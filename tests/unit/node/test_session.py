@@ -135,17 +135,6 @@ def test_a_retry_keeps_session_and_sequence(client: Client) -> None:
     assert client.tick(module.BACK_OFF_MS) == sent
 
 
-def test_an_unanswered_request_is_sent_again_after_a_while(client: Client) -> None:
-    """A request is sent again, because its reply may be lost."""
-    client.call()
-    (first,) = client.flush()
-    assert first not in client.tick(module.RESEND_MS - 1)
-    found = []
-    for _ in range(5):
-        found += client.tick(module.RESEND_MS)
-    assert first in found
-
-
 def test_requests_carry_the_lowest_unanswered_sequence(client: Client) -> None:
     """The machine drops all replies below that sequence. A cancelled request counts as answered."""
     calls = [client.call() for _ in range(3)]
@@ -534,8 +523,8 @@ def test_a_request_is_never_queued_twice(client: Client) -> None:
     assert [r for r in client.flush() if r.kind == RequestKind.COMMAND] == [first]
 
 
-def test_resends_become_rarer(client: Client) -> None:
-    """Requests are repeated at growing intervals, because copies do not help a slow leader."""
+def test_an_unanswered_request_is_sent_again_more_and_more_rarely(client: Client) -> None:
+    """A reply may be lost, so a request is repeated. The intervals grow, because copies do not help a slow leader."""
     client.call(timeout_ms=100_000)
     (first,) = client.flush()
     sent_at = [client.now]

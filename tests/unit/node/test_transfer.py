@@ -7,7 +7,6 @@ from typing import Any, cast
 
 import pytest
 
-from coordlib.api.maps.map import _MapBase
 from coordlib.config import Tuning
 from coordlib.machine import Limits, Machine
 from coordlib.machine.snapshots import SnapshotSource
@@ -22,50 +21,33 @@ from coordlib.testing.simulation.processes import MemberProcess
 from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import SnapshotAck, SnapshotChunk
+from tests.unit.node.support import (
+    PATIENCE_MS,
+    follower_of,
+    installed,
+    is_level,
+    leader_of,
+    lose_frames,
+    running,
+    write,
+)
 
-PATIENCE_MS = 15_000
 MANY = 40  # writes: more than `snapshot_entries`
 
 
 @pytest.fixture
 def world() -> Iterator[World]:
     """Return three members that compact their logs early and send snapshots in many pieces."""
-    with World(5, tuning=Tuning(snapshot_entries=30, entries_retained=5, chunk_size_bytes=2000)) as world:
-        world.start_all()
-        assert world.run(PATIENCE_MS, lambda: all(p.kernel.has_usable_leader for p in world.up_members))
+    with running(5, tuning=Tuning(snapshot_entries=30, entries_retained=5, chunk_size_bytes=2000)) as world:
         yield world
 
 
-def leader_of(world: World) -> MemberProcess:
-    leader = world.leader
-    assert leader is not None
-    return leader
-
-
-def follower_of(world: World) -> MemberProcess:
-    return next(process for process in world.up_members if not process.is_leader)
-
-
-def write(world: World, member: MemberProcess, count: int, start: int = 0) -> None:
-    """Let the application beside a member put the given number of keys, one after the other."""
-    process = member.application
-
-    def puts() -> Any:
-        numbers = _MapBase(process, "m")
-        for i in range(start, start + count):
-            yield from numbers._put_gen(i, "x" * 750, None)
-
-    operation = process.start_operation(puts())
-    assert world.run(60_000, lambda: operation.is_done)
-    assert operation.error is None
-
-
-def is_level(world: World) -> bool:
-    return len({process.machine.applied_index for process in world.up_members}) == 1
-
-
-def installed(process: MemberProcess) -> int:
-    return sum(event.name == "snapshot.installed" for event in process.events)
+def left_behind(world: World) -> MemberProcess:
+    """Kill a follower, and write until it needs a snapshot."""
+    away = follower_of(world)
+    away.kill()
+    write(leader_of(world), MANY)
+    return away
 
 
 def sent(world: World) -> int:
@@ -93,7 +75,7 @@ def test_a_snapshot_of_its_own_is_written_one_piece_a_turn(world: World) -> None
 
     disk.carry_out = counted  # type: ignore[assignment,method-assign]  # looked at, not changed
     leader.take_turn = counted_turn  # type: ignore[method-assign]  # looked at, not changed
-    write(world, leader, MANY)
+    write(leader, MANY)
     assert sum(pieces) > 10
     assert (max(pieces), max(sizes)) == (1, 2000)
 
@@ -110,9 +92,7 @@ def test_a_received_snapshot_replaces_one_that_is_being_written(world: World) ->
         def close(self) -> None:
             self.is_closed = True
 
-    away = follower_of(world)
-    away.kill()
-    write(world, leader_of(world), MANY)
+    away = left_behind(world)
     back = world.start_member(away.name)
     log, own = back.kernel.log, Endless()
     assert isinstance(log, ReplicatedLog)
@@ -134,12 +114,8 @@ def test_a_full_queue_holds_a_transfer_up_for_moments_and_nobody_else(seed: int)
     Pieces that do not fit in the queue are sent again a little later, and other messages are not delayed.
     """
     tuning = Tuning(snapshot_entries=30, entries_retained=5, chunk_size_bytes=500)
-    with World(seed, tuning=tuning, network=NetworkProfile(bulk_queue_frames_max=2)) as world:
-        world.start_all()
-        assert world.run(PATIENCE_MS, lambda: all(p.kernel.has_usable_leader for p in world.up_members))
-        away = follower_of(world)
-        away.kill()
-        write(world, leader_of(world), MANY)
+    with running(seed, tuning=tuning, network=NetworkProfile(bulk_queue_frames_max=2)) as world:
+        away = left_behind(world)
         refused = world.counts["frames_refused"]
         back = world.start_member(away.name)
         assert world.run(5000, lambda: is_level(world) and installed(back) > 0)
@@ -154,27 +130,18 @@ def test_one_lost_piece_or_answer_costs_moments_and_not_the_transfer(
     world: World, what: type, number: int
 ) -> None:
     """A lost piece or answer is sent again before the transfer times out. Found by seed 1008."""
-    away = follower_of(world)
-    away.kill()
-    write(world, leader_of(world), MANY)
+    away = left_behind(world)
     seen = 0
 
-    def lose_one(process: MemberProcess) -> None:
-        send = process._links.send
-
-        def send_others(name: str, messages: Sequence[tuple[int, Any]], **more: Any) -> bool:
-            nonlocal seen
-            if any(isinstance(message, what) for _, message in messages):
-                seen += 1
-                if seen == number + 1:
-                    return True
-            return bool(send(name, messages, **more))
-
-        process._links.send = send_others
+    def is_lost(receiver: str, messages: list[Any]) -> bool:
+        nonlocal seen
+        is_counted = any(isinstance(message, what) for message in messages)
+        seen += is_counted
+        return is_counted and seen == number + 1
 
     back = world.start_member(away.name)
     for process in world.up_members:
-        lose_one(process)
+        lose_frames(process, is_lost)
     began = sent(world)
     assert world.run(5000, lambda: installed(back) > 0 and is_level(world))
     assert sent(world) <= began + 1
@@ -183,9 +150,7 @@ def test_one_lost_piece_or_answer_costs_moments_and_not_the_transfer(
 
 def test_what_was_installed_survives_a_crash(world: World) -> None:
     """A member that installed a snapshot and crashed restarts from its own disk."""
-    away = follower_of(world)
-    away.kill()
-    write(world, leader_of(world), MANY)
+    away = left_behind(world)
     back = world.start_member(away.name)
     assert world.run(PATIENCE_MS, lambda: is_level(world))
     back.crash()
@@ -198,7 +163,7 @@ def test_what_was_installed_survives_a_crash(world: World) -> None:
 
 def test_a_new_leader_sends_no_snapshot_to_those_who_have_everything(world: World) -> None:
     """Followers with a complete log get no snapshot, even if connections break during an election."""
-    write(world, leader_of(world), MANY)
+    write(leader_of(world), MANY)
     assert world.run(PATIENCE_MS, lambda: is_level(world))
     for _ in range(6):
         leader = leader_of(world)
@@ -208,7 +173,7 @@ def test_a_new_leader_sends_no_snapshot_to_those_who_have_everything(world: Worl
             world.run(100)
             world.reset_some_link()
         assert world.run(PATIENCE_MS, lambda: is_level(world) and world.leader is not None)
-        write(world, leader_of(world), 3)
+        write(leader_of(world), 3)
     assert sent(world) == 0
     assert [installed(process) for process in world.up_members] == [0, 0, 0]
 

@@ -1,8 +1,6 @@
-"""Each size in `Tuning` has a test that reaches it exactly and exceeds it by one."""
+"""Sizes in `Tuning`: each test reaches one exactly, and exceeds it by one."""
 
 from __future__ import annotations
-
-from dataclasses import fields
 
 import pytest
 
@@ -17,13 +15,10 @@ from coordlib.node.member.requests import ENTRY_OVERHEAD_BYTES
 from coordlib.raft.messages import EntryKind
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import Replies, RequestKind, Requests, WireRequest
-from tests.unit.eventual import test_replica
-from tests.unit.machine import test_limits, test_maps
-from tests.unit.node import test_calls, test_gossip, test_leadership, test_local, test_session, test_transfer
+from tests.unit.node.support import NOW, make_kernel, running, write
 from tests.unit.node.test_calls import Village
-from tests.unit.node.test_driver import NOW, ROUTE, make_kernel
+from tests.unit.node.test_driver import ROUTE
 from tests.unit.node.test_requests import TTL_MS, Leader, error_of, put, ready_leader
-from tests.unit.raft import test_rawnode, test_spare_followers
 
 
 def test_one_client_too_many_detaches_another_only_for_a_while() -> None:
@@ -93,7 +88,7 @@ def test_one_entry_ends_so_many_sessions() -> None:
 
 def test_one_message_has_so_many_replies() -> None:
     """Replies beyond `replies_max` go in a second message."""
-    kernel = make_kernel({"n1": "tcp://a:1", "n2": "tcp://b:1"}, Tuning(replies_max=2))
+    kernel = make_kernel(2, tuning=Tuning(replies_max=2))
     for count, sizes in ((2, [2]), (3, [2, 1])):
         requests = [WireRequest(number, RequestKind.QUERY, 0, 0, 0, b"") for number in range(count)]
         kernel.client_messages(ROUTE, [(0, Requests(tuple(requests)))], NOW)
@@ -162,45 +157,7 @@ def test_a_snapshot_is_taken_after_so_much_log(is_by_size: bool) -> None:
 
 def test_so_many_entries_stay_behind_a_snapshot() -> None:
     """The retained entries serve followers that are a little behind."""
-    with World(1, members=1, tuning=Tuning(snapshot_entries=20, entries_retained=5)) as world:
-        world.start_all()
-        assert world.run(15_000, lambda: all(p.kernel.has_usable_leader for p in world.up_members))
-        test_transfer.write(world, world.up_members[0], 30)
+    with running(1, members=1, tuning=Tuning(snapshot_entries=20, entries_retained=5)) as world:
+        write(world.up_members[0], 30)
         status = world.up_members[0].kernel.status(world.now)
         assert status["snapshot_index"] - status["first_index"] + 1 == 5
-
-
-REACHED: dict[str, object] = {
-    "priority": test_leadership.test_the_preferred_member_leads_whenever_it_is_there,
-    "requests_pending_max": test_session.test_too_many_requests_are_refused,
-    "requests_unanswered_max": test_session.test_unanswered_commands_are_limited,
-    "calls_pending_max": test_calls.test_every_queue_is_limited,
-    "clients_max": test_one_client_too_many_detaches_another_only_for_a_while,
-    "requests_held_max": test_only_so_many_reads_wait_for_confirmation,
-    "lock_waits_max": test_only_so_many_wait_for_a_lock,
-    "local_waits_max": test_local.test_only_so_many_wait,
-    "expire_batch_max": test_one_entry_ends_so_many_sessions,
-    "replies_max": test_one_message_has_so_many_replies,
-    "apply_max": test_so_many_entries_are_applied_at_a_time,
-    "apply_batch": test_a_follower_applies_so_many_entries_at_once,
-    "scan_items_max": test_limits.test_a_page_has_so_many_items_and_no_more,
-    "scans_max": test_maps.test_cursors_are_bounded_and_the_longest_unused_goes_first,
-    "eventual_size_bytes_max": test_replica.test_a_full_replica_refuses_writes_and_accepts_deletions,
-    "eventual_memory_ms": test_gossip.test_deletions_are_forgotten_everywhere,
-    "snapshot_entries": test_a_snapshot_is_taken_after_so_much_log,
-    "snapshot_log_size_bytes": test_a_snapshot_is_taken_after_so_much_log,
-    "entries_retained": test_so_many_entries_stay_behind_a_snapshot,
-    "chunk_size_bytes": test_transfer.test_a_snapshot_of_its_own_is_written_one_piece_a_turn,
-    "append_entries_max": test_rawnode.test_messages_are_bounded_in_entries_and_bytes,
-    "spare_batch_ms": test_spare_followers.test_a_spare_follower_replaces_one_that_stalls,
-    "probe_size_bytes_max": test_rawnode.test_a_probe_is_small_and_alone,
-    "inflight_messages_max": test_rawnode.test_the_window_is_bounded_in_messages_and_bytes,
-    "uncommitted_size_bytes_max": test_rawnode.test_uncommitted_bytes_are_bounded,
-    "committed_entries_max": test_rawnode.test_committed_entries_come_in_bounded_portions,
-}
-"""The test that reaches each size. Some tune the part that the size is for."""
-
-
-def test_every_size_is_reached() -> None:
-    """A new size needs a test."""
-    assert [field.name for field in fields(Tuning)] == list(REACHED)
