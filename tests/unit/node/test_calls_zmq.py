@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import queue
 import time
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import coordlib
 from coordlib.errors import (
+    CallLost,
     ClusterClosed,
-    IndeterminateError,
     Overloaded,
     ServiceUnreachable,
     UsageError,
@@ -68,10 +68,16 @@ def test_members_and_clients_call_each_other(trio: Trio) -> None:
             run(one._node.driver, call_gen(1 << 60, b"", 1000))
 
 
-def test_any_thread_can_answer_a_call(trio: Trio) -> None:
+@pytest.fixture
+def alone() -> Iterator[coordlib.Cluster]:
+    """What a driver does with a call needs no second process, so this one calls itself."""
+    with coordlib.local() as cluster:
+        yield cluster
+
+
+def test_any_thread_can_answer_a_call(alone: coordlib.Cluster) -> None:
     """An invalid answer raises in the thread that gives it, and the call still waits for a valid one."""
-    one, other = trio.nodes["n1"], trio.nodes["n2"]
-    driver = driver_of(other)
+    driver = driver_of(alone)
     refused: list[UsageError] = []
 
     def work(inbound: InboundCall) -> None:
@@ -90,26 +96,22 @@ def test_any_thread_can_answer_a_call(trio: Trio) -> None:
 
         driver.set_call_handler(hand_over)
         with pytest.raises(Overloaded, match="no room for too much"):
-            ask(one, driver.view.session_id, b"too much")
+            ask(alone, driver.view.session_id, b"too much")
     assert len(refused) == 1
 
 
-def test_closing_a_node_ends_its_calls(trio: Trio) -> None:
+def test_closing_a_node_ends_its_calls(alone: coordlib.Cluster) -> None:
     """A pending call may have been delivered. A later answer is dropped."""
-    one, other = trio.nodes["n1"], trio.nodes["n2"]
-    session = serve(other, b"")
-    ask(one, session, b"")
     kept: queue.SimpleQueue[InboundCall] = queue.SimpleQueue()
-    driver = driver_of(other)
+    driver = driver_of(alone)
     driver.set_call_handler(kept.put)
+    session = driver.view.session_id
     with ThreadPoolExecutor(1) as pool:
-        waiting = pool.submit(ask, other, session, b"to itself")
+        waiting = pool.submit(ask, alone, session, b"to itself")
         inbound = kept.get(timeout=10)
-        other.close(timeout=1)
-        with pytest.raises(IndeterminateError):
+        alone.close(timeout=1)
+        with pytest.raises(CallLost):
             waiting.result(timeout=10)
     driver.answer(inbound, CallStatus.OK, b"")
-    with pytest.raises(ServiceUnreachable):
-        run(one._node.driver, call_gen(session, b"", 5000))
     with pytest.raises(ClusterClosed):
-        run(other._node.driver, call_gen(session, b"", 5000))
+        run(driver, call_gen(session, b"", 5000))

@@ -171,6 +171,8 @@ def test_one_cluster_forms_whatever_is_lost_or_late(count: int, bootstrap_share:
             for name in founders.names:
                 founders.announce(name, founders.names)
             founders.deliver_all()
+            if all(identity.cluster_uuid for identity in founders.disks.values()):
+                break  # these disks are not written again
         assert len({identity.cluster_uuid for identity in founders.disks.values()}) == 1, f"schedule {seed}"
         assert founders.clusters == {founders.disks["n1"].cluster_uuid}, f"schedule {seed}"
     assert formed_early or bootstrap_share == 0.0

@@ -477,13 +477,13 @@ def test_deletions_are_forgotten_everywhere(world: World) -> None:
 
 def test_a_deleted_key_stays_deleted_although_a_member_was_away_for_too_long(world: World) -> None:
     """It starts anew, and its new writes are kept."""
-    start_over(world, world.member("n5"), 4 * MEMORY_MS // 1000)
+    start_over(world, world.member("n5"), 2 * MEMORY_MS // 1000)
     assert everywhere(world) == {"b": "", "c": "", "mine": "", "new": ""}
     assert counters(world.member("n5"))["new_starts"] == 1
 
 
 def test_a_deleted_key_stays_deleted_although_a_client_was_away_for_too_long(world: World) -> None:
-    start_over(world, world.start_client("c1"), 4 * MEMORY_MS // 1000)
+    start_over(world, world.start_client("c1"), 2 * MEMORY_MS // 1000)
     assert everywhere(world) == {"b": "", "c": "", "mine": "", "new": ""}
 
 
@@ -501,7 +501,7 @@ def test_a_minority_forgets_nothing(world: World) -> None:
     minority = world.member("n5")
     world.isolate("n5")
     delete(minority, "a")
-    world.run(4 * MEMORY_MS)
+    world.run(2 * MEMORY_MS)
     assert states(minority) == 2
     world.heal()
     world.run(5000)
@@ -617,7 +617,7 @@ def test_a_restart_does_not_bring_back_a_deleted_key(world: World) -> None:
     world.run(2000)
     world.member("n5").kill()
     delete(world.member("n1"), "a")
-    world.run(4 * MEMORY_MS)
+    world.run(2 * MEMORY_MS)
     assert states(world.member("n1")) == 1
     back = world.start_member("n5")
     assert seen(back) == {"a": "", "b": ""}

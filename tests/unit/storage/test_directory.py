@@ -292,7 +292,7 @@ def test_a_full_disk_during_a_snapshot_ends_the_storage() -> None:
 
 def test_a_batch_takes_one_write_and_one_sync() -> None:
     fs = SimulatedFileSystem()
-    storage = make_storage(fs, segment_size_bytes=1 << 24, fill_size_bytes=1 << 20)
+    storage = make_storage(fs, segment_size_bytes=1 << 20, fill_size_bytes=1 << 18)
     storage.open()
     storage.write([Persist(0, None, make_entries(1, 1))])
     before = fs.counts.copy()
