@@ -36,9 +36,9 @@ def shortened(seed: int) -> Plan:
 def in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """Run seeds in this process, which has the patches of the test."""
 
-    def run_seeds(seeds: Sequence[int], *, is_loaded: bool = False, **_: Any) -> Iterator[Outcome]:
+    def run_seeds(seeds: Sequence[int], **_: Any) -> Iterator[Outcome]:
         for seed in seeds:
-            yield campaign._run_one(seed, is_loaded)
+            yield campaign._run_one(seed)
 
     monkeypatch.setattr(campaign, "run_seeds", run_seeds)
 
@@ -61,9 +61,7 @@ def good_outcome(seed: int, **more: Any) -> Outcome:
 def stage(monkeypatch: pytest.MonkeyPatch, outcome: Callable[[int, str | None], Outcome]) -> None:
     """Replace the simulation: `outcome` receives the seed and the PYTHONHASHSEED."""
 
-    def run_seeds(
-        seeds: Sequence[int], *, jobs: int, is_loaded: bool = False, hash_seed: str | None = None
-    ) -> Iterator[Outcome]:
+    def run_seeds(seeds: Sequence[int], *, jobs: int, hash_seed: str | None = None) -> Iterator[Outcome]:
         return (outcome(seed, hash_seed) for seed in seeds)
 
     monkeypatch.setattr(campaign, "run_seeds", run_seeds)

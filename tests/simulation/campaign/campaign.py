@@ -1,6 +1,6 @@
 """Simulate many seeds on all cores, and print a summary.
 
-    python -m tests.simulation.campaign --seeds 0-999 [--jobs 2] [--twice 10] [--loaded]
+    python -m tests.simulation.campaign --seeds 0-999 [--jobs 2] [--twice 10]
     python -m tests.simulation.campaign --seed 17 [--faults 3,9] [--calm network] [--without locks] [--clients 0]
 
 The first command runs many seeds. It reduces each failing seed, and prints the second command, which repeats it.
@@ -15,23 +15,22 @@ import gc
 import logging
 import multiprocessing
 import os
-import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from concurrent.futures.process import BrokenProcessPool
 from dataclasses import asdict
-from functools import partial
 from itertools import islice
 from pprint import pformat
 from tempfile import TemporaryDirectory
 from time import monotonic, process_time
 from typing import NamedTuple
+from unittest.mock import patch
 
 from coordlib.testing.history import HistoryWriter
 from coordlib.testing.simulation.fault_kinds import ETCD_KINDS, FAULT_KINDS
 from coordlib.testing.simulation.violation import Violation
-from tests.simulation.campaign.plan import Plan, Reduction, draw_plan, loaded_plan
+from tests.simulation.campaign.plan import Plan, Reduction, draw_plan
 from tests.simulation.campaign.run import MARKS, Report, simulate
 from tests.simulation.campaign.shrink import shrink
 from tests.simulation.checks.marks import Marks
@@ -68,12 +67,12 @@ def _attempt(plan: Plan) -> str:
     return ""
 
 
-def _run_one(seed: int, is_loaded: bool = False) -> Outcome:
+def _run_one(seed: int) -> Outcome:
     # Garbage collection would take a tenth of the time, and a run creates few reference cycles.
     gc.disable()
     began = process_time()
     try:
-        report = simulate(seed, loaded_plan(seed) if is_loaded else None)
+        report = simulate(seed)
     except Violation as violation:
         return Outcome(
             seed, None, violation.check, violation.message, violation.at_ms, process_time() - began
@@ -146,9 +145,8 @@ def run_seeds(
     seeds: Sequence[int],
     *,
     jobs: int,
-    is_loaded: bool = False,
     hash_seed: str | None = None,
-    run: Callable[[int], Outcome] | None = None,
+    run: Callable[[int], Outcome] = _run_one,
     limit_seconds: float = LIMIT_SECONDS,
 ) -> Iterator[Outcome]:
     """
@@ -160,17 +158,8 @@ def run_seeds(
         limit_seconds: A seed that takes longer fails, and its outcome has its stack. The limit is for endless loops in
             which no virtual time passes. It must be much longer than any other seed takes, even on a slow machine.
     """
-    before = os.environ.get("PYTHONHASHSEED")
-    if hash_seed is not None:
-        os.environ["PYTHONHASHSEED"] = hash_seed
-    try:
-        yield from _run_all(run or partial(_run_one, is_loaded=is_loaded), seeds, jobs, limit_seconds)
-    finally:
-        if hash_seed is not None:
-            if before is None:
-                del os.environ["PYTHONHASHSEED"]
-            else:
-                os.environ["PYTHONHASHSEED"] = before
+    with patch.dict(os.environ, {} if hash_seed is None else {"PYTHONHASHSEED": hash_seed}):
+        yield from _run_all(run, seeds, jobs, limit_seconds)
 
 
 class _Totals:
@@ -223,11 +212,11 @@ class _Totals:
         )
 
 
-def _show_failure(outcome: Outcome, *, is_loaded: bool, is_shrunk: bool) -> None:
+def _show_failure(outcome: Outcome, *, is_shrunk: bool) -> None:
     print(f"\nseed {outcome.seed} at {outcome.at_ms} ms: {outcome.check}: {outcome.message}")
-    arguments = f"--seed {outcome.seed}" + (" --loaded" if is_loaded else "")
+    arguments = f"--seed {outcome.seed}"
     if is_shrunk:
-        plan = (loaded_plan if is_loaded else draw_plan)(outcome.seed)
+        plan = draw_plan(outcome.seed)
         reduction, runs = shrink(plan, outcome.check, _attempt)
         print(
             f"reduced in {runs} runs to {len(reduction.faults or ())} of {len(plan.faults)} faults; to repeat it:"
@@ -242,12 +231,12 @@ def _campaign(options: argparse.Namespace) -> int:
     total = _Totals()
     shown = monotonic()
     is_good = True
-    for outcome in run_seeds(seeds, jobs=options.jobs, is_loaded=options.loaded):
+    for outcome in run_seeds(seeds, jobs=options.jobs):
         total.add(outcome)
         if outcome.check:
             # Do not shrink a seed that hangs: each attempt would hang, too.
             is_shrunk = len(total.failed) <= SHRUNK_MAX and outcome.check != HANGS
-            _show_failure(outcome, is_loaded=options.loaded, is_shrunk=is_shrunk)
+            _show_failure(outcome, is_shrunk=is_shrunk)
         if monotonic() - shown > 30:
             shown = monotonic()
             print(f"... {total.count} of {len(seeds)} seeds, {len(total.failed)} failed", flush=True)
@@ -256,7 +245,7 @@ def _campaign(options: argparse.Namespace) -> int:
         again = list(seeds)[: options.twice]
         differing = [
             outcome.seed
-            for outcome in run_seeds(again, jobs=options.jobs, is_loaded=options.loaded, hash_seed="4711")
+            for outcome in run_seeds(again, jobs=options.jobs, hash_seed="4711")
             if (outcome.report.trace if outcome.report else "") != total.traces.get(outcome.seed, "")
         ]
         print(
@@ -271,7 +260,7 @@ def _campaign(options: argparse.Namespace) -> int:
         print(f"{total.unknown} of {total.keys} histories got no verdict: more than one in a hundred")
         is_good = False
     missing = total.marks.missing()
-    if len(seeds) >= MARKS_FROM_SEEDS and not options.loaded:
+    if len(seeds) >= MARKS_FROM_SEEDS:
         unapplied = sorted({*FAULT_KINDS, *ETCD_KINDS} - total.faults.keys())
         if unapplied:
             print(f"never had an effect: {', '.join(unapplied)}")
@@ -293,7 +282,7 @@ def _names(text: str) -> tuple[str, ...]:
 
 
 def _single(options: argparse.Namespace) -> int:
-    plan = (loaded_plan if options.loaded else draw_plan)(options.seed)
+    plan = draw_plan(options.seed)
     reduction = Reduction(options.faults, options.calm, options.without, options.clients)
     plan = reduction.apply(plan)
     print(pformat(asdict(plan), sort_dicts=False, width=160), flush=True)
@@ -321,9 +310,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--twice", type=int, default=0, help="run the first N seeds again, and compare the traces"
     )
-    parser.add_argument(
-        "--loaded", action="store_true", help="use five members, 50 operations a second, and every fault"
-    )
     parser.add_argument("--seed", type=int, help="run one seed, and print its plan")
     parser.add_argument(
         "--faults", type=_numbers, help="only these faults of the plan, by position; or: none"
@@ -341,7 +327,3 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--clients", type=int, help="number of clients, instead of the plan's")
     options = parser.parse_args(arguments)
     return _campaign(options) if options.seed is None else _single(options)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -27,7 +27,7 @@ from coordlib.testing.simulation.fault_kinds import (
 from coordlib.testing.simulation.surroundings import ClockProfile, DiskProfile, NetworkProfile
 from tests.simulation.campaign.workload import Load, draw_load
 
-__all__ = ["Plan", "Reduction", "draw_plan", "loaded_plan"]
+__all__ = ["Plan", "Reduction", "draw_plan"]
 
 FAULTS_FROM_MS = 2_000
 SAFETY_MS = 42_000
@@ -386,24 +386,3 @@ def _draw_timings(chance: Stream) -> tuple[Timing, ...]:
             )
         )
     return tuple(timings)
-
-
-def loaded_plan(seed: int) -> Plan:
-    """Return the plan for measurements of speed: five members, 50 operations a second, all faults, default timing."""
-    plan = draw_plan(seed)
-    chance = Choices(seed).stream("loaded")
-    timing = Timing(session_ttl_ms=3000, request_timeout_ms=3000)
-    return replace(
-        plan,
-        members=5,
-        clients=2,
-        shards=1,
-        timings=(timing,),
-        tunings=(Tuning(snapshot_entries=400, entries_retained=50, chunk_size_bytes=20_000),),
-        limits=Limits(),
-        load=replace(plan.load, operations_per_second=50),
-        faults=draw_faults(chance, members=5, clients=2, from_ms=FAULTS_FROM_MS, to_ms=SAFETY_MS),
-        has_operator=False,
-        has_etcd=False,
-        is_sealed=False,
-    )
