@@ -20,7 +20,7 @@ from tests.simulation.campaign import campaign
 from tests.simulation.campaign.campaign import MARKS_FROM_SEEDS, Outcome, main
 from tests.simulation.campaign.plan import Plan, draw_plan
 from tests.simulation.campaign.run import MARKS, Report, simulate
-from tests.simulation.campaign.workload import PromiseBroken, Workload
+from tests.simulation.campaign.workload import Workload
 
 SEED = next(seed for seed in range(100) if draw_plan(seed).members == 3)
 
@@ -126,7 +126,7 @@ def test_only_the_faults_that_are_needed_are_in_the_command(
 @pytest.mark.parametrize(
     ("error", "name"),
     [
-        (PromiseBroken("tickets", "taken twice"), "tickets"),
+        (Violation("tickets", "taken twice"), "tickets"),
         (KeyError("not an error of ours"), "crash"),
     ],
 )

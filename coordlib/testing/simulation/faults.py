@@ -714,10 +714,9 @@ class FaultInjector:
             process.resume()
 
     def _slow(self, fault: Fault, chance: Stream) -> bool:
-        running = [p for p in self.world.processes.values() if p.is_up]
-        if not running:
+        process = self._some_process(chance)
+        if process is None:
             return False
-        process = chance.choice(running)
         process.slow_ms_max = round(100**fault.strength)
         self._later(fault.duration_ms, self._end_slowness, process)
         return True

@@ -261,7 +261,6 @@ class SimulatedTransport:
             if world.network_chance.random() < world.network.late_chance and (
                 wire.pairs[direction] not in world.blocked
             ):
-                world.counts["frames_late"] += 1
                 self._receive(event)
             return
         if (
@@ -271,7 +270,6 @@ class SimulatedTransport:
         ):
             wire.held[direction].append(event)
             world.held[wire] = None
-            world.counts["frames_held"] += 1
             return
         wire.in_transit[direction] -= 1
         self.inbox.append(event)

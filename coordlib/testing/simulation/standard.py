@@ -33,15 +33,10 @@ from coordlib.testing.simulation.threads import (
     start_thread,
 )
 
-__all__ = ["Standard", "active"]
+__all__ = ["Standard"]
 
 
 _active: Scheduler | None = None
-
-
-def active() -> Scheduler | None:
-    """Return the scheduler of the running simulation, if there is one."""
-    return _active
 
 
 def _host() -> Host | None:

@@ -77,7 +77,7 @@ class World(Network):
         try:
             return self.start_member(name, is_damaged=is_damaged, is_impostor=is_impostor)
         except CrashNow:
-            self.counts["crashes_at_start"] += 1
+            pass  # `start_member` has crashed the disk
         except CoordError as error:
             self.note_error(name, error)
         return None

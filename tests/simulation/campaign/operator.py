@@ -101,8 +101,7 @@ class Operator:
     def _new_disk(self, name: str) -> None:
         world = self._world
         world.disks[name] = SimulatedFileSystem()
-        if world.observer is not None:
-            world.observer.new_disk(name)
+        world.observer.new_disk(name)
 
     def _some_change(self, members: _MembersBase) -> OpGen[None]:
         world, chance, names = self._world, self._chance, list(self._newest.records)

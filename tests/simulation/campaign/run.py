@@ -40,7 +40,7 @@ from tests.simulation.campaign.operator import Operator
 from tests.simulation.campaign.plan import FORMING_MS, Plan, draw_plan
 from tests.simulation.campaign.report import FAULTS_MIN, LEADER_CHANGES_MIN, Report
 from tests.simulation.campaign.shards import ShardedRun
-from tests.simulation.campaign.workload import PromiseBroken, Workload
+from tests.simulation.campaign.workload import Workload
 from tests.simulation.checks import marks
 from tests.simulation.checks.invariants import Invariants
 from tests.simulation.checks.marks import Marks
@@ -83,8 +83,6 @@ def simulate(seed: int, plan: Plan | None = None, *, history: HistoryWriter | No
     except Violation as violation:
         violation.at_ms = run.world.now
         raise
-    except PromiseBroken as broken:
-        raise _violation(run, broken.check, str(broken)) from broken
     except InvariantViolation as broken:
         raise _violation(run, "invariant()", str(broken)) from broken
     except Exception as error:

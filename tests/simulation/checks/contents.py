@@ -30,8 +30,6 @@ Place = tuple[bytes, bytes]
 class Contents:
     """All maps of a cluster, at every revision."""
 
-    __slots__ = ("_maps", "_marks", "_owners", "_past", "_revisions", "revision")
-
     def __init__(self, marks: Marks) -> None:
         self._marks = marks
         self.revision = 0  # log index of the last applied command

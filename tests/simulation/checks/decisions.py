@@ -29,8 +29,6 @@ _TX_COMMANDS: Final = range(Transactions.decide.number, Transactions.skip.number
 class Decision:
     """The outcome of a transaction, and the entry that decided it."""
 
-    __slots__ = ("gtid", "index", "is_committed", "participants", "pending", "reason", "result")
-
     def __init__(
         self, gtid: bytes, is_committed: bool, reason: str, index: int, result: list[Any], participants: Any
     ) -> None:
@@ -54,10 +52,6 @@ class Decisions:
     Args:
         limits: The replicated limits.
     """
-
-    __slots__ = (
-        "_horizons", "_last", "_limits", "_marks", "_offset_ms", "_seen", "_skipped_ms", "all", "contents", "now_ms",
-    )  # fmt: skip
 
     def __init__(self, marks: Marks, limits: Limits) -> None:
         self._marks = marks

@@ -68,19 +68,6 @@ def parts_of(command: bytes) -> list[Any]:
 class LogModel:
     """Sessions, locks and id windows as the log defines them."""
 
-    __slots__ = (
-        "_ended",
-        "_marks",
-        "_replies",
-        "_sessions",
-        "_token",
-        "has_services_changed",
-        "locks",
-        "released_locks",
-        "services",
-        "windows",
-    )
-
     def __init__(self, marks: Marks, limits: Limits = Limits()) -> None:  # noqa: B008  # immutable
         self._marks = marks
         self._replies: dict[tuple[int, int], bytes] = {}
@@ -254,8 +241,6 @@ class LogModel:
 class _Lease:
     """The latest lease of a worker."""
 
-    __slots__ = ("begin", "is_returned", "is_skipped", "number", "offset", "until")
-
     def __init__(self, number: int, begin: int, until: int, offset: int) -> None:
         self.number = number
         self.begin = begin
@@ -270,17 +255,6 @@ class _Lease:
 
 class _Windows:
     """The time windows in which each worker may mint ids."""
-
-    __slots__ = (
-        "_floor_ms",
-        "_layouts",
-        "_leases",
-        "_limits",
-        "_number",
-        "date_offset_ms",
-        "elapsed_ms",
-        "set_back_ms",
-    )
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits

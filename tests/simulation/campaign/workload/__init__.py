@@ -20,6 +20,7 @@ from coordlib.testing.checkers import Verdict, check
 from coordlib.testing.history import HistoryWriter
 from coordlib.testing.simulation.choices import Stream
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
+from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
 from tests.simulation.campaign.workload.bank import Bank
 from tests.simulation.campaign.workload.batch_writes import BatchWrites
@@ -39,12 +40,13 @@ from tests.simulation.campaign.workload.operators import Operators
 from tests.simulation.campaign.workload.recipes import Recipes
 from tests.simulation.campaign.workload.registers import Registers
 from tests.simulation.campaign.workload.sequential_maps import SequentialMaps
-from tests.simulation.campaign.workload.site import Marks, PromiseBroken, Service, Site, Worker
+from tests.simulation.campaign.workload.site import Service, Site, Worker
 from tests.simulation.campaign.workload.sums import Sums
 from tests.simulation.campaign.workload.tickets import Tickets
 from tests.simulation.campaign.workload.watches import Watches
+from tests.simulation.checks.marks import Marks
 
-__all__ = ["SERVICES", "SOMETIMES", "Load", "Marks", "PromiseBroken", "Service", "Workload", "draw_load"]
+__all__ = ["SERVICES", "SOMETIMES", "Load", "Service", "Workload", "draw_load"]
 
 SERVICES: Final[tuple[type[Service], ...]] = (
     Registers, Locks, Counters, Inserts, BatchWrites, Tickets, Ids, Bank, MapTransactions, Sums, SequentialMaps, Watches,
@@ -136,10 +138,10 @@ STEPS_MAX: Final = 2_000_000
 """Limit of the history checker, in steps: a simulation must not depend on the speed of the machine."""
 
 
-def draw_load(stream: Stream, *, operations_per_second: int | None = None) -> Load:
+def draw_load(stream: Stream) -> Load:
     """Draw the load of one run; see `Load`."""
     services = [(service.name, service.weight) for service in SERVICES]
-    return _draw_load(stream, services, operations_per_second=operations_per_second)
+    return _draw_load(stream, services)
 
 
 class Workload:
@@ -241,11 +243,6 @@ class Workload:
     # -- state -------------------------------------------------------------------------------------------------------
 
     @property
-    def started(self) -> int:
-        """The number of API operations that have begun."""
-        return self._site.started
-
-    @property
     def operations(self) -> int:
         """The number of operations whose outcome is known."""
         return self._site.known
@@ -266,7 +263,7 @@ class Workload:
         Check promises that an event may have affected. Fast if there is nothing to check.
 
         Raises:
-            PromiseBroken: A promise does not hold.
+            Violation: A promise does not hold.
         """
         for service in self._checked:
             service.check()
@@ -281,7 +278,7 @@ class Workload:
 
         Raises:
             CoordError: The data could not be read in several attempts.
-            PromiseBroken: Impossible data was read, or a lock does not become free.
+            Violation: Impossible data was read, or a lock does not become free.
         """
         assert self._site.is_stopped, "call stop() before finish()"
         self._starts += 1
@@ -301,12 +298,12 @@ class Workload:
         Compare the final data and the history with the promises. Return the verdict of the history checker.
 
         Raises:
-            PromiseBroken: They differ, or the checker reached its limit.
+            Violation: They differ, or the checker reached its limit.
         """
         assert self._is_finished, "call finish() before judge()"
         for service in self._services:
             service.judge()
         verdict = check(self._site.history.operations, steps_max=STEPS_MAX)
         if verdict.result != "legal":
-            raise PromiseBroken("history", f"the history is {verdict.result}: {verdict.explanation}")
+            raise Violation("history", f"the history is {verdict.result}: {verdict.explanation}")
         return verdict

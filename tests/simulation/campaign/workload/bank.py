@@ -34,6 +34,8 @@ from coordlib.testing.simulation.choices import Stream
 from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.wire.messages import RequestKind
 from tests.simulation.campaign.workload.bank_process import (
+    MAP,
+    MAP_KEYS,
     VAULT_NAMES,
     VAULTS,
     BankProcess,
@@ -54,8 +56,6 @@ from tests.simulation.checks.decisions import Decision, Decisions
 
 __all__ = ["Bank"]
 
-MAP: Final = b"bank"
-ACCOUNTS: Final = tuple(b"m%d" % place for place in range(3))
 SKEW: Final = b"skew"
 PAIR: Final = (b"x", b"y")
 
@@ -84,33 +84,29 @@ class Bank(Service):
         self.transfers: dict[bytes, Transfer] = {}
         self.runs: dict[tuple[bytes, int], str] = {}  # call -> the process that ran it
         self._is_used = site.load.weights.get(self.name, 0) > 0
-        self._total_of_maps = BALANCE * len(ACCOUNTS)
+        self._total_of_maps = BALANCE * len(MAP_KEYS)
         self._broken: tuple[str, str] | None = None
         self._touched = {
-            key: [0, 0] for key in ACCOUNTS
+            key: [0, 0] for key in MAP_KEYS
         }  # numbers of acknowledged commits and of unknown outcomes
 
     # -- state -------------------------------------------------------------------------------------------------------
 
     @property
-    def decisions(self) -> Decisions | None:
-        observer = self.site.world.observer
-        return None if observer is None else observer.decisions
+    def decisions(self) -> Decisions:
+        decisions: Decisions = self.site.world.observer.decisions
+        return decisions
 
     def decision(self, gtid: bytes) -> Decision | None:
-        decisions = self.decisions
-        return None if decisions is None else decisions.all.get(gtid)
+        return self.decisions.all.get(gtid)
 
     def broken(self, check: str, message: str) -> NoReturn:
         """Report a violation. The caller may take it for an error of the store, so `check` raises it again."""
-        self._broken = self._broken or (check, f"{message} [seen at {self.now()} ms]")
+        self._broken = self._broken or (check, f"{message} [seen at {self.site.world.now} ms]")
         self.site.broken(check, message)
 
     def hit(self, mark: str) -> None:
         self.site.marks.hit(mark)
-
-    def now(self) -> int:
-        return self.site.world.now
 
     @property
     def has_pending(self) -> bool:
@@ -206,8 +202,6 @@ class Bank(Service):
     def ending(self, part: Part, commit: bool) -> None:
         """Check the outcome of a prepared part before it ends: it must agree with the decision."""
         transfer = self.transfers[part.gtid]
-        if self.decisions is None:
-            return  # this world has no observer of the log
         if commit:
             self.hit("tx_branch_committed")
             if not transfer.is_alone(part) and not self._is_committed(transfer):
@@ -217,13 +211,10 @@ class Bank(Service):
                 self.broken(
                     "forgotten", f"the log no longer waits for this branch, which has not ended: {part}"
                 )
-        else:
-            transfer.rolled_back = part
-            if self._is_committed(transfer):
-                self.broken(
-                    "atomic",
-                    f"rolled back, but the transaction is committed: {part}, {self.decision(part.gtid)}",
-                )
+        elif self._is_committed(transfer):
+            self.broken(
+                "atomic", f"rolled back, but the transaction is committed: {part}, {self.decision(part.gtid)}"
+            )
 
     def _is_committed(self, transfer: Transfer) -> bool:
         if transfer.decider is not None:
@@ -287,7 +278,7 @@ class Bank(Service):
 
     def _read_at_one_revision(self, bank_process: BankProcess, stream: Stream) -> None:
         """Read some values. One revision must have had all of them."""
-        places = stream.sample([(SKEW, key) for key in PAIR] + [(MAP, key) for key in ACCOUNTS], 3)
+        places = stream.sample([(SKEW, key) for key in PAIR] + [(MAP, key) for key in MAP_KEYS], 3)
         since = self.site.revision_min
 
         def look(task: Task) -> OpGen[dict[tuple[bytes, bytes], bytes | None]]:
@@ -300,10 +291,9 @@ class Bank(Service):
         def ended(task: Task) -> None:
             if isinstance(task.error, TransactionConflict):
                 self.hit("tx_conflict_at_a_read")
-            contents = self.site.contents
-            if task.outcome is Outcome.DONE and contents is not None:
+            if task.outcome is Outcome.DONE:
                 self.hit("tx_read_at_one_revision")
-                if not contents.were_together(task.result, since):
+                if not self.site.contents.were_together(task.result, since):
                     self.broken("one revision", f"{task}: no revision had these values")
 
         self.site.begin(bank_process.worker, self.name, f"look at {places}", look, ended)
@@ -312,8 +302,6 @@ class Bank(Service):
         if self._broken is not None:
             self.site.broken(*self._broken)
         contents = self.site.contents
-        if contents is None:
-            return
         pair = [decode(value) for key in PAIR if (value := contents.value(SKEW, key)) is not None]
         for vault in VAULT_NAMES:
             value = contents.value(VAULTS, vault)
@@ -330,11 +318,10 @@ class Bank(Service):
 
     @property
     def is_quiet(self) -> bool:
-        decisions = self.decisions
         return (
             all(book.is_quiet for book in self.books)
             and all(bank_process.is_quiet for bank_process in self.bank_processes.values())
-            and (decisions is None or not any(d.pending for d in decisions.all.values()))
+            and not self.has_pending
         )
 
     def describe(self) -> str:
@@ -347,15 +334,14 @@ class Bank(Service):
         return "; ".join(lines)
 
     def _pending(self) -> list[Decision]:
-        decisions = self.decisions
-        return [] if decisions is None else [d for d in decisions.all.values() if d.pending]
+        return [d for d in self.decisions.all.values() if d.pending]
 
     def read_back(self, worker: Worker, client: str) -> OpGen[None]:
         if not self._is_used:
             return
         deadline_ms = worker.process.clock() + 5000
         total = 0
-        for key in ACCOUNTS:
+        for key in MAP_KEYS:
             reply = yield Request(RequestKind.QUERY, Maps.get.encode(MAP, key), deadline_ms)
             (value,) = commands.decode_reply(reply)
             balance, touched = (BALANCE, 0) if value is None else decode(value)
@@ -378,6 +364,6 @@ class Bank(Service):
             if part.is_by_hand and self._is_committed(self.transfers[part.gtid])
         )
         total = self._total_of_maps + by_hand + sum(book.total for book in self.books)
-        expected = BALANCE * (len(ACCOUNTS) + sum(len(book.accounts) for book in self.books))
+        expected = BALANCE * (len(MAP_KEYS) + sum(len(book.accounts) for book in self.books))
         if total != expected:
             self.broken("bank", f"the total is {total}, but {expected} was paid in")

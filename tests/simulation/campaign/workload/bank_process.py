@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from coordlib.api.core.write_buffer import WriteBuffer
 from coordlib.api.locks.grants import Grant
@@ -48,10 +48,9 @@ from coordlib.txn.service import (
 from coordlib.txn.service_branches import BranchState, ServiceBranch, ServiceBranches
 from coordlib.txn.transaction import State, StateChange, Transaction
 from coordlib.wire.messages import CallStatus, RequestKind
-from tests.simulation.campaign.workload.site import Site, Task, Worker
+from tests.simulation.campaign.workload.site import Task, Worker
 from tests.simulation.campaign.workload.stores import (
     BALANCE,
-    Book,
     Connection,
     LastBook,
     LastConnection,
@@ -60,9 +59,11 @@ from tests.simulation.campaign.workload.stores import (
     LedgerHandler,
     Part,
 )
-from tests.simulation.checks.decisions import Decision, Decisions
 
-__all__ = ["VAULTS", "VAULT_NAMES", "BankProcess", "Leg", "Settings", "Transfer"]
+if TYPE_CHECKING:
+    from tests.simulation.campaign.workload.bank import Bank
+
+__all__ = ["MAP", "MAP_KEYS", "VAULTS", "VAULT_NAMES", "BankProcess", "Leg", "Settings", "Transfer"]
 
 MAP: Final = b"bank"
 MAP_KEYS: Final = tuple(b"m%d" % place for place in range(3))
@@ -116,20 +117,6 @@ class Leg(NamedTuple):
 class Transfer:
     """A transaction, with the facts that the checks need."""
 
-    __slots__ = (
-        "decider",
-        "grant",
-        "gtid",
-        "is_releasing",
-        "keys",
-        "parts",
-        "plan",
-        "result",
-        "rolled_back",
-        "waits",
-        "who",
-    )
-
     def __init__(self, plan: tuple[Leg, ...], who: str, waits: bool) -> None:
         self.plan = plan
         self.who = who
@@ -141,7 +128,6 @@ class Transfer:
         self.grant: Grant | None = None  # of the lock of the vault that it changes
         self.is_releasing = False  # whether its decision releases the lock
         self.result: bool | None = None  # whether the initiator got "committed"; None: unknown
-        self.rolled_back: Part | None = None
 
     def is_alone(self, part: Part) -> bool:
         """Whether the transaction changes nothing but this part."""
@@ -150,28 +136,6 @@ class Transfer:
             and self.grant is None
             and not any(other is not part and any(other.changes.values()) for other in self.parts)
         )
-
-
-class Bank(Protocol):
-    """The bank, as its processes see it."""
-
-    site: Site
-    settings: Settings
-    databases: list[Book]
-    bank_processes: dict[Worker, BankProcess]
-    transfers: dict[bytes, Transfer]
-    runs: dict[tuple[bytes, int], str]
-    operators: Stream
-    skip_share: float
-    vault_share: float
-
-    @property
-    def decisions(self) -> Decisions | None: ...
-    @property
-    def has_pending(self) -> bool: ...
-    def decision(self, gtid: bytes) -> Decision | None: ...
-    def broken(self, check: str, message: str) -> NoReturn: ...
-    def hit(self, mark: str) -> None: ...
 
 
 class BankProcess:
@@ -460,7 +424,7 @@ class BankProcess:
 
     def _end_by_hand(self, connection: Connection) -> None:
         share = self.settings.by_hand_share
-        if share and not self.bank.site.is_stopped and self.bank.decisions is not None:
+        if share and not self.bank.site.is_stopped:
             for part in list(connection.book.prepared.values()):
                 if self.stream.random() < share:
                     connection.book.end_by_hand(part)
@@ -594,11 +558,6 @@ class BankProcess:
             raise NoQuorum("this process has no session")
         gtid = self._minter.mint(max(now_ms, horizon_ms), self.session)
         return Transaction(gtid, self.node, self._node_tag, now_ms + timeout_ms, self.clock() + timeout_ms)
-
-    @property
-    def deadline_ms(self) -> int:
-        """The deadline of a request that begins now."""
-        return self.clock() + self.request_timeout_ms
 
     def state_only_gen(self, change: StateChange) -> OpGen[None]:
         tx = yield from self._begin_gen(3000)

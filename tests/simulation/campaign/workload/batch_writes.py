@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
 from coordlib.api.maps.map import KeyRange
 from coordlib.ops.request import OpGen
@@ -11,8 +11,6 @@ from tests.simulation.campaign.workload.keys import Keys
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 
 __all__ = ["BatchWrites"]
-
-FIRST: Final = "k0"
 
 
 class BatchWrites(Service):

@@ -136,7 +136,6 @@ class Consumers:
             if self._after < position <= up_to
             and position not in self._handled
             and partition_of(stream) == partition
-            and contents is not None
             and contents.value(*parked.place(str(position))) is None
         ]
 
@@ -165,8 +164,6 @@ class Consumers:
 
     def _check_claims(self, group: _ConsumerGroup, partition: str) -> None:
         site, contents, place = self._site, self._site.contents, group._prefix.place
-        if contents is None:
-            return
         for (_, old), (revision, new) in pairwise(contents.changes_of(place(partition))):
             before, after = Claim.of(old), Claim.of(new)
             present = {

@@ -14,8 +14,6 @@ MAP: Final = "counters"
 
 
 class _Counter:
-    __slots__ = ("acknowledged", "by", "floor", "name", "unknown")
-
     def __init__(self, name: str) -> None:
         self.name = name
         self.acknowledged = 0
@@ -25,8 +23,6 @@ class _Counter:
 
 
 class _Attempt:
-    __slots__ = ("base", "floor", "is_sent")
-
     def __init__(self, floor: int) -> None:
         self.floor = floor
         self.base = 0

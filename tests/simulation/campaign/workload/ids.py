@@ -61,8 +61,6 @@ CLOCK_STEPS_MS: Final = (-3_600_000, -5000, -800, -50, 50, 800, 5000, 3_600_000)
 class _Window:
     """A window, as its holder knows it."""
 
-    __slots__ = ("begin", "extended_at", "handle", "is_given_back", "number", "until", "worker")
-
     def __init__(self, handle: Handle | None, worker: int, number: int, begin: int, until: int) -> None:
         self.handle = handle
         self.worker = worker
@@ -79,8 +77,6 @@ class _Window:
 
 class _UsedTicks:
     """The used ticks of one worker, as ordered ranges without overlaps."""
-
-    __slots__ = ("ends", "starts", "who")
 
     def __init__(self) -> None:
         self.starts: list[int] = []
@@ -107,8 +103,6 @@ class _UsedTicks:
 class Name:
     """A generator with its layout, and all ids and windows so far."""
 
-    __slots__ = ("is_steady", "layout", "name", "runs", "stretch_ms", "window_ms", "windows")
-
     def __init__(self, name: str, layout: Layout, window_ms: int, *, is_steady: bool = True) -> None:
         self.name = name
         self.layout = layout
@@ -134,18 +128,6 @@ class Name:
 class Handle:
     """The handle of one process for a generator."""
 
-    __slots__ = (
-        "generator",
-        "ids",
-        "is_closed",
-        "kept",
-        "last",
-        "shift_ms",
-        "was_paused",
-        "window",
-        "worker",
-    )
-
     def __init__(self, worker: Worker, generator: Name) -> None:
         self.worker = worker
         self.generator = generator
@@ -165,8 +147,6 @@ class Handle:
 
 
 class _Series:
-    __slots__ = ("block", "gap_ms", "handle", "left")
-
     def __init__(self, handle: Handle, left: int, gap_ms: int, block: int) -> None:
         self.handle = handle
         self.left = left
@@ -239,7 +219,7 @@ class Ids(Service):
                 self._step_clock(handle, stream)
             block = 0 if stream.random() < 0.6 else stream.choice((1, 7, 100, 700, 5000))
             block = min(block, handle.ids._minter.block_max)
-            self._count_operation(worker)
+            worker.credit -= 1  # it has no task, but counts for the load
             self.site.known += 1
             series = _Series(handle, stream.randint(1, SERIES_MAX), stream.choice((0, 20, 100, 400)), block)
             self._continue(series, stream)
@@ -265,11 +245,6 @@ class Ids(Service):
         handle.shift_ms += step_ms
         if step_ms < 0 and handle.window is not None:
             self.site.marks.hit("id_clock_stepped_back")
-
-    def _count_operation(self, worker: Worker) -> None:
-        """Count an operation without a task, so that the load stays the same."""
-        self.site.started += 1
-        worker.credit -= 1
 
     # -- minting -----------------------------------------------------------------------------------------------------
 
@@ -402,7 +377,7 @@ class Ids(Service):
                 if args[0] == IdWindows.return_.number:
                     self._record_return(handle, args)
                 elif args[0] in (IdWindows.lease.number, IdWindows.renew.number):
-                    self._count_operation(handle.worker)
+                    handle.worker.credit -= 1
                     window_ms = args[3 if args[0] == IdWindows.lease.number else 4]
                     handle.generator.stretch_ms = max(handle.generator.stretch_ms, window_ms)
                 try:
@@ -611,8 +586,7 @@ class Ids(Service):
     def read_back(self, worker: Worker, client: str) -> OpGen[None]:
         """Check the generator with few workers: after all windows have ended, all workers are free, and there are no more."""
         generator = self._generators[1]
-        observer = self.site.world.observer
-        set_back_ms = 0 if observer is None else observer.date_set_back_ms  # leases last so much longer
+        set_back_ms = self.site.world.observer.date_set_back_ms  # leases last so much longer
         if not generator.windows or max(generator.stretch_ms, set_back_ms) > 5000:
             return  # the wait would be too long
         layout = generator.layout

@@ -18,8 +18,6 @@ CONCURRENT_MAX: Final = 9  # an operation with an unknown outcome is concurrent 
 class Key:
     """A name in use, with data to choose interesting operations."""
 
-    __slots__ = ("began", "name", "open", "since_ms", "unknown", "values")
-
     def __init__(self, name: str, since_ms: int) -> None:
         self.name = name
         self.since_ms = since_ms

@@ -1,4 +1,4 @@
-"""The load of the applications: drawn once for each seed, and written as JSON with the rest of its plan."""
+"""The load of the applications: drawn once for each seed."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["Load", "draw_load"]
 @dataclass(frozen=True, kw_only=True)
 class Load:
     """
-    The load of all applications in a run. It survives a conversion to JSON and back.
+    The load of all applications in a run.
 
     Args:
         operations_per_second: API operations begun in a simulated second, in all processes together. There are fewer only
@@ -54,29 +54,23 @@ class Load:
 PADDED_SIZE_BYTES: Final = 45_000  # eight of them are more than the 256 KiB of a page
 
 
-def draw_load(
-    stream: Stream,
-    services: Sequence[tuple[str, float]],
-    *,
-    operations_per_second: int | None = None,
-) -> Load:
+def draw_load(stream: Stream, services: Sequence[tuple[str, float]]) -> Load:
     """
     Draw the load of one run.
 
     Args:
         services: Name and usual weight of each. The first one is always used, the others in most runs.
-        operations_per_second: Fixed rate; default: drawn from 5 to 50.
     """
-    drawn_rate = stream.choice((5, 6, 8, 12, 20, 30, 50))
+    rate = stream.choice((5, 6, 8, 12, 20, 30, 50))
     weights = {}
     for place, (name, weight) in enumerate(services):
         factor = stream.choice((0.0, 0.5, 1.0, 1.0, 1.0, 2.0, 4.0))
         weights[name] = weight * (factor or (0.0 if place else 1.0))
     is_padded = stream.random() < 0.06
-    if is_padded and "batch_writes" in weights:
+    if is_padded:
         weights["batch_writes"] /= 10
     return Load(
-        operations_per_second=operations_per_second or drawn_rate,
+        operations_per_second=rate,
         outstanding_max=stream.choice((4, 8, 16)),
         weights=weights,
         keys=stream.choice((1, 2, 4, 12)),

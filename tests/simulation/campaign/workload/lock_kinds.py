@@ -160,7 +160,7 @@ class LockKinds(Service):
             site.broken("lock tokens", f"{stay} got {lock.name}, but {floor} was given before it asked")
         for name in lock._names:
             self._tokens[name] = max(self._tokens[name], grant.token)
-            if lock._terms.permits == 1 and site.contents is not None and site.are_clocks_bounded:
+            if lock._terms.permits == 1 and site.are_clocks_bounded:
                 self._seen[name][grant.token] = site.contents.revision
             stays = self._stays[name] = [each for each in (*self._stays[name], stay) if each.is_relied_on]
             counted = [each for each in stays if each.grant is not lock._base]

@@ -35,19 +35,6 @@ PAUSED_MS: Final = 50
 class Hold:
     """A grant that an application holds."""
 
-    __slots__ = (
-        "client",
-        "grant",
-        "is_released",
-        "lock",
-        "until_ms",
-        "uses",
-        "was_lost",
-        "was_paused",
-        "was_suspended",
-        "worker",
-    )
-
     def __init__(self, worker: Worker, client: str, lock: _LockBase, grant: Grant, uses: int) -> None:
         self.worker = worker
         self.client = client
@@ -109,14 +96,11 @@ class Locks(Service):
         else:
             self._acquire(worker, stream, key)
 
-    def _handle(self, worker: Worker, name: str, ttl: float | None = None) -> _LockBase:
-        return _LockBase(worker.process, name, ttl=ttl)
-
     def _acquire(self, worker: Worker, stream: Stream, key: Key) -> None:
         site, name = self.site, key.name
         share = site.load.share_ttls
         ttl = stream.choice((0.1, 0.5, 3.0)) if share and stream.random() < share else None
-        lock = self._handle(worker, name, ttl)
+        lock = _LockBase(worker.process, name, ttl=ttl)
         timeout = stream.choice((0, 0, 0.05, 0.3, 2.0, 2.0, 8.0, None))
         client = worker.take_client()
         worker.outstanding += 1
@@ -424,7 +408,7 @@ class Locks(Service):
             if info.token not in self._tokens and info.token <= floor:
                 site.marks.hit("lock_held_by_an_unknown_acquire")
 
-        site.begin(worker, self.name, f"info of {name}", self._handle(worker, name)._info_gen(), ended)
+        site.begin(worker, self.name, f"info of {name}", _LockBase(worker.process, name)._info_gen(), ended)
 
     def _read_guarded(self, worker: Worker, stream: Stream, key: Key) -> None:
         name = key.name
@@ -473,7 +457,7 @@ class Locks(Service):
         """Check that the lock becomes free: nobody holds it, and the sessions of ended processes expire."""
         site, history = self.site, self.site.history
         limit_ms = 2 * max(timing.session_ttl_ms for timing in site.world.timings) + 5000
-        lock = self._handle(worker, name)
+        lock = _LockBase(worker.process, name)
         floor = self._token
         acquire = history.invoke(client, "acquire", name, {"owner": client, "ttl_ns": None}, site.time_ns())
         try:

@@ -65,8 +65,7 @@ class MapHistory(Service):
 
     def _past(self, key: str) -> list[tuple[int, Any]]:
         """All changes of a key, as the model of the cluster knows them."""
-        contents = self.site.contents
-        return [] if contents is None else contents.changes_of((encode_name(MAP, "map"), encode_key(key)))
+        return self.site.contents.changes_of((encode_name(MAP, "map"), encode_key(key)))
 
     def _read_past(self, worker: Worker, stream: Stream) -> None:
         revision = stream.choice(self._revisions[-50:])
@@ -82,7 +81,7 @@ class MapHistory(Service):
         def ended(task: Task) -> None:
             if isinstance(task.error, RevisionCompacted):
                 self.site.marks.hit("archive_compacted")
-            if task.outcome is not Outcome.DONE or self.site.contents is None:
+            if task.outcome is not Outcome.DONE:
                 return
             for key in keys:
                 value = task.result.get(key)
@@ -96,7 +95,7 @@ class MapHistory(Service):
         key, floor = stream.choice(KEYS), self.site.revision_min
 
         def ended(task: Task) -> None:
-            if task.outcome is not Outcome.DONE or self.site.contents is None:
+            if task.outcome is not Outcome.DONE:
                 return
             found = [
                 (version.revision, None if version.value is ABSENT else encode_value(version.value))

@@ -255,13 +255,12 @@ class MapTransactions(Service):
         Check what one transaction read of all maps.
 
         Raises:
-            PromiseBroken: An item is missing or there twice, or the maps never were like this.
+            Violation: An item is missing or there twice, or the maps never were like this.
         """
         counts = {item: sum(found[s.place(item)] is not None for s in self._maps) for item in self._items}
         if set(counts.values()) not in ({0}, {1}):
             self.site.broken("map_transactions", f"{who} saw each item so many times: {counts}")
-        contents = self.site.contents
-        if contents is not None and not contents.were_together(found, since):
+        if not self.site.contents.were_together(found, since):
             self.site.broken("map_transactions", f"{who}: no revision since {since} had these maps")
 
     def _glance(self, worker: Worker, stream: Stream) -> None:
@@ -271,7 +270,7 @@ class MapTransactions(Service):
 
         def ended(task: Task) -> None:
             contents = self.site.contents
-            if task.outcome is not Outcome.DONE or contents is None:
+            if task.outcome is not Outcome.DONE:
                 return
             if is_count:
                 places = [item_map.place(item) for item in ITEMS]
@@ -288,11 +287,10 @@ class MapTransactions(Service):
 
     def check(self) -> None:
         contents = self.site.contents
-        if contents is not None:
-            for item in self._items:
-                there = [s.name for s in self._maps if contents.value(*s.place(item)) is not None]
-                if len(there) > 1:
-                    self.site.broken("map_transactions", f"{item!r} is in {' and '.join(there)}")
+        for item in self._items:
+            there = [s.name for s in self._maps if contents.value(*s.place(item)) is not None]
+            if len(there) > 1:
+                self.site.broken("map_transactions", f"{item!r} is in {' and '.join(there)}")
 
     # -- the end
 

@@ -111,7 +111,7 @@ class Recipes(Service):
     def _check_failed_joins(self) -> None:
         contents = self.site.contents
         for place, task in self._failed_joins.items():
-            if contents and contents.value(*place) and all(request.reply for request in task.detached):
+            if contents.value(*place) and all(request.reply for request in task.detached):
                 self.site.broken("presence", f"{task} has failed, but its member is in the group")
 
     def _election_gen(self, worker: Worker, stream: Stream) -> OpGen[None]:
@@ -189,8 +189,6 @@ class Recipes(Service):
         if self._wrong:
             self.site.broken("presence", self._wrong)
         contents = self.site.contents
-        if contents is None:
-            return
         announced = contents.changes_of(self._election.place("leader"))
         tokens = [decode_value(value)[1] for _, value in announced if value is not None]
         if any(later < earlier for earlier, later in pairwise(tokens)):

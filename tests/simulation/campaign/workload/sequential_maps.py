@@ -65,7 +65,7 @@ class SequentialMaps(Service):
 
     def check(self) -> None:
         contents = self.site.contents
-        if contents is not None and contents.revision > (self._revisions[-1] if self._revisions else 0):
+        if contents.revision > (self._revisions[-1] if self._revisions else 0):
             self._times_ms.append(self.site.world.now)
             self._revisions.append(contents.revision)
 
@@ -130,8 +130,6 @@ class SequentialMaps(Service):
 
     def _saw(self, reader: _Reader, floor: int, found: dict[Place, Any], what: str) -> None:
         site, contents = self.site, self.site.contents
-        if contents is None:
-            return
         encoded = {
             place: None if value is None else reader.maps[0]._encode(value) for place, value in found.items()
         }

@@ -36,8 +36,9 @@ from coordlib.txn.branches import Vote
 from tests.simulation.campaign.workload import STEPS_MAX
 from tests.simulation.campaign.workload.expiring_keys import TTLS_MS
 from tests.simulation.campaign.workload.load import Load
-from tests.simulation.campaign.workload.site import Marks, Site
+from tests.simulation.campaign.workload.site import Site
 from tests.simulation.campaign.workload.stores import Book, BookBranch, Connection, LastBook, Part
+from tests.simulation.checks.marks import Marks
 from tests.simulation.checks.ttls import Ttls
 
 __all__ = ["Shop"]
@@ -117,9 +118,6 @@ class Shop:
 
     def hit(self, mark: str) -> None:
         self._site.marks.hit(f"shards_{mark}")
-
-    def now(self) -> int:
-        return self._site.world.now
 
     def ending(self, part: Part, commit: bool) -> None:
         """`judge` compares all outcomes at the end."""

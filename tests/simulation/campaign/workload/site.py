@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from asyncio import CancelledError
 from collections.abc import Callable, Generator
-from typing import Any, Final, NoReturn, Protocol
+from typing import Any, Final, NoReturn
 
 from coordlib.api.core.base import Node
 from coordlib.api.maps.map import _MapBase
@@ -17,28 +17,13 @@ from coordlib.ops.request import OpGen, Request
 from coordlib.testing.history import HistoryWriter
 from coordlib.testing.simulation.choices import Stream
 from coordlib.testing.simulation.processes import ClientProcess, ImpatientNode, MemberProcess, Operation
+from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
 from tests.simulation.campaign.workload.load import Load
 from tests.simulation.checks.contents import Contents
+from tests.simulation.checks.marks import Marks
 
-__all__ = ["Marks", "Outcome", "PromiseBroken", "Service", "Site", "Task", "Worker", "Write"]
-
-
-class PromiseBroken(AssertionError):
-    """A promise to an application does not hold. The message has the facts, and `check` names the promise."""
-
-    def __init__(self, check: str, message: str) -> None:
-        super().__init__(message)
-        self.check = check
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self.check, str(self))
-
-
-class Marks(Protocol):
-    """Counts the situations that a campaign must reach."""
-
-    def hit(self, name: str) -> None: ...
+__all__ = ["Outcome", "Service", "Site", "Task", "Worker", "Write"]
 
 
 class Outcome:
@@ -53,8 +38,6 @@ class Outcome:
 class Write:
     """An attempt to write a value. Each value is unique."""
 
-    __slots__ = ("is_seen", "key", "outcome", "revision", "who")
-
     def __init__(self, key: str, who: str) -> None:
         self.key = key
         self.who = who
@@ -65,21 +48,6 @@ class Write:
 
 class Worker:
     """The application in one process."""
-
-    __slots__ = (
-        "_idle",
-        "_names",
-        "_start_number",
-        "_streams",
-        "arrivals",
-        "credit",
-        "is_ended",
-        "name",
-        "next_ms",
-        "outstanding",
-        "process",
-        "tasks",
-    )
 
     def __init__(self, site: Site, process: ClientProcess, start_number: int) -> None:
         self.process = process
@@ -118,24 +86,6 @@ class Task:
 
     At the end, `outcome` has the conclusion, and `result` or `error` the details.
     """
-
-    __slots__ = (
-        "began_ns",
-        "client",
-        "cost",
-        "detached",
-        "ended",
-        "error",
-        "operation",
-        "outcome",
-        "result",
-        "service",
-        "site",
-        "steps",
-        "token",
-        "what",
-        "worker",
-    )
 
     def __init__(
         self, site: Site, worker: Worker, service: str, what: str, client: str, cost: int = 1
@@ -238,7 +188,6 @@ class Site:
         self.workers: dict[ClientProcess, Worker] = {}
         self.writes: dict[int, Write] = {}
         self.is_stopped = False
-        self.started = 0
         self.known = 0
         self.open_tasks = 0
         self._last_value = 0
@@ -252,19 +201,18 @@ class Site:
         return self._time_ns
 
     def broken(self, check: str, message: str) -> NoReturn:
-        raise PromiseBroken(check, f"{message} [at {self.world.now} ms]")
+        raise Violation(check, f"{message} [at {self.world.now} ms]")
 
     @property
-    def contents(self) -> Contents | None:
-        """The model of the maps, or None in a world without observers."""
-        observer = self.world.observer
-        return None if observer is None else observer.decisions.contents
+    def contents(self) -> Contents:
+        """The model of the maps."""
+        contents: Contents = self.world.observer.decisions.contents
+        return contents
 
     @property
     def revision_min(self) -> int:
         """The lowest revision that a linearizable read may return now."""
-        contents = self.contents
-        return contents.revision if contents is not None and self.are_reads_current else 0
+        return self.contents.revision if self.are_reads_current else 0
 
     def map(self, name: str, worker: Worker, stream: Stream | None = None) -> _MapBase:
         """Return a handle of a map. With a stream, it sometimes has a short timeout."""
@@ -287,7 +235,7 @@ class Site:
         Check a value that was read.
 
         Raises:
-            PromiseBroken: Nobody wrote it to this key, or its writer got a definite error.
+            Violation: Nobody wrote it to this key, or its writer got a definite error.
         """
         write = self.writes.get(value) if type(value) is int else None
         if write is None:
@@ -310,7 +258,7 @@ class Site:
         Record the outcome of a write.
 
         Raises:
-            PromiseBroken: The write has definitely failed, but its value was read.
+            Violation: The write has definitely failed, but its value was read.
         """
         write = self.writes[value]
         write.outcome = outcome
@@ -360,7 +308,6 @@ class Site:
         worker.outstanding += is_counted
         worker.credit -= cost
         worker.tasks[task] = None
-        self.started += cost
         self.open_tasks += 1
         task.start(task.watched(generator(task)) if callable(generator) else generator)
         self._cancel_some(task)
@@ -460,5 +407,5 @@ class Service:
         Compare the final data with the promises.
 
         Raises:
-            PromiseBroken: They differ.
+            Violation: They differ.
         """

@@ -51,8 +51,6 @@ class Judge(Protocol):
 
     def hit(self, mark: str) -> None: ...
 
-    def now(self) -> int: ...
-
     def ending(self, part: Part, commit: bool) -> None:
         """Called before a prepared part ends."""
 
@@ -63,8 +61,6 @@ class Judge(Protocol):
 class Part:
     """The work of one transaction in one book."""
 
-    __slots__ = ("book", "bqual", "changes", "gtid", "is_by_hand", "prepared_ms", "state", "was_prepared")
-
     def __init__(self, book: Book, gtid: bytes, bqual: bytes) -> None:
         self.book = book
         self.gtid = gtid
@@ -73,7 +69,6 @@ class Part:
         self.state = State.ACTIVE
         self.was_prepared = False
         self.is_by_hand = False  # ended by an administrator, against the decision or not
-        self.prepared_ms = 0
 
     def __str__(self) -> str:
         return (
@@ -131,7 +126,6 @@ class Book:
         part.changes = changes
         part.state = State.PREPARED
         part.was_prepared = True
-        part.prepared_ms = self.judge.now()
         self.parts[key] = self.prepared[key] = part
         return Vote.YES
 
@@ -331,9 +325,6 @@ class LastConnection(Connection):
         self.book.judge.ending_of_marker(self.book, gtid)
         self.ask(lambda: self.book.forget(gtid))
 
-    def last(self, gtid: bytes, bqual: bytes) -> LastPart:
-        return LastPart(self.book, self, gtid, bqual)
-
 
 class FailingJournal(MemoryJournal):
     """
@@ -404,7 +395,7 @@ class LedgerHandler:
                 raise BranchFailed(f"{account} would be overdrawn")
         id = work.gtid + work.bqual
         self._reserved[id] = work.changes = changes
-        work.state, work.was_prepared, work.prepared_ms = State.PREPARED, True, self.ledger.judge.now()
+        work.state, work.was_prepared = State.PREPARED, True
         self.ledger.parts[work.gtid, work.bqual] = work
         return encode((id, changes))
 

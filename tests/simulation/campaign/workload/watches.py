@@ -89,8 +89,6 @@ class Watches(Service):
             site.marks.hit("watch_moved")
         if feed.since < seen:
             site.broken("watches", f"a watch in {worker.name} fell from revision {seen} to {feed.since}")
-        if site.contents is None:
-            return feed.since
         found: list[Any] = [
             (revision, key, *[None if record is None else record[VALUE_AT:] for record in records])
             for _, revision, _, key, *records in rows
