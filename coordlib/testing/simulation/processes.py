@@ -605,7 +605,7 @@ class MemberProcess(SimulatedProcess, MemberDriver):
             replica=self.replica,
             saved_maps=self._load_maps(),
             random_bytes=chance.randbytes,
-            random_ticks=chance.randint,
+            random_ticks=self._draw_election_timeout,
             watch_process=self._processes.watch,
             now=self.clock(),
             reads_by_lease=self.reads_by_lease,
@@ -630,6 +630,9 @@ class MemberProcess(SimulatedProcess, MemberDriver):
         self._processes: Any = _ProcessWatcher(world, name)
         self._next_watch_ms = 0
         self._log_lines = deque()
+
+    def _draw_election_timeout(self, low: int, high: int) -> int:
+        return self.chance.randint(low, high)
 
     @property
     def application(self) -> ClientProcess:

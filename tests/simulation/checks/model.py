@@ -40,10 +40,12 @@ class Observed(Protocol):
     is_up: bool
     turn_clock_ms: int
     events: list[LogEvent]
-    fs: SimulatedFileSystem
     _kernel: Any
 
     def clock(self) -> int: ...
+    @property
+    def fs(self) -> SimulatedFileSystem: ...
+
     @property
     def raft(self) -> Any: ...
     @property

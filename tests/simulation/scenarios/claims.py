@@ -283,15 +283,11 @@ class Claims:
     def claim_count(self, name: str, counter: str, *number: str) -> None:
         process = self.actor(name)
         part, _, key = counter.partition(".")
-        kernel = process._kernel
         tables: dict[str, Any] = {
             "raft": lambda: self._raft(name).counters,
             "wire": lambda: process._links.counters,
-            "node": lambda: kernel.counters,
             "service": lambda: self.member(name).service.counters,
             "session": lambda: process.client.kernel.session.counters,
-            "machine": lambda: self.member(name).machine.counters,
-            "disk": lambda: self.member(name).fs.counts,
         }
         self._compare(f"{counter} of {name}", number, tables[part]().get(key, 0))
 

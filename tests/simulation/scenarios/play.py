@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import re
 from collections.abc import Callable
+from copy import copy
 from dataclasses import replace
 from typing import Any, Final
 
@@ -268,10 +269,10 @@ class Play(Claims):
         self._replace_disk(words[1], one)
 
     def _copy_of(self, name: str) -> StageDisk:
-        copy = self.stage.disks[name].clone()
-        copy.__class__ = StageDisk  # its own attributes have defaults in the class
-        assert isinstance(copy, StageDisk)
-        return copy
+        disk = self.stage.disks[name].clone()
+        disk.__class__ = StageDisk  # its own attributes have defaults in the class
+        assert isinstance(disk, StageDisk)
+        return disk
 
     def _replace_disk(self, name: str, disk: StageDisk) -> None:
         process = self.stage.processes.get(name)
@@ -313,7 +314,8 @@ class Play(Claims):
 
     def do_fill(self, words: list[str], options: dict[str, str]) -> None:
         """`fill n1`: its disk is full."""
-        self.stage.fail_disk(words[0], "full", is_sticky=True)
+        disk = self.stage.disks[words[0]]
+        disk.capacity = disk.used()
 
     def do_mend(self, words: list[str], options: dict[str, str]) -> None:
         self.stage.disks[words[0]].heal()
@@ -342,9 +344,7 @@ class Play(Claims):
 
     def do_duplicate(self, words: list[str], options: dict[str, str]) -> None:
         for envelope in self.select(words, options):
-            self.stage.in_transit.append(
-                Envelope(envelope.sender, envelope.to, envelope.kind, envelope.message, envelope.event)
-            )
+            self.stage.in_transit.append(copy(envelope))
 
     def do_keep(self, words: list[str], options: dict[str, str], name: str) -> None:
         """`keep FROM TO KIND as x`: remove messages from the network and store them for `replay x`."""
@@ -361,9 +361,7 @@ class Play(Claims):
         for envelope in self._stored_messages[words[0]]:
             if not envelope.to.process.is_up:
                 raise ScenarioError(f"its receiver has ended: {envelope}")
-            self.stage.deliver(
-                [Envelope(envelope.sender, envelope.to, envelope.kind, envelope.message, envelope.event)]
-            )
+            self.stage.deliver([copy(envelope)])
 
     def do_garble(self, words: list[str], options: dict[str, str]) -> None:
         """Flip a bit in each message."""
@@ -422,9 +420,9 @@ class Play(Claims):
         """Close and reopen the connections between two processes. Messages in transit may still arrive."""
         one, other = (self._up(name) for name in words[:2])
         for here, there in ((one, other), (other, one)):
-            for wire in list(here.transport.wires.values()):  # type: ignore[attr-defined]  # a StageTransport
+            for wire in list(here.transport.wires.values()):
                 if wire.listener is there.transport:
-                    here.transport.lose(wire)  # type: ignore[attr-defined]  # the same
+                    here.transport.lose(wire)
 
     # -- time
 
@@ -655,7 +653,7 @@ class Play(Claims):
             entries_retained=int(options.get("retain", 0)),
         )
         while process.is_up and count() == before:
-            process._turn_once(0)
+            process._turn_once()
         group.tuning = log.tuning = usual
         process.turn()
 

@@ -9,7 +9,6 @@ connected to this member alone, and their messages arrive at once. So the scenar
 
 from __future__ import annotations
 
-import errno
 import logging
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
@@ -20,10 +19,7 @@ from coordlib.config import Timing, Tuning
 from coordlib.errors import CoordError
 from coordlib.node.client.kernel import ClientKernel
 from coordlib.node.common.links import Links
-from coordlib.node.member.disk import DiskAgent
-from coordlib.node.member.kernel import MemberKernel
-from coordlib.storage.base import Persist
-from coordlib.storage.segments import SegmentStorage
+from coordlib.storage.base import DiskIdentity
 from coordlib.testing.disk import CrashNow, PendingChange, SimulatedFileSystem
 from coordlib.testing.simulation.network import Network
 from coordlib.testing.simulation.plain import CLUSTER
@@ -33,12 +29,13 @@ from coordlib.wire.channel import ChannelIdentity
 from coordlib.wire.keys import ClusterKeys, generate_secret
 from tests.simulation.checks.invariants import Invariants
 from tests.simulation.checks.marks import Marks
+from tests.simulation.checks.model import Observed
 from tests.simulation.scenarios.wires import (
     AUTOMATIC,
     Envelope,
     MessageList,
     PlainLinks,
-    SealedLinks,
+    StageLinks,
     StageTransport,
 )
 
@@ -50,13 +47,11 @@ STEP_MS_MAX: Final = 10
 ELECTION_TIMEOUTS_MS: Final = (320, 360, 400, 440, 480, 520, 560)
 _WALL_MS: Final = 1_700_000_000_000
 _OPERATIONS: Final = {
-    "write": ("pwrite",),
-    "fsync": ("datasync",),
-    "rename": ("rename",),
-    "unlink": ("unlink",),
-    "create": ("create",),
-    "directory-sync": ("sync_directory",),
+    "write": "pwrite",
+    "fsync": "datasync",
+    "directory-sync": "sync_directory",
 }
+"""The operations of a disk that have another name in scenarios."""
 FORBIDDEN_COUNTERS: Final = (
     "conflicts_with_committed",
     "two_leaders",
@@ -81,6 +76,7 @@ class StageDisk(SimulatedFileSystem):
     is_stopping = False
 
     def stop_at(self, when: str, operation: str) -> None:
+        operation = _OPERATIONS.get(operation, operation)
         self._stop_before = operation if when == "before" else ""
         self._stop_after = operation if when == "after" else ""
         self.is_stopping = False
@@ -94,35 +90,37 @@ class StageDisk(SimulatedFileSystem):
             self.is_stopping = True
 
     def _effect(self, operation: str, path: str) -> None:
-        if self._stop_before or self._stop_after or self.is_stopping:
-            name = next((word for word, names in _OPERATIONS.items() if operation in names), operation)
-            if name != "pread":
-                self.before_operation(name)
+        if operation != "pread":
+            self.before_operation(operation)
         super()._effect(operation, path)
 
 
-class _Storage(SegmentStorage):
-    process: StageMember
-
-    def write(self, batch: Sequence[Persist]) -> None:
-        observer = self.process.stage.invariants
-        for item in batch:
-            observer.writing(self.process, item)
-        super().write(batch)
-        for item in batch:
-            observer.wrote(self.process, item)
+class _Invariants(Invariants):
+    def identified(self, process: Observed, identity: DiskIdentity) -> None:
+        """Do nothing: a scenario may form two clusters on purpose."""
 
 
 class _StageProcess(SimulatedProcess):
     """Shared parts of members and clients."""
 
     stage: Stage
+    transport: StageTransport
 
     def _begin(self, world: Network, name: str) -> None:
         assert isinstance(world, Stage)
         self.stage = world
         super()._begin(world, name)
         self._transport = self.transport = StageTransport(world, self)
+
+    def _make_links(self, kernel: Any, cluster: str, disk_id: bytes = b"") -> Links:
+        stage = self.stage
+        identity = ChannelIdentity(cluster, self.name, self.incarnation, bool(disk_id), disk_id)
+        make = StageLinks if stage.is_sealed else PlainLinks
+        keys = _keys(stage.secrets.get(self.name, "same"))
+        links = make(self.transport, keys, identity, kernel, random_bytes=self.chance.randbytes)
+        if disk_id:
+            links.on_send = partial(self.observer.sending, self)
+        return links
 
     def clock(self) -> int:
         return self.stage.clocks[self.name]
@@ -136,16 +134,13 @@ class _StageProcess(SimulatedProcess):
     def count_effect(self) -> None:
         """Do nothing; a member may crash here."""
 
-    def turn(self, late_ms: int = 0) -> None:
+    def turn(self) -> None:
         """Run turns until the process has nothing more to do at this time."""
         if not self.is_up or self.is_paused:
             return
         for _ in range(TURNS_MAX):
-            self._turn_once(late_ms)
-            late_ms = 0
-            if not self.is_up:
-                return
-            if not self._has_work:
+            self._turn_once()
+            if not self.is_up or not self._has_work:
                 return
 
     @property
@@ -156,19 +151,13 @@ class _StageProcess(SimulatedProcess):
 
     @property
     def _has_work(self) -> bool:
-        return bool(self.transport_events) or self.deadline <= self.clock()
+        return bool(self.transport.inbox) or self.deadline <= self.clock()
 
-    @property
-    def transport_events(self) -> list[Any]:
-        transport = self.transport
-        assert isinstance(transport, StageTransport)
-        return transport.events
-
-    def _turn_once(self, late_ms: int) -> None:
+    def _turn_once(self) -> None:
         kernel, links, stage = self._kernel, self._links, self.stage
         now = self.clock()
         try:
-            self._turn(kernel, links, self.transport.poll(0), now, late_ms)
+            self._turn(kernel, links, self.transport.poll(0), now, 0)
         except CrashNow:
             self._observe()
             self.crash()
@@ -191,57 +180,18 @@ class _StageProcess(SimulatedProcess):
 class StageMember(_StageProcess, MemberProcess):
     """A member: the production kernel, driver, storage and links."""
 
+    fs: StageDisk
+
     def __init__(self, stage: Stage, name: str, disk: StageDisk, *, bootstrap: bool = False) -> None:
-        self._begin(stage, name)
-        self.fs = disk
-        chance = self.chance
-        storage = _Storage(
-            disk,
-            "/data",
-            node_id=name,
-            cluster_name=CLUSTER,
-            new_disk_id=chance.randbytes(16),
-            segment_size_bytes=stage.segment_size_bytes,
-            fill_size_bytes=1024,
-        )
-        storage.process = self
-        self._storage = storage
-        recovered = storage.open()
-        self._disk = DiskAgent(storage, 0)
-        default = ELECTION_TIMEOUTS_MS[list(stage.members).index(name)]
-
-        def election_timeout(low: int, high: int) -> int:
-            timeouts = stage.election_timeouts.get(name)
-            if not timeouts:
-                return default
-            return timeouts.pop(0) if len(timeouts) > 1 else timeouts[0]
-
-        self._kernel = MemberKernel(
-            node_id=name,
-            members=stage.members,
-            timing=stage.timing,
-            tuning=stage.tuning,
-            limits=stage.limits,
-            identity=recovered.identity,
-            recovered=recovered.groups.get(0),
-            snapshot=self._disk.read_snapshot(),
-            events=storage.events(0),
-            replica=self.replica,
-            random_bytes=chance.randbytes,
-            random_ticks=election_timeout,
-            watch_process=self._processes.watch,
-            now=self.clock(),
-            reads_by_lease=stage.reads_by_lease,
-            wants_bootstrap=bootstrap,
-            on_applied=self._applied,
-        )
-        self.kernel = self._kernel
-        self.transport.bind(stage.members[name])
-        self._links = _links(self, True, recovered.identity.disk_id)
-        self._redirect(self.kernel, self._links)
-        stage.invariants.started(self, recovered.groups.get(0), is_damaged=name in stage.damaged)
+        super().__init__(stage, name, disk, bootstrap=bootstrap, is_damaged=name in stage.damaged)
         stage.damaged.discard(name)
         self.client = StageClient(stage, name, [stage.members[name]], has_session=stage.has_sessions)
+
+    def _draw_election_timeout(self, low: int, high: int) -> int:
+        timeouts = self.stage.election_timeouts.get(self.name)
+        if not timeouts:
+            return ELECTION_TIMEOUTS_MS[list(self.stage.members).index(self.name)]
+        return timeouts.pop(0) if len(timeouts) > 1 else timeouts[0]
 
     @property
     def deadline(self) -> int:
@@ -255,21 +205,15 @@ class StageMember(_StageProcess, MemberProcess):
         self.client.end()
 
     def count_effect(self) -> None:
-        disk = self.fs
-        assert isinstance(disk, StageDisk)
-        disk.before_operation("send")
+        self.fs.before_operation("send")
 
-    def _turn_once(self, late_ms: int) -> None:
-        disk = self.fs
-        assert isinstance(disk, StageDisk)
-        super()._turn_once(late_ms)
-        if disk.is_stopping and self.is_up:
+    def _turn_once(self) -> None:
+        super()._turn_once()
+        if self.fs.is_stopping and self.is_up:
             self.crash()  # after the last operation of this turn
         if self.is_up:
-            transport = self.client.transport
-            assert isinstance(transport, StageTransport)
-            transport.dial()
-            self.client.turn(late_ms)
+            self.client.transport.dial()
+            self.client.turn()
 
     def _observe(self) -> None:
         self.stage.invariants.turned(self, self.stage.now)
@@ -309,7 +253,7 @@ class StageClient(_StageProcess, ClientProcess):
             now=self.clock(),
         )
         self.kernel = self._kernel
-        self._links = _links(self, False, b"")
+        self._links = self._make_links(self.kernel, CLUSTER)
         for endpoint in endpoints:
             self._links.connect(endpoint)
         if has_session:
@@ -330,25 +274,6 @@ class StageClient(_StageProcess, ClientProcess):
 
 
 Actor = StageMember | StageClient
-
-
-def _links(process: Actor, is_member: bool, disk_id: bytes) -> Any:
-    stage = process.stage
-    identity = ChannelIdentity(CLUSTER, process.name, process.incarnation, is_member, disk_id)
-    make = SealedLinks if stage.is_sealed else PlainLinks
-    transport = process.transport
-    assert isinstance(transport, StageTransport)
-    secret = stage.secrets.get(process.name, "same")
-    links = make(
-        transport,
-        _keys(secret),
-        identity,
-        process.kernel,
-        random_bytes=process.chance.randbytes,
-    )
-    if isinstance(process, StageMember):
-        links.on_send = partial(stage.invariants.sending, process)
-    return links
 
 
 class Stage(MessageList):
@@ -377,12 +302,12 @@ class Stage(MessageList):
             ),
             is_sealed=is_sealed,
             reads_by_lease=reads_by_lease,
+            segment_size_bytes=segment_size_bytes,
         )
-        self.segment_size_bytes = segment_size_bytes
         self.members = {name: f"memory://{name}" for name in names}
         self.disks = {name: StageDisk() for name in names}
         self.clocks: dict[str, int] = dict.fromkeys(names, 1000)
-        self.invariants = self.observer = Invariants(list(names), Marks())
+        self.invariants = self.observer = _Invariants(list(names), Marks())
         self.automatic = set(AUTOMATIC)
         self.election_timeouts: dict[str, list[int]] = {}
         self.secrets: dict[str, str] = {}
@@ -407,9 +332,7 @@ class Stage(MessageList):
     def start_member(
         self, name: str, *, bootstrap: bool = False, is_damaged: bool = False, is_impostor: bool = False
     ) -> StageMember:
-        assert not is_impostor, "scenarios have no impostors"
-        if is_damaged:
-            self.damaged.add(name)
+        assert not is_damaged and not is_impostor, "scenarios use `damaged`, and have no impostors"
         disk = self.disks[name]
         assert isinstance(disk, StageDisk)
         if name in self.processes:
@@ -448,10 +371,6 @@ class Stage(MessageList):
 
     # -- the network
 
-    def hand_over(self, envelope: Envelope) -> None:
-        """Queue a frame at its receiver, without running it."""
-        envelope.to.events.append(envelope.event)
-
     def deliver(self, envelopes: Sequence[Envelope], *, is_together: bool = False) -> None:
         """Deliver messages in this order, each in a turn of its own; `is_together`: one turn for each receiver."""
         receivers: dict[str, Actor] = {}
@@ -460,7 +379,7 @@ class Stage(MessageList):
                 self.in_transit.remove(envelope)
             process = envelope.to.process
             assert isinstance(process, StageMember | StageClient)
-            self.hand_over(envelope)
+            envelope.to.inbox.append(envelope.event)
             if is_together:
                 receivers[process.name] = process
             else:
@@ -475,9 +394,8 @@ class Stage(MessageList):
             is_busy = False
             for actor in self.actors:
                 transport = actor.transport
-                assert isinstance(transport, StageTransport)
                 is_dialling = "handshake" in self.automatic and not actor.is_paused and transport.dial()
-                if (is_dialling or transport.events) and not actor.is_paused:
+                if (is_dialling or transport.inbox) and not actor.is_paused:
                     is_busy = True
                     actor.turn()
             envelopes = [x for x in self.in_transit if x.kind in self.automatic and self.can_pass(x)]
@@ -485,7 +403,7 @@ class Stage(MessageList):
                 is_busy = True
                 self.in_transit = [envelope for envelope in self.in_transit if envelope not in envelopes]
                 for envelope in envelopes:
-                    self.hand_over(envelope)
+                    envelope.to.inbox.append(envelope.event)
             if not is_busy:
                 return
         raise AssertionError("connections or automatic messages never come to an end")
@@ -538,11 +456,7 @@ class Stage(MessageList):
     # -- faults
 
     def fail_disk(self, name: str, operation: str, *, is_sticky: bool) -> None:
-        if operation == "full":
-            self.disks[name].capacity = self.disks[name].used() if is_sticky else None
-            return
-        for real in _OPERATIONS[operation]:
-            self.disks[name].fail(real, error=errno.EIO, is_sticky=is_sticky)
+        self.disks[name].fail(_OPERATIONS.get(operation, operation), is_sticky=is_sticky)
 
     def heal(self) -> None:
         self.cut_pairs.clear()

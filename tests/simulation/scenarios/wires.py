@@ -22,7 +22,7 @@ from coordlib.raft.messages import (
 )
 from coordlib.testing.simulation.network import Host, SimulatedTransport
 from coordlib.testing.simulation.world import World
-from coordlib.transport.base import ConnectionDown, ConnectionUp, FrameReceived, Lane, TransportEvent
+from coordlib.transport.base import ConnectionDown, ConnectionUp, FrameReceived, Lane
 from coordlib.wire.channel import (
     ChannelIdentity,
     Established,
@@ -55,7 +55,7 @@ __all__ = [
     "Envelope",
     "MessageList",
     "PlainLinks",
-    "SealedLinks",
+    "StageLinks",
     "StageTransport",
     "describe",
     "kind_of",
@@ -129,8 +129,6 @@ def describe(message: Any) -> str:
 class Envelope:
     """A frame in transit, with its sender, receiver and message."""
 
-    __slots__ = ("event", "kind", "message", "receiver", "sender", "to")
-
     def __init__(
         self, sender: str, to: StageTransport, kind: str, message: Any, event: FrameReceived
     ) -> None:
@@ -148,8 +146,6 @@ class Envelope:
 
 class _Wire:
     """A connection of a transport, which it restores after a loss."""
-
-    __slots__ = ("dialer", "endpoint", "id", "listener", "route")
 
     def __init__(self, dialer: StageTransport, id: int, endpoint: str) -> None:
         self.dialer = dialer
@@ -191,15 +187,10 @@ class StageTransport(SimulatedTransport):
     def __init__(self, stage: MessageList, process: Host) -> None:
         super().__init__(stage, process)
         self.stage = stage
-        self.events: list[TransportEvent] = []
         self.wires: dict[int, _Wire] = {}
         self.accepted: dict[bytes, _Wire] = {}
         self.next_message: Any = None  # for the envelope of the next frame
         self.next_kind = "handshake"
-
-    def bind(self, endpoint: str) -> str:
-        self.stage.listeners[endpoint] = self
-        return endpoint
 
     def connect(self, endpoint: str, lane: str = Lane.CONTROL) -> int:
         id = self.stage.next_serial()
@@ -221,7 +212,7 @@ class StageTransport(SimulatedTransport):
             wire.listener = listener
             wire.route = b"route-%d" % stage.next_serial()
             listener.accepted[wire.route] = wire
-            self.events.append(ConnectionUp(wire.id))
+            self.inbox.append(ConnectionUp(wire.id))
             has_connected = True
         return has_connected
 
@@ -231,7 +222,7 @@ class StageTransport(SimulatedTransport):
             wire.listener.accepted.pop(wire.route, None)
             wire.listener = None
             if self.process.is_up:
-                self.events.append(ConnectionDown(wire.id))
+                self.inbox.append(ConnectionDown(wire.id))
 
     def disconnect(self, connection: int) -> None:
         wire = self.wires.pop(connection, None)
@@ -258,25 +249,15 @@ class StageTransport(SimulatedTransport):
 
     def _post(self, to: StageTransport, event: FrameReceived) -> None:
         if to.process.name == self.process.name:
-            to.events.append(event)
+            to.inbox.append(event)
         else:
             envelope = Envelope(self.process.name, to, self.next_kind, self.next_message, event)
             self.stage.in_transit.append(envelope)
-
-    def has_room(self) -> bool:
-        return True
 
     def drop_route(self, route: bytes) -> None:
         wire = self.accepted.get(route)
         if wire is not None:
             wire.dialer.lose(wire)
-
-    def poll(self, timeout_seconds: float) -> list[TransportEvent]:
-        events, self.events = self.events, []
-        return events
-
-    def wake(self) -> None:
-        """Do nothing: the scenario decides when the process runs."""
 
     def close(self, *, is_silent: bool = False) -> None:
         listeners = self.stage.listeners
@@ -289,7 +270,7 @@ class StageTransport(SimulatedTransport):
         self.stage.drop_messages_to(self)
 
 
-class _SingleMessageLinks(Links):
+class StageLinks(Links):
     """Production links that put each message into its own frame and tell the transport about it."""
 
     _transport: StageTransport
@@ -324,11 +305,7 @@ class _SingleMessageLinks(Links):
             self._transport.next_kind = "handshake"
 
 
-class SealedLinks(_SingleMessageLinks):
-    """Links with the production cryptography."""
-
-
-class PlainLinks(_SingleMessageLinks):
+class PlainLinks(StageLinks):
     """Links without encryption. They accept frames in any order, and repeated frames."""
 
     def __init__(
