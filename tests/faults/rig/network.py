@@ -17,9 +17,6 @@ class Seen(NamedTuple):
     number: int
     unit: str
 
-    def __str__(self) -> str:
-        return f"{self.number} {self.unit}"
-
 
 class Network(Protocol):
     """

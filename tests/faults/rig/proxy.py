@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import os
-import random
 import shutil
 import socket
 import struct
@@ -25,28 +24,7 @@ from tests.faults.rig.network import Link, Seen
 __all__ = ["DirectNetwork", "ProxyNetwork"]
 
 _CHUNK_BYTES: Final = 1 << 16
-_PORT_MIN: Final = 12_000
-_PORT_MAX: Final = 32_000
 _RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)
-
-
-def _listening_port(taken: set[int]) -> int:
-    """
-    Return a port for a process that may restart and listen on it again.
-
-    It is below the ports of outgoing connections. Otherwise one of these could take it during a restart.
-    """
-    rng = random.SystemRandom()
-    while True:
-        port = rng.randrange(_PORT_MIN, _PORT_MAX)
-        with socket.socket() as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-        if port not in taken:
-            return port
 
 
 class _Direction:
@@ -119,8 +97,9 @@ class ProxyNetwork:
                 os.mkdir(os.path.dirname(path))
                 accept = functools.partial(self._accept, (opener, target))
                 self._listeners[opener, target] = await asyncio.start_unix_server(accept, path)
-        for name in self._members:
-            self._own[name] = _listening_port(set(self._own.values()))
+        # Ports for several shards come from a range that outgoing connections do not take while a member restarts.
+        for name, endpoint in free_endpoints(self._members, 2).items():
+            self._own[name] = int(endpoint.rpartition(":")[2])
 
     async def close(self) -> None:
         for server in self._listeners.values():
