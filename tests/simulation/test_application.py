@@ -78,27 +78,17 @@ def mixed_run(seed: int) -> tuple[Log, str]:
     return log, digest
 
 
-def test_threads_and_tasks_on_members_and_clients_share_locks_and_maps() -> None:
-    """Fifteen increments under one lock count to fifteen."""
-    log, _ = mixed_run(3)
-    assert sorted(entry[2] if entry[0] == "n2" else entry[1] for entry in log) == list(range(15))
-
-
-def test_the_same_seed_gives_the_same_run_and_another_seed_does_not() -> None:
-    """The seed decides the order, the times, and the application's own random numbers."""
+def test_threads_and_tasks_share_locks_and_maps_in_an_order_that_the_seed_decides() -> None:
+    """Fifteen increments under one lock count to fifteen. The seed also decides the times, and random numbers."""
     first, second, other = mixed_run(5), mixed_run(5), mixed_run(6)
+    assert sorted(entry[2] if entry[0] == "n2" else entry[1] for entry in first[0]) == list(range(15))
     assert first == second
     assert first[1] != other[1]
 
 
 def test_a_run_does_not_depend_on_the_hash_seed_of_the_process() -> None:
     """Sets of tasks and futures are in the order of their creation."""
-    program = (
-        "import importlib.util as u, sys\n"
-        f"s = u.spec_from_file_location('application', {str(Path(__file__))!r})\n"
-        "m = u.module_from_spec(s); s.loader.exec_module(m)\n"
-        "print(m.mixed_run(9)[1])"
-    )
+    program = "from tests.simulation.test_application import mixed_run; print(mixed_run(9)[1])"
     digests = {
         subprocess.run(
             [sys.executable, "-c", program],
@@ -612,36 +602,21 @@ def test_locks_made_in_the_test_work_between_simulated_processes() -> None:
 
 def test_a_simulation_restores_everything_at_its_end() -> None:
     """Functions, random numbers and threads are restored, also after a failure."""
-    functions = (
-        *(
-            time.sleep,
-            time.time,
-            time.monotonic,
-            threading.Lock,
-            threading.RLock,
-            queue.SimpleQueue,
-            os.urandom,
-        ),
-        *(threading.Thread.start, threading.Thread.join, socket.socket.__init__, asyncio.new_event_loop),
-    )
+
+    def functions() -> list[object]:
+        clocks = [time.sleep, time.time, time.monotonic]
+        locks = [threading.Lock, threading.RLock, queue.SimpleQueue]
+        methods = [threading.Thread.start, threading.Thread.join, socket.socket.__init__]
+        return [*clocks, *locks, *methods, os.urandom, asyncio.new_event_loop]
+
+    originals = functions()
     state, threads = random.getstate(), threading.active_count()
     with pytest.raises(SimulationFailed), Simulation() as sim:
-        assert time.sleep is not functions[0]
+        assert time.sleep is not originals[0]
         began = time.monotonic()  # the test itself has the real clock
         sim.start("n1", fail_in_a_thread)
         sim.run(100)
     assert time.monotonic() - began < 30
-    assert functions == (
-        *(
-            time.sleep,
-            time.time,
-            time.monotonic,
-            threading.Lock,
-            threading.RLock,
-            queue.SimpleQueue,
-            os.urandom,
-        ),
-        *(threading.Thread.start, threading.Thread.join, socket.socket.__init__, asyncio.new_event_loop),
-    )
+    assert functions() == originals
     assert random.getstate() == state
     assert threading.active_count() == threads
