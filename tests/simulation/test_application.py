@@ -494,10 +494,8 @@ def test_code_that_blocks_outside_the_simulation_is_a_failure() -> None:
         foreign.acquire()  # created outside the simulation
 
     try:
-        with pytest.raises(
-            SimulationFailed, match=r"did not return control within 0\.2 real seconds"
-        ) as caught:
-            run_one(main, stall_seconds=0.2)
+        with pytest.raises(SimulationFailed, match=r"did not return control within 2 real seconds") as caught:
+            run_one(main, stall_seconds=2)  # the start of the cluster must not take so long
         assert "foreign.acquire()" in str(caught.value)
     finally:
         foreign.release()
@@ -610,7 +608,7 @@ def test_a_simulation_restores_everything_at_its_end() -> None:
         return [*clocks, *locks, *methods, os.urandom, asyncio.new_event_loop]
 
     originals = functions()
-    state, threads = random.getstate(), threading.active_count()
+    state, threads = random.getstate(), set(threading.enumerate())
     with pytest.raises(SimulationFailed), Simulation() as sim:
         assert time.sleep is not originals[0]
         began = time.monotonic()  # the test itself has the real clock
@@ -619,4 +617,4 @@ def test_a_simulation_restores_everything_at_its_end() -> None:
     assert time.monotonic() - began < 30
     assert functions() == originals
     assert random.getstate() == state
-    assert threading.active_count() == threads
+    assert set(threading.enumerate()) <= threads  # those of earlier tests may end meanwhile
