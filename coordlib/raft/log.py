@@ -16,10 +16,10 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from coordlib.errors import UsageError, invariant
+from coordlib.errors import invariant
 from coordlib.raft.messages import Configuration, Entry, EntryKind, SnapshotMeta
 
-__all__ = ["ENTRY_OVERHEAD_BYTES", "ConfigurationDecoder", "RaftLog", "refuse_configuration"]
+__all__ = ["ENTRY_OVERHEAD_BYTES", "ConfigurationDecoder", "RaftLog"]
 
 ConfigurationDecoder = Callable[[bytes], Configuration]
 
@@ -27,11 +27,6 @@ ENTRY_OVERHEAD_BYTES = 24
 """Counted for each entry beside its data: about the size of term, index, kind and framing on the wire."""
 
 _CONFIGURATION = int(EntryKind.CONFIGURATION)
-
-
-def refuse_configuration(data: bytes) -> Configuration:
-    """The decoder of a node whose members never change."""
-    raise UsageError("this node has no decoder for configurations")
 
 
 def _entry_term(entry: Entry) -> int:

@@ -24,7 +24,7 @@ from coordlib.raft.config import RaftConfig
 from coordlib.raft.election import DEFERRED_MAX, Election
 from coordlib.raft.follower import Follower
 from coordlib.raft.leader import Leader
-from coordlib.raft.log import ConfigurationDecoder, RaftLog, refuse_configuration
+from coordlib.raft.log import ConfigurationDecoder, RaftLog
 from coordlib.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -100,7 +100,7 @@ class RawNode:
         entries: As recovered, all durable, see `RaftLog`.
         random_ticks: `random_ticks(low, high)`, both inclusive.
         now: The present tick. Votes are granted from `election_ticks_min` later on, see `election`.
-        decode_configuration: Reads the data of CONFIGURATION entries; without it they are refused.
+        decode_configuration: Reads the data of CONFIGURATION entries.
 
     Raises:
         InvariantViolation: What was recovered is not a log with its term; the node must not run.
@@ -115,7 +115,7 @@ class RawNode:
         entries: Sequence[Entry] = (),
         random_ticks: Callable[[int, int], int],
         now: int,
-        decode_configuration: ConfigurationDecoder = refuse_configuration,
+        decode_configuration: ConfigurationDecoder,
     ) -> None:
         self.config = config
         self.node_id = config.node_id

@@ -13,8 +13,7 @@ from coordlib.machine.snapshots import SnapshotSource
 from coordlib.node.common.effects import OWN, DiskEffect, Effects, EndTransfer, SendChunk, WriteSnapshot
 from coordlib.node.log.replicated_log import ReplicatedLog
 from coordlib.node.log.transfer import SnapshotReceiver, SnapshotSenders
-from coordlib.raft.config import RaftConfig
-from coordlib.raft.messages import Configuration, HardState, SnapshotMeta, SnapshotStatus
+from coordlib.raft.messages import Configuration, SnapshotMeta, SnapshotStatus
 from coordlib.raft.rawnode import RawNode
 from coordlib.storage.memory import MemoryEvents
 from coordlib.testing.simulation.processes import MemberProcess
@@ -31,6 +30,7 @@ from tests.unit.node.support import (
     running,
     write,
 )
+from tests.unit.raft.harness import make_node
 
 MANY = 40  # writes: more than `snapshot_entries`
 
@@ -181,14 +181,7 @@ def test_a_new_leader_sends_no_snapshot_to_those_who_have_everything(world: Worl
 def test_a_snapshot_that_is_covered_already_is_acknowledged() -> None:
     """A refused snapshot would be sent again for ever."""
     configuration = Configuration(("a", "b", "c"))
-    raft = RawNode(
-        RaftConfig(node_id="a"),
-        hard_state=HardState(2, ""),
-        snapshot=SnapshotMeta(9, 2, configuration),
-        entries=(),
-        random_ticks=lambda low, high: high,
-        now=0,
-    )
+    raft = make_node("a", "abc", term=2, snapshot=SnapshotMeta(9, 2, configuration))
     out = Effects(0)
     receiver = SnapshotReceiver(raft, out, Machine(Limits()).begin_restore, MemoryEvents())
     ack = receiver.receive("b", SnapshotChunk(2, SnapshotMeta(9, 2, configuration), 5000, 0, b"x"))

@@ -22,41 +22,23 @@ from coordlib.raft.messages import (
     VoteReply,
 )
 from coordlib.raft.rawnode import RawNode, Role
-from tests.unit.raft.harness import drain, log_of, make_node
+from tests.unit.raft.harness import acknowledge, campaign, drain, elect, log_of, make_node
 
 ABC = ("a", "b", "c")
 VOTERS = Configuration(ABC)
 
 
-def candidate(node_id: str = "a", *, term: int = 1, entries: list[Entry] | None = None) -> RawNode:
-    """A node of three that asks for votes in `term`."""
-    node = make_node(node_id, ABC, term=term - 1, entries=entries or [])
-    node.tick(300)
-    drain(node)
-    other = "b" if node_id != "b" else "c"
-    node.step(other, VoteReply(term, term, True, True))
-    drain(node)
-    assert node.role is Role.CANDIDATE
-    assert node.term == term
+def candidate(*, term: int) -> RawNode:
+    """Node a, which asks for votes in `term`."""
+    node = make_node("a", ABC, term=term - 1)
+    campaign(node, "b")
+    assert (node.role, node.term) == (Role.CANDIDATE, term)
     return node
 
 
 def leader(*, term: int = 1, entries: list[Entry] | None = None) -> RawNode:
     """Node a, elected in `term` with b's vote; its no-op is appended and on its own disk only."""
-    node = make_node("a", ABC, term=term - 1, entries=entries or [])
-    node.tick(300)
-    drain(node)
-    node.step("b", VoteReply(term, term, True, True))
-    drain(node)
-    node.step("b", VoteReply(term, term, True, False))
-    assert node.role is Role.LEADER
-    return node
-
-
-def acknowledge(node: RawNode, follower: str, index: int) -> None:
-    """`follower` has everything up to `index` on its disk."""
-    term = node.log.term_at(index)
-    node.step(follower, AppendReply(node.term, 0, True, index, index, term, index))
+    return elect(make_node("a", ABC, term=term - 1, entries=entries or []), "b")
 
 
 def only(messages: list[tuple[str, RaftMessage]], kind: type) -> list[tuple[str, RaftMessage]]:
@@ -175,11 +157,7 @@ def test_a_candidate_needs_a_majority_of_all_voters(
     """§5.2: "A candidate wins an election if it receives votes from a majority of the servers"."""
     names = "abcde"[:size]
     node = make_node("a", names)
-    node.tick(300)
-    drain(node)
-    for name in names[1:]:
-        node.step(name, VoteReply(1, 1, True, True))
-    drain(node)
+    campaign(node, *names[1:])
     for name, is_granted in votes.items():
         node.step(name, VoteReply(1, 1, is_granted, False))
         node.step(name, VoteReply(1, 1, True, False))  # the second answer of a voter changes nothing

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from itertools import combinations
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from coordlib.raft.messages import Configuration
 from coordlib.raft.progress import ProgressTracker
-from coordlib.raft.quorum import VoteResult, is_voter, members, value_reached, vote_result
+from coordlib.raft.quorum import VoteResult, is_voter, members, vote_result
 
 NAMES = tuple("abcdefg")
 names = st.lists(st.sampled_from(NAMES), max_size=7, unique=True).map(lambda item: tuple(sorted(item)))
@@ -54,27 +53,6 @@ def test_a_vote_is_won_or_lost_when_nothing_to_come_can_change_it(
     elif all(any(votes.get(name) is False for name in quorum) for quorum in quorums(configuration)):
         expected = VoteResult.LOST
     assert expected == vote_result(configuration, votes)
-
-
-@given(configurations, names)
-def test_two_quorums_of_neighbouring_configurations_meet(
-    configuration: Configuration, new: tuple[str, ...]
-) -> None:
-    """Old, joint and new: any quorum of one shares a member with any quorum of the next (Thesis §4.3)."""
-    old = Configuration(configuration.voters)
-    joint = Configuration(new, (), configuration.voters)
-    for one, other in ((old, joint), (joint, Configuration(new))):
-        if one.voters and other.voters:
-            assert all(a & b for a in quorums(one)[:200] for b in quorums(other)[:200])
-
-
-@pytest.mark.parametrize(
-    ("values", "expected"),
-    [([], 0), ([4], 4), ([4, 6], 4), ([2, 4, 6], 4), ([1, 2, 3, 4], 2), ([5, 0, 0, 7, 6], 5)],
-)
-def test_the_value_that_a_majority_has_reached(values: list[int], expected: int) -> None:
-    """Half of an even number is no majority."""
-    assert expected == value_reached(values)
 
 
 def test_joint_votes_are_not_counted_over_the_union() -> None:

@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import Any
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordlib.errors import ConfigError, InvariantViolation, NotLeader, Overloaded, UsageError
+from coordlib.errors import ConfigError, InvariantViolation, NotLeader, Overloaded
 from coordlib.raft.config import RaftConfig
-from coordlib.raft.log import ENTRY_OVERHEAD_BYTES, RaftLog, refuse_configuration
+from coordlib.raft.log import ENTRY_OVERHEAD_BYTES
 from coordlib.raft.messages import (
     AppendEntries,
     AppendReply,
     Configuration,
     Entry,
     EntryKind,
-    HardState,
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
@@ -31,23 +29,14 @@ from coordlib.raft.messages import (
 )
 from coordlib.raft.progress import ProgressState
 from coordlib.raft.rawnode import RawNode, Role
-from tests.unit.raft.harness import drain, encode_configuration, log_of, make_node
+from tests.unit.raft.harness import acknowledge, drain, elect, encode_configuration, log_of, make_node
 
 ABC = ("a", "b", "c")
 
 
 def lead(node: RawNode, *followers: str) -> RawNode:
     """Make `node` the leader of its next term, with its no-op committed by `followers`."""
-    node.tick(node.deadline)
-    drain(node)
-    term = node.term + 1
-    for name in followers:
-        node.step(name, VoteReply(term, term, True, True))
-    drain(node)
-    for name in followers:
-        node.step(name, VoteReply(term, term, True, False))
-    drain(node)
-    assert node.is_leader
+    drain(elect(node, *followers))
     for name in followers:
         acknowledge(node, name, node.last_index)
     node.tick(node.now)
@@ -56,10 +45,12 @@ def lead(node: RawNode, *followers: str) -> RawNode:
     return node
 
 
-def acknowledge(node: RawNode, follower: str, index: int, round_number: int = 0) -> None:
-    node.step(
-        follower, AppendReply(node.term, round_number, True, index, index, node.log.term_at(index), index)
-    )
+def commit(node: RawNode, count: int) -> None:
+    """The leader proposes so many entries. Only b acknowledges them."""
+    for _ in range(count):
+        node.propose(b"x")
+    drain(node)
+    acknowledge(node, "b", node.last_index)
 
 
 def appends(messages: list[tuple[str, RaftMessage]], receiver: str) -> list[AppendEntries]:
@@ -118,12 +109,7 @@ def test_uncommitted_bytes_are_bounded() -> None:
 def test_a_new_leader_counts_what_its_predecessors_left_uncommitted() -> None:
     """Or a change of leaders would lift the limit."""
     entries = [Entry(1, 1, 1, b"x" * 400)]
-    node = make_node("a", ABC, term=1, entries=entries, uncommitted_size_bytes_max=300)
-    node.tick(300)
-    drain(node)
-    node.step("b", VoteReply(2, 2, True, True))
-    drain(node)
-    node.step("b", VoteReply(2, 2, True, False))
+    node = elect(make_node("a", ABC, term=1, entries=entries, uncommitted_size_bytes_max=300), "b")
     with pytest.raises(Overloaded):
         node.propose(b"")
 
@@ -179,22 +165,10 @@ def test_a_leader_ignores_the_reply_of_a_removed_member() -> None:
     assert node.counters["not_a_member"] == 1
 
 
-def test_without_a_decoder_configurations_are_refused() -> None:
-    """A node must not take what it cannot read, from its user or from a peer."""
-    configuration = Configuration(("a",))
-    node = RawNode(
-        RaftConfig(node_id="a"),
-        hard_state=HardState(0, ""),
-        snapshot=SnapshotMeta(0, 0, configuration),
-        random_ticks=lambda low, high: low,
-        now=0,
-    )
+def test_a_configuration_that_cannot_be_read_is_refused() -> None:
+    node = make_node("a", ABC)
     node.step("b", AppendEntries(1, 0, 0, 0, 0, (Entry(1, 1, EntryKind.CONFIGURATION, b""),)))
     assert (node.last_index, node.counters) == (0, {"malformed": 1})
-    node.tick(0)
-    drain(node)
-    with pytest.raises(UsageError):
-        node.propose(b"", EntryKind.CONFIGURATION)
 
 
 # -- windows and sizes
@@ -248,10 +222,7 @@ def test_a_probe_is_small_and_alone() -> None:
 def test_a_follower_that_lost_what_it_acknowledged_is_found_again() -> None:
     """Its disk came back with less; believing less of it is safe, and it gets what it lost."""
     node = lead(make_node("a", ABC), "b")
-    for _ in range(4):
-        node.propose(b"x")
-    drain(node)
-    acknowledge(node, "b", 5)
+    commit(node, 4)
     drain(node)
     node.report_reachable("b")
     (probe,) = appends(drain(node), "b")
@@ -293,10 +264,7 @@ def test_the_log_keeps_some_entries_behind_the_snapshot() -> None:
 def test_a_receiver_of_a_snapshot_finds_the_log_to_go_on_with() -> None:
     """While it is being sent, what comes after it is kept, within bounds (openraft #1706)."""
     node = lead(make_node("a", ABC), "b")
-    for _ in range(40):
-        node.propose(b"x")
-    drain(node)
-    acknowledge(node, "b", 41)
+    commit(node, 40)
     node.compact(10, 0)
     node.step("c", HeartbeatReply(1, 0))
     node.step("c", AppendReply(1, 0, False, 0, 0, 0, 0))
@@ -313,10 +281,7 @@ def test_a_receiver_of_a_snapshot_finds_the_log_to_go_on_with() -> None:
 def test_an_acknowledgement_ends_the_wait_for_a_snapshot() -> None:
     """The answer of the follower itself counts, whatever became of the report (etcd #10308)."""
     node = lead(make_node("a", ABC), "b")
-    for _ in range(3):
-        node.propose(b"x")
-    drain(node)
-    acknowledge(node, "b", 4)
+    commit(node, 3)
     node.compact(3, 0)
     node.step("c", HeartbeatReply(1, 0))
     drain(node)
@@ -331,10 +296,7 @@ def test_an_acknowledgement_ends_the_wait_for_a_snapshot() -> None:
 def test_no_snapshot_is_sent_to_a_follower_that_is_silent() -> None:
     """It waits for the answer to a heartbeat."""
     node = lead(make_node("a", ABC), "b")
-    for _ in range(3):
-        node.propose(b"x")
-    drain(node)
-    acknowledge(node, "b", 4)
+    commit(node, 3)
     for _ in range(20):
         node.tick(node.now + 50)
         node.step("b", HeartbeatReply(1, 0))
@@ -730,7 +692,7 @@ def test_a_follower_that_wants_commits_hears_of_them_at_once() -> None:
 def test_entries_are_counted_back_from_an_index_within_a_size() -> None:
     """So that a log of large entries does not stay in memory behind a snapshot."""
     entries = [Entry(1, index, EntryKind.COMMAND, bytes(100)) for index in range(1, 11)]
-    log = RaftLog(SnapshotMeta(0, 0, Configuration(ABC)), entries, refuse_configuration, Counter())
+    log = make_node("a", ABC, term=1, entries=entries).log
     size = 100 + ENTRY_OVERHEAD_BYTES
     assert log.count_before(8, 3, 100 * size) == 3
     assert log.count_before(8, 100, 100 * size) == 8

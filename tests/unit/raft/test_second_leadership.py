@@ -9,7 +9,6 @@ import pytest
 from coordlib.raft.messages import (
     AppendEntries,
     AppendReply,
-    Configuration,
     InstallSnapshot,
     RaftMessage,
     RequestVote,
@@ -17,7 +16,7 @@ from coordlib.raft.messages import (
     VoteReply,
 )
 from coordlib.raft.progress import ProgressState
-from tests.unit.raft.harness import Member
+from tests.unit.raft.harness import make_node
 
 ABC = ("a", "b", "c")
 KINDS = {
@@ -68,36 +67,35 @@ class Trio:
     """Three members and a network. With `late_term`, an old twin of each message arrives before and after it."""
 
     def __init__(self) -> None:
-        self.members = {name: Member(name, Configuration(ABC), commit_notice_ticks=0) for name in ABC}
+        self.nodes = {name: make_node(name, ABC, random_ticks=max, commit_notice_ticks=0) for name in ABC}
+        self.reads: list[object] = []  # that were confirmed
         self.sent: list[tuple[str, str, RaftMessage]] = []
         self.away = ""
         self.late_term = 0
         self.effective: set[str] = set()
-        for member in self.members.values():
-            member.start(0, lambda low, high: high)
         self.wait(400)
 
     def wait(self, ticks: int) -> None:
-        for member in self.members.values():
-            member.core.tick(member.core.now + ticks)
+        for node in self.nodes.values():
+            node.tick(node.now + ticks)
 
     def run(self, name: str) -> tuple[list[RaftMessage], tuple[Any, ...]]:
         """Let a member finish its work. Return its messages, and all that can be seen of it."""
-        member = self.members[name]
-        core = member.core
+        core = self.nodes[name]
         core.tick(core.now)
         sent = []
         while core.has_ready():
-            sent += member.take_ready().messages
-            sent += member.write_next()
+            ready = core.ready()
+            sent += ready.messages + core.persisted(ready)
+            self.reads += [context for context, _ in ready.reads]
         core.check_invariants()
         self.sent += [(name, receiver, message) for receiver, message in sent]
         log = [(entry.index, entry.term) for entry in core.log.slice(core.log.start_index, core.last_index)]
         state = (core.term, core.vote, core.role, core.leader, core.commit_index, core.deadline, log)
-        return [message for _, message in sent], (*state, core.progress, list(member.reads))
+        return [message for _, message in sent], (*state, core.progress, list(self.reads))
 
     def deliver(self, sender: str, receiver: str, message: RaftMessage) -> None:
-        core = self.members[receiver].core
+        core = self.nodes[receiver]
         self._deliver_late(sender, receiver, message)
         _, before = self.run(receiver)
         core.step(sender, message)
@@ -111,7 +109,7 @@ class Trio:
         if not self.late_term:
             return
         _, before = self.run(receiver)
-        self.members[receiver].core.step(sender, of_term(self.late_term, message))
+        self.nodes[receiver].step(sender, of_term(self.late_term, message))
         answers, after = self.run(receiver)
         text = f"{kind_of(message)} of term {self.late_term}"
         assert after == before, f"{text} changes {receiver}"
@@ -136,7 +134,7 @@ def test_a_second_leadership_ignores_messages_of_the_first(late_term: int) -> No
     The twin must have no effect. Each kind of message has an effect at least once, so its twin could do harm.
     """
     trio = Trio()
-    a, b = trio.members["a"].core, trio.members["b"].core
+    a, b = trio.nodes["a"], trio.nodes["b"]
     a.campaign()
     trio.settle()
     a.propose(b"first")
@@ -146,7 +144,7 @@ def test_a_second_leadership_ignores_messages_of_the_first(late_term: int) -> No
     trio.away = "c"
     b.propose(b"second")
     trio.settle()
-    trio.members["a"].snapshot_at(a.commit_index, 0)
+    a.compact(a.commit_index, 0)
     trio.wait(400)
     assert (a.term, a.leader, b.term, b.leader) == (2, "b", 2, "b")
 
@@ -163,7 +161,7 @@ def test_a_second_leadership_ignores_messages_of_the_first(late_term: int) -> No
     a.propose(b"third")
     a.request_read("read")
     trio.settle()
-    assert "read" in [context for context, _ in trio.members["a"].reads]
+    assert "read" in trio.reads
     assert a.transfer_leadership("c")
     trio.settle()
     assert (a.term, a.leader) == (4, "c")
