@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, TypeVar
 
+import pytest
+
+from coordlib.errors import CoordError
 from coordlib.machine import Limits, Machine, decode_reply, pack_entry
 from coordlib.machine.effects import Applied, Effect, EventsAppended
 from coordlib.machine.sessions import Sessions
 from coordlib.storage.memory import MemoryEvents
+
+E = TypeVar("E", bound=CoordError)
 
 
 class Driver:
@@ -54,6 +59,15 @@ class Driver:
         decode_reply(applied.reply)
         return list(applied.effects)
 
+    def refusal(self, session: int, operation: bytes, kind: type[E], match: str | None = None) -> E:
+        """Return the error with which the next request is refused. It must be the same before append and when applied."""
+        with pytest.raises(kind, match=match) as before_append:
+            self.machine.check(session, self.sequences.get(session, 0) + 1 if session else 0, 0, operation)
+        with pytest.raises(kind, match=match) as applied:
+            self.run(session, operation)
+        assert before_append.value.details == applied.value.details
+        return applied.value
+
     def open(self, owner: str = "worker", ttl_ms: int = 10_000) -> int:
         """Open a session."""
         self.opened += 1
@@ -76,6 +90,12 @@ class Driver:
         for index, data in self.log:
             other.apply(index, data)
         return other
+
+
+def ready(**limits: int) -> tuple[Driver, int]:
+    """Return a driver whose machine has these limits, and a session in it."""
+    driver = Driver(Limits()._replace(**limits))
+    return driver, driver.open()
 
 
 def snapshot(machine: Machine, size_bytes_max: int = 4096) -> bytes:

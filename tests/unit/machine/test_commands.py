@@ -12,7 +12,6 @@ import pytest
 from coordlib import errors
 from coordlib.cbor import encode
 from coordlib.errors import (
-    CoordError,
     IndeterminateError,
     KeyExists,
     QuotaExceeded,
@@ -286,14 +285,6 @@ def test_limit_itself_is_allowed_and_one_more_is_refused_by_name(
     assert (limit, 150, 151) == (caught.value.limit, caught.value.maximum, caught.value.wanted)
 
 
-def test_an_owner_is_measured_in_bytes() -> None:
-    """The name of an owner is measured by the size of its UTF-8 form."""
-    limits = Limits(name_size_bytes_max=10)
-    commands.decode_command(Sessions.open.encode(NONCE, 1000, "éé" * 2 + "ab"), limits)
-    with pytest.raises(QuotaExceeded):
-        commands.decode_command(Sessions.open.encode(NONCE, 1000, "éé" * 3), limits)
-
-
 def test_an_entry_too_large_is_refused_before_it_is_decoded() -> None:
     """The size of an entry is checked before its content is decoded."""
     with pytest.raises(QuotaExceeded) as caught:
@@ -368,9 +359,3 @@ def test_what_is_no_reply_is_a_protocol_error(reply: bytes) -> None:
     """Malformed replies of a peer raise nothing but `RemoteProtocolError`."""
     with pytest.raises(RemoteProtocolError):
         commands.decode_reply(reply)
-
-
-def test_success_replies_are_no_errors() -> None:
-    """`error_reply` returns None for the reply of a success."""
-    assert commands.error_reply(encode([0, 7])) is None
-    assert isinstance(commands.error_reply(encode(["quota", "x", {}])), CoordError)

@@ -5,18 +5,12 @@ from __future__ import annotations
 import pytest
 
 from coordlib.errors import QuotaExceeded, RemoteProtocolError
-from coordlib.machine import Limits
 from coordlib.machine.counters import Counters
 from coordlib.machine.transactions import Transactions, TxStatus
-from tests.unit.machine.driver import Driver, restore, snapshot
+from tests.unit.machine.driver import Driver, ready, restore, snapshot
 
 HITS = b"hits"
 MAX = (1 << 63) - 1
-
-
-def ready(limits: Limits | None = None) -> tuple[Driver, int]:
-    driver = Driver(limits)
-    return driver, driver.open()
 
 
 def value(driver: Driver, name: bytes = HITS) -> int:
@@ -27,11 +21,9 @@ def value(driver: Driver, name: bytes = HITS) -> int:
 
 def test_a_counter_that_is_0_takes_no_room() -> None:
     """A counter that returns to 0 frees its place under `counters_max`."""
-    driver, session = ready(Limits(counters_max=1))
+    driver, session = ready(counters_max=1)
     driver.run(session, Counters.add.encode(HITS))
-    with pytest.raises(QuotaExceeded) as caught:
-        driver.machine.check(session, 9, 0, Counters.add.encode(b"other"))
-    assert caught.value.limit == "counters_max"
+    assert driver.refusal(session, Counters.add.encode(b"other"), QuotaExceeded).limit == "counters_max"
     driver.run(session, Counters.add.encode(HITS, -1))
     assert driver.machine.counters["state_bytes"] == 0
     assert driver.run(session, Counters.add.encode(b"other")) == [1]
@@ -42,11 +34,7 @@ def test_a_value_beyond_64_bits_is_refused(start: int, amount: int) -> None:
     """A sum beyond 64 bits is refused before append, when applied and in a transaction."""
     driver, session = ready()
     driver.run(session, Counters.set.encode(HITS, start))
-    command = Counters.add.encode(HITS, amount)
-    with pytest.raises(QuotaExceeded, match="64 bits"):
-        driver.machine.check(session, 9, 0, command)
-    with pytest.raises(QuotaExceeded, match="64 bits"):
-        driver.run(session, command)
+    driver.refusal(session, Counters.add.encode(HITS, amount), QuotaExceeded, "64 bits")
     writes = [Counters.increase.part(HITS, amount)]
     assert driver.run(session, Transactions.decide.encode(b"", writes=writes))[:2] == [
         TxStatus.ABORTED,

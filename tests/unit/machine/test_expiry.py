@@ -9,11 +9,10 @@ import pytest
 
 from coordlib.cbor import encode
 from coordlib.errors import QuotaExceeded, UsageError
-from coordlib.machine import Limits
 from coordlib.machine.maps import ENDED_MAX, Maps
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions
-from tests.unit.machine.driver import Driver, restore, snapshot
+from tests.unit.machine.driver import Driver, ready, restore, snapshot
 
 M = b"m"
 FOREVER_MS = 1 << 40
@@ -39,8 +38,7 @@ def tidy(driver: Driver) -> int:
 
 def test_a_key_ends_when_its_time_is_over_and_not_before() -> None:
     """The time begins anew with each put. The end is an ordinary change."""
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     driver.run(session, put(b"k", 100))
     driver.now_ms += 60
     driver.run(session, put(b"k", 100))
@@ -57,8 +55,7 @@ def test_a_key_ends_when_its_time_is_over_and_not_before() -> None:
 
 
 def test_a_period_of_once_per_does_not_wait_for_the_keys_of_applications() -> None:
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     driver.run(session, Maps.update.encode(M, {b"%d" % n: b"" for n in range(ENDED_MAX)}, 10))
     driver.run(session, Maps.put_expiring.encode(b"coordlib.once_per", b"k", b"", 20, False))
     assert driver.machine.kind(Maps).due_ms() == driver.now_ms + 10
@@ -111,8 +108,7 @@ def test_a_key_that_is_set_in_any_other_way_lasts(change: bytes) -> None:
 
 def test_what_changes_nothing_leaves_the_end_as_it_is() -> None:
     """`setdefault` of a key that is there, and a failed `compare_and_set`."""
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     driver.run(session, put(b"k", 100))
     driver.run(session, Maps.setdefault.encode(M, b"k", b"w"))
     driver.run(session, Maps.compare_and_set.encode(M, b"k", b"other", b"w"))
@@ -122,8 +118,7 @@ def test_what_changes_nothing_leaves_the_end_as_it_is() -> None:
 
 def test_a_large_clear_soon_frees_the_room_of_the_expiries() -> None:
     """It does not wait for their time. A key that was set again keeps its own."""
-    driver = Driver(Limits(update_pairs_max=2))
-    session = driver.open()
+    driver, session = ready(update_pairs_max=2)
     for number in range(ENDED_MAX + 1):
         driver.run(session, put(b"%d" % number, 1_000_000))
     driver.run(session, Maps.clear.encode(M))
@@ -136,8 +131,7 @@ def test_a_large_clear_soon_frees_the_room_of_the_expiries() -> None:
 
 def test_the_end_of_a_key_does_not_hit_a_later_one_of_the_same_name() -> None:
     """Also if a large map was cleared meanwhile, which does not look at its keys."""
-    driver = Driver(Limits(update_pairs_max=2))
-    session = driver.open()
+    driver, session = ready(update_pairs_max=2)
     for number in range(5):
         driver.run(session, put(b"%d" % number, 100, True))
     driver.run(session, Maps.delete.encode(M, b"3"))
@@ -156,8 +150,7 @@ def test_the_end_of_a_key_does_not_hit_a_later_one_of_the_same_name() -> None:
 
 def test_many_keys_end_in_small_steps() -> None:
     """The earliest come first, without a look at the others."""
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     order = list(range(3 * ENDED_MAX))
     random.Random(1).shuffle(order)
     for number in order:
@@ -172,8 +165,7 @@ def test_many_keys_end_in_small_steps() -> None:
 
 def test_a_full_state_takes_a_renewal() -> None:
     """The end of a key needs room, but only once."""
-    driver = Driver(Limits(state_size_bytes_max=450))
-    session = driver.open()
+    driver, session = ready(state_size_bytes_max=450)
     driver.run(session, put(b"k", 100))
     with pytest.raises(QuotaExceeded):
         driver.machine.check(session, 2, 0, put(b"j", 100))
@@ -182,8 +174,7 @@ def test_a_full_state_takes_a_renewal() -> None:
 
 def test_add_counts_what_is_not_there_as_0() -> None:
     """The value is what the codec of maps makes of an int. The key ends when it would have ended."""
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     assert driver.run(session, Maps.add.encode(M, b"k", 5)) == [5, 2]
     assert driver.run(session, Maps.add.encode(M, b"k", -7)) == [-2, 3]
     assert driver.ask(Maps.get.encode(M, b"k")) == [encode(-2)]
@@ -197,21 +188,15 @@ def test_add_counts_what_is_not_there_as_0() -> None:
 @pytest.mark.parametrize("value", [encode("1"), encode(1.0), encode(True), encode(None), b"", b"\xff"])
 def test_nothing_is_added_to_what_is_not_an_int(value: bytes) -> None:
     """Neither before append nor when applied."""
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     driver.run(session, Maps.put.encode(M, b"k", value))
-    add = Maps.add.encode(M, b"k", 1)
-    with pytest.raises(UsageError, match="not an int"):
-        driver.machine.check(session, 2, 0, add)
-    with pytest.raises(UsageError, match="not an int"):
-        driver.run(session, add)
+    driver.refusal(session, Maps.add.encode(M, b"k", 1), UsageError, "not an int")
     assert driver.ask(Maps.get.encode(M, b"k")) == [value]
 
 
 def test_a_sum_has_64_bits() -> None:
     """As every int in a map."""
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     driver.run(session, Maps.add.encode(M, b"k", (1 << 63) - 1))
     with pytest.raises(QuotaExceeded, match="64 bits"):
         driver.run(session, Maps.add.encode(M, b"k", 1))

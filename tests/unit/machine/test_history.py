@@ -8,19 +8,14 @@ from typing import Any
 import pytest
 
 from coordlib.errors import QuotaExceeded, RevisionCompacted, UsageError
-from coordlib.machine import Limits, commands, history
+from coordlib.machine import history
 from coordlib.machine.history import CHANGE_OVERHEAD_BYTES, DROPS_MAX
 from coordlib.machine.maps import NAME_SEPARATOR, Maps, split_page
 from coordlib.machine.table import CHUNK_BYTES
 from coordlib.machine.transactions import Transactions
-from tests.unit.machine.driver import Driver, restore, snapshot
+from tests.unit.machine.driver import Driver, ready, restore, snapshot
 
 M = b"rates"
-
-
-def ready(**limits: int) -> tuple[Driver, int]:
-    driver = Driver(Limits()._replace(**limits))
-    return driver, driver.open()
 
 
 def changes(
@@ -300,16 +295,6 @@ def test_changes_lead_from_every_revision_that_is_kept_to_the_present(
     driver.machine.check_invariants()
     assert refused > 10 and told > 100
     assert driver.machine.digest() == driver.replay(driver.machine.limits).digest()
-
-
-def test_a_change_that_was_told_is_not_told_again_by_a_new_query() -> None:
-    """`up_to` of one reply is `since` of the next question."""
-    driver, session = ready()
-    driver.run(session, Maps.put.encode(M, b"k", b"1"))
-    up_to, _ = changes(driver, 0)
-    driver.run(session, Maps.put.encode(b"elsewhere", b"k", b"1"))
-    reply = commands.decode_reply(driver.machine.query(Maps.changes.encode(M, up_to)))
-    assert reply == [driver.index, []]
 
 
 # --- old versions -----------------------------------------------------------------------------------------

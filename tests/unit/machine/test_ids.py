@@ -226,11 +226,7 @@ def test_generators_are_limited_before_append_and_when_applied() -> None:
     lease(driver, session)
     lease(driver, session)
     new = IdWindows.lease.encode(b"new", CL64, 100)
-    with pytest.raises(QuotaExceeded) as caught:
-        driver.machine.check(session, 3, 0, new)
-    assert caught.value.limit == "id_generators_max"
-    with pytest.raises(QuotaExceeded):
-        driver.run(session, new)
+    assert driver.refusal(session, new, QuotaExceeded).limit == "id_generators_max"
     driver.machine.check(session, 4, 0, IdWindows.lease.encode(NAME, CL64, 100))
 
 

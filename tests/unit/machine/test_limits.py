@@ -22,7 +22,7 @@ from coordlib.machine.streams import ANY, Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.quotas import REMEDIES, warnings_of
 from tests.unit.machine import test_history, test_ids, test_sessions, test_transactions
-from tests.unit.machine.driver import Driver
+from tests.unit.machine.driver import Driver, ready
 
 PAGE_ITEMS_MAX = Tuning().scan_items_max
 IDS = (41, 12, 10, 1, 0, 1)
@@ -90,29 +90,19 @@ REFUSED: list[tuple[str, int, Needs]] = [
 ]
 
 
-def ready(limit: str, value: int) -> tuple[Driver, int]:
-    driver = Driver(Limits()._replace(**{limit: value}))
-    return driver, driver.open()
-
-
 @pytest.mark.parametrize(("limit", "value", "needs"), REFUSED)
 def test_a_limit_itself_is_allowed_and_one_more_is_refused(limit: str, value: int, needs: Needs) -> None:
     """A request over a limit is refused before append and when applied, by the limit's name and numbers."""
-    driver, session = ready(limit, value)
+    driver, session = ready(**{limit: value})
     for number, command in enumerate(needs(value), 1):
         driver.machine.check(session, number, 0, command)
         driver.run(session, command)
-    driver, session = ready(limit, value)
+    driver, session = ready(**{limit: value})
     *allowed, refused = needs(value + 1)
     for command in allowed:
         driver.run(session, command)
-    for refuse in (
-        lambda: driver.machine.check(session, len(allowed) + 1, 0, refused),
-        lambda: driver.run(session, refused),
-    ):
-        with pytest.raises(QuotaExceeded) as caught:
-            refuse()
-        assert (caught.value.limit, caught.value.maximum, caught.value.wanted) == (limit, value, value + 1)
+    error = driver.refusal(session, refused, QuotaExceeded)
+    assert (error.limit, error.maximum, error.wanted) == (limit, value, value + 1)
     driver.machine.check_invariants()
 
 
@@ -137,7 +127,7 @@ SHARED: dict[str, tuple[Callable[[int], bytes], bytes | None]] = {
 @pytest.mark.parametrize("limit", [limit for limit in REMEDIES if limit in Limits._fields])
 def test_a_shared_limit_warns_before_it_refuses_and_can_be_freed(limit: str) -> None:
     take, free = SHARED[limit]
-    driver, session = ready(limit, 2000 if "bytes" in limit else 10)
+    driver, session = ready(**{limit: 2000 if "bytes" in limit else 10})
     sender, warned = 0 if limit == "sessions_max" else session, []
     with pytest.raises(QuotaExceeded, match=re.escape(REMEDIES[limit])):
         for number in range(11):
@@ -152,8 +142,7 @@ def test_a_shared_limit_warns_before_it_refuses_and_can_be_freed(limit: str) -> 
 
 def test_a_reserved_map_takes_no_more_than_its_reserve_of_a_full_state() -> None:
     """And it does not take that of another one."""
-    driver = Driver(Limits(state_size_bytes_max=0, reserve_size_bytes=KEY_OVERHEAD_BYTES + 100))
-    session = driver.open()
+    driver, session = ready(state_size_bytes_max=0, reserve_size_bytes=KEY_OVERHEAD_BYTES + 100)
     driver.run(session, Maps.put_expiring.encode(b"coordlib.once_per", b"k", bytes(100), 1000, False))
     with pytest.raises(QuotaExceeded, match="state_size_bytes_max"):
         driver.run(session, Maps.put.encode(b"coordlib.once_per", b"k", bytes(101)))
@@ -161,8 +150,7 @@ def test_a_reserved_map_takes_no_more_than_its_reserve_of_a_full_state() -> None
 
 
 def test_the_largest_map_leaves_room_for_the_others() -> None:
-    driver = Driver(Limits(state_size_bytes_max=5000, reserve_size_bytes=1000))
-    session = driver.open()
+    driver, session = ready(state_size_bytes_max=5000, reserve_size_bytes=1000)
     with pytest.raises(QuotaExceeded, match="state_size_bytes_max is 4000"):
         for number in range(50):
             driver.run(session, put(number))
@@ -186,7 +174,7 @@ def put(number: int) -> bytes:
 
 def test_as_many_replies_are_kept_as_the_limit_says() -> None:
     """One request more is refused and not executed. A session that sends many more is ended."""
-    driver, session = ready("replies_max", 3)
+    driver, session = ready(replies_max=3)
     for number in range(3):
         driver.machine.check(session, number + 1, 0, put(number))
         driver.run(session, put(number))
@@ -205,7 +193,7 @@ def test_as_many_replies_are_kept_as_the_limit_says() -> None:
 def test_replies_are_kept_up_to_a_size() -> None:
     """A request is executed while the replies are below the limit, however large its own reply becomes."""
     for maximum, is_allowed in ((501, True), (500, False)):
-        driver, session = ready("replies_size_bytes_max", maximum)
+        driver, session = ready(replies_size_bytes_max=maximum)
         assert len(driver.apply(session, Maps.setdefault.encode(b"m", b"0", b"v" * 493)).reply) == 500
         if is_allowed:
             driver.machine.check(session, 2, 0, put(1))
@@ -252,7 +240,7 @@ def page(driver: Driver, **how: Any) -> tuple[int, bool]:
 
 def test_a_page_has_so_many_items_and_no_more() -> None:
     """A request for more items gets no larger page."""
-    driver, session = ready("update_pairs_max", PAGE_ITEMS_MAX)
+    driver, session = ready(update_pairs_max=PAGE_ITEMS_MAX)
     driver.run(session, Maps.update.encode(b"m", {b"%d" % i: b"" for i in range(PAGE_ITEMS_MAX)}))
     assert page(driver, is_keys_only=True) == (PAGE_ITEMS_MAX, False)
     driver.run(session, put(PAGE_ITEMS_MAX))
@@ -261,7 +249,7 @@ def test_a_page_has_so_many_items_and_no_more() -> None:
 
 def test_a_page_has_so_many_bytes_and_no_more() -> None:
     """Keys and values both count towards the size of a page."""
-    driver, session = ready("name_size_bytes_max", 256)
+    driver, session = ready()
     half = b"v" * (PAGE_BYTES_MAX // 2 - 1)
     driver.run(session, Maps.update.encode(b"m", {b"a": half, b"b": half}))
     assert page(driver) == (4, False)

@@ -14,7 +14,7 @@ from coordlib.machine.sessions import Sessions
 from coordlib.raft.messages import Entry, EntryKind
 from tests.simulation.checks.marks import Marks
 from tests.simulation.checks.model import LogModel
-from tests.unit.machine.driver import Driver, restore, snapshot
+from tests.unit.machine.driver import Driver, ready, restore, snapshot
 
 PLAIN, KEPT = Locks.acquire.encode(b"a"), Locks.claim.encode([b"a"], tokens=16)
 READER, BOTH = Locks.claim.encode([b"a"], permits=SHARED), Locks.claim.encode([b"a", b"b"])
@@ -117,8 +117,7 @@ def test_an_upgrade_goes_before_writers_and_a_second_one_is_refused() -> None:
 def test_only_a_reader_that_still_holds_is_upgraded(
     permits: int, meanwhile: bytes, error: type[Exception]
 ) -> None:
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     driver.run(session, Locks.claim.encode([b"a"], permits=permits))
     driver.run(session, meanwhile)
     with pytest.raises(error):
@@ -210,18 +209,13 @@ def test_a_kept_lock_has_a_block_of_tokens_and_is_recalled_once() -> None:
     ids=str,
 )
 def test_impossible_terms_are_refused_before_append_and_when_applied(wrong: dict[str, Any]) -> None:
-    driver = Driver()
+    driver, session = ready()
     arguments: dict[str, Any] = {"locks": [b"a"], **wrong}
-    session, command = driver.open(), Locks.claim.encode(**arguments)
-    with pytest.raises(UsageError):
-        driver.machine.check(session, 1, 0, command)
-    with pytest.raises(UsageError):
-        driver.run(session, command)
+    driver.refusal(session, Locks.claim.encode(**arguments), UsageError)
 
 
 def test_a_snapshot_has_a_break_until_the_holder_confirms() -> None:
-    driver = Driver()
-    holder = driver.open()
+    driver, holder = ready()
     driver.run(holder, PLAIN)
     driver.run(driver.open(), Locks.revoke.encode(b"a"))
     assert states(driver) == ["broken"]

@@ -13,7 +13,7 @@ from coordlib.machine.effects import LockDemanded, LockGranted, LockWithdrawn, S
 from coordlib.machine.locks import Demand, Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
-from tests.unit.machine.driver import Driver, restore, snapshot
+from tests.unit.machine.driver import Driver, ready, restore, snapshot
 
 LOCK = b"invoice-42"
 ACQUIRE = Locks.acquire.encode(LOCK)
@@ -29,18 +29,6 @@ def state(driver: Driver, session: int, sequence: int, lock: bytes = LOCK) -> li
     return driver.ask(Locks.acquisition.encode(lock, session, sequence))
 
 
-def test_waiters_are_granted_in_the_order_of_the_log() -> None:
-    """Locks are granted first come, first served, and an effect tells each waiter."""
-    driver = Driver()
-    sessions = [driver.open() for _ in range(4)]
-    replies = [driver.run(session, ACQUIRE) for session in sessions]
-    assert replies == [[True, 1, 0], [False, 0, 1], [False, 0, 2], [False, 0, 3]]
-    for number, session in enumerate(sessions[:-1]):
-        effects = driver.effects(session, Locks.release.encode(LOCK, 1))
-        assert [LockGranted(sessions[number + 1], 1, LOCK, number + 2)] == effects
-    assert state(driver, sessions[3], 1) == ["held", 4, 0]
-
-
 def test_a_late_release_does_not_free_a_later_acquisition() -> None:
     """A release names the acquisition that it ends (etcd #22082)."""
     driver = Driver()
@@ -52,24 +40,6 @@ def test_a_late_release_does_not_free_a_later_acquisition() -> None:
     assert driver.run(other, Locks.release.encode(LOCK, second)) == ["none"]
     assert driver.run(session, Locks.release.encode(b"another lock", second)) == ["none"]
     assert ["held", token, 0] == state(driver, session, second)
-
-
-def test_a_release_withdraws_a_waiting_acquisition() -> None:
-    """A release removes a waiter from the queue, and those behind it move up."""
-    driver = Driver()
-    sessions = [driver.open() for _ in range(3)]
-    for session in sessions:
-        driver.run(session, ACQUIRE)
-    assert state(driver, sessions[2], 1) == ["queued", 0, 2]
-    applied = driver.apply(sessions[1], Locks.release.encode(LOCK, 1))
-    assert (commands.decode_reply(applied.reply), applied.effects) == (
-        ["queued"],
-        (LockWithdrawn(sessions[1], 1),),
-    )
-    assert state(driver, sessions[2], 1) == ["queued", 0, 1]
-    assert [LockGranted(sessions[2], 1, LOCK, 2)] == driver.effects(
-        sessions[0], Locks.release.encode(LOCK, 1)
-    )
 
 
 def test_an_acquisition_released_before_it_arrived_is_refused_when_it_does() -> None:
@@ -89,8 +59,7 @@ def test_an_acquisition_released_before_it_arrived_is_refused_when_it_does() -> 
 @pytest.mark.parametrize("released", [2, 3])
 def test_a_release_forbids_nothing_that_was_asked_after_it(released: int) -> None:
     """A release keeps its own reply, and does not use up the sequence of a later request."""
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     first = driver.apply(session, Locks.release.encode(LOCK, released), sequence=2)
     assert commands.decode_reply(first.reply) == ["none"]
     assert driver.apply(session, Locks.release.encode(LOCK, released), sequence=2) == first
@@ -99,8 +68,7 @@ def test_a_release_forbids_nothing_that_was_asked_after_it(released: int) -> Non
 
 def test_a_release_leaves_the_reply_of_what_it_released() -> None:
     """A late copy of the acquisition gets its first reply again, after the release."""
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     first = driver.apply(session, ACQUIRE)
     driver.run(session, Locks.release.encode(LOCK, 1))
     assert driver.apply(session, ACQUIRE, sequence=1).reply == first.reply
@@ -108,8 +76,7 @@ def test_a_release_leaves_the_reply_of_what_it_released() -> None:
 
 def test_a_lock_that_nobody_wants_leaves_no_memory() -> None:
     """A lock without holder and waiters is deleted, so many locks in turn cost no memory."""
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     for number in range(50):
         sequence, _ = acquire(driver, session, b"lock-%d" % number)
         driver.run(session, Locks.release.encode(b"lock-%d" % number, sequence))
@@ -121,8 +88,7 @@ def test_a_new_restore_epoch_lifts_all_tokens() -> None:
     """
     After a restore from a backup no token of the lost history is granted again. An epoch never goes back.
     """
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     _, before = acquire(driver, session)
     driver.run(0, Locks.begin_epoch.encode(3))
     driver.run(0, Locks.begin_epoch.encode(2))
@@ -270,11 +236,8 @@ def test_acquisitions_are_limited_and_releases_are_not(limits: Limits) -> None:
     driver.run(sessions[0], ACQUIRE)
     driver.run(sessions[1], ACQUIRE)
     greedy = sessions[1] if limits.session_acquisitions_max == 1 else sessions[2]
-    with pytest.raises(QuotaExceeded) as caught:
-        driver.machine.check(greedy, 2, 0, ACQUIRE)
-    assert getattr(limits, caught.value.limit) < getattr(Limits(), caught.value.limit)
-    with pytest.raises(QuotaExceeded):
-        driver.run(greedy, ACQUIRE)
+    limit = driver.refusal(greedy, ACQUIRE, QuotaExceeded).limit
+    assert getattr(limits, limit) < getattr(Limits(), limit)
     driver.run(greedy, Locks.acquire.encode(LOCK, wait=False))
     driver.machine.check(sessions[0], 2, 0, Locks.release.encode(LOCK, 1))
     driver.run(sessions[0], Locks.release.encode(LOCK, 1))

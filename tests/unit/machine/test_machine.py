@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -20,7 +19,7 @@ from coordlib.machine.machine import KINDS
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
 from tests.situations import Situations, run_model
-from tests.unit.machine.driver import Driver, restore, snapshot
+from tests.unit.machine.driver import Driver, ready, restore, snapshot
 from tests.unit.machine.test_commands import COMMANDS, QUERIES
 
 LOCKS = st.sampled_from([b"x", b"y"])
@@ -318,8 +317,7 @@ def test_garbage_in_the_log_is_a_reply_everywhere_and_changes_nothing() -> None:
 
     A refused operation changes nothing but the reply that is kept for its request.
     """
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     driver.run(session, Locks.acquire.encode(b"lock"))
     driver.run(session, Maps.put.encode(b"m", b"k", b"v"))
     rng = random.Random(11)
@@ -372,16 +370,15 @@ def _items(table: Any) -> list[Any]:
     return chunks
 
 
-def test_garbage_is_refused_before_append_without_a_change() -> None:
-    """`check` raises neither `UnknownCommand` nor `InvariantViolation`, and changes nothing."""
-    driver = Driver()
-    session = driver.open()
+def test_checking_a_command_or_garbage_changes_nothing() -> None:
+    """`check` raises neither `UnknownCommand` nor `InvariantViolation`."""
+    driver, session = ready()
     before = driver.machine.digest()
     rng = random.Random(12)
-    for _ in range(2000):
-        operation = garbage(rng)
+    intact = [(where, operation) for where in (0, session) for operation in COMMANDS.values()]
+    for where, operation in intact + [(rng.choice([0, session]), garbage(rng)) for _ in range(2000)]:
         try:
-            driver.machine.check(rng.choice([0, session]), 1, 0, operation)
+            driver.machine.check(where, 1, 0, operation)
         except CoordError as error:
             assert not isinstance(error, UnknownCommand | InvariantViolation)
     assert before == driver.machine.digest()
@@ -411,8 +408,7 @@ def decode_or_error(reply: bytes) -> None:
 @pytest.mark.parametrize("number", [0, 5, 255, 1 << 40, -1])
 def test_an_unknown_command_stops_before_anything_is_changed(number: int) -> None:
     """The leader refuses an unknown command before it is appended."""
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     before = (driver.machine.digest(), driver.machine.applied_index, driver.machine.elapsed_ms)
     driver.now_ms += 1000
     with pytest.raises(UnknownCommand):
@@ -433,8 +429,7 @@ def test_an_entry_is_applied_once_and_in_order() -> None:
 
 def test_a_bug_in_applying_stops_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     """Any exception while a command is applied stops the node, because the state may be half changed."""
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
 
     def broken(*_: object) -> tuple[int, ...]:
         raise ZeroDivisionError
@@ -466,29 +461,11 @@ def test_it_does_not_matter_whether_a_command_was_checked_here() -> None:
 
 def test_queries_of_every_kind_change_nothing() -> None:
     """No query leaves a trace in the replicated state."""
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     driver.run(session, Maps.put.encode(b"m", b"k", b"v"))
     driver.run(session, Locks.acquire.encode(b"lock"))
     before = driver.machine.digest()
     for query in QUERIES.values():
         decode_or_error(driver.machine.query(query))
         decode_or_error(driver.machine.wait_condition(query) or encode([0]))
-    assert before == driver.machine.digest()
-
-
-@pytest.mark.parametrize(
-    "operation",
-    [
-        lambda: Maps.put.encode(b"m", b"k", b"v"),
-        lambda: Locks.acquire.encode(b"lock"),
-        Sessions.close.encode,
-    ],
-)
-def test_checking_changes_nothing(operation: Callable[[], bytes]) -> None:
-    driver = Driver()
-    session = driver.open()
-    before = driver.machine.digest()
-    for _ in range(3):
-        driver.machine.check(session, 1, 0, operation())
     assert before == driver.machine.digest()

@@ -6,19 +6,14 @@ import pytest
 
 from coordlib.cbor import encode
 from coordlib.errors import CoordError, KeyExists, QuotaExceeded, RevisionCompacted
-from coordlib.machine import Limits, commands
+from coordlib.machine import commands
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES
 from coordlib.machine.locks import Locks
 from coordlib.machine.machine import CURSOR_IDLE_MS_MAX
 from coordlib.machine.maps import Maps
-from tests.unit.machine.driver import Driver
+from tests.unit.machine.driver import Driver, ready
 
 M = b"rates"
-
-
-def ready(limits: Limits | None = None) -> tuple[Driver, int]:
-    driver = Driver(limits)
-    return driver, driver.open()
 
 
 def content(driver: Driver, name: bytes = M, page_bytes: int = 1 << 20) -> dict[bytes, bytes]:
@@ -80,7 +75,7 @@ def test_insert_refuses_an_existing_key() -> None:
 def test_update_is_all_or_nothing() -> None:
     """An update that exceeds the size of the state stores none of its pairs."""
     room = 3 * (ENTRY_OVERHEAD_BYTES + 24 + 20)
-    driver, session = ready(Limits(state_size_bytes_max=room))
+    driver, session = ready(state_size_bytes_max=room)
     pairs = [(b"key-%d" % number, b"v" * 10) for number in range(4)]
     with pytest.raises(QuotaExceeded) as caught:
         driver.run(session, Maps.update.encode(M, dict(pairs)))
@@ -112,18 +107,14 @@ def test_maps_come_and_go_with_their_keys() -> None:
     A map exists while it has keys. Maps are listed by name with size and revision, and their number is
     limited.
     """
-    driver, session = ready(Limits(maps_max=3))
+    driver, session = ready(maps_max=3)
     for name in (b"c", b"a", b"b"):
         driver.run(session, Maps.put.encode(name, b"k", b"v"))
     size = ENTRY_OVERHEAD_BYTES + 24 + 2
     assert [[[b"a", 1, size, 3], [b"b", 1, size, 4]], True] == driver.ask(Maps.listing.encode(None, 2))
     assert [[[b"c", 1, size, 2]], False] == driver.ask(Maps.listing.encode(b"b", 2))
     further = Maps.put.encode(b"d", b"k", b"v")
-    with pytest.raises(QuotaExceeded) as caught:
-        driver.machine.check(session, 4, 0, further)
-    assert caught.value.limit == "maps_max"
-    with pytest.raises(QuotaExceeded):
-        driver.run(session, further)
+    assert driver.refusal(session, further, QuotaExceeded).limit == "maps_max"
     driver.run(session, Maps.delete.encode(b"a", b"k"))
     driver.run(session, further)
 
@@ -141,14 +132,10 @@ def test_maps_come_and_go_with_their_keys() -> None:
 )
 def test_a_full_state_refuses_what_grows(operation: bytes) -> None:
     """A write that exceeds the size of the state is refused before append and when applied."""
-    driver, session = ready(Limits(state_size_bytes_max=ENTRY_OVERHEAD_BYTES + 24 + 1 + 50))
+    driver, session = ready(state_size_bytes_max=ENTRY_OVERHEAD_BYTES + 24 + 1 + 50)
     driver.run(session, Maps.put.encode(M, b"k", b"v" * 50))
     before = content(driver)
-    with pytest.raises(QuotaExceeded) as caught:
-        driver.machine.check(session, 2, 0, operation)
-    assert caught.value.limit == "state_size_bytes_max"
-    with pytest.raises(QuotaExceeded):
-        driver.run(session, operation)
+    assert driver.refusal(session, operation, QuotaExceeded).limit == "state_size_bytes_max"
     assert before == content(driver)
 
 
@@ -169,7 +156,7 @@ def test_a_full_state_refuses_what_grows(operation: bytes) -> None:
 )
 def test_a_full_state_takes_what_does_not_grow(operation: bytes) -> None:
     """Deleting, overwriting with no more bytes and locking still work when the state is full."""
-    driver, session = ready(Limits(state_size_bytes_max=ENTRY_OVERHEAD_BYTES + 24 + 1 + 50))
+    driver, session = ready(state_size_bytes_max=ENTRY_OVERHEAD_BYTES + 24 + 1 + 50)
     driver.run(session, Maps.put.encode(M, b"k", b"v" * 50))
     driver.machine.check(session, 2, 0, operation)
     driver.run(session, operation)
@@ -178,7 +165,7 @@ def test_a_full_state_takes_what_does_not_grow(operation: bytes) -> None:
 
 def test_what_is_on_its_way_counts_before_append() -> None:
     """The check before append adds the bytes of the entries that are not applied yet."""
-    driver, session = ready(Limits(state_size_bytes_max=1000))
+    driver, session = ready(state_size_bytes_max=1000)
     put = Maps.put.encode(M, b"k", b"v" * 100)
     driver.machine.check(session, 1, 0, put, 0, 500)
     with pytest.raises(QuotaExceeded):
@@ -233,7 +220,7 @@ def test_a_page_asked_for_twice_is_the_same() -> None:
 
 def test_iteration_over_a_forgotten_revision_is_refused() -> None:
     """A page at a revision that neither a cursor nor the history keeps is an error, never a mixture of two revisions."""
-    driver, session = ready(Limits(history_changes_max=0))
+    driver, session = ready(history_changes_max=0)
     driver.run(session, Maps.update.encode(M, dict(numbered(50))))
     revision, _, flat = driver.ask(Maps.scan.encode(M, limit_bytes=70))
     further = Maps.scan.encode(M, flat[-2] + b"\0", limit_bytes=70, revision=revision)
@@ -257,7 +244,7 @@ def test_iteration_over_a_forgotten_revision_is_refused() -> None:
 
 def test_cursors_are_bounded_and_the_longest_unused_goes_first() -> None:
     """`close_cursors` closes all of them at once."""
-    driver, session = ready(Limits(history_changes_max=0))
+    driver, session = ready(history_changes_max=0)
     scans_max = driver.machine._context.scans_max
     driver.run(session, Maps.update.encode(M, dict(numbered(50))))
     opened = []
@@ -280,7 +267,7 @@ def test_cursors_are_bounded_and_the_longest_unused_goes_first() -> None:
 
 def test_cursors_that_hold_too_much_are_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     """Cursors share a limit on memory, and the longest unused go first. Their iterations must begin again."""
-    driver, session = ready(Limits(history_changes_max=0))
+    driver, session = ready(history_changes_max=0)
     driver.run(session, Maps.update.encode(M, dict(numbered(50))))
     pages = []
     for _ in range(3):

@@ -8,7 +8,7 @@ from coordlib.errors import ConditionFailed, QuotaExceeded
 from coordlib.machine import commands
 from coordlib.machine.effects import MembersChanged
 from coordlib.machine.members import MEMBERS_MAX, Members
-from tests.unit.machine.driver import Driver
+from tests.unit.machine.driver import Driver, ready
 
 DISK = bytes(range(16))
 
@@ -43,8 +43,7 @@ def test_a_stranger_has_no_disk() -> None:
     ("new", "taken", "free"), [("", "tcp://b:1", "tcp://c:1"), ("tcp://c:1", "tcp://c:1", "tcp://b:1")]
 )
 def test_a_replaced_member_holds_only_the_endpoint_of_its_successor(new: str, taken: str, free: str) -> None:
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     driver.run(session, Members.request.encode((), (), [("b", new)], ()))
     with pytest.raises(ConditionFailed, match="would both listen"):
         driver.run(session, Members.request.encode([("c", taken, True)], (), (), ()))

@@ -80,10 +80,7 @@ def test_registrations_are_limited_before_append_and_when_applied(limits: Limits
     for number in range(3):
         driver.run(one, Services.register.encode(f"service-{number}", ""))
     operation = Services.register.encode("another", "")
-    with pytest.raises(QuotaExceeded):
-        driver.machine.check(one, 99, 0, operation)
-    with pytest.raises(QuotaExceeded):
-        driver.run(one, operation)
+    driver.refusal(one, operation, QuotaExceeded)
     assert driver.run(one, Services.register.encode("service-1", "new")) == [False]
     driver.run(one, Services.unregister.encode("service-1"))
     driver.machine.check(one, 99, 0, operation)

@@ -10,7 +10,7 @@ from coordlib.machine.effects import SessionEnded, SessionOpened
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import LiveSession, Sessions
-from tests.unit.machine.driver import Driver
+from tests.unit.machine.driver import Driver, ready
 
 PUT = Maps.put.encode(b"m", b"k", b"v")
 POP = Maps.pop.encode(b"m", b"k")
@@ -40,8 +40,7 @@ def test_opening_again_with_the_same_nonce_finds_the_same_session() -> None:
 
 def test_a_request_sent_twice_is_executed_once() -> None:
     """A repeated request gets the reply of the first one and has no effects."""
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     driver.run(session, PUT)
     first = driver.apply(session, POP)
     driver.run(session, Maps.put.encode(b"m", b"k", b"other"))
@@ -55,8 +54,7 @@ def test_a_request_sent_twice_is_executed_once() -> None:
 
 def test_an_error_is_a_reply_that_is_kept_like_any_other() -> None:
     """A retry cannot succeed if the first attempt was refused."""
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     driver.run(session, PUT)
     insert = Maps.insert.encode(b"m", b"k", b"new")
     first = driver.apply(session, insert)
@@ -66,8 +64,7 @@ def test_an_error_is_a_reply_that_is_kept_like_any_other() -> None:
 
 def test_requests_may_arrive_out_of_order() -> None:
     """Requests above the mark are executed once each, in the order of the log."""
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     for sequence in (5, 2, 9, 3):
         driver.run(session, Maps.put.encode(b"m", b"%d" % sequence, b"v"), sequence=sequence, acknowledged=1)
     assert driver.ask(Maps.size.encode(b"m")) == [4]
@@ -80,8 +77,7 @@ def test_requests_may_arrive_out_of_order() -> None:
 
 def test_a_request_below_the_mark_is_refused_and_not_executed() -> None:
     """A request below the mark has lost its reply, and may have been executed before."""
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     driver.run(session, PUT)
     driver.run(session, PUT, sequence=2, acknowledged=2)
     digest = driver.machine.sessions._live[session].replies.copy()
@@ -97,14 +93,10 @@ def test_a_request_below_the_mark_is_refused_and_not_executed() -> None:
 
 def test_a_request_of_an_unknown_session_is_refused_and_not_executed() -> None:
     """After a session has expired, none of its requests that are still under way is executed."""
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     driver.run(session, PUT)
     driver.run(0, Sessions.expire.encode([session]))
-    with pytest.raises(SessionExpired):
-        driver.run(session, POP)
-    with pytest.raises(SessionExpired):
-        driver.machine.check(session, 2, 1, POP)
+    driver.refusal(session, POP, SessionExpired)
     with pytest.raises(SessionExpired):
         driver.machine.lookup(session, 1)
     assert driver.ask(Maps.get.encode(b"m", b"k")) == [b"v"]
@@ -112,8 +104,7 @@ def test_a_request_of_an_unknown_session_is_refused_and_not_executed() -> None:
 
 def test_acknowledging_more_than_was_asked_is_refused() -> None:
     """A client cannot have the reply of a request that it has not sent."""
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     for sequence, acknowledged in ((1, 2), (0, 0)):
         with pytest.raises(RemoteProtocolError):
             driver.machine.check(session, sequence, acknowledged, PUT)
@@ -124,8 +115,7 @@ def test_acknowledging_more_than_was_asked_is_refused() -> None:
 
 def test_a_jump_of_the_mark_costs_what_is_kept_not_how_far_it_goes() -> None:
     """Moving the mark costs time for the kept replies, not for the distance."""
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     driver.run(session, PUT, sequence=7)
     driver.run(session, PUT, sequence=1 << 62, acknowledged=1 << 62)
     assert list(driver.machine.sessions._live[session].replies) == [1 << 62]
@@ -134,8 +124,7 @@ def test_a_jump_of_the_mark_costs_what_is_kept_not_how_far_it_goes() -> None:
 
 def test_too_many_unanswered_requests_are_refused_before_append() -> None:
     """Requests under way count towards the limit; replies that this request acknowledges do not."""
-    driver = Driver(Limits(replies_max=4))
-    session = driver.open()
+    driver, session = ready(replies_max=4)
     for _ in range(3):
         driver.run(session, PUT)
     driver.machine.check(session, 4, 1, PUT)
@@ -146,8 +135,7 @@ def test_too_many_unanswered_requests_are_refused_before_append() -> None:
 
 def test_an_overload_that_reaches_the_log_is_refused_and_stays_refused() -> None:
     """An `Overloaded` reply is kept, so a copy of its request cannot be executed after the mark has moved."""
-    driver = Driver(Limits(replies_max=2))
-    session = driver.open()
+    driver, session = ready(replies_max=2)
     driver.run(session, PUT)
     driver.run(session, PUT)
     refused = driver.apply(session, POP)
@@ -175,8 +163,7 @@ def test_the_oldest_unanswered_request_is_executed_however_many_replies_are_kept
 
 def test_a_session_that_never_acknowledges_is_ended() -> None:
     """Memory stays bounded even if a leader appends requests that it should refuse."""
-    driver = Driver(Limits(replies_max=2))
-    session = driver.open()
+    driver, session = ready(replies_max=2)
     driver.run(session, Locks.acquire.encode(b"lock"))
     ended = []
     for _ in range(20):
@@ -194,17 +181,12 @@ def test_sessions_are_limited() -> None:
     driver.machine.check(0, 0, 0, known)
     driver.run(0, known)
     other = Sessions.open.encode(b"o" * 16, 1000, "x")
-    with pytest.raises(QuotaExceeded) as caught:
-        driver.machine.check(0, 0, 0, other)
-    assert caught.value.limit == "sessions_max"
-    with pytest.raises(QuotaExceeded):
-        driver.run(0, other)
+    assert driver.refusal(0, other, QuotaExceeded).limit == "sessions_max"
 
 
 def test_closing_ends_the_session() -> None:
     """A repeated `close` gets `SessionExpired`."""
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     applied = driver.apply(session, Sessions.close.encode())
     assert commands.decode_reply(applied.reply) == []
     assert (SessionEnded(session, "closed"),) == applied.effects
@@ -234,19 +216,14 @@ def test_remaining_times_are_checkpointed_and_cleared() -> None:
 
 def test_operations_are_refused_in_the_wrong_place() -> None:
     """Only `open` and the leader's own commands work outside of a session, and they work nowhere else."""
-    driver = Driver()
-    session = driver.open()
-    for where, operation in ((0, PUT), (session, Sessions.open.encode(b"n" * 16, 1000, "x"))):
-        with pytest.raises(RemoteProtocolError):
-            driver.machine.check(where, 1, 0, operation)
-        with pytest.raises(RemoteProtocolError):
-            driver.run(where, operation)
+    driver, session = ready()
+    driver.refusal(0, PUT, RemoteProtocolError)
+    driver.refusal(session, Sessions.open.encode(b"n" * 16, 1000, "x"), RemoteProtocolError)
 
 
 def test_elapsed_time_never_goes_back() -> None:
     """An entry with an earlier time leaves the elapsed time as it is."""
-    driver = Driver()
-    session = driver.open()
+    driver, session = ready()
     for now_ms, expected in ((5000, 5000), (100, 5000), (5001, 5001)):
         driver.now_ms = now_ms
         driver.run(session, PUT)

@@ -107,28 +107,8 @@ def test_a_restored_machine_is_the_machine() -> None:
     assert limits == other.limits
     assert driver.machine.members() == other.members()
     assert list(driver.machine.sessions.live()) == list(other.sessions.live())
-    names = (
-        "applied_index",
-        "sessions",
-        "replies_bytes",
-        "locks",
-        "acquisitions",
-        "grants",
-        "keys",
-        "state_bytes",
-        "id_generators",
-        "id_workers",
-        "tx_committed",
-        "tx_pending",
-        "tx_aborted",
-        "tx_heuristics",
-        "tx_horizon_ms",
-        "services",
-        "streams",
-        "events",
-    )
-    for name in names:
-        assert driver.machine.counters[name] == other.counters[name]
+    differing = {name for name, count in driver.machine.counters.items() if count != other.counters[name]}
+    assert differing <= {"errors", "duplicates", "garbage_leaves"}  # each member counts these for itself
     assert (driver.machine.elapsed_ms, 2) == (other.elapsed_ms, other.kind(Locks).epoch)
 
 

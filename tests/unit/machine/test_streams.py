@@ -123,12 +123,7 @@ def test_only_the_newest_ids_of_appends_are_remembered() -> None:
 def test_an_append_needs_an_event() -> None:
     """No correct node sends an append without one."""
     shop = Shop()
-    for refuse in (
-        lambda: shop.machine.check(shop.session, 1, 0, Streams.append.encode(ORDER, ANY, [])),
-        lambda: shop.run(shop.session, Streams.append.encode(ORDER, ANY, [])),
-    ):
-        with pytest.raises(RemoteProtocolError, match="no event"):
-            refuse()
+    shop.refusal(shop.session, Streams.append.encode(ORDER, ANY, []), RemoteProtocolError, "no event")
 
 
 def test_new_streams_need_room() -> None:
@@ -138,10 +133,7 @@ def test_new_streams_need_room() -> None:
         shop.add(size=1000)
     shop.add(b"b")
     command = Streams.append.encode(b"c", ANY, shop.make())
-    with pytest.raises(QuotaExceeded, match="state_size_bytes_max"):
-        shop.machine.check(shop.session, 60, 0, command)
-    with pytest.raises(QuotaExceeded):
-        shop.run(shop.session, command)
+    shop.refusal(shop.session, command, QuotaExceeded, "state_size_bytes_max")
     shop.run(shop.session, Streams.delete.encode(b"b"))
     with pytest.raises(QuotaExceeded):
         shop.run(shop.session, command)
