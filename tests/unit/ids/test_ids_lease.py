@@ -11,8 +11,9 @@ import coordlib
 from coordlib.api.ids import AHEAD_MS, FIRST_WINDOW_MS, WINDOW_MS_MAX, _IdsBase
 from coordlib.cbor import decode, encode
 from coordlib.ids.layout import DEFAULT, Layout
+from coordlib.ids.minter import NeedsWait
 from coordlib.machine.ids import IdWindows
-from coordlib.ops.request import FOREVER_MS, OpGen, Request
+from coordlib.ops.request import FOREVER_MS, OpGen, Pause, Request
 from coordlib.testing.simulation.processes import ImpatientNode
 from coordlib.wire.messages import RequestKind
 
@@ -154,6 +155,32 @@ def test_a_new_window_before_the_last_id_is_extended(desk: Desk) -> None:
     unit, worker = desk.mint()
     assert worker == 9
     assert last < unit <= last + AHEAD_MS
+
+
+def test_a_renewal_that_ends_before_the_last_id_is_repeated() -> None:
+    """The second one is longer by the lag of the date, so the window ends just after the last id."""
+    desk = Desk(window_ms=10_000)
+    desk.lease(3, 1, 50_000, 60_000)
+    desk._ask()
+    assert desk.body()[4] == 10_000
+    desk.answer(60_000, 45_000)
+    desk._ask()
+    assert desk.body()[4] == 25_000
+
+
+def test_a_mint_ends_at_its_deadline_if_the_clock_goes_back(desk: Desk) -> None:
+    """If the clock goes back by an hour, the call still takes only the request timeout."""
+    desk.lease(5, 77, START, START + 20_000)
+    desk.mint()
+    desk.now_ms -= 3_600_000
+    operation = desk._mint_gen()
+    assert next(operation) == Pause(1.0)
+    desk.now_ms += 1000
+    with pytest.raises(coordlib.Overloaded, match="no id was minted"):
+        operation.send(b"")
+    with pytest.raises(NeedsWait):
+        desk.mint()
+    assert desk.operation is None
 
 
 def test_ids_far_ahead_of_the_cluster_s_time_fail(desk: Desk) -> None:

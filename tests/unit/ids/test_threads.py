@@ -116,7 +116,7 @@ def _is_minting(frame: FrameType) -> bool:
 
 
 class SwitchAt:
-    """A trace function that runs `action` in another thread at the n-th bytecode of minting."""
+    """A trace function that runs `action` at the n-th bytecode of minting, as if in another thread."""
 
     def __init__(self, nth: int, action: Callable[[], None]) -> None:
         self._left = nth
@@ -131,9 +131,7 @@ class SwitchAt:
             self._left -= 1
             if self._left == 0:
                 self.reached = True
-                other = threading.Thread(target=self._action)
-                other.start()
-                other.join()
+                self._action()
         return self
 
 
@@ -151,8 +149,7 @@ def _switched_at(nth: int, first: str, then: str, *, locked: bool) -> tuple[bool
 
     def other() -> None:
         # If the lock is taken, a real thread would wait and not run at this point.
-        if minter._lock.acquire(blocking=False):
-            minter._lock.release()
+        if not minter._lock._is_owned():  # type: ignore[attr-defined]
             if then == "later":
                 clock.advance_ms(1)
             others.extend(minter.mint_many(6) if then == "many" else [minter.mint() for _ in range(6)])
@@ -436,8 +433,8 @@ def test_standalone_ids_read_the_wall_clock_only_at_the_start() -> None:
 
 
 def test_standalone_ids_wait_after_a_second_of_ids() -> None:
-    """With real clocks, the next block is available after a while."""
-    ids = standalone(worker=1)
+    """The next block is available after a while. The clock goes on only when it is read."""
+    ids = standalone(worker=1, elapsed=count(step=MS // 10).__next__)
     block = ids.mint_many(4_096_000)
     assert ids.mint_many(8192)[0] > block[-1]
     assert ids.info().waits > 0
