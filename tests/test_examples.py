@@ -6,25 +6,17 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.cli.conftest import Members, start_members
+from tests.cli.conftest import Members, solo
 from tests.unit.txn.conftest import postgresql_server
 
-__all__ = ["postgresql_server"]  # a fixture
+__all__ = ["postgresql_server", "solo"]  # fixtures
 
 ROOT = Path(__file__).resolve().parent.parent
 EXAMPLES = ROOT / "examples"
-
-
-@pytest.fixture
-def solo(tmp_path: Path) -> Iterator[Members]:
-    members = start_members(["solo"], tmp_path)
-    yield members
-    members.close()
 
 
 def environment(**values: str) -> dict[str, str]:
@@ -47,18 +39,8 @@ def run(program: str, **values: str) -> str:
 
 
 def test_every_example_has_a_test() -> None:
-    assert sorted(path.name for path in EXAMPLES.glob("*.py")) == [
-        "accounts.py",
-        "asyncio_service.py",
-        "client_worker.py",
-        "feature_flags.py",
-        "presence.py",
-        "quickstart.py",
-        "scheduler.py",
-        "test_orders_under_faults.py",
-        "transfer.py",
-        "worker_pool.py",
-    ]
+    tests = Path(__file__).read_text("utf-8")
+    assert [path.name for path in EXAMPLES.glob("*.py") if f'"{path.name}"' not in tests] == []
 
 
 def test_quickstart_needs_no_configuration() -> None:
@@ -136,24 +118,14 @@ def test_faults_break_only_the_shop_without_tokens() -> None:
 
 def test_each_forked_worker_opens_its_own_client(solo: Members) -> None:
     """Three forked workers together count to fifteen."""
-    out = run(
-        "client_worker.py",
-        COORDLIB_ENDPOINTS=solo.endpoints["solo"],
-        COORDLIB_CLUSTER="shop",
-        COORDLIB_SECRET=solo.secret,
-    )
+    out = run("client_worker.py", **solo.environment)
     assert "3 of 3 workers" in out
     assert solo.clusters["solo"].map("served")["count"] == 15
 
 
 def test_worker_pool_mints_no_duplicate_ids(solo: Members) -> None:
     """Eight forked processes mint ids, and two of them are killed."""
-    out = run(
-        "worker_pool.py",
-        COORDLIB_ENDPOINTS=solo.endpoints["solo"],
-        COORDLIB_CLUSTER="shop",
-        COORDLIB_SECRET=solo.secret,
-    )
+    out = run("worker_pool.py", **solo.environment)
     assert "8 processes" in out
     assert "160000 ids, 0 of them minted twice" in out
 
@@ -161,12 +133,7 @@ def test_worker_pool_mints_no_duplicate_ids(solo: Members) -> None:
 @pytest.mark.slow
 def test_a_table_follows_the_accounts_in_spite_of_kill_9(solo: Members) -> None:
     """Five workers are killed, one after the other."""
-    out = run(
-        "accounts.py",
-        COORDLIB_ENDPOINTS=solo.endpoints["solo"],
-        COORDLIB_CLUSTER="shop",
-        COORDLIB_SECRET=solo.secret,
-    )
+    out = run("accounts.py", **solo.environment)
     assert "the table is right" in out
 
 

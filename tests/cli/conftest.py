@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import os
-import socket
-import threading
-from collections.abc import Callable, Iterator, Sequence
+import shlex
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from coordlib import Cluster, StartError
 from coordlib.cli.app import main
+from coordlib.testing.ports import free_endpoints
 from coordlib.wire.keys import generate_secret
 
 SECRET = generate_secret(bytes)
@@ -19,9 +21,7 @@ ATTEMPTS = 3
 
 
 def free_endpoint() -> str:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return f"tcp://127.0.0.1:{probe.getsockname()[1]}"
+    return free_endpoints(["any"])["any"]
 
 
 class Members:
@@ -31,7 +31,7 @@ class Members:
         self.shards = shards
         self.directory = directory
         self.secret = SECRET
-        self.endpoints = {name: free_endpoint() for name in names}
+        self.endpoints = free_endpoints(names, shards)
         self.clusters: dict[str, Cluster] = {}
 
     def make(self, name: str, *, secret: Sequence[str] = SECRET, start_timeout: float = 15) -> Cluster:
@@ -47,24 +47,13 @@ class Members:
         )
 
     def start(self, names: list[str]) -> None:
-        errors: list[BaseException] = []
-
-        def start(cluster: Cluster) -> None:
-            try:
-                cluster.start()
-            except BaseException as error:
-                errors.append(error)
-
-        made = {name: self.make(name) for name in names}
-        threads = [threading.Thread(target=start, args=(cluster,)) for cluster in made.values()]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-        self.clusters.update(made)
-        if errors:
+        self.clusters.update({name: self.make(name) for name in names})
+        try:
+            with ThreadPoolExecutor(len(names)) as pool:
+                list(pool.map(Cluster.start, [self.clusters[name] for name in names]))
+        except BaseException:
             self.close()
-            raise errors[0]
+            raise
 
     def close(self, *names: str) -> None:
         for name in names or tuple(self.clusters):
@@ -80,23 +69,49 @@ class Members:
         }
 
 
-Command = Callable[..., str]
+class CommandLine:
+    """Runs `coordlib` in this process. `errors` has the standard error of the last command."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+        self._monkeypatch = monkeypatch
+        self._capsys = capsys
+        self.errors = ""
+
+    def set(self, **settings: object) -> None:
+        """Put settings into the environment."""
+        for name, value in settings.items():
+            self._monkeypatch.setenv(f"COORDLIB_{name.upper()}", str(value))
+
+    def use(self, members: Members, node: str = "") -> None:
+        """Let commands find this cluster. With `node`, they run on the host of that member."""
+        for name, value in members.environment.items():
+            self._monkeypatch.setenv(name, value)
+        if node:
+            self.set(node=node, data_dir=members.directory / node)
+
+    def __call__(self, line: str, code: int = 0) -> str:
+        """Run a command, check its exit code, and return its standard output."""
+        found = main(shlex.split(line))
+        output, self.errors = self._capsys.readouterr()
+        assert found == code, output + self.errors
+        return output.rstrip()
+
+    def refusal(self, line: str) -> str:
+        """Run a command that must fail without a result, and return its message."""
+        assert self(line, 2) == ""
+        return self.errors
 
 
 @pytest.fixture
-def command(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Command:
-    """Run a command on the host of a member, check its exit code, and return its output."""
+def cli(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> CommandLine:
+    return CommandLine(monkeypatch, capsys)
 
-    def run(members: Members, node: str, *arguments: object, code: int = 0) -> str:
-        own = {"COORDLIB_NODE": node, "COORDLIB_DATA_DIR": str(members.directory / node)}
-        for name, value in (members.environment | own).items():
-            monkeypatch.setenv(name, value)
-        found = main([str(argument) for argument in arguments])
-        output = "".join(capsys.readouterr())
-        assert found == code, output
-        return output
 
-    return run
+@pytest.fixture
+def cluster(solo: Members, cli: CommandLine) -> Cluster:
+    """The only member of a cluster that commands find."""
+    cli.use(solo)
+    return solo.clusters["solo"]
 
 
 def start_members(names: list[str], directory: Path) -> Members:
@@ -115,17 +130,15 @@ def start_members(names: list[str], directory: Path) -> Members:
 @pytest.fixture
 def three(tmp_path: Path) -> Iterator[Members]:
     """Three running members with a leader."""
-    members = start_members(["a", "b", "c"], tmp_path)
-    yield members
-    members.close()
+    with closing(start_members(["a", "b", "c"], tmp_path)) as members:
+        yield members
 
 
 @pytest.fixture
 def solo(tmp_path: Path) -> Iterator[Members]:
     """A cluster of one."""
-    members = start_members(["solo"], tmp_path)
-    yield members
-    members.close()
+    with closing(start_members(["solo"], tmp_path)) as members:
+        yield members
 
 
 @pytest.fixture(autouse=True)

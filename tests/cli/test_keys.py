@@ -7,18 +7,14 @@ from pathlib import Path
 import pytest
 
 import coordlib
-from coordlib.cli import main
 from coordlib.cli.keys import _member_obstacles
 from coordlib.monitoring.health import Survey
-from tests.cli.conftest import Members
+from tests.cli.conftest import CommandLine, Members
 from tests.programs import until
 
 
-def test_each_step_waits_for_all_members_and_clients(
-    solo: Members, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    for name, value in solo.environment.items():
-        monkeypatch.setenv(name, value)
+def test_each_step_waits_for_all_members_and_clients(solo: Members, tmp_path: Path, cli: CommandLine) -> None:
+    cli.use(solo)
     file, stale = tmp_path / "secret", tmp_path / "stale"
     for path in (file, stale):
         path.write_text(f"#shop\n{solo.secret}\n")
@@ -26,9 +22,8 @@ def test_each_step_waits_for_all_members_and_clients(
 
     def keys(line: str, code: int, path: Path = file) -> str:
         before = path.read_text()
-        assert main(["keys", *line.split(), "--secret-file", str(path)]) == code
+        output = cli(f"keys {line} --secret-file {path}", code) + cli.errors
         assert code == 0 or path.read_text() == before
-        output = "".join(capsys.readouterr())
         assert "coord1-" not in output
         return output
 

@@ -9,45 +9,40 @@ import shutil
 import pytest
 
 import coordlib
-from coordlib.cli import main
-from tests.cli.conftest import Members, free_endpoint
+from tests.cli.conftest import CommandLine, Members, free_endpoint
 from tests.programs import until
 
 
 @pytest.mark.slow
-def test_an_operator_changes_the_members(
-    three: Members, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_operator_changes_the_members(three: Members, cli: CommandLine) -> None:
     """Replace a lost disk, add a learner, promote it, and remove a running member."""
-    for variable, value in three.environment.items():
-        monkeypatch.setenv(variable, value)
+    cli.use(three)
 
-    def members(*words: str, code: int = 0) -> dict[str, str]:
-        assert code == main(["members", *words, "--json", "--timeout", "15"])
-        return {member["name"]: member["state"] for member in json.loads(capsys.readouterr().out)}
+    def members(line: str, code: int = 0) -> dict[str, str]:
+        found = json.loads(cli(f"members {line} --json --timeout 15", code))
+        return {member["name"]: member["state"] for member in found}
 
     three.clusters["a"].map("m")["k"] = 1
     three.close("c")
     shutil.rmtree(three.directory / "c")
     with pytest.raises(coordlib.StartError, match="`coordlib members replace c`"):
         three.make("c").start()
-    assert members("replace", "c")["c"] == "joining"
-    assert members("wait", "--wait", "0", code=1)["c"] == "joining"
+    assert members("replace c")["c"] == "joining"
+    assert members("wait --wait 0", code=1)["c"] == "joining"
     three.start(["c"])
     assert members("wait") == dict.fromkeys("abc", "voter")
 
     three.endpoints = {"c": three.endpoints["c"], "d": free_endpoint()}
-    assert members("add", f"d={three.endpoints['d']}", "--learner", "--wait", "0")["d"] == "joining"
+    assert members(f"add d={three.endpoints['d']} --learner --wait 0")["d"] == "joining"
     three.start(["d"])
-    assert members("promote", "d")["d"] == "voter"
+    assert members("promote d")["d"] == "voter"
     three.clusters["a"].members.remove("a")
     until(lambda: "removed" in str(three.clusters["a"].stats()["problems"]))
     assert three.clusters["a"].map("m")["k"] == 1  # through the other members
-    assert members("remove", "b") == dict.fromkeys("cd", "voter")
+    assert members("remove b") == dict.fromkeys("cd", "voter")
     assert three.clusters["d"].map("m", consistency="sequential")["k"] == 1
-    assert main(["status", "--timeout", "15"]) == 0  # although the settings name a and b
-    assert main(["members", "add", "e"]) == 2
-    assert "NAME=ENDPOINT" in capsys.readouterr().err
+    cli("status --timeout 15")  # although the settings name a and b
+    assert "NAME=ENDPOINT" in cli.refusal("members add e")
 
 
 def test_tasks_change_the_members(solo: Members) -> None:

@@ -14,11 +14,11 @@ import coordlib
 from coordlib.node.common.driver import wall_ms
 from coordlib.node.process.restore import restore
 from coordlib.storage.backups import BackupWriter, read_backup
-from tests.cli.conftest import Command, Members
+from tests.cli.conftest import CommandLine, Members
 from tests.clusters import member_of
 from tests.programs import until
 
-QUICK = ("--timeout", "0.1")
+QUICK = "--timeout 0.1"
 
 
 def fill(cluster: coordlib.Cluster) -> None:
@@ -45,22 +45,23 @@ def numbers(cluster: coordlib.Cluster) -> tuple[int, ...]:
 
 
 def test_a_restore_has_all_data_and_repeats_no_number(
-    solo: Members, command: Command, tmp_path: Path
+    solo: Members, cli: CommandLine, tmp_path: Path
 ) -> None:
     """Not even if the same backup is restored twice."""
     file = tmp_path / "backup"
     fill(solo.clusters["solo"])
-    command(solo, "solo", "backup", file)
+    cli.use(solo, "solo")
+    cli(f"backup {file}")
     assert file.stat().st_mode & 0o777 == 0o600
-    assert "--original-is-stopped" in command(solo, "solo", "restore", file, code=2)
-    assert "is running" in command(solo, "solo", "restore", file, "--original-is-stopped", code=2)
-    arguments = ("restore", file, "--original-is-stopped", *QUICK)
+    assert "--original-is-stopped" in cli.refusal(f"restore {file}")
+    assert "is running" in cli.refusal(f"restore {file} --original-is-stopped")
+    line = f"restore {file} --original-is-stopped {QUICK}"
     for _ in range(2):
         before = numbers(solo.clusters["solo"])
         solo.close()
-        assert "belongs to a member" in command(solo, "solo", *arguments, code=2)
+        assert "belongs to a member" in cli.refusal(line)
         shutil.rmtree(solo.directory / "solo")
-        command(solo, "solo", *arguments)
+        cli(line)
         solo.start(["solo"])
         check(solo.clusters["solo"])
         assert not solo.clusters["solo"].map("later")
@@ -69,11 +70,12 @@ def test_a_restore_has_all_data_and_repeats_no_number(
         ] * 3
 
 
-def test_a_backup_of_the_first_format_is_restored(command: Command, tmp_path: Path) -> None:
+def test_a_backup_of_the_first_format_is_restored(cli: CommandLine, tmp_path: Path) -> None:
     """Disk: the fixture has the data of `fill`. After a release it is never written again."""
     members = Members(["a"], tmp_path)
     file = Path(__file__).parent / "fixtures" / "format-1.backup"
-    command(members, "a", "restore", file, "--original-is-stopped", *QUICK)
+    cli.use(members, "a")
+    cli(f"restore {file} --original-is-stopped {QUICK}")
     with members.make("a") as cluster:
         check(cluster)
 
@@ -110,20 +112,21 @@ def test_every_damage_of_a_file_is_noticed_before_it_is_used(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-def test_a_repair_is_refused_until_a_majority_is_lost(three: Members, command: Command) -> None:
-    assert command(three, "a", "transfer", "a") == "a leads\n"
+def test_a_repair_is_refused_until_a_majority_is_lost(three: Members, cli: CommandLine) -> None:
+    cli.use(three, "a")
+    assert cli("transfer a") == "a leads"
     fill(three.clusters["a"])
-    arguments = ("repair", "--majority-is-lost")
-    assert "in use" in command(three, "a", *arguments, code=2)
+    repair = "repair --majority-is-lost"
+    assert "in use" in cli.refusal(repair)
     three.close("a")
     before = numbers(three.clusters["b"])
-    assert "is running" in command(three, "a", *arguments, code=2)
+    assert "is running" in cli.refusal(repair)
     three.close("c")
     until(lambda: not three.clusters["b"].stats()["leader"])
-    assert "no repair is needed" in command(three, "a", *arguments, "--timeout", 1, code=2)
+    assert "no repair is needed" in cli.refusal(f"{repair} --timeout 1")
     three.close("b")
-    assert "2 of 3 members are missing: b, c" in command(three, "a", "repair", *QUICK, code=2)
-    output = command(three, "a", *arguments, *QUICK)
+    assert "2 of 3 members are missing: b, c" in cli(f"repair {QUICK}", 2)
+    output = cli(f"{repair} {QUICK}")
     assert "LOSES" in output
     three.start(["a"])
     with pytest.raises(
@@ -134,13 +137,13 @@ def test_a_repair_is_refused_until_a_majority_is_lost(three: Members, command: C
         shutil.rmtree(three.directory / name)
         three.clusters[name] = three.make(name)
         three.clusters[name].start(wait=False)
-    command(three, "a", *output.partition("     coordlib ")[2].splitlines()[0].split())
+    cli(output.partition("     coordlib ")[2].splitlines()[0])
     three.close("a")
     check(three.clusters["b"])
     assert [new > old for new, old in zip(numbers(three.clusters["c"]), before, strict=True)] == [True] * 3
 
 
-def test_a_repair_asks_members_that_the_settings_do_not_name(three: Members, command: Command) -> None:
+def test_a_repair_asks_members_that_the_settings_do_not_name(three: Members, cli: CommandLine) -> None:
     """The settings of a newcomer need only one other member, and that one is gone."""
     newcomer = Members(["d"], three.directory)
     newcomer.endpoints["a"] = three.endpoints["a"]
@@ -151,7 +154,8 @@ def test_a_repair_asks_members_that_the_settings_do_not_name(three: Members, com
         cluster.map("m", consistency="sequential")["k"] = 1  # it has the log now
     three.close("a")
     three.clusters["b"].counter("n").add()
-    assert "is running" in command(newcomer, "d", "repair", "--majority-is-lost", "--timeout", 1, code=2)
+    cli.use(newcomer, "d")
+    assert "is running" in cli.refusal("repair --majority-is-lost --timeout 1")
 
 
 @pytest.mark.parametrize("stuck", ["write", "apply"])

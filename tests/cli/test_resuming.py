@@ -20,7 +20,6 @@ from coordlib.node.member.backup import Piece
 from coordlib.node.process.restore import restore
 from coordlib.sharding import shard_of
 from coordlib.storage.backups import read_backup
-from coordlib.testing.ports import free_endpoints
 from tests.cli.conftest import Members
 from tests.programs import until
 
@@ -123,8 +122,7 @@ def test_a_view_with_lost_events_waits_for_a_rebuild(solo: Members, tmp_path: Pa
 
 @pytest.fixture
 def sharded(tmp_path: Path) -> Iterator[Members]:
-    members = Members([], tmp_path, shards=2)
-    members.endpoints = free_endpoints(["solo"], 2)
+    members = Members(["solo"], tmp_path, shards=2)
     members.start(["solo"])
     yield members
     members.close()

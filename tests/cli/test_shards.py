@@ -21,7 +21,7 @@ from coordlib.storage.backups import read_backup
 from coordlib.testing.ports import free_endpoints
 from coordlib.wire.messages import RequestKind
 from examples.demo.hosts import member_pids
-from tests.cli.conftest import Command, Members
+from tests.cli.conftest import CommandLine, Members
 from tests.monitoring.conftest import TOKEN, site_of
 from tests.programs import until
 
@@ -105,33 +105,35 @@ def test_no_shard_starts_empty_after_an_unfinished_restore(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_the_commands_work_on_all_shards(members: Members, command: Command, tmp_path: Path) -> None:
+def test_the_commands_work_on_all_shards(members: Members, cli: CommandLine, tmp_path: Path) -> None:
     """One member grows to two, loses the second, is repaired, and is then restored from a backup."""
     endpoints, file = free_endpoints(["n1", "n2"], 2), tmp_path / "backup"
     members.endpoints = {"n1": endpoints["n1"]}
     members.start(["n1"])
+    cli.use(members, "n1")
     tokens = fill(members.clusters["n1"])
-    for listing in (["locks"], ["map", "ls"], ["stream", "ls"]):
-        assert len(json.loads(command(members, "n1", *listing, "--json"))) == 2
-    assert str(1 << 64) in command(members, "n1", "stream", "ls")
-    assert "2 shards" in command(members, "n1", "backup", file)
+    for listing in ("locks", "map ls", "stream ls"):
+        assert len(json.loads(cli(f"{listing} --json"))) == 2
+    assert str(1 << 64) in cli("stream ls")
+    assert "2 shards" in cli(f"backup {file}")
 
-    command(members, "n1", "members", "add", f"n2={endpoints['n2']}", "--wait", 0)
+    cli(f"members add n2={endpoints['n2']} --wait 0")
     members.endpoints = endpoints
     members.start(["n2"])
-    command(members, "n1", "members", "wait")
+    cli.use(members, "n1")
+    cli("members wait")
     until(lambda: [shard["leader"] for shard in members.clusters["n2"].stats()["shards"]] == ["n1", "n2"])
     for name in ("status", "doctor"):
-        assert "2 shards; n1 leads 1, n2 leads 1" in command(members, "n1", name)
-    assert "only this secret" in command(members, "n1", "keys", "status")
-    assert "spreads its leaders" in command(members, "n1", "transfer", code=2)
-    command(members, "n1", "tx", "in-doubt")
+        assert "2 shards; n1 leads 1, n2 leads 1" in cli(name)
+    assert "only this secret" in cli("keys status")
+    assert "spreads its leaders" in cli.refusal("transfer")
+    cli("tx in-doubt")
 
-    for recovery in (["repair", "--majority-is-lost"], ["restore", file, "--original-is-stopped"]):
+    for recovery in ("repair --majority-is-lost", f"restore {file} --original-is-stopped"):
         members.close()
         until(lambda: not any(member_pids(tmp_path / name) for name in endpoints))
-        if file in recovery:
+        if recovery.startswith("restore"):
             shutil.rmtree(tmp_path / "n1")
-        command(members, "n1", *recovery, "--timeout", 0.1)
+        cli(f"{recovery} --timeout 0.1")
         members.start(["n1"])
         check(members.clusters["n1"], tokens)
