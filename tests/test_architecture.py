@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Set
+from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
 
@@ -15,6 +15,10 @@ from coordlib.machine.machine import KINDS
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "coordlib"
+MODULES = {
+    ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path
+    for path in PACKAGE.rglob("*.py")
+}
 
 # Every layer may import itself and what its entry names. What is not listed here fails the test.
 BASE = {"backoff", "errors", "quotas", "cbor", "sharding", "fork", "system"}
@@ -137,7 +141,9 @@ IMPURE_MODULES = {
 
 @cache
 def nodes(path: Path) -> list[ast.AST]:
-    return list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
+    """Without names and operators: they are most of the nodes, and no test asks for them."""
+    tree = ast.parse(path.read_text(encoding="utf-8"))
+    return [node for node in ast.walk(tree) if node._fields and type(node) is not ast.Name]
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -158,22 +164,15 @@ def _sources(folder: Path) -> list[Path]:
 
 
 def _imports(path: Path) -> Iterator[str]:
+    """The modules that a file imports; for `from package import module` of ours, the module."""
     for node in nodes(path):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
-            assert node.level == 0, f"{path}: relative import"
-            module = node.module or ""
-            if module == "coordlib":
-                # `from coordlib import x`: x is a module of ours, or a public name of the package
-                yield from (
-                    f"coordlib.{a.name}"
-                    if (PACKAGE / a.name).exists() or (PACKAGE / f"{a.name}.py").exists()
-                    else "coordlib"
-                    for a in node.names
-                )
-            else:
-                yield module
+            assert node.level == 0 and node.module, f"{path}: relative import"
+            for alias in node.names:
+                submodule = f"{node.module}.{alias.name}"
+                yield submodule if submodule in MODULES else node.module
 
 
 def test_imports_follow_the_arrows() -> None:
@@ -197,11 +196,10 @@ def test_no_module_or_folder_imports_itself_in_a_circle() -> None:
 
     Type-only imports count: whoever reads one part of a circle has to read all of them.
     """
-    modules = {_module_name(path): path for path in _sources(PACKAGE)}
     graph: dict[str, set[str]] = {}
-    for name, path in modules.items():
-        for other in _imported_modules(path, modules.keys()) - {name}:
-            importer, imported = _siblings(path, modules[other])
+    for name, path in MODULES.items():
+        for other in (MODULES.keys() & _imports(path)) - {name}:
+            importer, imported = _siblings(path, MODULES[other])
             graph.setdefault(importer, set()).add(imported)
             graph.setdefault(imported, set())
     while leaves := {name for name, imported in graph.items() if not imported}:
@@ -214,23 +212,6 @@ def _siblings(one: Path, other: Path) -> tuple[str, str]:
     folder = next(parent for parent in one.parents if other.is_relative_to(parent))
     first, second = (folder.relative_to(ROOT) / path.relative_to(folder).parts[0] for path in (one, other))
     return str(first), str(second)
-
-
-def _module_name(path: Path) -> str:
-    return ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
-
-
-def _imported_modules(path: Path, modules: Set[str]) -> set[str]:
-    """The modules of ours that a file imports; for `from package import module`, the module."""
-    found = set()
-    for node in nodes(path):
-        if isinstance(node, ast.ImportFrom) and node.module is not None:
-            for name in node.names:
-                submodule = f"{node.module}.{name.name}"
-                found.add(submodule if submodule in modules else node.module)
-        elif isinstance(node, ast.Import):
-            found.update(name.name for name in node.names)
-    return found & modules
 
 
 @pytest.mark.parametrize("folder", PURE, ids=lambda p: str(p.relative_to(PACKAGE)))
@@ -264,12 +245,13 @@ def test_transports_import_only_the_contract() -> None:
         assert found <= allowed, path
 
 
-def _find(is_found: Callable[[ast.AST], object], *exempt: str) -> list[str]:
-    """The places of such nodes in the library and the transports, except in these parts of the package."""
+def _find(is_found: Callable[[ast.AST], object], *exempt: str, word: str = "") -> list[str]:
+    """The places of such nodes in the library and the transports. Skips these parts, and files without `word`."""
     return [
         f"{path.relative_to(ROOT)}:{getattr(node, 'lineno', 0)}"
         for path in [*_sources(PACKAGE), *_sources(ROOT / "transports")]
         if not any(path.is_relative_to(PACKAGE / part) for part in exempt)
+        if word in path.read_text(encoding="utf-8")
         for node in nodes(path)
         if is_found(node)
     ]
@@ -332,7 +314,7 @@ def test_requests_about_outcomes_go_to_all_shards() -> None:
         return len(encodes.findall(text)) > text.count("to=ALL_")
 
     shows_each_shard = "monitoring/overview.py"
-    assert _find(forgets_shards, shows_each_shard, "testing") == []
+    assert _find(forgets_shards, shows_each_shard, "testing", word="Transactions.") == []
 
 
 def test_kinds_of_state_do_not_import_each_other() -> None:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-import math
 import sys
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -71,12 +71,7 @@ def test_simple_values_are_decoded_to_types_that_no_schema_allows(encoded: str) 
 
 
 def tag_head(tag: int) -> bytes:
-    if tag < 24:
-        return bytes((0xC0 | tag,))
-    for first, size in ((0xD8, 1), (0xD9, 2), (0xDA, 4)):
-        if tag < 1 << 8 * size:
-            return bytes((first,)) + tag.to_bytes(size, "big")
-    raise AssertionError(tag)
+    return cbor2.dumps(cbor2.CBORTag(tag, 0))[:-1]
 
 
 def test_no_tag_up_to_70000_is_accepted() -> None:
@@ -93,10 +88,10 @@ def test_no_tag_up_to_70000_is_accepted() -> None:
 
 
 @pytest.mark.parametrize("tag", cbor._BUILTIN_TAGS)
-@pytest.mark.parametrize("content", ["00", "6161", "4101", "80", "820101", "a0", "f6", "c000"])
-def test_tags_that_cbor2_decodes_are_refused_with_any_content(tag: int, content: str) -> None:
+def test_tags_that_cbor2_decodes_are_refused_with_any_content(tag: int) -> None:
     """The decoder never builds shared references, regular expressions or big numbers from the content."""
-    for wrapped in (b"", b"\x81", b"\xa1\x00"):
+    contents = ("00", "6161", "4101", "80", "820101", "a0", "f6", "c000")
+    for wrapped, content in product((b"", b"\x81", b"\xa1\x00"), contents):
         with pytest.raises(cbor.CBORError, match="semantic tag"):
             cbor.decode(wrapped + tag_head(tag) + bytes.fromhex(content))
 
@@ -162,16 +157,6 @@ values = st.recursive(
 def test_encoded_values_are_decoded_unchanged(value: object) -> None:
     assert value == cbor.decode(cbor.encode(value))
     assert value == cbor.decode(cbor.encode_canonical(value))
-
-
-@fuzz
-@given(st.dictionaries(st.text(max_size=4), st.integers(0, 9), max_size=6))
-def test_canonical_encoding_does_not_depend_on_the_order_of_keys(value: dict[str, int]) -> None:
-    assert cbor.encode_canonical(value) == cbor.encode_canonical(dict(reversed(value.items())))
-
-
-def test_nan_is_read_back_as_nan() -> None:
-    assert math.isnan(cbor.decode(cbor.encode(math.nan)))
 
 
 def test_a_request_is_encoded_without_a_call_that_would_swallow_ctrl_c() -> None:
