@@ -85,6 +85,13 @@ def trio(make_trio: Callable[..., Trio]) -> Trio:
     return make_trio()
 
 
+@pytest.fixture
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The end of a block waits for its services, even if the machine pauses. By default it leaves them to recovery soon."""
+    for name in ("GRACE_MS", "ABORT_MS"):
+        monkeypatch.setattr(f"coordlib.txn.commit.{name}", 30_000)
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--cells",

@@ -9,15 +9,15 @@ import contextlib
 import os
 import signal
 from collections.abc import Iterator
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import pytest
 
+import coordlib
 from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQLServer, ServerMissing
-from coordlib.txn import commit
-from coordlib.txn.gtid import BranchName, GtidMinter, cluster_tag, node_tag, resource_tag
 from coordlib.txn.resources import watchdog
 from tests.programs import pause
+from tests.unit.txn.databases import Maria, Postgres
 
 S = TypeVar("S", bound=DatabaseServer)
 
@@ -48,39 +48,27 @@ def mariadb_server() -> Iterator[MariaDBServer]:
         yield server
 
 
-class Names:
-    """Gtids, bquals and a timeout, as an initiator gives them to a resource."""
-
-    _minter = GtidMinter()  # shared: the servers keep names of all tests
-
-    def __init__(self) -> None:
-        self.cluster = cluster_tag(b"shop")
-        self.remaining = 30.0
-
-    def gtid(self) -> bytes:
-        return self._minter.mint(1_800_000_000_000, 77)
-
-    def bqual(self, resource: str) -> bytes:
-        return self.branch_of(resource_tag(resource))
-
-    def branch_of(self, tag: bytes) -> bytes:
-        """The bqual of a branch in the resource with this tag."""
-        return BranchName(tag, node_tag("n1"), 1).pack()
-
-    def remaining_s(self) -> float:
-        return self.remaining
+@pytest.fixture
+def postgres(postgresql_server: PostgreSQLServer) -> Iterator[Postgres]:
+    with contextlib.closing(Postgres(postgresql_server)) as database:
+        yield database
 
 
 @pytest.fixture
-def names() -> Names:
-    return Names()
+def maria(mariadb_server: MariaDBServer) -> Iterator[Maria]:
+    with contextlib.closing(Maria(mariadb_server)) as database:
+        yield database
+
+
+@pytest.fixture(params=["postgres", "maria"])
+def db(request: pytest.FixtureRequest) -> Any:
+    return request.getfixturevalue(request.param)
 
 
 @pytest.fixture
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The end of a block waits for its services, even if the machine pauses. By default it leaves them to recovery soon."""
-    for name in ("GRACE_MS", "ABORT_MS"):
-        monkeypatch.setattr(commit, name, 30_000)
+def cluster() -> Iterator[coordlib.Cluster]:
+    with coordlib.local() as cluster:
+        yield cluster
 
 
 class Clock:

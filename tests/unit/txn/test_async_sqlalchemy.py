@@ -16,10 +16,9 @@ from sqlalchemy.util import await_only
 
 from coordlib import AsyncCluster
 from coordlib.errors import TransactionAborted, UsageError
-from coordlib.testing.databases import PostgreSQLServer
 from coordlib.txn.branches import Finish, Vote
 from coordlib.txn.resources.sqlalchemy import AsyncSQLAlchemy
-from tests.unit.txn.conftest import Names
+from tests.unit.txn.databases import CLUSTER, Postgres, names, sql
 
 pytestmark = pytest.mark.usefixtures("patient")
 
@@ -38,26 +37,23 @@ class Row(Base):
 
 
 @pytest.fixture(params=["psycopg", "asyncpg"])
-def run(request: pytest.FixtureRequest, postgresql_server: PostgreSQLServer) -> Run:
+def run(request: pytest.FixtureRequest, postgres: Postgres) -> Run:
     """Run a scenario with an engine that has these options. Return the committed rows."""
 
     async def main(scenario: Scenario, options: dict[str, Any]) -> None:
-        url = f"postgresql+{request.param}://coordlib@/postgres?host={postgresql_server.directory}"
-        engine = create_async_engine(url, **options)
+        engine = create_async_engine(postgres.url.replace("psycopg", request.param), **options)
         async with AsyncCluster.local() as cluster:
             await scenario(cluster, await cluster.resource(AsyncSQLAlchemy("rows", engine, is_durable=False)))
         assert engine.pool.checkedout() == 0  # type: ignore[attr-defined]
         await engine.dispose()
 
     def run(scenario: Scenario, **options: Any) -> list[str]:
-        with psycopg.connect(postgresql_server.dsn(), autocommit=True) as admin:
-            admin.execute(
-                "CREATE TABLE IF NOT EXISTS async_row (name text PRIMARY KEY, number int UNIQUE DEFERRABLE INITIALLY "
-                "DEFERRED); DELETE FROM async_row"
-            )
-            asyncio.run(main(scenario, options))
-            assert admin.execute("SELECT gid FROM pg_prepared_xacts").fetchall() == []
-            return [name for (name,) in admin.execute("SELECT name FROM async_row ORDER BY name")]
+        postgres.look.execute(
+            "CREATE TABLE IF NOT EXISTS async_row (name text PRIMARY KEY, number int UNIQUE DEFERRABLE INITIALLY "
+            "DEFERRED); DELETE FROM async_row"
+        )
+        asyncio.run(main(scenario, options))
+        return [name for (name,) in sql(postgres.look, "SELECT name FROM async_row ORDER BY name")]
 
     return run
 
@@ -200,11 +196,11 @@ def test_an_async_service_uses_the_session_of_its_callers_transaction(run: Run) 
 
 
 @pytest.mark.parametrize("finisher", ["recovery", "branch"])
-def test_a_prepared_branch_outlives_its_connection(run: Run, names: Names, finisher: str) -> None:
+def test_a_prepared_branch_outlives_its_connection(run: Run, finisher: str) -> None:
     async def scenario(cluster: AsyncCluster, registered: AsyncSQLAlchemy) -> None:
         rows = AsyncSQLAlchemy("other", registered.engine, is_durable=False)
-        rows.open(names.cluster)
-        branch = await rows.abegin(names.gtid(), names.bqual("other"), names.remaining_s)
+        rows.open(CLUSTER)
+        branch = await rows.abegin(*names(rows))
         await branch.session.execute(text("INSERT INTO async_row VALUES ('a')"))
         server = await branch.session.scalar(text("SELECT pg_backend_pid()"))
         assert await branch.aprepare() is Vote.YES

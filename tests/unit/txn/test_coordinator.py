@@ -98,9 +98,8 @@ def bqual(name: str, number: int) -> bytes:
 
 
 @pytest.fixture
-def log() -> Iterator[Log]:
-    with coordlib.local() as cluster:
-        yield Log(cluster)
+def log(cluster: coordlib.Cluster) -> Log:
+    return Log(cluster)
 
 
 def test_finished_branches_of_dead_initiators_are_forgotten(log: Log) -> None:

@@ -55,12 +55,6 @@ def database(request: pytest.FixtureRequest) -> dict[str, Any]:
 
 
 @pytest.fixture
-def cluster() -> Iterator[coordlib.Cluster]:
-    with coordlib.local() as cluster:
-        yield cluster
-
-
-@pytest.fixture
 def register(cluster: coordlib.Cluster, database: dict[str, Any]) -> Iterator[Register]:
     """Add an alias with these settings, and register it. Its table is empty."""
     before, resources = dict(connections.settings), []

@@ -24,14 +24,12 @@ import coordlib
 from coordlib.contrib.httpx import AsyncTransport, Transport
 from coordlib.contrib.requests import Adapter
 from coordlib.contrib.web import HEADER, VOTE_HEADER, ASGIMiddleware, WSGIMiddleware
-from coordlib.testing.databases import PostgreSQLServer
-from coordlib.txn.resources.postgresql import PostgreSQL
 from coordlib.txn.resources.sqlite import SQLite
+from tests.unit.txn.databases import INSERT, Postgres
 
 pytestmark = pytest.mark.usefixtures("patient")
 
 ORIGIN = "http://inventory"
-INSERT = "INSERT INTO http_row VALUES (%s)"
 LONG = 60.0
 
 
@@ -42,9 +40,9 @@ class Undo(Exception):
 class Shop:
     """A database, and a WSGI application. `/NAME/STATUS` inserts a row, unless the name is "nothing"."""
 
-    def __init__(self, cluster: coordlib.Cluster, admin: psycopg.Connection[Any], conninfo: str) -> None:
-        self.cluster, self.admin, self.conninfo = cluster, admin, conninfo
-        self.database = cluster.resource(PostgreSQL("shop", conninfo, is_durable=False))
+    def __init__(self, cluster: coordlib.Cluster, postgres: Postgres) -> None:
+        self.cluster, self.postgres, self.names = cluster, postgres, postgres.rows
+        self.database = postgres.register(cluster, postgres.make("shop"))
         self.requests: list[dict[str, Any]] = []
         self.also: Callable[[Any], object] = lambda tx: None
         self.app = WSGIMiddleware(self.plain_app, cluster)
@@ -66,12 +64,6 @@ class Shop:
     def transaction(self) -> coordlib.Transaction:
         return self.cluster.transaction(timeout=LONG)
 
-    def names(self) -> list[str]:
-        return [name for (name,) in self.admin.execute("SELECT name FROM http_row ORDER BY name")]
-
-    def prepared(self) -> int:
-        return len(self.admin.execute("SELECT gid FROM pg_prepared_xacts").fetchall())
-
     def lose_memory(self) -> None:
         """Forget the prepared branches, as a callee does that is killed."""
         branches = self.cluster._coordinator.service_branches
@@ -92,19 +84,13 @@ class Shop:
                 self.cluster._node.run(branches.inquire_gen(branch))
 
     def recover(self) -> None:
-        while self.prepared():
+        while self.postgres.prepared():
             self.cluster._coordinator.recover()
 
 
 @pytest.fixture
-def shop(postgresql_server: PostgreSQLServer) -> Iterator[Shop]:
-    with psycopg.connect(postgresql_server.dsn(), autocommit=True) as admin, coordlib.local() as cluster:
-        admin.execute("CREATE TABLE IF NOT EXISTS http_row (name text PRIMARY KEY); DELETE FROM http_row")
-        shop = Shop(cluster, admin, postgresql_server.dsn())
-        yield shop
-        cluster.close()  # first: its recovery would connect again
-        shop.database.close()
-        assert shop.prepared() == 0
+def shop(cluster: coordlib.Cluster, postgres: Postgres) -> Shop:
+    return Shop(cluster, postgres)
 
 
 class Network(httpx.BaseTransport):
@@ -129,7 +115,7 @@ def test_the_rows_of_caller_and_callee_commit_together_or_not_at_all(shop: Shop)
     with shop.transaction() as tx:
         tx.enlist(shop.database).execute(INSERT, ["order"])
         assert shop.client().post("/stock/200").text == "done"
-        assert (shop.names(), shop.prepared()) == ([], 1)
+        assert (shop.names(), len(shop.postgres.prepared())) == ([], 1)
     with pytest.raises(Undo), shop.transaction():
         shop.client().post("/undone/200")
         raise Undo
@@ -429,7 +415,7 @@ def test_fastapi_with_chains_parallel_calls_hooks_streams_and_background_tasks(
     shop: Shop, layers: int
 ) -> None:
     cluster, app = coordlib.AsyncCluster.local(), FastAPI()
-    database = PostgreSQL("shop", shop.conninfo, is_durable=False)
+    database = shop.postgres.make("shop")
     for _ in range(layers):  # two, if it is mounted in another application
         app.add_middleware(ASGIMiddleware, cluster=cluster)
 
@@ -518,7 +504,7 @@ def view(request, name):
     if name == "missing":
         raise Http404
     with cluster.transaction() as tx:
-        tx.enlist(database).execute("INSERT INTO http_row VALUES (%s)", [name])
+        tx.enlist(database).execute("INSERT INTO item VALUES (%s)", [name])
     if conflicts:
         raise conflicts.pop()
     return HttpResponse()
@@ -554,5 +540,5 @@ assert bare.post("http://a/stranger", headers={"Coordlib-Transaction": "x"}).sta
 
 def test_django_takes_part_under_wsgi_and_asgi(shop: Shop) -> None:
     """In a process of its own, because Django's settings are global."""
-    subprocess.run([sys.executable, "-c", DJANGO, shop.conninfo], check=True)
+    subprocess.run([sys.executable, "-c", DJANGO, shop.postgres.conninfo], check=True)
     assert shop.names() == ["alone_post_asgi", "alone_post_wsgi", "post_asgi a", "post_wsgi a"]

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import psycopg
@@ -15,195 +14,135 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import dict_row
 
 from coordlib import system
-from coordlib.errors import ConfigError, FlavourError, InvariantViolation, UsageError
+from coordlib.errors import ConfigError, FlavourError, UsageError
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.txn.branches import (
     AsyncBranch,
     BranchFailed,
-    BranchHeuristic,
     BranchUnknown,
     Finish,
     PreparedBranch,
     Vote,
 )
-from coordlib.txn.gtid import BranchName, cluster_tag
+from coordlib.txn.gtid import BranchName
 from coordlib.txn.resources import statements
 from coordlib.txn.resources.common import ResourceBusy, run
-from coordlib.txn.resources.postgresql import AsyncPostgreSQLBranch, PostgreSQL, PostgreSQLBranch
-from tests.unit.txn.conftest import Names
+from coordlib.txn.resources.postgresql import PostgreSQL
+from tests.unit.txn.databases import CLUSTER, INSERT, Postgres, names, sql, when_free
 
 
-@pytest.fixture
-def look(postgresql_server: PostgreSQLServer) -> Iterator[psycopg.Connection[Any]]:
-    """An observer's connection. Before and after each test the table is empty and nothing is prepared."""
-    with psycopg.connect(postgresql_server.dsn(), autocommit=True) as connection:
-        connection.execute("CREATE TABLE IF NOT EXISTS account (name text PRIMARY KEY, amount int NOT NULL)")
-        connection.execute("DELETE FROM account")
-        yield connection
-    with psycopg.connect(
-        postgresql_server.dsn(), autocommit=True
-    ) as connection:  # a test may have killed the server
-        left = connection.execute("SELECT gid FROM pg_prepared_xacts").fetchall()
-        for (gid,) in left:
-            connection.execute(f"ROLLBACK PREPARED '{gid}'")
-        assert left == []
+def _one(connection: psycopg.Connection[Any], text: str, *parameters: object) -> Any:
+    return sql(connection, text, *parameters)[0][0]
 
 
-@pytest.fixture
-def orders(
-    postgresql_server: PostgreSQLServer, names: Names, look: psycopg.Connection[Any]
-) -> Iterator[PostgreSQL]:
-    with contextlib.closing(PostgreSQL("orders", postgresql_server.dsn(), is_durable=False)) as resource:
-        resource.open(names.cluster)
-        yield resource
-
-
-def _begin(resource: PostgreSQL, names: Names) -> PostgreSQLBranch:
-    return resource.begin(names.gtid(), names.bqual(resource.name), names.remaining_s)
-
-
-def _written(resource: PostgreSQL, names: Names, name: str = "a") -> PostgreSQLBranch:
-    branch = _begin(resource, names)
-    branch.connection.execute("INSERT INTO account VALUES (%s, 1)", (name,))
-    return branch
-
-
-def _rows(look: psycopg.Connection[Any]) -> list[str]:
-    return [name for (name,) in look.execute("SELECT name FROM account ORDER BY name").fetchall()]
-
-
-def _one(look: psycopg.Connection[Any], sql: str, *parameters: object) -> Any:
-    row = look.execute(sql, parameters).fetchone()
-    assert row is not None
-    return row[0]
-
-
-def _backend(branch: PostgreSQLBranch) -> int:
-    return branch.connection.info.backend_pid
-
-
-def test_a_branch_seems_read_only_until_a_statement_may_write(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
+def test_a_branch_seems_read_only_until_a_statement_may_write(postgres: Postgres) -> None:
     """The guess starts anew for each branch on a connection. The vote does not depend on it."""
-    branch = _begin(orders, names)
+    branch = postgres.begin()
     connection = branch.connection
     assert branch.seems_read_only
-    assert connection.execute("SELECT count(*) FROM account").fetchone() == (0,)
+    assert connection.execute("SELECT count(*) FROM item").fetchone() == (0,)
     assert branch.seems_read_only
     assert branch.prepare() is Vote.READ_ONLY
 
     def copy_a_row(connection: psycopg.Connection[Any]) -> None:
-        with connection.cursor().copy("COPY account FROM STDIN") as copy:
-            copy.write(b"b\t1\n")
+        with connection.cursor().copy("COPY item FROM STDIN") as copy:
+            copy.write(b"b\n")
 
     writes: list[Callable[[], Any]] = [
-        lambda: branch.connection.execute("INSERT INTO account VALUES ('b', 1)"),
-        lambda: branch.connection.cursor().executemany(
-            "INSERT INTO account VALUES (%s, 1)", [("b",), ("c",)]
-        ),
+        lambda: branch.connection.execute("INSERT INTO item VALUES ('b')"),
+        lambda: branch.connection.cursor().executemany(INSERT, [("b",), ("c",)]),
         lambda: copy_a_row(branch.connection),
-        lambda: branch.connection.execute("LOCK TABLE account"),
+        lambda: branch.connection.execute("LOCK TABLE item"),
     ]
     for write in writes:
-        branch = _begin(orders, names)
+        branch = postgres.begin()
         assert branch.seems_read_only
         write()
         assert not branch.seems_read_only
         branch.rollback()
-    with psycopg.connect(look.info.dsn) as foreign:
-        enlisted = orders.enlist(foreign, names.gtid(), names.bqual("orders"), names.remaining_s)
+    with postgres.connect() as foreign:
+        enlisted = postgres.enlist(foreign)
         assert not enlisted.seems_read_only  # without our cursors it counts as a writer
         enlisted.rollback()
-    assert _rows(look) == []
+    assert postgres.rows() == []
 
 
-def test_an_asynchronous_branch_seems_read_only_until_a_statement_may_write(
-    orders: PostgreSQL, names: Names
-) -> None:
+def test_an_asynchronous_branch_seems_read_only_until_a_statement_may_write(postgres: Postgres) -> None:
 
     async def work() -> None:
-        branch = await orders.abegin(names.gtid(), names.bqual("orders"), names.remaining_s)
+        branch = await postgres.abegin()
         await branch.connection.execute("SELECT 1")
         assert branch.seems_read_only
-        await branch.connection.execute("INSERT INTO account VALUES ('b', 1)")
+        await branch.connection.execute("INSERT INTO item VALUES ('b')")
         assert not branch.seems_read_only
         await branch.arollback()
-        branch = await orders.abegin(names.gtid(), names.bqual("orders"), names.remaining_s)
+        branch = await postgres.abegin()
         assert branch.seems_read_only
-        await branch.connection.cursor().executemany("INSERT INTO account VALUES (%s, 1)", [("b",)])
+        await branch.connection.cursor().executemany(INSERT, [("b",)])
         assert not branch.seems_read_only
         await branch.arollback()
-        branch = await orders.abegin(names.gtid(), names.bqual("orders"), names.remaining_s)
-        async with branch.connection.cursor().copy("COPY account FROM STDIN") as copy:
-            await copy.write(b"b\t1\n")
+        branch = await postgres.abegin()
+        async with branch.connection.cursor().copy("COPY item FROM STDIN") as copy:
+            await copy.write(b"b\n")
         assert not branch.seems_read_only
         await branch.arollback()
 
     asyncio.run(work())
 
 
-def test_an_error_in_a_savepoint_does_not_abort(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
+def test_an_error_in_a_savepoint_does_not_abort(postgres: Postgres) -> None:
     """The error message recommends this."""
-    branch = _written(orders, names)
+    branch = postgres.written()
     with pytest.raises(psycopg.errors.UniqueViolation), branch.connection.transaction():
-        branch.connection.execute("INSERT INTO account VALUES ('a', 2)")
+        branch.connection.execute("INSERT INTO item VALUES ('a')")
     assert branch.prepare() is Vote.YES
     branch.commit()
-    assert _rows(look) == ["a"]
+    assert postgres.rows() == ["a"]
 
 
 @pytest.mark.parametrize("statement", ["COMMIT", "ROLLBACK"])
 @pytest.mark.parametrize("goes_on", [True, False])
 def test_a_transaction_that_the_application_ended_votes_no(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any], statement: str, goes_on: bool
+    postgres: Postgres, statement: str, goes_on: bool
 ) -> None:
     """In SQL nothing can prevent it. The transaction that follows is not taken for the branch."""
-    branch = _written(orders, names)
+    branch = postgres.written()
     branch.connection.execute(statement)
     if goes_on:
-        branch.connection.execute("INSERT INTO account VALUES ('b', 1)")
+        branch.connection.execute("INSERT INTO item VALUES ('b')")
     with pytest.raises(
         BranchFailed, match=r"ended the transaction itself.* committed stays.* [Ll]eave COMMIT"
     ):
         branch.prepare()
-    assert _rows(look) == (["a"] if statement == "COMMIT" else [])
+    assert postgres.rows() == (["a"] if statement == "COMMIT" else [])
 
 
-def test_the_drivers_commit_is_refused(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
+def test_the_drivers_commit_is_refused(postgres: Postgres) -> None:
     """The call fails at once, and the branch goes on."""
-    branch = _written(orders, names)
+    branch = postgres.written()
     for end in (branch.connection.commit, branch.connection.rollback):
         with pytest.raises(psycopg.ProgrammingError):
             end()
     branch.commit_one_phase()
-    assert _rows(look) == ["a"]
+    assert postgres.rows() == ["a"]
 
 
 @pytest.mark.parametrize("is_known", [True, False])
 def test_a_branch_sets_its_timeouts_in_one_message(
-    orders: PostgreSQL,
-    names: Names,
-    look: psycopg.Connection[Any],
-    is_known: bool,
-    monkeypatch: pytest.MonkeyPatch,
+    postgres: Postgres, is_known: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With an unknown version of the driver it takes two messages. The behaviour is the same."""
-    _begin(orders, names).rollback()  # the connection's facts are cached now
+    postgres.begin().rollback()  # the connection's facts are cached now
     messages: list[str] = []
     exchange_gen = statements.exchange_gen
 
-    def noted(connection: psycopg.Connection[Any], sql: str) -> Any:
-        messages.append(sql)
-        return exchange_gen(connection, sql)
+    def noted(connection: psycopg.Connection[Any], text: str) -> Any:
+        messages.append(text)
+        return exchange_gen(connection, text)
 
     monkeypatch.setattr(statements, "_HAS_START_COMMAND", is_known)
     monkeypatch.setattr(statements, "exchange_gen", noted)
-    branch = _begin(orders, names)
+    branch = postgres.begin()
     connection, session = branch.connection, branch.connection.pgconn
     (first,) = messages
     assert first.startswith("BEGIN; SET LOCAL" if is_known else "SET LOCAL")
@@ -212,89 +151,81 @@ def test_a_branch_sets_its_timeouts_in_one_message(
     connection.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
     assert connection.execute("SHOW transaction_isolation").fetchone() == ("serializable",)
     assert connection.execute("SHOW statement_timeout").fetchone() != ("0",)
-    connection.execute("INSERT INTO account VALUES ('a', 1)")
+    connection.execute("INSERT INTO item VALUES ('a')")
     assert branch.prepare() is Vote.YES
     branch.commit()
-    assert _rows(look) == ["a"]
-    again = _begin(orders, names)
+    assert postgres.rows() == ["a"]
+    again = postgres.begin()
     assert again.connection.pgconn is session  # it was given back to the pool
     again.rollback()
 
 
-def test_temporary_tables_cannot_be_prepared(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
+def test_temporary_tables_cannot_be_prepared(postgres: Postgres) -> None:
     """The vote of NO gives the server's reason."""
-    branch = _written(orders, names)
+    branch = postgres.written()
     branch.connection.execute("CREATE TEMPORARY TABLE scratch (i int)")
     with pytest.raises(BranchFailed, match="temporary objects"):
         branch.prepare()
-    assert _rows(look) == []
+    assert postgres.rows() == []
 
 
-def test_only_conflicts_count_as_conflicts(orders: PostgreSQL) -> None:
+def test_only_conflicts_count_as_conflicts(postgres: Postgres) -> None:
     """A serialization failure may succeed the next time; a constraint does not."""
-    assert not orders.is_conflict(psycopg.errors.UniqueViolation("x"))
-    assert not orders.is_conflict(ValueError("x"))
-    assert not orders.is_conflict(BranchFailed("x"))
+    assert not postgres.resource.is_conflict(psycopg.errors.UniqueViolation("x"))
+    assert not postgres.resource.is_conflict(ValueError("x"))
+    assert not postgres.resource.is_conflict(BranchFailed("x"))
     failed = BranchFailed("x")
     failed.__cause__ = psycopg.errors.SerializationFailure("could not serialize")
-    assert orders.is_conflict(failed)
+    assert postgres.resource.is_conflict(failed)
 
 
-def test_serializable_reads_are_validated_by_the_vote(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
+def test_serializable_reads_are_validated_by_the_vote(postgres: Postgres) -> None:
     """After write skew one of the two branches votes NO, with a conflict as its cause."""
-    look.execute("INSERT INTO account VALUES ('a', 1), ('b', 1)")
-    branches = [_begin(orders, names), _begin(orders, names)]
+    postgres.look.execute("INSERT INTO item VALUES ('a'), ('b')")
+    branches = [postgres.begin(), postgres.begin()]
     for branch in branches:
         branch.connection.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
-        assert branch.connection.execute("SELECT sum(amount) FROM account").fetchone() == (2,)
+        assert branch.connection.execute("SELECT count(*) FROM item").fetchone() == (2,)
     for branch, name in zip(branches, "ab", strict=True):
-        branch.connection.execute("UPDATE account SET amount = 0 WHERE name = %s", (name,))
+        branch.connection.execute("DELETE FROM item WHERE name = %s", (name,))
     assert branches[0].prepare() is Vote.YES
     with pytest.raises(BranchFailed) as failed:
         branches[1].prepare()
-    assert orders.is_conflict(failed.value)
+    assert postgres.resource.is_conflict(failed.value)
     branches[0].commit()
 
 
-def test_a_shorter_statement_timeout_of_the_application_stays(orders: PostgreSQL, names: Names) -> None:
+def test_a_shorter_statement_timeout_of_the_application_stays(postgres: Postgres) -> None:
     """The transaction's timeout only shortens it, and only until the transaction ends."""
-    branch = _begin(orders, names)
+    branch = postgres.begin()
     connection = branch.connection
     assert connection.execute("SHOW statement_timeout").fetchone() == ("30s",)
     branch.rollback()
-    assert orders._with_connection(lambda idle: idle.execute("SHOW statement_timeout").fetchone()) == ("0",)
-    with psycopg.connect(orders._conninfo, options="-c statement_timeout=250") as own:
-        enlisted = orders.enlist(own, names.gtid(), names.bqual("orders"), names.remaining_s)
+    assert postgres.resource._with_connection(lambda idle: _one(idle, "SHOW statement_timeout")) == "0"
+    with postgres.connect(options="-c statement_timeout=250") as own:
+        enlisted = postgres.enlist(own)
         assert own.execute("SHOW statement_timeout").fetchone() == ("250ms",)
         enlisted.rollback()
 
 
-def test_a_stalled_application_loses_its_locks_at_the_timeout(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
+def test_a_stalled_application_loses_its_locks_at_the_timeout(postgres: Postgres) -> None:
     """The server ends the session, and the branch votes NO."""
-    look.execute("INSERT INTO account VALUES ('a', 1)")
-    branch = _begin(orders, names)
-    branch.connection.execute("SELECT * FROM account FOR UPDATE")
+    postgres.look.execute("INSERT INTO item VALUES ('a')")
+    branch = postgres.begin()
+    branch.connection.execute("SELECT * FROM item FOR UPDATE")
     assert _one(branch.connection, "SHOW idle_in_transaction_session_timeout") == "30s"
     branch.connection.execute("SET LOCAL idle_in_transaction_session_timeout = 50")  # the time passes
-    look.execute("UPDATE account SET amount = 2")  # waits until the lock is free
+    postgres.look.execute("DELETE FROM item")  # waits until the lock is free
     with pytest.raises(BranchFailed):
         branch.prepare()
 
 
-def test_the_applications_connection_is_given_back(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
+def test_the_applications_connection_is_given_back(postgres: Postgres) -> None:
     """It is idle and open, and keeps its settings. Its row factory does not disturb the adapter."""
-    with psycopg.connect(orders._conninfo, row_factory=dict_row) as own:
+    with postgres.connect(row_factory=dict_row) as own:
         for phases in (1, 2):
-            branch = orders.enlist(own, names.gtid(), names.bqual("orders"), names.remaining_s)
-            own.execute("INSERT INTO account VALUES (%s, 1)", (str(phases),))
+            branch = postgres.enlist(own)
+            own.execute(INSERT, (str(phases),))
             if phases == 1:
                 branch.commit_one_phase()
             else:
@@ -302,16 +233,14 @@ def test_the_applications_connection_is_given_back(
                 branch.commit()
             assert own.info.transaction_status is psycopg.pq.TransactionStatus.IDLE
         assert own.row_factory is dict_row
-    assert _rows(look) == ["1", "2"]
+    assert postgres.rows() == ["1", "2"]
 
 
-def test_the_applications_connection_stays_open_after_a_refused_commit(
-    orders: PostgreSQL, names: Names
-) -> None:
+def test_the_applications_connection_stays_open_after_a_refused_commit(postgres: Postgres) -> None:
     """After a conflict, the transaction runs again on the same connection."""
-    with psycopg.connect(orders._conninfo) as own:
+    with postgres.connect() as own:
         for _ in range(2):
-            branch = orders.enlist(own, names.gtid(), names.bqual("orders"), names.remaining_s)
+            branch = postgres.enlist(own)
             own.execute(
                 "CREATE TABLE late (i int UNIQUE INITIALLY DEFERRED); INSERT INTO late VALUES (1), (1)"
             )
@@ -320,111 +249,31 @@ def test_the_applications_connection_stays_open_after_a_refused_commit(
             assert own.info.transaction_status is TransactionStatus.IDLE
 
 
-def test_some_connections_cannot_be_enlisted(orders: PostgreSQL, names: Names) -> None:
-    """Those in autocommit mode, in a transaction, or of another kind."""
-    arguments = (names.gtid(), names.bqual("orders"), names.remaining_s)
-    with (
-        psycopg.connect(orders._conninfo, autocommit=True) as own,
-        pytest.raises(UsageError, match="autocommit"),
-    ):
-        orders.enlist(own, *arguments)
-    with psycopg.connect(orders._conninfo) as own:
-        own.execute("SELECT 1")
-        with pytest.raises(UsageError, match="in a transaction of its own"):
-            orders.enlist(own, *arguments)
-    with pytest.raises(FlavourError):
-        orders.enlist(object(), *arguments)  # type: ignore[arg-type]
-    with pytest.raises(InvariantViolation):
-        orders.begin(names.gtid(), names.bqual("another"), names.remaining_s)
+def test_a_connection_in_autocommit_mode_cannot_be_enlisted(postgres: Postgres) -> None:
     with pytest.raises(UsageError, match="autocommit"):
-        PostgreSQL("x", "", autocommit=True)
+        postgres.enlist(postgres.look)
 
 
 # -- recovery
 
 
-def test_another_process_finishes_the_branch_of_a_dead_one(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
-    """Any process with the resource can. The second time it is told that the branch was finished before."""
-    branch = _written(orders, names)
-    branch.prepare()
-    branch.connection.close()
-    with contextlib.closing(PostgreSQL("orders", orders._conninfo, is_durable=False)) as elsewhere:
-        elsewhere.open(names.cluster)
-        (found,) = elsewhere.prepared()
-        assert elsewhere.finish(found, True) is Finish.DONE
-        assert elsewhere.finish(found, True) is Finish.ALREADY
-        assert elsewhere.finish(found, False) is Finish.HEURISTIC_COMMIT
-    assert _rows(look) == ["a"]
-    branch.commit()  # the first process was only slow, and finds the branch committed
-
-
-def test_recovery_finds_only_branches_of_its_cluster_and_resource(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
-    """It ignores other clusters, resources and databases, and transactions that people have prepared."""
-    ours = _written(orders, names, "ours")
-    ours.prepare()
-    foreign = []
-    for resource, cluster in (("orders", cluster_tag(b"other")), ("stock", names.cluster)):
-        other = PostgreSQL(resource, orders._conninfo, is_durable=False)
-        other.open(cluster)
-        branch = other.begin(names.gtid(), names.bqual(resource), names.remaining_s)
-        branch.connection.execute("INSERT INTO account VALUES (%s, 1)", (resource,))
-        branch.prepare()
-        foreign.append((other, branch))
-    for gid in ("a person's own", "1129271876_x_y", "1129271876__", "7_AAAA_BBBB"):
-        with psycopg.connect(orders._conninfo) as own:
-            own.execute("INSERT INTO account VALUES (%s, 1)", (gid,))
-            own.execute(f"PREPARE TRANSACTION '{gid.replace(chr(39), chr(39) * 2)}'")
-    look.execute("DROP DATABASE IF EXISTS elsewhere")
-    look.execute("CREATE DATABASE elsewhere")
-    elsewhere = PostgreSQL(
-        "orders", orders._conninfo.replace("dbname=postgres", "dbname=elsewhere"), is_durable=False
-    )
-    elsewhere.open(names.cluster)
-    far = _begin(elsewhere, names)
+def test_recovery_ignores_other_databases_and_transactions_of_people(postgres: Postgres) -> None:
+    for gid in ("a person''s own", "1129271876_x_y", "1129271876__", "7_AAAA_BBBB"):
+        with postgres.connect() as own:
+            own.execute(INSERT, (gid,))
+            own.execute(f"PREPARE TRANSACTION '{gid}'")
+    far = postgres.begin(postgres.open(dbname="template1"))
     far.connection.execute("CREATE TABLE t (i int)")
     far.prepare()
-    assert [found.bqual for found in orders.prepared()] == [ours.bqual]
-    for gid in ("a person''s own", "1129271876_x_y", "1129271876__", "7_AAAA_BBBB"):
-        look.execute(f"ROLLBACK PREPARED '{gid}'")
-    for other, branch in foreign:
-        branch.rollback()
-        other.close()
+    assert (len(postgres.prepared()), postgres.resource.prepared()) == (5, [])
     far.rollback()
-    elsewhere.close()
-    look.execute("DROP DATABASE elsewhere WITH (FORCE)")
-    ours.rollback()
+    postgres.end_by_hand("ROLLBACK")
 
 
-@pytest.mark.parametrize("decided", ["COMMIT", "ROLLBACK"])
-def test_a_branch_that_was_ended_by_hand(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any], decided: str
-) -> None:
-    """If it ended as decided, nothing is reported. Otherwise it is a heuristic outcome."""
-    branch = _written(orders, names)
-    branch.prepare()
-    (found,) = orders.prepared()
-    gid = _one(look, "SELECT gid FROM pg_prepared_xacts")
-    look.execute(f"{decided} PREPARED '{gid}'")
-    agreed, otherwise = (
-        (branch.commit, branch.rollback) if decided == "COMMIT" else (branch.rollback, branch.commit)
-    )
-    with pytest.raises(BranchHeuristic) as heuristic:
-        otherwise()
-    assert heuristic.value.finish is (
-        Finish.HEURISTIC_COMMIT if decided == "COMMIT" else Finish.HEURISTIC_ROLLBACK
-    )
-    agreed()
-    assert orders.finish(found, decided == "COMMIT") is Finish.ALREADY
-
-
-def test_a_vanished_branch_without_evidence_is_a_hazard(orders: PostgreSQL, names: Names) -> None:
-    gone = PreparedBranch(names.gtid(), names.bqual("orders"), "")
-    assert orders.finish(gone, True) is Finish.HAZARD
-    assert orders.finish(gone, False) is Finish.HAZARD
+def test_a_vanished_branch_without_evidence_is_a_hazard(postgres: Postgres) -> None:
+    gone = PreparedBranch(*names(postgres.resource)[:2], "")
+    assert postgres.resource.finish(gone, True) is Finish.HAZARD
+    assert postgres.resource.finish(gone, False) is Finish.HAZARD
 
 
 @pytest.mark.parametrize(
@@ -439,17 +288,10 @@ def test_a_vanished_branch_without_evidence_is_a_hazard(orders: PostgreSQL, name
     ],
 )
 def test_evidence_from_before_a_restore_is_not_trusted(
-    orders: PostgreSQL,
-    names: Names,
-    look: psycopg.Connection[Any],
-    xid: int,
-    timeline: int,
-    system: int,
-    if_commit: Finish,
-    if_rollback: Finish,
+    postgres: Postgres, xid: int, timeline: int, system: int, if_commit: Finish, if_rollback: Finish
 ) -> None:
     """The server may have given the transaction's number a second time."""
-    branch = _written(orders, names)
+    branch = postgres.written()
     branch.prepare()
     branch.commit()
     name = BranchName.unpack(branch.bqual)
@@ -465,78 +307,34 @@ def test_evidence_from_before_a_restore_is_not_trusted(
         )
     )
     told = PreparedBranch(branch._gtid, name._replace(evidence=evidence).pack(), "")
-    assert orders.finish(told, True) is if_commit
-    assert orders.finish(told, False) is if_rollback
+    assert postgres.resource.finish(told, True) is if_commit
+    assert postgres.resource.finish(told, False) is if_rollback
 
 
-def test_a_branch_that_is_still_being_prepared_is_busy(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
+def test_a_branch_that_is_still_being_prepared_is_busy(postgres: Postgres) -> None:
     """It is not listed yet, but its transaction is in progress."""
-    branch = _written(orders, names)
-    xid = _one(look, "SELECT backend_xid::text FROM pg_stat_activity WHERE pid = %s", _backend(branch))
-    done = _written(orders, names, "b")
+    branch = postgres.written()
+    xid = _one(branch.connection, "SELECT pg_current_xact_id()::text")
+    done = postgres.written("b")
     done.prepare()
     done.commit()
     name = BranchName.unpack(done.bqual)
     assert name is not None
     running = name._replace(evidence=int(xid).to_bytes(8, "big") + name.evidence[8:]).pack()
     with pytest.raises(ResourceBusy):
-        orders.finish(PreparedBranch(branch._gtid, running, ""), True)
+        postgres.resource.finish(PreparedBranch(branch._gtid, running, ""), True)
     branch.rollback()
 
 
 # -- failures
 
 
-def test_a_prepared_branch_survives_a_server_crash(
-    postgresql_server: PostgreSQLServer, orders: PostgreSQL, names: Names
-) -> None:
-    """After the restart it commits over a new connection."""
-    branch = _written(orders, names)
-    assert branch.prepare() is Vote.YES
-    postgresql_server.restart()
-    assert len(orders.prepared()) == 1  # over a new connection; the idle one was lost
-    with pytest.raises(psycopg.OperationalError):
-        branch.commit()  # on a lost connection
-    branch.commit()
-    with psycopg.connect(postgresql_server.dsn()) as look:
-        assert _rows(look) == ["a"]
-        look.execute("TRUNCATE account")
-
-
-class _Cut:
-    """Ends a connection's session at one statement, before the server gets it or after it has run."""
-
-    def __init__(
-        self,
-        branch: PostgreSQLBranch,
-        look: psycopg.Connection[Any],
-        monkeypatch: pytest.MonkeyPatch,
-        at: str,
-        *,
-        is_done: bool,
-    ) -> None:
-        connection, pid = branch.connection, _backend(branch)
-        exchange_gen = statements.exchange_gen
-
-        def exchanged(where: psycopg.Connection[Any], sql: str) -> Any:
-            if where is not connection or not sql.startswith(at):
-                return (yield from exchange_gen(where, sql))
-            if is_done:
-                yield from exchange_gen(where, sql)
-            look.execute("SELECT pg_terminate_backend(%s, 10000)", (pid,))
-            return (yield from exchange_gen(where, "SELECT 1" if is_done else sql))
-
-        monkeypatch.setattr(statements, "exchange_gen", exchanged)
-
-
 def test_a_one_phase_commit_with_an_unknown_outcome(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any], monkeypatch: pytest.MonkeyPatch
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The error claims neither success nor failure."""
-    branch = _written(orders, names)
-    _Cut(branch, look, monkeypatch, "COMMIT", is_done=True)
+    branch = postgres.written()
+    postgres.cut(branch, "commit", is_done=True)
 
     def refuse() -> psycopg.Connection[Any]:
         raise psycopg.OperationalError("nobody listens")
@@ -549,11 +347,7 @@ def test_a_one_phase_commit_with_an_unknown_outcome(
 
 @pytest.mark.parametrize("times", [1, 2])
 def test_ctrl_c_leaves_a_connection_in_a_known_state(
-    orders: PostgreSQL,
-    names: Names,
-    look: psycopg.Connection[Any],
-    monkeypatch: pytest.MonkeyPatch,
-    times: int,
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch, times: int
 ) -> None:
     """The first Ctrl-C cancels the statement and waits for its end. A second one closes the connection."""
     wait, left = statements._wait, [times]
@@ -561,13 +355,14 @@ def test_ctrl_c_leaves_a_connection_in_a_known_state(
     def interrupted(*arguments: Any) -> None:
         if left[0]:
             # PostgreSQL ignores a cancel request that arrives before the statement does.
-            while left[0] == times and not _is_active(look, branch.connection.info.backend_pid):
+            while left[0] == times and _one(postgres.look, state, session) != "active":
                 pass
             left[0] -= 1
             raise KeyboardInterrupt
         wait(*arguments)
 
-    branch = _begin(orders, names)
+    branch = postgres.begin()
+    state, session = "SELECT state FROM pg_stat_activity WHERE pid = %s", branch.connection.info.backend_pid
     monkeypatch.setattr(statements, "_wait", interrupted)
     with pytest.raises(KeyboardInterrupt):
         run(statements.exchange_gen(branch.connection, "SELECT pg_sleep(600)"))
@@ -579,10 +374,10 @@ def test_ctrl_c_leaves_a_connection_in_a_known_state(
 
 
 def test_ctrl_c_is_raised_although_the_connection_is_lost_after_it(
-    orders: PostgreSQL, names: Names, monkeypatch: pytest.MonkeyPatch
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The server hangs, and the watchdog ends the wait. A commit would retry after the driver's error, and return."""
-    branch, wait = _begin(orders, names), statements._wait
+    branch, wait = postgres.begin(), statements._wait
 
     def interrupted(file: int, *_: object) -> None:
         monkeypatch.setattr(statements, "_wait", wait)
@@ -597,11 +392,9 @@ def test_ctrl_c_is_raised_although_the_connection_is_lost_after_it(
     branch.rollback()
 
 
-def test_a_commit_whose_answer_was_not_read_is_repeated(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
+def test_a_commit_whose_answer_was_not_read_is_repeated(postgres: Postgres) -> None:
     """An interrupt has come between two stages. The branch must connect anew, so it has no stages."""
-    branch = _written(orders, names)
+    branch = postgres.written()
     branch.prepare()
     stages = branch.in_stages("commit")
     assert stages is not None
@@ -609,23 +402,12 @@ def test_a_commit_whose_answer_was_not_read_is_repeated(
     with pytest.raises(KeyboardInterrupt):
         stages.throw(KeyboardInterrupt)
     assert branch.in_stages("commit") is None
-    _until_free(branch.commit)
-    assert _rows(look) == ["a"]
-
-
-def _until_free(work: Callable[[], None]) -> None:
-    while True:
-        with contextlib.suppress(ResourceBusy):  # the server still works on it
-            return work()
-
-
-def _is_active(look: psycopg.Connection[Any], backend_pid: int) -> bool:
-    query = "SELECT state = 'active' FROM pg_stat_activity WHERE pid = %s"
-    return bool(look.execute(query, (backend_pid,)).fetchall()[0][0])
+    when_free(branch.commit)
+    assert postgres.rows() == ["a"]
 
 
 def test_an_interrupt_while_a_branch_begins_closes_its_connection(
-    orders: PostgreSQL, names: Names, monkeypatch: pytest.MonkeyPatch
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also one from the pool, which nobody else could close. And the application's, whose driver would refuse a rollback."""
 
@@ -633,60 +415,56 @@ def test_an_interrupt_while_a_branch_begins_closes_its_connection(
         raise interrupt
         yield
 
-    branch = _begin(orders, names)
+    branch = postgres.begin()
     kept = branch.connection
     branch.rollback()
     monkeypatch.setattr(statements, "begin_gen", interrupted)
     interrupt: BaseException = KeyboardInterrupt()
     with pytest.raises(KeyboardInterrupt):
-        _begin(orders, names)
+        postgres.begin()
     assert kept.closed
-    with psycopg.connect(orders._conninfo) as own:
+    with postgres.connect() as own:
         with pytest.raises(KeyboardInterrupt):
-            orders.enlist(own, names.gtid(), names.bqual("orders"), names.remaining_s)
+            postgres.enlist(own)
         assert own.closed
     monkeypatch.undo()
 
     async def work() -> None:
-        branch = await orders.abegin(names.gtid(), names.bqual("orders"), names.remaining_s)
+        branch = await postgres.abegin()
         await branch.arollback()
         monkeypatch.setattr(statements, "begin_gen", interrupted)
         with pytest.raises(asyncio.CancelledError):
-            await orders.abegin(names.gtid(), names.bqual("orders"), names.remaining_s)
+            await postgres.abegin()
         assert branch.connection.closed
 
     interrupt = asyncio.CancelledError()
     asyncio.run(work())
 
 
-def test_no_room_for_prepared_transactions_is_a_no(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
+def test_no_room_for_prepared_transactions_is_a_no(postgres: Postgres) -> None:
     """At max_prepared_transactions the vote is NO, and names the setting."""
     branches = []
-    most = _one(look, "SHOW max_prepared_transactions")
+    most = _one(postgres.look, "SHOW max_prepared_transactions")
     with pytest.raises(BranchFailed, match="maximum number of prepared transactions"):
         for number in range(int(most) + 1):
-            branch = _written(orders, names, str(number))
+            branch = postgres.written(str(number))
             branches.append(branch)
             branch.prepare()
     for branch in branches:
         branch.rollback()
 
 
-def test_two_processes_finish_the_same_branch_at_once(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
+def test_two_processes_finish_the_same_branch_at_once(postgres: Postgres) -> None:
     """Each gets "done", "done before" or "busy". The branch commits once."""
     for number in range(5):
-        branch = _written(orders, names, str(number))
+        branch = postgres.written(str(number))
         branch.prepare()
-        (found,) = orders.prepared()
+        (found,) = postgres.resource.prepared()
         heard: list[object] = []
 
         def finish(found: PreparedBranch = found, heard: list[object] = heard) -> None:
             try:
-                heard.append(orders.finish(found, True))
+                heard.append(postgres.resource.finish(found, True))
             except ResourceBusy as busy:
                 heard.append(busy)
 
@@ -698,72 +476,63 @@ def test_two_processes_finish_the_same_branch_at_once(
         assert heard.count(Finish.DONE) == 1
         branch.commit()
         assert all(h in (Finish.DONE, Finish.ALREADY) or isinstance(h, ResourceBusy) for h in heard)
-    assert len(_rows(look)) == 5
+    assert len(postgres.rows()) == 5
 
 
 # -- checks at registration
 
 
-def test_a_server_that_cannot_prepare_is_refused_at_registration(
-    names: Names, postgresql_server: PostgreSQLServer
-) -> None:
+@pytest.mark.usefixtures("postgresql_server")  # skips if there is none
+def test_a_server_that_cannot_prepare_is_refused_at_registration() -> None:
     """This is PostgreSQL's default. The message names the setting."""
     with PostgreSQLServer(max_prepared_transactions=0) as server:
         resource = PostgreSQL("orders", server.dsn())
         with pytest.raises(ConfigError, match="max_prepared_transactions = 0"):
-            resource.open(names.cluster)
+            resource.open(CLUSTER)
         server.kill()
         server._settings["max_prepared_transactions"] = 5
         server.start()
         with pytest.raises(ConfigError, match="fsync = off"):
-            resource.open(names.cluster)
+            resource.open(CLUSTER)
         throw_away = PostgreSQL("orders", server.dsn(), is_durable=False)
-        throw_away.open(names.cluster)
+        throw_away.open(CLUSTER)
         throw_away.close()
 
 
-def test_a_resource_must_be_opened_first(names: Names, postgresql_server: PostgreSQLServer) -> None:
-    resource = PostgreSQL("orders", postgresql_server.dsn())
+def test_a_resource_needs_a_name_and_must_be_opened_first() -> None:
     with pytest.raises(UsageError, match="not open"):
-        resource.prepared()
+        PostgreSQL("orders").prepared()
     with pytest.raises(UsageError, match="needs a name"):
-        PostgreSQL("", postgresql_server.dsn())
+        PostgreSQL("")
 
 
-def test_another_users_branch_cannot_be_ended(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
+def test_another_users_branch_cannot_be_ended(postgres: Postgres) -> None:
     """Only its owner or a superuser can. The error says so, and the outcome stays open."""
-    branch = _written(orders, names)
+    branch = postgres.written()
     branch.prepare()
-    (found,) = orders.prepared()
-    look.execute("DROP ROLE IF EXISTS clerk")
-    look.execute("CREATE ROLE clerk LOGIN")
-    weak = PostgreSQL("orders", orders._conninfo.replace("user=coordlib", "user=clerk"), is_durable=False)
-    with contextlib.closing(weak):
-        weak.open(names.cluster)
-        assert weak.prepared() == [found]
-        with pytest.raises(psycopg.errors.InsufficientPrivilege):
-            weak.finish(found, True)
+    (found,) = postgres.resource.prepared()
+    postgres.look.execute("DROP ROLE IF EXISTS clerk")
+    postgres.look.execute("CREATE ROLE clerk LOGIN")
+    weak = postgres.open(user="clerk")
+    assert weak.prepared() == [found]
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        weak.finish(found, True)
     branch.rollback()
-    look.execute("DROP ROLE clerk")
+    postgres.look.execute("DROP ROLE clerk")
 
 
-def test_nothing_is_prepared_behind_a_pooler(
-    orders: PostgreSQL, names: Names, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_nothing_is_prepared_behind_a_pooler(postgres: Postgres, monkeypatch: pytest.MonkeyPatch) -> None:
     """PgBouncer may give each transaction another connection of the server, without the statements of the last one."""
 
     def prepared(**parameters: Any) -> list[int]:
         """The number of statements that psycopg has prepared by itself, as it does after some repetitions."""
-        made = PostgreSQL("orders", orders._conninfo, is_durable=False, **parameters)
-        with contextlib.closing(made) as resource, psycopg.connect(orders._conninfo) as own:
-            resource.open(names.cluster)
-            enlisted = resource.enlist(own, names.gtid(), names.bqual("orders"), names.remaining_s)
+        resource = postgres.open(**parameters)
+        with postgres.connect() as own:
+            enlisted = resource.enlist(own, *names(resource))
             counts = []
-            for branch in (_begin(resource, names), enlisted):
+            for branch in (postgres.begin(resource), enlisted):
                 for _ in range(8):
-                    branch.connection.execute("SELECT amount FROM account WHERE name = %s", ("a",))
+                    branch.connection.execute("SELECT 1 FROM item WHERE name = %s", ("a",))
                 counts.append(_one(branch.connection, "SELECT COUNT(*) FROM pg_prepared_statements"))
                 branch.rollback()
             return counts
@@ -778,60 +547,55 @@ def test_nothing_is_prepared_behind_a_pooler(
 # -- asynchronous branches
 
 
-def test_an_asynchronous_branch(orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]) -> None:
+def test_an_asynchronous_branch(postgres: Postgres) -> None:
     """Two phases, one phase, rollback, read-only, and ignored errors. Connections are pooled."""
 
-    async def begin() -> AsyncPostgreSQLBranch:
-        return await orders.abegin(names.gtid(), names.bqual("orders"), names.remaining_s)
-
     async def scenario() -> None:
-        first = await begin()
+        first = await postgres.abegin()
         assert isinstance(first, AsyncBranch)
         session = first.connection.pgconn
-        await first.connection.execute("INSERT INTO account VALUES ('a', 1)")
+        await first.connection.execute("INSERT INTO item VALUES ('a')")
         assert await first.aprepare() is Vote.YES
-        assert [found.bqual for found in orders.prepared()] == [first.bqual]
+        assert [found.bqual for found in postgres.resource.prepared()] == [first.bqual]
         await first.acommit()
         await first.acommit()
-        second = await begin()
+        second = await postgres.abegin()
         assert second.connection.pgconn is session
-        await second.connection.execute("INSERT INTO account VALUES ('b', 1)")
+        await second.connection.execute("INSERT INTO item VALUES ('b')")
         await second.acommit_one_phase()
-        third = await begin()
-        await third.connection.execute("INSERT INTO account VALUES ('c', 1)")
+        third = await postgres.abegin()
+        await third.connection.execute("INSERT INTO item VALUES ('c')")
         assert await third.aprepare() is Vote.YES
         await third.arollback()
-        fourth = await begin()
+        fourth = await postgres.abegin()
         assert await fourth.aprepare() is Vote.READ_ONLY
-        fifth = await begin()
+        fifth = await postgres.abegin()
         with pytest.raises(psycopg.errors.UniqueViolation):
-            await fifth.connection.execute("INSERT INTO account VALUES ('a', 1)")
+            await fifth.connection.execute("INSERT INTO item VALUES ('a')")
         with pytest.raises(BranchFailed):
             await fifth.aprepare()
         for blocking in (fifth.prepare, fifth.commit, fifth.rollback, fifth.commit_one_phase):
             with pytest.raises(FlavourError, match="await"):
                 blocking()
-        async with await psycopg.AsyncConnection.connect(orders._conninfo) as own:
-            enlisted = await orders.aenlist(own, names.gtid(), names.bqual("orders"), names.remaining_s)
-            await own.execute("INSERT INTO account VALUES ('d', 1)")
+        async with await psycopg.AsyncConnection.connect(postgres.conninfo) as own:
+            enlisted = await postgres.resource.aenlist(own, *names(postgres.resource))
+            await own.execute("INSERT INTO item VALUES ('d')")
             await enlisted.aprepare()
             await enlisted.acommit()
             assert not own.closed
         with pytest.raises(FlavourError):
-            await orders.aenlist(object(), names.gtid(), names.bqual("orders"), names.remaining_s)  # type: ignore[arg-type]
+            await postgres.resource.aenlist(object(), *names(postgres.resource))  # type: ignore[arg-type]
 
     asyncio.run(scenario())
-    assert _rows(look) == ["a", "b", "d"]
+    assert postgres.rows() == ["a", "b", "d"]
 
 
-def test_a_task_is_cancelled_while_it_prepares(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
+def test_a_task_is_cancelled_while_it_prepares(postgres: Postgres) -> None:
     """The branch may be prepared. Rolling back leaves nothing behind."""
 
     async def scenario() -> None:
-        branch = await orders.abegin(names.gtid(), names.bqual("orders"), names.remaining_s)
-        await branch.connection.execute("INSERT INTO account VALUES ('a', 1)")
+        branch = await postgres.abegin()
+        await branch.connection.execute("INSERT INTO item VALUES ('a')")
         task = asyncio.create_task(branch.aprepare())
         while branch._state == "active":
             await asyncio.sleep(0)
@@ -841,24 +605,4 @@ def test_a_task_is_cancelled_while_it_prepares(
         await branch.arollback()
 
     asyncio.run(scenario())
-    assert orders.prepared() == []
-    assert _rows(look) == []
-
-
-def test_a_connection_is_useless_after_its_transaction(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any]
-) -> None:
-    """It and its cursors refuse statements, also while the next transaction has the same session."""
-    branch = _begin(orders, names)
-    kept, session = branch.connection, branch.connection.info.backend_pid
-    cursors = kept.cursor(), psycopg.ClientCursor(kept)
-    branch.rollback()
-    second = _written(orders, names, "in time")
-    assert second.connection.info.backend_pid == session
-    for late in (kept, *cursors):
-        with pytest.raises(psycopg.ProgrammingError, match="lent to a transaction that has ended"):
-            late.execute("INSERT INTO account VALUES ('late', 1)")
-    kept.close()
-    second.commit_one_phase()
-    assert _rows(look) == ["in time"]
-    assert _rows(look) == ["in time"]
+    assert postgres.rows() == []

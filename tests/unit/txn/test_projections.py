@@ -14,7 +14,6 @@ import pytest
 from coordlib.api.consumers.tables import DatabaseView, Mark
 from coordlib.api.core.positions import join
 from coordlib.errors import ConditionFailed, UsageError
-from coordlib.testing.databases import MariaDBServer, PostgreSQLServer
 from coordlib.txn.branches import BranchFailed
 
 NO_GRANT: Any = None
@@ -23,15 +22,11 @@ NO_GRANT: Any = None
 DRIVER_ERRORS = (psycopg.Error, pymysql.Error, sqlite3.Error)
 
 
-@pytest.fixture(params=["postgresql", "mariadb", "sqlite"])
+@pytest.fixture(params=["postgres", "maria", "sqlite"])
 def connect(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
     if request.param == "sqlite":
         return lambda: sqlite3.connect(tmp_path / "views.db")
-    if request.param == "postgresql":
-        postgresql: PostgreSQLServer = request.getfixturevalue("postgresql_server")
-        return lambda: psycopg.connect(postgresql.dsn())
-    mariadb: MariaDBServer = request.getfixturevalue("mariadb_server")
-    return lambda: pymysql.connect(**mariadb.options("mysql"))
+    return request.getfixturevalue(request.param).connect
 
 
 def test_the_view_and_its_mark_change_together(connect: Any) -> None:
@@ -94,7 +89,7 @@ def test_a_function_cannot_part_the_view_from_its_mark(connect: Any, verb: str, 
         assert cursor.fetchone() == (mark.position,)
 
 
-@pytest.mark.parametrize("connect", ["postgresql", "mariadb"], indirect=True)
+@pytest.mark.parametrize("connect", ["postgres", "maria"], indirect=True)
 def test_a_frozen_process_blocks_no_successor(connect: Any) -> None:
     def freeze(cursor: Any) -> None:
         successor.advance(Mark(), Mark(2), id, NO_GRANT)

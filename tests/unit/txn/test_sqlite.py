@@ -21,31 +21,33 @@ from coordlib.txn.branches import (
 )
 from coordlib.txn.resources.common import Failures
 from coordlib.txn.resources.sqlite import MARKER_TABLE, SQLite, SQLiteBranch
-from tests.unit.txn.conftest import Names
+from tests.unit.txn.databases import CLUSTER, names, new_gtid
+
+in_each_journal_mode = pytest.mark.parametrize("path", ["wal", "delete", "truncate"], indirect=True)
 
 
-@pytest.fixture(params=["wal", "delete", "truncate"])
+@pytest.fixture
 def path(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     file = tmp_path / "ledger.db"
     with contextlib.closing(sqlite3.connect(file)) as connection:
-        connection.execute(f"PRAGMA journal_mode = {request.param}")
+        connection.execute(f"PRAGMA journal_mode = {getattr(request, 'param', 'wal')}")
         connection.execute("CREATE TABLE entry (name TEXT PRIMARY KEY)")
     return file
 
 
 @pytest.fixture
-def ledger(path: Path, names: Names) -> Iterator[SQLite]:
+def ledger(path: Path) -> Iterator[SQLite]:
     with contextlib.closing(SQLite("ledger", path, timeout=0.01)) as resource:
-        resource.open(names.cluster)
+        resource.open(CLUSTER)
         yield resource
 
 
-def _begin(resource: SQLite, names: Names) -> SQLiteBranch:
-    return resource.begin(names.gtid(), names.branch_of(resource.tag), names.remaining_s)
+def _begin(resource: SQLite) -> SQLiteBranch:
+    return resource.begin(*names(resource))
 
 
-def _written(resource: SQLite, names: Names, name: str = "a") -> SQLiteBranch:
-    branch = _begin(resource, names)
+def _written(resource: SQLite, name: str = "a") -> SQLiteBranch:
+    branch = _begin(resource)
     branch.connection.execute("INSERT INTO entry VALUES (?)", (name,))
     return branch
 
@@ -55,9 +57,10 @@ def _rows(path: Path, table: str = "entry") -> list[object]:
         return [row[0] for row in connection.execute(f"SELECT * FROM {table} ORDER BY 1")]
 
 
-def test_its_commit_is_the_decision(ledger: SQLite, path: Path, names: Names) -> None:
+@in_each_journal_mode
+def test_its_commit_is_the_decision(ledger: SQLite, path: Path) -> None:
     """The marker is committed with the data. It is removed with the next decision after `forget`."""
-    branch = _written(ledger, names)
+    branch = _written(ledger)
     assert isinstance(branch, DecidingBranch)
     assert not isinstance(branch, AsyncBranch)
     assert isinstance(ledger, DecidingResource)
@@ -69,17 +72,18 @@ def test_its_commit_is_the_decision(ledger: SQLite, path: Path, names: Names) ->
     assert ledger.outcome(branch._gtid)
     assert ledger.prepared() == []
     ledger.forget(branch._gtid)
-    second = _written(ledger, names, "b")
+    second = _written(ledger, "b")
     assert second.connection is branch.connection
     second.decide(second._gtid)
     assert _rows(path, MARKER_TABLE) == [second._gtid]
 
 
-def test_an_early_question_aborts_the_transaction(ledger: SQLite, path: Path, names: Names) -> None:
+@in_each_journal_mode
+def test_an_early_question_aborts_the_transaction(ledger: SQLite, path: Path) -> None:
     """The answer "no" leaves a fence, on which a later commit fails."""
-    gtid, bqual = names.gtid(), names.branch_of(ledger.tag)
+    gtid, bqual, remaining_s = names(ledger)
     assert not ledger.outcome(gtid)
-    branch = ledger.begin(gtid, bqual, names.remaining_s)
+    branch = ledger.begin(gtid, bqual, remaining_s)
     branch.connection.execute("INSERT INTO entry VALUES ('a')")
     with pytest.raises(BranchFailed, match="in doubt"):
         branch.decide(gtid)
@@ -88,9 +92,10 @@ def test_an_early_question_aborts_the_transaction(ledger: SQLite, path: Path, na
     branch.rollback()
 
 
-def test_a_live_transaction_has_no_outcome(ledger: SQLite, path: Path, names: Names) -> None:
+@in_each_journal_mode
+def test_a_live_transaction_has_no_outcome(ledger: SQLite, path: Path) -> None:
     """The question waits for the lock, and then fails."""
-    branch = _written(ledger, names)
+    branch = _written(ledger)
     with pytest.raises(sqlite3.OperationalError, match="locked") as locked:
         ledger.outcome(branch._gtid)
     assert ledger.is_conflict(locked.value)
@@ -98,26 +103,27 @@ def test_a_live_transaction_has_no_outcome(ledger: SQLite, path: Path, names: Na
     assert ledger.outcome(branch._gtid)
 
 
-def test_finish_only_compares_with_the_outcome(ledger: SQLite, names: Names) -> None:
-    branch = _written(ledger, names)
+def test_finish_only_compares_with_the_outcome(ledger: SQLite) -> None:
+    branch = _written(ledger)
     branch.decide(branch._gtid)
-    done, never = (PreparedBranch(gtid, branch.bqual, "") for gtid in (branch._gtid, names.gtid()))
+    done, never = (PreparedBranch(gtid, branch.bqual, "") for gtid in (branch._gtid, new_gtid()))
     assert ledger.finish(done, True) is Finish.ALREADY
     assert ledger.finish(done, False) is Finish.HEURISTIC_COMMIT
     assert ledger.finish(never, False) is Finish.ALREADY
     assert ledger.finish(never, True) is Finish.HEURISTIC_ROLLBACK
 
 
-def test_a_one_phase_commit_leaves_no_marker(ledger: SQLite, path: Path, names: Names) -> None:
+def test_a_one_phase_commit_leaves_no_marker(ledger: SQLite, path: Path) -> None:
     """No other participant can be in doubt."""
-    _written(ledger, names).commit_one_phase()
+    _written(ledger).commit_one_phase()
     assert _rows(path) == ["a"]
     assert _rows(path, MARKER_TABLE) == []
 
 
-def test_rollback_is_idempotent(ledger: SQLite, path: Path, names: Names) -> None:
+@in_each_journal_mode
+def test_rollback_is_idempotent(ledger: SQLite, path: Path) -> None:
     """A commit after it fails."""
-    branch = _written(ledger, names)
+    branch = _written(ledger)
     branch.rollback()
     branch.rollback()
     assert _rows(path) == []
@@ -125,13 +131,13 @@ def test_rollback_is_idempotent(ledger: SQLite, path: Path, names: Names) -> Non
         branch.decide(branch._gtid)
 
 
-def test_it_never_prepares(ledger: SQLite, names: Names) -> None:
-    branch = _begin(ledger, names)
+def test_it_never_prepares(ledger: SQLite) -> None:
+    branch = _begin(ledger)
     for wrong in (branch.prepare, branch.commit):
         with pytest.raises(UsageError):
             wrong()
     with pytest.raises(InvariantViolation):
-        branch.decide(names.gtid())
+        branch.decide(new_gtid())
     branch.rollback()
 
 
@@ -155,11 +161,11 @@ def _leave(connection: sqlite3.Connection) -> None:
     ],
 )
 def test_the_application_cannot_end_or_weaken_the_transaction(
-    ledger: SQLite, path: Path, names: Names, end: Callable[[sqlite3.Connection], object]
+    ledger: SQLite, path: Path, end: Callable[[sqlite3.Connection], object]
 ) -> None:
     """The call is refused, also when the driver has cached the statement."""
     for name in "ab":
-        branch = _written(ledger, names, name)
+        branch = _written(ledger, name)
         with pytest.raises(sqlite3.DatabaseError):
             end(branch.connection)
         assert branch.connection.in_transaction
@@ -168,7 +174,7 @@ def test_the_application_cannot_end_or_weaken_the_transaction(
     assert _rows(path) == []
 
 
-def test_an_ignored_error_is_a_vote_of_no(ledger: SQLite, path: Path, names: Names) -> None:
+def test_an_ignored_error_is_a_vote_of_no(ledger: SQLite, path: Path) -> None:
     """Otherwise the database would commit the rest."""
     statements: tuple[Callable[[sqlite3.Connection], object], ...] = (
         lambda connection: connection.execute("INSERT INTO entry VALUES ('a')"),
@@ -176,7 +182,7 @@ def test_an_ignored_error_is_a_vote_of_no(ledger: SQLite, path: Path, names: Nam
         lambda connection: connection.cursor().execute("INSERT INTO entry VALUES ('a')"),
     )
     for again in statements:
-        branch = _written(ledger, names)
+        branch = _written(ledger)
         with pytest.raises(sqlite3.IntegrityError):
             again(branch.connection)
         with pytest.raises(BranchFailed, match="a statement failed in it") as failed:
@@ -186,9 +192,9 @@ def test_an_ignored_error_is_a_vote_of_no(ledger: SQLite, path: Path, names: Nam
     assert _rows(path) == []
 
 
-def test_a_rollback_to_an_earlier_savepoint_clears_an_error(ledger: SQLite, path: Path, names: Names) -> None:
+def test_a_rollback_to_an_earlier_savepoint_clears_an_error(ledger: SQLite, path: Path) -> None:
     """The error message recommends this."""
-    branch = _written(ledger, names)
+    branch = _written(ledger)
     branch.connection.execute("SAVEPOINT early")
     with pytest.raises(sqlite3.IntegrityError):
         branch.connection.execute("INSERT INTO entry VALUES ('a')")
@@ -226,17 +232,17 @@ def test_only_savepoints_from_before_the_first_failure_clear_it(
     assert (failures.problem() is None) == is_whole
 
 
-def test_waiting_for_other_writers_ends_at_the_timeout(ledger: SQLite, names: Names) -> None:
+@in_each_journal_mode
+def test_waiting_for_other_writers_ends_at_the_timeout(ledger: SQLite) -> None:
     """Nothing was begun then, and the transaction may succeed the next time."""
-    holder = _written(ledger, names)
-    names.remaining = 0.01
+    holder = _written(ledger)
     with pytest.raises(sqlite3.OperationalError, match="locked") as locked:
-        _begin(ledger, names)
+        ledger.begin(*names(ledger, seconds=0.01))
     assert ledger.is_conflict(locked.value)
     holder.rollback()
 
 
-def test_readers_can_prevent_a_commit(tmp_path: Path, names: Names) -> None:
+def test_readers_can_prevent_a_commit(tmp_path: Path) -> None:
     """With a rollback journal they do. The branch reports a certain NO."""
     path = tmp_path / "ledger.db"
     with contextlib.closing(sqlite3.connect(path)) as connection:
@@ -245,11 +251,11 @@ def test_readers_can_prevent_a_commit(tmp_path: Path, names: Names) -> None:
         contextlib.closing(SQLite("ledger", path)) as ledger,
         contextlib.closing(sqlite3.connect(path, isolation_level=None)) as reader,
     ):
-        ledger.open(names.cluster)
-        branch = _written(ledger, names)
+        ledger.open(CLUSTER)
+        branch = _written(ledger)
         reader.execute("BEGIN")
         reader.execute("SELECT * FROM entry").fetchall()
-        names.remaining = 0.01
+        branch._remaining_s = lambda: 0.01
         with pytest.raises(BranchFailed, match="locked") as failed:
             branch.decide(branch._gtid)
         assert ledger.is_conflict(failed.value)
@@ -257,12 +263,13 @@ def test_readers_can_prevent_a_commit(tmp_path: Path, names: Names) -> None:
         assert not ledger.outcome(branch._gtid)
 
 
+@in_each_journal_mode
 def test_a_failed_commit_is_unknown_until_asked(
-    ledger: SQLite, path: Path, names: Names, monkeypatch: pytest.MonkeyPatch
+    ledger: SQLite, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The error claims neither success nor failure. `outcome` then tells it for good."""
     for happened in (True, False):
-        branch = _written(ledger, names, str(happened))
+        branch = _written(ledger, str(happened))
         connection = branch.connection
 
         def commit(happened: bool = happened, connection: sqlite3.Connection = connection) -> None:
@@ -277,9 +284,10 @@ def test_a_failed_commit_is_unknown_until_asked(
     assert _rows(path) == ["True"]
 
 
-def test_a_rollback_by_sqlite_itself_is_a_no(ledger: SQLite, path: Path, names: Names) -> None:
+@in_each_journal_mode
+def test_a_rollback_by_sqlite_itself_is_a_no(ledger: SQLite, path: Path) -> None:
     """After a conflict clause or a full disk, the branch must not commit an empty rest."""
-    branch = _written(ledger, names)
+    branch = _written(ledger)
     with pytest.raises(sqlite3.IntegrityError):
         branch.connection.execute("INSERT OR ROLLBACK INTO entry VALUES ('a')")
     with pytest.raises(BranchFailed):
@@ -288,11 +296,11 @@ def test_a_rollback_by_sqlite_itself_is_a_no(ledger: SQLite, path: Path, names: 
 
 
 def test_many_forgotten_markers_are_removed_at_once(
-    ledger: SQLite, path: Path, names: Names, monkeypatch: pytest.MonkeyPatch
+    ledger: SQLite, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also without another decision, and at the end."""
     monkeypatch.setattr("coordlib.txn.resources.sqlite._FORGET_AT", 10)
-    gtids = [names.gtid() for _ in range(15)]
+    gtids = [new_gtid() for _ in range(15)]
     for gtid in gtids:
         assert not ledger.outcome(gtid)
     for gtid in gtids:
@@ -307,6 +315,8 @@ def test_many_forgotten_markers_are_removed_at_once(
     [
         (lambda c: c.execute("PRAGMA synchronous = NORMAL"), "synchronous"),
         (lambda c: c.execute("PRAGMA synchronous = OFF"), "synchronous"),
+        # With FULL a power failure can undo the last commit, as the removal of the journal is not synced.
+        (lambda c: c.execute("PRAGMA synchronous = FULL"), "EXTRA"),
         (lambda c: c.execute("PRAGMA journal_mode = MEMORY"), "journal_mode = memory"),
         (lambda c: c.execute("PRAGMA journal_mode = OFF"), "journal_mode = off"),
         (lambda c: c.execute("ATTACH ':memory:' AS other"), "other attached"),
@@ -315,57 +325,47 @@ def test_many_forgotten_markers_are_removed_at_once(
     ],
 )
 def test_settings_that_may_lose_a_decision_are_refused(
-    tmp_path: Path, names: Names, configure: Callable[[sqlite3.Connection], object], message: str
+    tmp_path: Path, configure: Callable[[sqlite3.Connection], object], message: str
 ) -> None:
     """At registration, with the right setting in the message."""
     with pytest.raises(ConfigError, match=message):
-        SQLite("ledger", tmp_path / "ledger.db", configure=configure).open(names.cluster)
-
-
-def test_journal_mode_delete_needs_synchronous_extra(tmp_path: Path, names: Names) -> None:
-    """With FULL a power failure can undo the last commit, as the journal's removal is not synced."""
-
-    def full(connection: sqlite3.Connection) -> None:
-        connection.execute("PRAGMA synchronous = FULL")
-
-    with pytest.raises(ConfigError, match="EXTRA"):
-        SQLite("ledger", tmp_path / "ledger.db", configure=full).open(names.cluster)
+        SQLite("ledger", tmp_path / "ledger.db", configure=configure).open(CLUSTER)
 
 
 @pytest.mark.parametrize("path", [":memory:", "", "file:x?mode=memory&cache=shared"])
-def test_databases_in_memory_are_refused(path: str, names: Names) -> None:
+def test_databases_in_memory_are_refused(path: str) -> None:
     """A decision would be lost with the process."""
     with pytest.raises(ConfigError, match="in memory"):
-        SQLite("ledger", path).open(names.cluster)
+        SQLite("ledger", path).open(CLUSTER)
 
 
-def test_a_resource_must_be_opened_first(tmp_path: Path, names: Names) -> None:
+def test_a_resource_must_be_opened_first(tmp_path: Path) -> None:
     """It does not even write a fence."""
     with pytest.raises(UsageError, match="not open"):
-        SQLite("ledger", tmp_path / "ledger.db").outcome(names.gtid())
+        SQLite("ledger", tmp_path / "ledger.db").outcome(new_gtid())
 
 
-def test_each_file_has_its_own_tag(ledger: SQLite, tmp_path: Path, names: Names) -> None:
+def test_each_file_has_its_own_tag(ledger: SQLite, tmp_path: Path) -> None:
     """
     Each node has its own file under the same name. The tag in a branch's name belongs to the file, so that recovery asks
     the file that decides, and no other one writes a fence.
     """
     with contextlib.closing(SQLite("ledger", tmp_path / "other.db")) as other:
-        other.open(names.cluster)
+        other.open(CLUSTER)
         assert other.tag != ledger.tag
     with contextlib.closing(SQLite("ledger", ledger._path)) as again:
-        again.open(names.cluster)
+        again.open(CLUSTER)
         assert again.tag == ledger.tag
 
 
-def test_a_connection_is_useless_after_its_transaction(ledger: SQLite, path: Path, names: Names) -> None:
+def test_a_connection_is_useless_after_its_transaction(ledger: SQLite, path: Path) -> None:
     """It and its cursors refuse statements, also while the next transaction has the connection."""
-    branch = _begin(ledger, names)
+    branch = _begin(ledger)
     kept, cursor = branch.session, branch.session.cursor()
     branch.rollback()
     with pytest.raises(sqlite3.ProgrammingError, match="lent to a transaction that has ended"):
         cursor.connection.execute("INSERT INTO entry VALUES ('late')")
-    second = _written(ledger, names)
+    second = _written(ledger)
     assert second.connection is branch.connection
     for late in (kept, cursor):
         with pytest.raises(sqlite3.ProgrammingError, match="lent to a transaction that has ended"):
@@ -375,8 +375,8 @@ def test_a_connection_is_useless_after_its_transaction(ledger: SQLite, path: Pat
 
 
 @pytest.mark.parametrize("statement", ["COMMIT", "ROLLBACK", "PRAGMA synchronous = OFF", "ATTACH 'x' AS y"])
-def test_a_refused_statement_says_why(ledger: SQLite, names: Names, statement: str) -> None:
-    branch = _begin(ledger, names)
+def test_a_refused_statement_says_why(ledger: SQLite, statement: str) -> None:
+    branch = _begin(ledger)
     with pytest.raises(
         sqlite3.DatabaseError, match=r"^not authorized in a transaction of coordlib: leave BEGIN, COMMIT"
     ) as caught:
@@ -385,7 +385,7 @@ def test_a_refused_statement_says_why(ledger: SQLite, names: Names, statement: s
     branch.rollback()
 
 
-def test_a_file_that_cannot_be_opened_is_named(tmp_path: Path, names: Names) -> None:
+def test_a_file_that_cannot_be_opened_is_named(tmp_path: Path) -> None:
     path = tmp_path / "no such folder" / "ledger.db"
     with pytest.raises(sqlite3.OperationalError, match=f"^'ledger' at {path}: unable to open database file$"):
-        SQLite("ledger", path).open(names.cluster)
+        SQLite("ledger", path).open(CLUSTER)

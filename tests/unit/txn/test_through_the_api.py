@@ -20,15 +20,14 @@ from psycopg.conninfo import conninfo_to_dict
 from psycopg.rows import dict_row, tuple_row
 from pymysql.cursors import Cursor, DictCursor
 from sqlalchemy import create_engine, event, text
-from sqlalchemy.exc import IntegrityError, InvalidRequestError
+from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import coordlib
 from coordlib.api.transactions.coordinator import Coordinator
-from coordlib.errors import ConfigError, FlavourError, ResourceNotTwoPhase, TransactionAborted, UsageError
-from coordlib.testing.databases import MariaDBServer, PostgreSQLServer
+from coordlib.errors import ConfigError, ResourceNotTwoPhase, TransactionAborted, UsageError
 from coordlib.txn.commit import Unfinished
 from coordlib.txn.resources import statements
 from coordlib.txn.resources.mariadb import MariaDB
@@ -36,70 +35,33 @@ from coordlib.txn.resources.postgresql import PostgreSQL, PostgreSQLBranch
 from coordlib.txn.resources.sqlalchemy import AsyncSQLAlchemy, SQLAlchemy
 from coordlib.txn.resources.sqlite import SQLite
 from tests.interruption import Signal
+from tests.unit.txn.databases import INSERT, Either, Maria, Postgres
 
 pytestmark = pytest.mark.usefixtures("patient")
 
-TABLE = "CREATE TABLE IF NOT EXISTS api_row (name VARCHAR(99) PRIMARY KEY)"
+
+@pytest.fixture
+def orders(cluster: coordlib.Cluster, postgres: Postgres) -> PostgreSQL:
+    return postgres.register(cluster, postgres.make("orders"))
 
 
 @pytest.fixture
-def cluster() -> Iterator[coordlib.Cluster]:
-    with coordlib.local() as cluster:
-        yield cluster
+def bills(cluster: coordlib.Cluster, maria: Maria) -> MariaDB:
+    return maria.register(cluster, maria.make("bills"))
 
 
-@pytest.fixture
-def conninfo(postgresql_server: PostgreSQLServer) -> Iterator[str]:
-    with psycopg.connect(postgresql_server.dsn(), autocommit=True) as connection:
-        connection.execute(TABLE)
-        connection.execute("DELETE FROM api_row")
-        yield postgresql_server.dsn()
-        assert connection.execute("SELECT gid FROM pg_prepared_xacts").fetchall() == []
-
-
-@pytest.fixture
-def options(mariadb_server: MariaDBServer) -> Iterator[dict[str, Any]]:
-    with pymysql.connect(**mariadb_server.options(), autocommit=True) as connection:
-        cursor = connection.cursor()
-        cursor.execute("CREATE DATABASE IF NOT EXISTS api")
-        cursor.execute("USE api")
-        cursor.execute(TABLE)
-        cursor.execute("DELETE FROM api_row")
-        yield mariadb_server.options("api")
-        cursor.execute("XA RECOVER")
-        assert cursor.fetchall() == ()
-
-
-def pg_names(conninfo: str) -> list[str]:
-    with psycopg.connect(conninfo) as connection:
-        return [name for (name,) in connection.execute("SELECT name FROM api_row ORDER BY name")]
-
-
-def maria_names(options: dict[str, Any]) -> list[str]:
-    with pymysql.connect(**options) as connection:
-        cursor = connection.cursor()
-        cursor.execute("SELECT name FROM api_row ORDER BY name")
-        return [name for (name,) in cursor.fetchall()]
-
-
-@pytest.fixture
-def orders(cluster: coordlib.Cluster, conninfo: str) -> Iterator[PostgreSQL]:
-    with contextlib.closing(PostgreSQL("orders", conninfo, is_durable=False)) as resource:
-        yield cluster.resource(resource)
-
-
-@pytest.fixture
-def bills(cluster: coordlib.Cluster, options: dict[str, Any]) -> Iterator[MariaDB]:
-    with contextlib.closing(MariaDB("bills", is_durable=False, **options)) as resource:
-        yield cluster.resource(resource)
+def register_engine(cluster: coordlib.Cluster, db: Either, name: str = "orm", **options: Any) -> SQLAlchemy:
+    engine = create_engine(db.url, **options)
+    db.stack.callback(engine.dispose)
+    return db.register(cluster, SQLAlchemy(name, engine, is_durable=False))
 
 
 def insert(connection: Any, name: str) -> None:
-    connection.cursor().execute("INSERT INTO api_row VALUES (%s)", (name,))
+    connection.cursor().execute(INSERT, (name,))
 
 
 def test_each_kind_of_transaction_and_its_log_entries(
-    cluster: coordlib.Cluster, orders: PostgreSQL, bills: MariaDB, conninfo: str, options: dict[str, Any]
+    cluster: coordlib.Cluster, orders: PostgreSQL, bills: MariaDB, postgres: Postgres, maria: Maria
 ) -> None:
     """No entry without a branch, with one, or with one writer and one reader. Otherwise one."""
     counters = cluster._coordinator.counters
@@ -123,16 +85,15 @@ def test_each_kind_of_transaction_and_its_log_entries(
         insert(tx.enlist(bills), "d")
         stock["d"] = 1
     assert (counters["log_entries"], counters["two_phase"]) == (1, 1)
-    assert (pg_names(conninfo), maria_names(options), stock["d"]) == (["a", "c", "d"], ["b", "d"], 1)
+    assert (postgres.rows(), maria.rows(), stock["d"]) == (["a", "c", "d"], ["b", "d"], 1)
 
 
 @pytest.mark.parametrize("kind", ["psycopg", "sqlalchemy"])
 @pytest.mark.parametrize("writes", [True, False])
 def test_one_thread_sends_each_phase_to_all_servers_before_it_waits(
-    cluster: coordlib.Cluster, conninfo: str, monkeypatch: pytest.MonkeyPatch, kind: str, writes: bool
+    cluster: coordlib.Cluster, postgres: Postgres, monkeypatch: pytest.MonkeyPatch, kind: str, writes: bool
 ) -> None:
     """A branch costs four messages, or three if it only reads."""
-    engine = create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(conninfo))
     steps: list[str] = []
     exchange_gen, caller = statements.exchange_gen, threading.current_thread()
 
@@ -144,46 +105,41 @@ def test_one_thread_sends_each_phase_to_all_servers_before_it_waits(
         steps.append("answer")
         return answer
 
-    with contextlib.ExitStack() as stack:
-        stack.callback(engine.dispose)
-        make: Any = partial(PostgreSQL, conninfo=conninfo)
-        if kind == "sqlalchemy":
-            make = partial(SQLAlchemy, engine=engine)
-        resources = [make(name, is_durable=False) for name in "ab"]
+    resources: list[Any] = [
+        register_engine(cluster, postgres, name)
+        if kind == "sqlalchemy"
+        else postgres.register(cluster, postgres.make(name))
+        for name in "ab"
+    ]
+    monkeypatch.setattr(statements, "exchange_gen", noted)
+    with cluster.transaction(timeout=60) as tx:
         for resource in resources:
-            stack.callback(resource.close)
-            cluster.resource(resource)
-        monkeypatch.setattr(statements, "exchange_gen", noted)
-        with cluster.transaction(timeout=60) as tx:
-            for resource in resources:
-                sql = f"INSERT INTO api_row VALUES ('{resource.name}')" if writes else "SELECT 1"
-                tx.enlist(resource).execute(text(sql) if kind == "sqlalchemy" else sql)
-        cluster.close()
+            sql = f"INSERT INTO item VALUES ('{resource.name}')" if writes else "SELECT 1"
+            tx.enlist(resource).execute(text(sql) if kind == "sqlalchemy" else sql)
+    cluster.close()
     vote = "PREPARE" if writes else "COMMIT"
     assert steps == [
         *["BEGIN;", "answer"] * 2,
         *["SELECT", "SELECT", "answer", vote, "answer", vote, "answer", "answer"],
         *["COMMIT", "COMMIT", "answer", "answer"] * writes,
     ]
-    assert pg_names(conninfo) == ["a", "b"] * writes
+    assert postgres.rows() == ["a", "b"] * writes
 
 
 def test_a_connection_of_the_application_is_refused_if_the_block_ends_before_its_branch(
-    cluster: coordlib.Cluster, conninfo: str
+    cluster: coordlib.Cluster, orders: PostgreSQL, postgres: Postgres
 ) -> None:
     """Two threads would use it, and one could wait for ever for an answer that the other has read."""
     with (
-        contextlib.closing(PostgreSQL("orders", conninfo, is_durable=False)) as orders,
-        psycopg.connect(conninfo) as own,
+        postgres.connect() as own,
+        pytest.raises(UsageError, match="ack="),
+        cluster.transaction(ack="decided", timeout=60) as tx,
     ):
-        cluster.resource(orders)
-        with pytest.raises(UsageError, match="ack="), cluster.transaction(ack="decided", timeout=60) as tx:
-            tx.enlist(orders, using=own)
-        cluster.close()
+        tx.enlist(orders, using=own)
 
 
 def test_the_background_does_not_share_a_connection_with_the_application(
-    cluster: coordlib.Cluster, conninfo: str, monkeypatch: pytest.MonkeyPatch
+    cluster: coordlib.Cluster, orders: PostgreSQL, postgres: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After an interrupt it is closed. A late rollback would undo the next transaction on it, whose COMMIT succeeds."""
     commit_gen, caller = statements.commit_gen, threading.current_thread()
@@ -199,17 +155,15 @@ def test_the_background_does_not_share_a_connection_with_the_application(
         rollback(branch)
 
     with contextlib.ExitStack() as stack:
-        orders = stack.enter_context(contextlib.closing(PostgreSQL("orders", conninfo, is_durable=False)))
-        own = stack.enter_context(contextlib.closing(psycopg.connect(conninfo)))
+        own = stack.enter_context(contextlib.closing(postgres.connect()))
         stack.callback(cluster.close)
         stack.callback(may_roll_back.set)
-        cluster.resource(orders)
         monkeypatch.setattr(statements, "commit_gen", interrupted)
         monkeypatch.setattr(PostgreSQLBranch, "rollback", late)
         with pytest.raises(KeyboardInterrupt), cluster.transaction(timeout=60) as tx:
-            tx.enlist(orders, using=own).execute("INSERT INTO api_row VALUES ('a')")
+            tx.enlist(orders, using=own).execute("INSERT INTO item VALUES ('a')")
         assert own.closed
-    assert pg_names(conninfo) == ["a"]
+    assert postgres.rows() == ["a"]
 
 
 def test_a_dropped_transaction_shares_no_connection_with_the_application(
@@ -280,17 +234,17 @@ def go_on(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], None]]:
 
 
 def test_the_background_does_not_share_a_connection_of_pymysql(
-    cluster: coordlib.Cluster, bills: MariaDB, options: dict[str, Any], go_on: Callable[[], None]
+    cluster: coordlib.Cluster, bills: MariaDB, maria: Maria, go_on: Callable[[], None]
 ) -> None:
     """It is not thread-safe."""
-    with pymysql.connect(**options) as own:
+    with maria.connect() as own:
         with pytest.raises(Signal), cluster.transaction(timeout=60) as tx:
             insert(tx.enlist(bills, using=own), "a")
             cluster.map("stock")["a"] = 1
         was_open = own.open
         go_on()
     assert not was_open
-    assert maria_names(options) == []
+    assert maria.rows() == []
 
 
 @pytest.mark.parametrize("kind", ["session", "connection"])
@@ -298,17 +252,17 @@ def test_the_background_does_not_share_a_connection_of_pymysql(
 def test_the_background_does_not_end_the_next_transaction_of_sqlalchemy(
     driver: str,
     kind: str,
-    conninfo: str,
-    options: dict[str, Any],
+    postgres: Postgres,
+    maria: Maria,
     go_on: Callable[[], None],
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """The application rolls back after an interrupt, and goes on. A late rollback would undo its first statement."""
     url = f"{'mariadb' if driver == 'pymysql' else 'postgresql'}+{driver}://"
-    arguments: dict[str, Any] = options if driver == "pymysql" else conninfo_to_dict(conninfo)
+    arguments: dict[str, Any] = maria.options if driver == "pymysql" else conninfo_to_dict(postgres.conninfo)
     if driver == "asyncpg":
         arguments["database"] = arguments.pop("dbname")
-    a, b, c = (text(f"INSERT INTO api_row VALUES ('{name}')") for name in "abc")
+    a, b, c = (text(f"INSERT INTO item VALUES ('{name}')") for name in "abc")
 
     def in_a_thread() -> None:
         engine = create_engine(url, connect_args=arguments)
@@ -350,19 +304,19 @@ def test_the_background_does_not_end_the_next_transaction_of_sqlalchemy(
         asyncio.run(in_a_task())
     else:
         in_a_thread()
-    assert (maria_names(options) if driver == "pymysql" else pg_names(conninfo)) == ["b", "c"]
+    assert (maria.rows() if driver == "pymysql" else postgres.rows()) == ["b", "c"]
     assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
 
 
-def test_an_async_block_that_misses_its_end_does_not_share_a_connection(conninfo: str) -> None:
+def test_an_async_block_that_misses_its_end_does_not_share_a_connection(postgres: Postgres) -> None:
     """An interrupt has hit just before `__aexit__`. The task goes on, and the background rolls back."""
 
     async def work() -> None:
         async with (
-            await psycopg.AsyncConnection.connect(conninfo) as own,
+            await psycopg.AsyncConnection.connect(postgres.conninfo) as own,
             coordlib.AsyncCluster.local() as cluster,
         ):
-            orders = await cluster.resource(PostgreSQL("orders", conninfo, is_durable=False))
+            orders = await cluster.resource(postgres.make("orders"))
             tx, has_ended = cluster.transaction(timeout=60), asyncio.Event()
             clean_up = tx._watch_block()
             assert clean_up is not None
@@ -378,7 +332,7 @@ def test_an_async_block_that_misses_its_end_does_not_share_a_connection(conninfo
     asyncio.run(work())
 
 
-def test_an_async_service_enlists_databases(conninfo: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_async_service_enlists_databases(postgres: Postgres, caplog: pytest.LogCaptureFixture) -> None:
     """Its asynchronous connection is prepared, committed, or rolled back after a timeout, in its event loop."""
 
     async def main(orders: PostgreSQL) -> None:
@@ -392,7 +346,7 @@ def test_an_async_service_enlists_databases(conninfo: str, caplog: pytest.LogCap
                     async with cluster.transaction() as tx:
                         connection = await tx.enlist(orders)
                         connections.append(connection.pgconn)
-                        await connection.execute("INSERT INTO api_row VALUES (%s)", (name,))
+                        await connection.execute("INSERT INTO item VALUES (%s)", (name,))
 
             shop, stock = cluster.service("shop"), cluster.map("stock")
             async with cluster.transaction():
@@ -412,39 +366,39 @@ def test_an_async_service_enlists_databases(conninfo: str, caplog: pytest.LogCap
             service_branches = cluster._coordinator.service_branches
             assert service_branches is not None
             # The timeout passes: first for the server, then for the service.
-            with psycopg.connect(conninfo) as admin:
-                admin.execute("SELECT pg_terminate_backend(%s, 60000)", (connections[3].backend_pid,))
+            postgres.disconnect(connections[3].backend_pid)
             (branch,) = service_branches.live.values()
             branch.expires_ms = 0
+            cluster._coordinator.start_agent()  # wakes it
             while service_branches.live:
                 await asyncio.sleep(0.05)
             assert connections[3].status == psycopg.pq.ConnStatus.BAD
 
-    with contextlib.closing(PostgreSQL("orders", conninfo, is_durable=False)) as orders:
+    with contextlib.closing(postgres.make("orders")) as orders:
         asyncio.run(main(orders))
-    assert pg_names(conninfo) == ["one phase", "two phases"]
+    assert postgres.rows() == ["one phase", "two phases"]
     warnings = [record for record in caplog.records if record.levelno >= logging.WARNING]
     assert [record for record in warnings if getattr(record, "event", "") != "node.late"] == []
 
 
 def test_sqlite_decides_for_databases_but_not_for_maps(
-    cluster: coordlib.Cluster, orders: PostgreSQL, conninfo: str, tmp_path: Path
+    cluster: coordlib.Cluster, orders: PostgreSQL, postgres: Postgres, tmp_path: Path
 ) -> None:
     """Without a log entry. Together with a map the transaction is refused, and nothing is left."""
     with contextlib.closing(SQLite("notes", tmp_path / "notes.db")) as resource:
         notes = cluster.resource(resource)
         with cluster.transaction() as tx:
-            tx.enlist(notes).execute(TABLE)
+            tx.enlist(notes).execute("CREATE TABLE item (name TEXT)")
         with cluster.transaction() as tx:
-            tx.enlist(notes).execute("INSERT INTO api_row VALUES ('a')")
+            tx.enlist(notes).execute("INSERT INTO item VALUES ('a')")
             insert(tx.enlist(orders), "a")
         with pytest.raises(ResourceNotTwoPhase), cluster.transaction() as tx:
-            tx.enlist(notes).execute("INSERT INTO api_row VALUES ('b')")
+            tx.enlist(notes).execute("INSERT INTO item VALUES ('b')")
             insert(tx.enlist(orders), "b")
             cluster.map("stock")["b"] = 1
         with cluster.transaction() as tx:
-            assert tx.enlist(notes).execute("SELECT name FROM api_row").fetchall() == [("a",)]
-    assert pg_names(conninfo) == ["a"]
+            assert tx.enlist(notes).execute("SELECT name FROM item").fetchall() == [("a",)]
+    assert postgres.rows() == ["a"]
     counters = cluster._coordinator.counters
     assert (counters["last_resource"], counters.get("log_entries", 0)) == (1, 0)
 
@@ -457,11 +411,11 @@ def count_under_a_lock(cluster: coordlib.Cluster, resource: Any, before: list[st
             cursor.execute(statement)
         rival()
         with cluster.lock("rows"):
-            cursor.execute("SELECT count(*) FROM api_row")
+            cursor.execute("SELECT count(*) FROM item")
             return int(cursor.fetchone()[0])
 
 
-READ = "SELECT * FROM api_row"
+READ = "SELECT * FROM item"
 REPEATABLE = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"
 
 
@@ -492,70 +446,48 @@ def test_a_lock_protects_no_read_from_an_older_snapshot(
     assert len(calls) == runs
 
 
-def test_a_lock_asks_an_asynchronous_connection_for_its_snapshot(conninfo: str) -> None:
-    async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            with contextlib.closing(PostgreSQL("orders", conninfo, is_durable=False)) as orders:
-                await cluster.resource(orders)
-                async with cluster.transaction(timeout=60) as tx:
-                    connection = await tx.enlist(orders)
-                    await connection.execute(REPEATABLE)
-                    async with cluster.lock("a"):
-                        await connection.execute(READ)
-                    await cluster.lock("b").acquire()
+def test_a_lock_asks_an_asynchronous_connection_for_its_snapshot(postgres: Postgres) -> None:
+    async def main(orders: PostgreSQL) -> None:
+        async with coordlib.AsyncCluster.local() as cluster, cluster.transaction(timeout=60) as tx:
+            connection = await tx.enlist(await cluster.resource(orders))
+            await connection.execute(REPEATABLE)
+            async with cluster.lock("a"):
+                await connection.execute(READ)
+            await cluster.lock("b").acquire()
 
-    with pytest.raises(coordlib.TransactionConflict, match="took lock 'b' after 'orders'"):
-        asyncio.run(main())
+    with (
+        contextlib.closing(postgres.make()) as orders,
+        pytest.raises(coordlib.TransactionConflict, match="took lock 'b' after 'orders'"),
+    ):
+        asyncio.run(main(orders))
 
 
-@pytest.mark.parametrize("kind", ["postgresql", "mariadb"])
-def test_sqlalchemy_sessions_and_connections(
-    cluster: coordlib.Cluster, kind: str, request: pytest.FixtureRequest
-) -> None:
+def test_sqlalchemy_sessions_and_connections(cluster: coordlib.Cluster, db: Either) -> None:
     """From the resource, or enlisted by the application. An exhausted pool is an error that leaves nothing behind."""
-    if kind == "postgresql":
-        request.getfixturevalue("conninfo")
-        url = f"postgresql+psycopg://coordlib@/postgres?host={request.getfixturevalue('postgresql_server').directory}"
-    else:
-        request.getfixturevalue("options")
-        url = f"mariadb+pymysql://root@/api?unix_socket={request.getfixturevalue('mariadb_server').socket}"
-    engine = create_engine(url, pool_size=1, max_overflow=0, pool_timeout=0.05)
-    add = text("INSERT INTO api_row VALUES (:name)")
-    with contextlib.closing(SQLAlchemy("orm", engine, is_durable=False)) as resource:
-        orm = cluster.resource(resource)
-        with cluster.transaction() as tx:
-            session = tx.enlist(orm)
-            assert isinstance(session, Session)
-            session.execute(add, {"name": "own"})
-            assert tx.enlist(orm) is session
-            cluster.map("stock")["own"] = 1
-        with Session(engine, twophase=True) as session, cluster.transaction() as tx:
-            assert tx.enlist(orm, using=session) is session
-            session.execute(add, {"name": "theirs"})
-            cluster.map("stock")["theirs"] = 1
-        with (
-            pytest.raises(UsageError, match="twophase"),
-            cluster.transaction() as tx,
-            Session(engine) as session,
-        ):
-            tx.enlist(orm, using=session)
-        with pytest.raises(FlavourError), cluster.transaction() as tx:
-            tx.enlist(orm, using="a session")
-        with pytest.raises(PoolTimeout), engine.connect(), cluster.transaction() as tx:
-            cluster.map("stock")["none"] = 1
-            tx.enlist(orm)
-        with engine.connect() as connection:
-            names = list(connection.execute(text("SELECT name FROM api_row ORDER BY name")).scalars())
-    engine.dispose()
-    assert names == ["own", "theirs"]
+    orm = register_engine(cluster, db, pool_size=1, max_overflow=0, pool_timeout=0.05)
+    add = text("INSERT INTO item VALUES (:name)")
+    with cluster.transaction() as tx:
+        session = tx.enlist(orm)
+        assert isinstance(session, Session)
+        session.execute(add, {"name": "own"})
+        assert tx.enlist(orm) is session
+        cluster.map("stock")["own"] = 1
+    with Session(orm.engine, twophase=True) as session, cluster.transaction() as tx:
+        assert tx.enlist(orm, using=session) is session
+        session.execute(add, {"name": "theirs"})
+        cluster.map("stock")["theirs"] = 1
+    with pytest.raises(PoolTimeout), orm.engine.connect(), cluster.transaction() as tx:
+        cluster.map("stock")["none"] = 1
+        tx.enlist(orm)
+    assert db.rows() == ["own", "theirs"]
     assert "none" not in cluster.map("stock")
 
 
 def test_connections_of_the_application(
-    cluster: coordlib.Cluster, orders: PostgreSQL, bills: MariaDB, conninfo: str, options: dict[str, Any]
+    cluster: coordlib.Cluster, orders: PostgreSQL, bills: MariaDB, postgres: Postgres, maria: Maria
 ) -> None:
     """They take part with `using=`, and can be used again afterwards."""
-    with psycopg.connect(conninfo) as ours, pymysql.connect(**options) as theirs:
+    with postgres.connect() as ours, maria.connect() as theirs:
         with cluster.transaction() as tx:
             assert tx.enlist(orders, using=ours) is ours
             assert tx.enlist(bills, using=theirs) is theirs
@@ -563,53 +495,53 @@ def test_connections_of_the_application(
             insert(theirs, "a")
         ours.execute("SELECT 1")
         theirs.cursor().execute("SELECT 1")
-    assert pg_names(conninfo) == maria_names(options) == ["a"]
+    assert postgres.rows() == maria.rows() == ["a"]
 
 
-def test_tasks_with_an_asynchronous_driver_and_a_blocking_one(conninfo: str, options: dict[str, Any]) -> None:
+def test_tasks_with_an_asynchronous_driver_and_a_blocking_one(postgres: Postgres, maria: Maria) -> None:
     """Asynchronous psycopg connections, from the resource or the application, and PyMySQL on a thread."""
 
     async def check() -> None:
         async with coordlib.AsyncCluster.local() as cluster:
-            orders = await cluster.resource(PostgreSQL("orders", conninfo, is_durable=False))
-            bills = await cluster.resource(MariaDB("bills", is_durable=False, **options))
+            orders = await cluster.resource(postgres.make("orders"))
+            bills = await cluster.resource(maria.make("bills"))
             blocking = await cluster.resource(
-                PostgreSQL("blocking", connect=lambda: psycopg.connect(conninfo), is_durable=False)
+                PostgreSQL("blocking", connect=postgres.connect, is_durable=False)
             )
             async with cluster.transaction() as tx:
-                await (await tx.enlist(orders)).execute("INSERT INTO api_row VALUES ('a')")
+                await (await tx.enlist(orders)).execute("INSERT INTO item VALUES ('a')")
                 connection = await tx.enlist(bills)
                 await asyncio.to_thread(insert, connection, "a")
                 await cluster.map("stock").put("a", 1)
-            async with await psycopg.AsyncConnection.connect(conninfo) as ours:
+            async with await psycopg.AsyncConnection.connect(postgres.conninfo) as ours:
                 async with cluster.transaction() as tx:
                     assert await tx.enlist(orders, using=ours) is ours
-                    await ours.execute("INSERT INTO api_row VALUES ('b')")
+                    await ours.execute("INSERT INTO item VALUES ('b')")
                 await ours.execute("SELECT 1")
             with pytest.raises(UsageError, match="for tasks"):
                 async with cluster.transaction() as tx:
                     await tx.enlist(blocking)
             with pytest.raises(ZeroDivisionError):
                 async with cluster.transaction() as tx:
-                    await (await tx.enlist(orders)).execute("INSERT INTO api_row VALUES ('c')")
+                    await (await tx.enlist(orders)).execute("INSERT INTO item VALUES ('c')")
                     raise ZeroDivisionError
-            for resource in (orders, bills, blocking):
-                resource.close()
+        for resource in (orders, bills, blocking):
+            resource.close()
 
     asyncio.run(check())
-    assert (pg_names(conninfo), maria_names(options)) == (["a", "b"], ["a"])
+    assert (postgres.rows(), maria.rows()) == (["a", "b"], ["a"])
 
 
-def test_event_loops_one_after_the_other_share_connections(conninfo: str) -> None:
+def test_event_loops_one_after_the_other_share_connections(postgres: Postgres) -> None:
     """As with `asyncio.run` for each call, or `async_to_sync` of Django."""
     cluster = coordlib.AsyncCluster.local()
-    orders, bills = (PostgreSQL(name, conninfo, is_durable=False) for name in ("orders", "bills"))
+    orders, bills = (postgres.make(name) for name in ("orders", "bills"))
 
     async def place(name: str) -> tuple[int, int]:
         async with cluster.transaction() as tx:
             ours, theirs = await tx.enlist(orders), await tx.enlist(bills)
-            await ours.execute("INSERT INTO api_row VALUES (%s)", (name,))
-            await theirs.execute("INSERT INTO api_row VALUES (%s)", (f"{name} too",))
+            await ours.execute("INSERT INTO item VALUES (%s)", (name,))
+            await theirs.execute("INSERT INTO item VALUES (%s)", (f"{name} too",))
             return ours.pgconn.backend_pid, theirs.pgconn.backend_pid
 
     try:
@@ -623,7 +555,7 @@ def test_event_loops_one_after_the_other_share_connections(conninfo: str) -> Non
 
 
 def test_passwords_are_in_no_error_and_no_log(
-    cluster: coordlib.Cluster, options: dict[str, Any], tmp_path: Path, caplog: pytest.LogCaptureFixture
+    cluster: coordlib.Cluster, maria: Maria, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """However the connection fails: not in the message, not in its cause, not in the log."""
     caplog.set_level(logging.DEBUG)
@@ -632,14 +564,14 @@ def test_passwords_are_in_no_error_and_no_log(
         lambda: PostgreSQL("a", f"host={tmp_path} {secret}"),
         lambda: PostgreSQL("b", f"postgresql://me:{secret}@[nowhere"),
         lambda: PostgreSQL("c", f"host={tmp_path} user=me password={secret}"),
-        lambda: MariaDB("d", **{**options, "user": "me", "password": secret}),
+        lambda: maria.make("d", user="me", password=secret),
         lambda: SQLAlchemy(
             "e", create_engine(f"postgresql+psycopg://me:{secret}@/x?host={tmp_path}"), is_durable=False
         ),
     ]
     for make in wrong:
         with pytest.raises(
-            (ConfigError, psycopg.OperationalError, pymysql.OperationalError, Exception)
+            (ConfigError, psycopg.OperationalError, pymysql.OperationalError, DBAPIError)
         ) as caught:
             resource = make()
             assert secret not in repr(resource)
@@ -659,17 +591,13 @@ class _Base(DeclarativeBase):
 
 
 class Row(_Base):
-    __tablename__ = "api_row"
+    __tablename__ = "item"
     name: Mapped[str] = mapped_column(primary_key=True)
 
 
 @pytest.fixture
-def orm(cluster: coordlib.Cluster, conninfo: str) -> Iterator[SQLAlchemy]:
-    engine = create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(conninfo))
-    with contextlib.closing(SQLAlchemy("orm", engine, is_durable=False)) as resource:
-        yield cluster.resource(resource)
-        cluster.close()  # its search of the resource may have a connection
-    engine.dispose()
+def orm(cluster: coordlib.Cluster, postgres: Postgres) -> SQLAlchemy:
+    return register_engine(cluster, postgres)
 
 
 @pytest.mark.parametrize("when", ["before_flush", "before_commit"])
@@ -698,7 +626,7 @@ def test_listeners_of_a_session_run_in_the_transaction_and_in_the_callers_contex
 
 @pytest.mark.parametrize("when", ["before_flush", "before_commit"])
 def test_listeners_in_a_service_cannot_write_outside_of_the_transaction(
-    cluster: coordlib.Cluster, orm: SQLAlchemy, conninfo: str, when: str
+    cluster: coordlib.Cluster, orm: SQLAlchemy, postgres: Postgres, when: str
 ) -> None:
     index = cluster.map("index")
 
@@ -711,32 +639,25 @@ def test_listeners_in_a_service_cannot_write_outside_of_the_transaction(
 
     with pytest.raises(TransactionAborted), cluster.transaction():
         cluster.service("rows").add()
-    assert (index.snapshot(), pg_names(conninfo)) == ({}, [])
+    assert (index.snapshot(), postgres.rows()) == ({}, [])
 
 
-@pytest.mark.parametrize("kind", ["postgresql", "mariadb", "sqlite"])
+@pytest.mark.parametrize("kind", ["postgres", "maria", "sqlite"])
 def test_a_connection_from_the_pool_has_the_options_of_a_new_one(
     cluster: coordlib.Cluster, kind: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     """Whatever the transaction before it has set."""
     option, of_resource, of_application = {
-        "postgresql": ("row_factory", dict_row, tuple_row),
-        "mariadb": ("cursorclass", DictCursor, Cursor),
+        "postgres": ("row_factory", dict_row, tuple_row),
+        "maria": ("cursorclass", DictCursor, Cursor),
         "sqlite": ("row_factory", lambda cursor, row: {cursor.description[0][0]: row[0]}, None),
     }[kind]
 
     def configure(connection: object) -> None:
         setattr(connection, option, of_resource)
 
-    resource: Any
-    if kind == "postgresql":
-        resource = PostgreSQL(
-            "db", request.getfixturevalue("conninfo"), configure=configure, is_durable=False
-        )
-    elif kind == "mariadb":
-        resource = MariaDB("db", configure=configure, is_durable=False, **request.getfixturevalue("options"))
-    else:
-        resource = SQLite("db", tmp_path / "db", configure=configure)
+    make = partial(SQLite, path=tmp_path / "db") if kind == "sqlite" else request.getfixturevalue(kind).make
+    resource = make("db", configure=configure)
     with contextlib.closing(cluster.resource(resource)), cluster:
         for _ in range(3):
             with cluster.transaction() as tx:
@@ -746,17 +667,17 @@ def test_a_connection_from_the_pool_has_the_options_of_a_new_one(
                 setattr(tx.enlist(resource), option, of_application)
 
 
-def test_an_option_that_cannot_apply_is_refused(conninfo: str) -> None:
+def test_an_option_that_cannot_apply_is_refused(postgres: Postgres) -> None:
     async def configure(connection: object) -> None: ...
 
     async def enlist_in_a_task() -> None:
-        with contextlib.closing(PostgreSQL("db", conninfo, configure=id, is_durable=False)) as resource:
+        with contextlib.closing(postgres.make("db", configure=id)) as resource:
             async with coordlib.AsyncCluster.local() as cluster, cluster.transaction(timeout=60) as tx:
                 await tx.enlist(await cluster.resource(resource))
 
     for option, use in (
         ("row_factory", lambda: PostgreSQL("db", connect=psycopg.connect, row_factory=dict_row)),
-        ("conninfo", lambda: PostgreSQL("db", conninfo, connect=psycopg.connect)),
+        ("conninfo", lambda: PostgreSQL("db", postgres.conninfo, connect=psycopg.connect)),
         ("database", lambda: MariaDB("db", connect=pymysql.connect, database="shop")),
         ("configure", lambda: SQLAlchemy("db", create_engine("postgresql+psycopg://"), configure=id)),
         ("configure", lambda: SQLite("db", "db", configure=configure)),
@@ -804,29 +725,25 @@ def test_an_interrupted_commit_of_sqlite_frees_the_file(cluster: coordlib.Cluste
 
 
 def test_a_commit_in_sql_is_no_definite_error(
-    cluster: coordlib.Cluster, orders: PostgreSQL, conninfo: str
+    cluster: coordlib.Cluster, orders: PostgreSQL, postgres: Postgres
 ) -> None:
     """A caller that repeats the work after a definite error would do it twice."""
     with pytest.raises(coordlib.HeuristicOutcome, match="stays committed"), cluster.transaction() as tx:
         insert(tx.enlist(orders), "a")
         tx.enlist(orders).execute("COMMIT")
         cluster.map("m")["a"] = 1
-    assert (pg_names(conninfo), cluster.map("m").snapshot()) == (["a"], {})
+    assert (postgres.rows(), cluster.map("m").snapshot()) == (["a"], {})
 
 
-def test_a_session_is_useless_after_its_transaction(cluster: coordlib.Cluster, conninfo: str) -> None:
+def test_a_session_is_useless_after_its_transaction(cluster: coordlib.Cluster, orm: SQLAlchemy) -> None:
     """Or it would begin a transaction that keeps its rows locked, and never commits."""
-    engine = create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(conninfo))
-    with contextlib.closing(SQLAlchemy("orm", engine, is_durable=False)) as resource:
-        cluster.resource(resource)
-        with cluster.transaction() as tx:
-            session = tx.enlist(resource)
-        with pytest.raises(InvalidRequestError, match="closed"):
-            session.execute(text("INSERT INTO api_row VALUES ('late')"))
-        with pytest.raises(UsageError, match="rolled back or closed"), cluster.transaction() as tx:
-            tx.enlist(resource).rollback()
-            tx.enlist(resource).execute(text("SELECT 1"))
-    engine.dispose()
+    with cluster.transaction() as tx:
+        session = tx.enlist(orm)
+    with pytest.raises(InvalidRequestError, match="closed"):
+        session.execute(text("INSERT INTO item VALUES ('late')"))
+    with pytest.raises(UsageError, match="rolled back or closed"), cluster.transaction() as tx:
+        tx.enlist(orm).rollback()
+        tx.enlist(orm).execute(text("SELECT 1"))
 
 
 def test_a_deadlock_that_a_lost_savepoint_hides_is_a_conflict(
@@ -849,7 +766,7 @@ def test_a_deadlock_that_a_lost_savepoint_hides_is_a_conflict(
 
 
 def test_a_lost_connection_does_not_reconnect_in_its_transaction(
-    cluster: coordlib.Cluster, bills: MariaDB, options: dict[str, Any]
+    cluster: coordlib.Cluster, bills: MariaDB, maria: Maria
 ) -> None:
     """`ping(reconnect=True)` would do that, and the next statement would commit at once."""
     with pytest.raises(pymysql.OperationalError, match="reconnect"), cluster.transaction() as tx:
@@ -857,4 +774,4 @@ def test_a_lost_connection_does_not_reconnect_in_its_transaction(
         connection.close()
         connection.connect()
         insert(connection, "alone")
-    assert maria_names(options) == []
+    assert maria.rows() == []

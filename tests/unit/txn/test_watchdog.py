@@ -6,6 +6,7 @@ import asyncio
 import os
 import socket
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import psycopg
@@ -18,10 +19,8 @@ from coordlib.txn.resources.mariadb import MariaDB
 from coordlib.txn.resources.postgresql import PostgreSQL
 from coordlib.txn.resources.watchdog import Watchdog
 from tests.forking import in_child
-from tests.unit.txn.conftest import Clock, Names, stopped
-from tests.unit.txn.test_postgresql import _backend, _rows, _until_free, _written, look, orders
-
-__all__ = ["look", "orders"]
+from tests.unit.txn.conftest import Clock, stopped
+from tests.unit.txn.databases import CLUSTER, Postgres, when_free
 
 
 @pytest.fixture
@@ -77,69 +76,58 @@ def test_a_socket_with_an_unread_answer_is_shut_down_later(
 
 
 @pytest.mark.parametrize("phase", ["prepare", "commit_one_phase", "rollback"])
-def test_a_server_that_hangs_before_the_vote_is_a_no(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any], clock: Clock, phase: str
-) -> None:
+def test_a_server_that_hangs_before_the_vote_is_a_no(postgres: Postgres, clock: Clock, phase: str) -> None:
     """In time, and nothing of the branch is left."""
-    branch = _written(orders, names)
-    with stopped(_backend(branch), clock):
+    branch = postgres.written()
+    with stopped(postgres.session_of(branch.connection), clock):
         if phase == "rollback":
             branch.rollback()
         else:
             with pytest.raises(BranchFailed, match="failed"):
                 getattr(branch, phase)()
     assert branch.connection.closed
-    assert _rows(look) == []
-    assert orders.prepared() == []
+    assert postgres.rows() == []
 
 
 def test_a_server_that_hangs_in_a_statement_does_not_block_its_caller(
-    orders: PostgreSQL, names: Names, clock: Clock
+    postgres: Postgres, clock: Clock
 ) -> None:
     """The driver raises an error, as after a broken connection; also in a task."""
-    branch = _written(orders, names)
-    with stopped(_backend(branch), clock), pytest.raises(psycopg.OperationalError):
+    branch = postgres.written()
+    with stopped(postgres.session_of(branch.connection), clock), pytest.raises(psycopg.OperationalError):
         branch.connection.execute("SELECT 1")
     branch.rollback()
 
     async def check() -> None:
-        branch = await orders.abegin(names.gtid(), names.bqual("orders"), names.remaining_s)
-        await branch.connection.execute("INSERT INTO account VALUES ('b', 1)")
+        branch = await postgres.abegin()
+        await branch.connection.execute("INSERT INTO item VALUES ('b')")
         with stopped(branch.connection.info.backend_pid, clock), pytest.raises(BranchFailed):
             await branch.aprepare()
 
     asyncio.run(check())
 
 
-def test_a_server_that_hangs_after_the_vote_is_told_later(
-    orders: PostgreSQL, names: Names, look: psycopg.Connection[Any], clock: Clock
-) -> None:
+def test_a_server_that_hangs_after_the_vote_is_told_later(postgres: Postgres, clock: Clock) -> None:
     """The branch stays prepared. `commit` fails in time, and is called again later."""
-    branch = _written(orders, names)
+    branch = postgres.written()
     assert branch.prepare() is Vote.YES
-    with stopped(_backend(branch), clock), pytest.raises(psycopg.OperationalError):
+    with stopped(postgres.session_of(branch.connection), clock), pytest.raises(psycopg.OperationalError):
         branch.commit()
-    _until_free(branch.commit)
-    assert _rows(look) == ["a"]
+    when_free(branch.commit)
+    assert postgres.rows() == ["a"]
 
 
-def test_connecting_to_a_silent_server_ends_in_time(tmp_path: Any, names: Names) -> None:
+def test_connecting_to_a_silent_server_ends_in_time(tmp_path: Any) -> None:
     """It accepts connections and says nothing. The driver gives up, with any settings of the application."""
     with socket.socket(socket.AF_UNIX) as listening:
         listening.bind(str(tmp_path / ".s.PGSQL.5432"))
         listening.listen()
-        resource = PostgreSQL("orders", f"host={tmp_path} dbname=shop user=me", connect_timeout=1)
-        with pytest.raises(psycopg.OperationalError):
-            resource.open(names.cluster)
-        stock = MariaDB(
-            "stock",
-            unix_socket=str(tmp_path / ".s.PGSQL.5432"),
-            user="me",
-            database="shop",
-            connect_timeout=1,
-        )
-        with pytest.raises(pymysql.OperationalError):
-            stock.open(names.cluster)
+        orders = PostgreSQL("orders", f"host={tmp_path} dbname=shop user=me", connect_timeout=1)
+        stock = MariaDB("stock", unix_socket=listening.getsockname(), user="me", connect_timeout=1)
+        with ThreadPoolExecutor(2) as pool:
+            openings = [pool.submit(resource.open, CLUSTER) for resource in (orders, stock)]
+        assert isinstance(openings[0].exception(), psycopg.OperationalError)
+        assert isinstance(openings[1].exception(), pymysql.OperationalError)
     assert PostgreSQL("orders", "dbname=shop")._parameters == {"connect_timeout": 5}
     assert PostgreSQL("orders", "dbname=shop connect_timeout=9")._parameters == {}
 
