@@ -478,7 +478,6 @@ def _decide_body(tx: Transaction, gtid: bytes) -> bytes:
         guards=_guards(tx),
         conditions=change.conditions,
         writes=change.writes,
-        otherwise=change.otherwise,
     )
 
 
@@ -501,7 +500,7 @@ def _read_decision(tx: Transaction, reply: bytes) -> CommitResult:
     status, reason, revision, *more = commands.decode_reply(reply)
     if status == TxStatus.COMMITTED:
         tx.become(State.COMMITTED)
-        return CommitResult(revision, *more)
+        return CommitResult(revision)
     if status == TxStatus.ABORTED:
         tx.become(State.ABORTED)
         tx.failed_condition = more[1] if more else -1

@@ -59,7 +59,6 @@ __all__ = [
     "parse_postgresql_gid",
     "postgresql_gid",
     "resource_tag",
-    "session_of",
     "text_of",
 ]
 
@@ -91,11 +90,6 @@ def join_gtid(mint_ms: int, session: int, counter: int) -> bytes:
 def mint_ms_of(gtid: bytes) -> int:
     """Mint time in transaction time, as the initiator estimated it."""
     return int.from_bytes(gtid[:6], "big")
-
-
-def session_of(gtid: bytes) -> int:
-    """Session of the initiator."""
-    return int.from_bytes(gtid[6:14], "big")
 
 
 def text_of(gtid: bytes) -> str:

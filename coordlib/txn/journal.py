@@ -18,7 +18,6 @@ from __future__ import annotations
 import logging
 import os
 import threading
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple, Protocol
 
@@ -31,7 +30,6 @@ from coordlib.txn.gtid import BranchName, resource_tag
 __all__ = [
     "BranchBusy",
     "Handler",
-    "Journal",
     "JournalBranch",
     "JournalResource",
     "JournalState",
@@ -62,67 +60,48 @@ class Record(NamedTuple):
     redo: bytes
 
 
-class Journal(Protocol):
+class MemoryJournal:
     """
-    Records by (gtid, bqual). Thread-safe. A change is durable when the method returns.
+    Records by (gtid, bqual). Thread-safe. This one is for `coordlib.local()` and the simulator: `SqliteJournal` adds a file.
 
     Attributes:
         id: Unique and constant, at most 16 bytes. If it is empty, the journal does not know its own branches in the log:
             a finished branch stays pending there if its initiator dies before it reports it.
     """
 
-    @property
-    def id(self) -> bytes: ...
+    def __init__(self, id: bytes = b"") -> None:
+        self.id = id
+        self._records: dict[tuple[bytes, bytes], Record] = {}
 
     def add(self, record: Record) -> None:
         """
         Raises:
             StorageFailed: The record may be written or not. The branch must not vote YES.
         """
+        self._store((record.gtid, record.bqual), record)
 
     def decide(self, gtid: bytes, bqual: bytes, state: int) -> None:
         """Record the outcome. Does nothing without a record."""
+        if (record := self.get(gtid, bqual)) is not None:
+            self._store((gtid, bqual), record._replace(state=state))
 
     def remove(self, gtid: bytes, bqual: bytes) -> None:
         """Remove a record after the handler has finished."""
+        self._store((gtid, bqual), None)
 
-    def get(self, gtid: bytes, bqual: bytes) -> Record | None: ...
-
-    def records(self, service: str) -> list[Record]:
-        """Return all records of a service, sorted by (gtid, bqual)."""
-
-    def close(self) -> None: ...
-
-
-class MemoryJournal:
-    """A journal for tests and the simulator. It outlives a simulated process. `before_write` may raise to simulate a crash."""
-
-    def __init__(self, before_write: Callable[[str], None] = lambda method: None, id: bytes = b"") -> None:
-        self.id = id
-        self._records: dict[tuple[bytes, bytes], Record] = {}
-        self.before_write = before_write
-
-    def add(self, record: Record) -> None:
-        self.before_write("add")
-        self._records[(record.gtid, record.bqual)] = record
-
-    def decide(self, gtid: bytes, bqual: bytes, state: int) -> None:
-        self.before_write("decide")
-        found = self._records.get((gtid, bqual))
-        if found is not None:
-            self._records[(gtid, bqual)] = found._replace(state=state)
-
-    def remove(self, gtid: bytes, bqual: bytes) -> None:
-        self.before_write("remove")
-        self._records.pop((gtid, bqual), None)
+    def _store(self, key: tuple[bytes, bytes], record: Record | None) -> None:
+        if record is None:
+            self._records.pop(key, None)
+        else:
+            self._records[key] = record
 
     def get(self, gtid: bytes, bqual: bytes) -> Record | None:
         return self._records.get((gtid, bqual))
 
     def records(self, service: str) -> list[Record]:
-        return sorted(
-            (r for r in self._records.values() if r.service == service), key=lambda r: (r.gtid, r.bqual)
-        )
+        """Return all records of a service, sorted by (gtid, bqual)."""
+        records = self._records.copy().values()  # other threads may change them meanwhile
+        return sorted(record for record in records if record.service == service)
 
     def close(self) -> None:
         pass
@@ -136,11 +115,12 @@ _REMEDY: Final = (
 )
 
 
-class SqliteJournal:
+class SqliteJournal(MemoryJournal):
     """
     A journal in a file on a local disk. Only one process at a time can open it: two would both run the handlers.
 
-    The records are checked when it is opened, and are read from memory afterwards.
+    A change is durable when its method returns. The records are checked when it is opened, and are read from memory
+    afterwards.
 
     Raises:
         StorageFailed: The file cannot be opened, or another process has it open.
@@ -152,8 +132,11 @@ class SqliteJournal:
         self._lock = threading.RLock()
         self._database = Database(self.path, _REMEDY)
         self._is_closed = False
-        self._values = self._database.open()
-        self.id = self._values.pop(_ID_KEY, b"")
+        values = self._database.open()
+        super().__init__(values.pop(_ID_KEY, b""))
+        for value in values.values():
+            record = Record(*cbor.decode(value))
+            self._records[record.gtid, record.bqual] = record
         if not self.id:
             self.id = os.urandom(_ID_SIZE)
             try:
@@ -162,34 +145,24 @@ class SqliteJournal:
                 self.close()
                 raise
 
-    def add(self, record: Record) -> None:
-        key, value = cbor.encode((record.gtid, record.bqual)), cbor.encode(tuple(record))
+    def _store(self, key: tuple[bytes, bytes], record: Record | None) -> None:
         with self._lock:
-            self._database.write({key: value})
-            self._values[key] = value
+            self._database.write({cbor.encode(key): None if record is None else cbor.encode(tuple(record))})
+            super()._store(key, record)
 
     def decide(self, gtid: bytes, bqual: bytes, state: int) -> None:
         with self._lock:
-            if (record := self.get(gtid, bqual)) is not None:
-                self.add(record._replace(state=state))
-
-    def remove(self, gtid: bytes, bqual: bytes) -> None:
-        key = cbor.encode((gtid, bqual))
-        with self._lock:
-            self._database.write({key: None})
-            self._values.pop(key, None)
+            super().decide(gtid, bqual, state)
 
     def get(self, gtid: bytes, bqual: bytes) -> Record | None:
         with self._lock:
             self._check_open()
-            value = self._values.get(cbor.encode((gtid, bqual)))
-        return None if value is None else Record(*cbor.decode(value))
+            return super().get(gtid, bqual)
 
     def records(self, service: str) -> list[Record]:
         with self._lock:
             self._check_open()
-            records = [Record(*cbor.decode(value)) for value in self._values.values()]
-        return sorted(record for record in records if record.service == service)
+            return super().records(service)
 
     def _check_open(self) -> None:
         if self._is_closed:
@@ -236,7 +209,7 @@ class Handler(Protocol):
 class JournalResource:
     """The journal of one service, as a `Resource` for recovery."""
 
-    def __init__(self, service: str, journal: Journal, handler: Handler) -> None:
+    def __init__(self, service: str, journal: MemoryJournal, handler: Handler) -> None:
         self.name = f"service:{service}"
         self.tag = resource_tag(self.name)
         self.service = service

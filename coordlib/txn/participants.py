@@ -54,7 +54,6 @@ class FinishResult(NamedTuple):
     """The answer to `finish`."""
 
     is_done: bool  # no branch is left to finish
-    error: Exception | None = None
     heuristics: tuple[tuple[bytes, Finish], ...] = ()  # (bqual, how) of branches that were ended by hand
     finished: tuple[bytes, ...] = ()  # bquals of branches that ended as decided
 
@@ -222,6 +221,6 @@ class LocalParticipant:
             return FinishResult(True, finished=(bqual,))
         error = outcome.error
         if isinstance(error, BranchHeuristic):
-            return FinishResult(True, error, ((bqual, error.finish),))
+            return FinishResult(True, ((bqual, error.finish),))
         # A branch that never prepared is gone with its connection, so a failed rollback is done.
-        return FinishResult(not commit and not self._was_asked_to_prepare, error)
+        return FinishResult(not commit and not self._was_asked_to_prepare)

@@ -11,7 +11,8 @@ What must not live here: the schedule (an agent in `coordlib.api` has it), and a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from coordlib.backoff import backoff
@@ -209,7 +210,7 @@ def recover_gen(resource: Resource, recovery: Recovery) -> OpGen[Recovered]:
         is_callee = name is not None and name.execution != 0
         deadline_ms = name.deadline_ms if name is not None and is_callee else None
         if isinstance(resource, JournalResource):
-            deadline_ms = yield Do(_deadline_in(resource, branch))
+            deadline_ms = yield Do(partial(resource.deadline_ms, branch.gtid, branch.bqual))
         is_committed, why = yield from outcome_gen(
             branch.gtid, branch.bqual, recovery, deadline_ms=deadline_ms
         )
@@ -224,7 +225,7 @@ def recover_gen(resource: Resource, recovery: Recovery) -> OpGen[Recovered]:
             # forgets the branch, so the answer "not committed" says nothing.
             continue
         try:
-            finish = yield Do(_finishing(resource, branch, is_committed))
+            finish = yield Do(partial(resource.finish, branch, is_committed))
         except Exception as error:
             # For example, a connection still holds the branch, or a privilege is missing.
             in_doubt.append(InDoubt(branch, f"cannot be finished now: {error}"))
@@ -274,7 +275,7 @@ def sweep_gen(
         # A pending branch is always decided as committed, and `finish` is idempotent.
         branch = PreparedBranch(gtid, bqual, "pending")
         try:
-            finish = yield Do(_finishing(resource, branch, True))
+            finish = yield Do(partial(resource.finish, branch, True))
         except Exception:
             recovery.count("retries")  # it stays pending, and the next sweep tries again
             continue
@@ -314,14 +315,6 @@ def _sweep_pins_gen(
             continue
         if not any((branch.gtid, branch.bqual) == (gtid, bqual) for branch in prepared):
             recovery.forget([(gtid, bqual)])
-
-
-def _deadline_in(resource: JournalResource, branch: PreparedBranch) -> Callable[[], int | None]:
-    return lambda: resource.deadline_ms(branch.gtid, branch.bqual)
-
-
-def _finishing(resource: Resource, branch: PreparedBranch, commit: bool) -> Callable[[], Finish]:
-    return lambda: resource.finish(branch, commit)
 
 
 def heuristic_gen(gtid: bytes, bqual: bytes, finish: Finish, recovery: Recovery) -> OpGen[None]:

@@ -274,7 +274,7 @@ class RemoteParticipant:
             reply = self._reply(outcome)
             if reply.status not in (Status.ENDED, Status.PENDING):
                 # The service was restarted, or is busy. It asks for the outcome by itself.
-                return FinishResult(False, BranchFailed(f"{self.label}: {reply.payload}"))
+                return FinishResult(False)
             if type(reply.payload) is not list or len(reply.payload) != 2:
                 raise RemoteProtocolError("malformed reply of a service")
             finished, heuristic_rows = reply.payload
@@ -284,10 +284,10 @@ class RemoteParticipant:
             heuristics = tuple(
                 (bqual, names.get(name, Finish.HAZARD)) for bqual, name in _rows(heuristic_rows, bytes, str)
             )
-        except CoordError as error:
+        except CoordError:
             # A service that has not prepared rolls back when the transaction times out.
-            return FinishResult(not commit and not self._was_asked_to_prepare, error)
-        return FinishResult(reply.status == Status.ENDED, None, heuristics, tuple(finished))
+            return FinishResult(not commit and not self._was_asked_to_prepare)
+        return FinishResult(reply.status == Status.ENDED, heuristics, tuple(finished))
 
     def _reply(self, outcome: Outcome) -> ServiceReply:
         if isinstance(outcome, Failure):

@@ -22,8 +22,9 @@ What must not live here: handlers, threads, and sessions of callers.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 from typing import Any, Final
@@ -88,37 +89,6 @@ class ServiceBranch:
         on_outcome: Called when it has finished after a vote of YES, with whether it committed. None: that is not known.
     """
 
-    __slots__ = (
-        "_branch_count",
-        "deadline_ms",
-        "decider_tag",
-        "decision",
-        "doomed",
-        "execution",
-        "expires_ms",
-        "gtid",
-        "has_conflict",
-        "has_pins",
-        "is_abort_requested",
-        "is_busy",
-        "is_exported",
-        "key",
-        "locks",
-        "missing_vote",
-        "next_question_ms",
-        "node",
-        "node_tag",
-        "notes",
-        "on_outcome",
-        "participants",
-        "questions",
-        "replies",
-        "seq",
-        "service",
-        "services",
-        "state",
-    )
-
     def __init__(self, call: ServiceCall, node: str, node_tag: bytes, expires_ms: int) -> None:
         self.key: Key = (call.gtid, call.branch_number)
         self.gtid = call.gtid
@@ -166,13 +136,11 @@ class ServiceBranch:
         self.participants.append(LocalParticipant(branch, self.node, expects_read_only=expects_read_only))
 
 
+@dataclass(slots=True)
 class _Ended:
-    __slots__ = ("is_committed", "reply", "seq")
-
-    def __init__(self, is_committed: bool, seq: int, reply: ServiceReply) -> None:
-        self.is_committed = is_committed
-        self.seq = seq
-        self.reply = reply  # to the last call
+    is_committed: bool
+    seq: int
+    reply: ServiceReply  # to the last call
 
 
 _ENDED: Final = ServiceReply(Status.ENDED, [[], []])
@@ -494,7 +462,6 @@ class ServiceBranches:
         try:
             if branch.state is BranchState.ACTIVE:
                 self._recovery.count("expired")
-                branch.decision = None
                 yield from self._finish_gen(branch, False)
                 return
             branch.questions += 1
@@ -521,7 +488,8 @@ class ServiceBranches:
                     ]
             reply = yield from self._finish_gen(branch, is_committed)
             finished, heuristics = reply.payload
-            self._forget_finished(branch, is_committed, finished)
+            if is_committed and not branch.decider_tag:
+                self._recovery.forget([(branch.gtid, bqual) for bqual in finished])
             for bqual, name in heuristics:
                 yield from heuristic_gen(branch.gtid, bqual, Finish(name), self._recovery)
         finally:
@@ -537,7 +505,3 @@ class ServiceBranches:
         except CoordError:
             return None  # the cluster cannot be reached now
         return is_committed
-
-    def _forget_finished(self, branch: ServiceBranch, is_committed: bool, bquals: Sequence[bytes]) -> None:
-        if is_committed and not branch.decider_tag:
-            self._recovery.forget([(branch.gtid, bqual) for bqual in bquals])

@@ -65,8 +65,6 @@ class CommitResult(NamedTuple):
     """Result of a commit."""
 
     revision: int = 0  # revision of the replicated changes; 0 if there were none
-    alternative: int = 0  # 0: `writes` were applied; 1: `otherwise`, because a condition failed
-    failed_condition: int = -1  # its number
 
 
 class StateChange(NamedTuple):
@@ -75,17 +73,16 @@ class StateChange(NamedTuple):
     guards: tuple[tuple[bytes, int], ...] = ()
     conditions: tuple[Any, ...] = ()
     writes: tuple[Any, ...] = ()
-    otherwise: tuple[Any, ...] | None = None
 
     @property
     def is_needed(self) -> bool:
         """Whether there is anything to check or change. If so, and if there are participants, the log must decide."""
-        return bool(self.guards or self.conditions or self.writes or self.otherwise is not None)
+        return bool(self.guards or self.conditions or self.writes)
 
     @property
     def has_effect(self) -> bool:
         """Whether there is more than conditions on reads. Reads alone need no entry: they were consistent when made."""
-        return bool(self.guards or self.writes or self.otherwise is not None)
+        return bool(self.guards or self.writes)
 
 
 def check_chain(decider_tag: bytes) -> None:

@@ -54,14 +54,7 @@ from coordlib.ops.tasks import wait_in_loop
 from coordlib.txn.branches import DecidingResource
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.gtid import node_tag
-from coordlib.txn.journal import (
-    Handler,
-    Journal,
-    JournalBranch,
-    JournalResource,
-    MemoryJournal,
-    SqliteJournal,
-)
+from coordlib.txn.journal import Handler, JournalBranch, JournalResource, MemoryJournal, SqliteJournal
 from coordlib.txn.participants import next_before_vote
 from coordlib.txn.service import (
     ServiceCall,
@@ -250,7 +243,7 @@ class Host:
         self._pool = WorkerPool("coordlib-services", sys.maxsize)  # for the messages that never wait
         self._pool.submit(lambda: None)  # for `drain`: Python 3.12 starts no thread while the process exits
         self._unanswered: dict[int, int] = {}  # number of a message -> its deadline
-        self._journal: Journal | None = None
+        self._journal: MemoryJournal | None = None
         self._lock = threading.RLock()
         self._session = 0
         self._is_draining = self._is_closed = False
@@ -482,7 +475,7 @@ class Host:
             self._journal.close()
 
 
-def _open_journal(directory: str | None) -> Journal:
+def _open_journal(directory: str | None) -> MemoryJournal:
     if directory is None:
         return MemoryJournal()
     if not directory:

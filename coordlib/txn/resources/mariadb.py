@@ -89,7 +89,6 @@ _RMFAIL_ADVICE: Final = (
     "leave BEGIN, COMMIT and ROLLBACK to the block that enlisted the connection, and run statements that commit implicitly, "
     "such as CREATE, outside of it"
 )
-_NO_TABLE: Final = ER.NO_SUCH_TABLE
 _LOCK_WAIT: Final = ER.LOCK_WAIT_TIMEOUT
 _DEADLOCK: Final = ER.LOCK_DEADLOCK
 _ROLLED_BACK: Final = (1402, 1613, 1614)  # XA_RBROLLBACK, XA_RBTIMEOUT, XA_RBDEADLOCK
@@ -227,7 +226,7 @@ class MariaDB(PooledResource[_Connection, "MariaDBBranch"], Enlistable[_Connecti
         try:
             _row(connection, f"SELECT 1 FROM {MARKER_TABLE} LIMIT 1")
         except pymysql.MySQLError as exc:
-            if _code(exc) != _NO_TABLE and _code(exc) not in _DENIED:
+            if _code(exc) != ER.NO_SUCH_TABLE and _code(exc) not in _DENIED:
                 raise
             try:
                 _execute(connection, _CREATE.format(MARKER_TABLE))
@@ -547,14 +546,14 @@ class MariaDBBranch(BranchBase[MariaDB, _Connection]):
             try:
                 connection = resource._connect()
             except pymysql.MySQLError:
-                self._pause(ATTEMPT_PAUSE_S)
+                time.sleep(ATTEMPT_PAUSE_S)
                 continue
             try:
                 was_committed = resource._watched(
                     connection, lambda connection: _is_marked(connection, self._gtid, self.bqual)
                 )
             except (ResourceBusy, pymysql.MySQLError):
-                self._pause(ATTEMPT_PAUSE_S)
+                time.sleep(ATTEMPT_PAUSE_S)
                 continue
             finally:
                 resource._close(connection)
@@ -567,9 +566,6 @@ class MariaDBBranch(BranchBase[MariaDB, _Connection]):
             f"the connection to {resource.name!r} was lost during XA COMMIT, and the server does not tell whether it "
             f"committed; if it did, the table {MARKER_TABLE} has a row with gtid {text_of(self._gtid)}"
         ) from lost
-
-    def _pause(self, seconds: float) -> None:
-        time.sleep(seconds)
 
     # -- the end
 

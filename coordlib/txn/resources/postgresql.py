@@ -155,11 +155,8 @@ class PostgreSQL(
         **parameters: Any,
     ) -> None:
         super().__init__(name, psycopg, _begin_branch)
-        for refused in ("autocommit", "conninfo"):
-            if refused in parameters:
-                raise UsageError(
-                    f"{name!r} does not take {refused!r}: the resource begins transactions itself"
-                )
+        if "autocommit" in parameters:
+            raise UsageError(f"{name!r} does not take 'autocommit': the resource begins transactions itself")
         try:
             psycopg.conninfo.conninfo_to_dict(conninfo)
         except psycopg.ProgrammingError:

@@ -12,16 +12,15 @@ import pytest
 
 import coordlib
 from coordlib import cbor
-from coordlib.api.core.base import Node
+from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.transactions.coordinator import FINISHERS, FORGET_BATCH_MAX, HELPERS, LATER_MAX, Coordinator
 from coordlib.errors import NoQuorum, SessionExpired, StorageFailed
-from coordlib.machine import commands
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.node.common.driver import monotonic_ms
 from coordlib.ops.request import FOREVER_MS, Do, OpGen, Pause, Request
 from coordlib.txn.branches import Finish, PreparedBranch
 from coordlib.txn.commit import Unfinished
-from coordlib.txn.gtid import BranchName, join_gtid, mint_ms_of, node_tag, resource_tag, session_of
+from coordlib.txn.gtid import BranchName, join_gtid, mint_ms_of, node_tag, resource_tag
 from coordlib.txn.journal import Handler, JournalResource, MemoryJournal, Record, SqliteJournal
 from coordlib.txn.participants import FinishResult, Participant
 from coordlib.wire.messages import RequestKind
@@ -30,11 +29,8 @@ LEFT = HELPERS + FINISHERS
 GONE = 1 << 40  # no session has this number
 
 
-def ask(cluster: coordlib.Cluster, kind: int, body: bytes) -> Any:
-    def operation() -> OpGen[Any]:
-        return commands.decode_reply((yield Request(kind, body, monotonic_ms() + 5000)))
-
-    return cluster._node.run(operation())
+def ask(cluster: coordlib.Cluster, kind: RequestKind, body: bytes) -> Any:
+    return cluster._node.run(ask_gen(cluster._node, kind, body))
 
 
 class Store:
@@ -161,19 +157,6 @@ def test_a_heuristic_outcome_is_recorded(log: Log) -> None:
     assert [outcome for _, outcome, _, _ in state[6]] == ["heuristic-rollback"]
 
 
-def test_finished_branches_are_forgotten_in_batches(log: Log) -> None:
-    """A full batch is sent at once, a smaller one later: two entries for 600 branches."""
-    decided = [log.commit(("orders", bqual("orders", 1))) for _ in range(600)]
-    coordinator = log.cluster._coordinator
-    coordinator._thread = threading.current_thread()  # so that no agent starts
-    for gtid in decided:
-        coordinator._forget_at = FOREVER_MS  # each batch sets it anew
-        coordinator.forget([(gtid, bqual("orders", 1))])
-    log.flush()
-    assert not any(map(log.pending, decided))
-    assert coordinator.counters["log_entries_lazy"] == 2
-
-
 def test_closing_sends_the_last_batch(log: Log) -> None:
     decided = [log.commit(("orders", bqual("orders", 1))) for _ in range(3)]
     coordinator = log.cluster._coordinator
@@ -192,11 +175,27 @@ def test_a_gtid_needs_a_session(log: Log, monkeypatch: pytest.MonkeyPatch) -> No
     found = iter([0, 0, session])
     monkeypatch.setattr(Coordinator, "_session", property(lambda self: next(found)))
     gtid, _ = log.cluster._node.run(coordinator.name_gen())
-    assert session_of(gtid) == session
+    assert gtid[6:14] == session.to_bytes(8)
     monkeypatch.setattr(Coordinator, "_session", 0)
     coordinator.request_timeout_ms = 0
     with pytest.raises(NoQuorum, match="no session"):
         log.cluster._node.run(coordinator.name_gen())
+
+
+class Away:
+    """A participant that finishes only when the event is set."""
+
+    is_remote = True
+    prepared = (("service:away", "n", b"x"),)
+
+    def __init__(self, is_back: threading.Event) -> None:
+        self.is_back = is_back
+
+    def finish(self, commit: bool, deadline_ms: int) -> Do:
+        return Do(self.is_back.wait)
+
+    def read_finish(self, commit: bool, outcome: object) -> FinishResult:
+        return FinishResult(True)
 
 
 def test_dead_participants_do_not_delay_searches(log: Log) -> None:
@@ -204,23 +203,15 @@ def test_dead_participants_do_not_delay_searches(log: Log) -> None:
     coordinator = log.cluster._coordinator
     is_over, was_searched = threading.Event(), threading.Event()
 
-    class Away:
-        is_remote = True
-        prepared = (("service:away", "n", b"x"),)
-
-        def finish(self, commit: bool, deadline_ms: int) -> Do:
-            return Do(is_over.wait)
-
-        def read_finish(self, commit: bool, outcome: object) -> FinishResult:
-            return FinishResult(True)
-
     class Searched(Store):
         def prepared(self) -> list[PreparedBranch]:
             was_searched.set()
             return []
 
     for number in range(LEFT):
-        unfinished = Unfinished(join_gtid(log.now_ms, GONE, number), True, (cast(Participant, Away()),))
+        unfinished = Unfinished(
+            join_gtid(log.now_ms, GONE, number), True, (cast(Participant, Away(is_over)),)
+        )
         coordinator.finish_later(unfinished)
     try:
         coordinator.register(Searched("stock"))
@@ -311,17 +302,7 @@ def test_a_transaction_is_live_while_anyone_works_on_it(log: Log) -> None:
     gtid, _ = log.cluster._node.run(coordinator.name_gen())
     may_end = threading.Event()
 
-    class Slow:
-        is_remote = True
-        prepared = (("service:away", "n", b"x"),)
-
-        def finish(self, commit: bool, deadline_ms: int) -> Do:
-            return Do(may_end.wait)
-
-        def read_finish(self, commit: bool, outcome: object) -> FinishResult:
-            return FinishResult(True)
-
-    coordinator.finish_later(Unfinished(gtid, True, (cast(Participant, Slow()),)))
+    coordinator.finish_later(Unfinished(gtid, True, (cast(Participant, Away(may_end)),)))
     coordinator.ended(gtid)
     assert coordinator.is_live(gtid)
     may_end.set()

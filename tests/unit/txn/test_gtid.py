@@ -40,7 +40,7 @@ def test_gtids_rise_even_if_the_estimated_time_falls(times: list[int], session: 
     minter = GtidMinter()
     minted = [minter.mint(time, session) for time in times]
     assert minted == sorted(set(minted))
-    assert all(names.session_of(gtid) == session for gtid in minted)
+    assert all(gtid[6:14] == session.to_bytes(8) for gtid in minted)
     assert all(names.mint_ms_of(gtid) >= time for gtid, time in zip(minted, times, strict=True))
 
 

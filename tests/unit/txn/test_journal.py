@@ -7,7 +7,7 @@ import stat
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -16,7 +16,6 @@ from coordlib.errors import StorageCorrupt, StorageFailed
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
 from coordlib.txn.journal import (
     BranchBusy,
-    Journal,
     JournalBranch,
     JournalResource,
     JournalState,
@@ -62,16 +61,29 @@ class PowerCut(BaseException):
     """The process has crashed."""
 
 
+class Crashing(MemoryJournal):
+    """Its process ends before one of its writes."""
+
+    def __init__(self, crash_at: int) -> None:
+        super().__init__()
+        self._writes_left = crash_at
+
+    def _store(self, key: tuple[bytes, bytes], record: Record | None) -> None:
+        self._writes_left -= 1
+        if self._writes_left == -1:
+            raise PowerCut
+        super()._store(key, record)
+
+
 @pytest.fixture(params=["memory", "sqlite"])
-def journal(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Journal]:
-    made: Journal = (
-        MemoryJournal() if request.param == "memory" else SqliteJournal(tmp_path / "participants.db")
-    )
-    yield made
-    made.close()
+def journal(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[MemoryJournal]:
+    with closing(
+        MemoryJournal() if request.param == "memory" else SqliteJournal(tmp_path / "a.db")
+    ) as journal:
+        yield journal
 
 
-def test_a_record_goes_through_its_states(journal: Journal) -> None:
+def test_a_record_goes_through_its_states(journal: MemoryJournal) -> None:
     """A record stays until it is removed. Decisions and removals without a record do nothing."""
     assert journal.get(GTID, BQUAL) is None
     journal.add(RECORD)
@@ -178,7 +190,7 @@ def branch_of(resource: JournalResource, work: object = b"piece") -> JournalBran
     return JournalBranch(resource, GTID, BQUAL, 5000, work)
 
 
-def test_a_service_prepares_and_commits(journal: Journal) -> None:
+def test_a_service_prepares_and_commits(journal: MemoryJournal) -> None:
     """A second commit does nothing more."""
     stock = Stock(set())
     branch = branch_of(JournalResource("inventory", journal, stock))
@@ -190,7 +202,7 @@ def test_a_service_prepares_and_commits(journal: Journal) -> None:
     assert journal.records("inventory") == []
 
 
-def test_a_reader_and_a_refusal_leave_no_record(journal: Journal) -> None:
+def test_a_reader_and_a_refusal_leave_no_record(journal: MemoryJournal) -> None:
     stock = Stock(set())
     resource = JournalResource("inventory", journal, stock)
     assert branch_of(resource, None).prepare() is Vote.READ_ONLY
@@ -207,24 +219,14 @@ def test_a_crash_at_any_write_loses_no_prepared_branch(crash_at: int, commit: bo
     The process ends before some write. Each record that is left is reserved again at the start. Recovery finds it if it is
     undecided, and it ends as decided.
     """
-    writes = 0
-
-    def before_write(method: str) -> None:
-        nonlocal writes
-        if writes == crash_at:
-            raise PowerCut
-        writes += 1
-
-    journal = MemoryJournal(before_write)
+    journal = Crashing(crash_at)
     sold: set[bytes] = set()
     branch = branch_of(JournalResource("inventory", journal, Stock(sold)))
     has_promised = False
-    try:
+    with suppress(PowerCut):
         branch.prepare()
         has_promised = True
         (branch.commit if commit else branch.rollback)()
-    except PowerCut:
-        journal.before_write = lambda method: None
     restarted = Stock(sold)
     resource = JournalResource("inventory", journal, restarted)
     resource.start()
@@ -244,20 +246,10 @@ def test_a_crash_at_any_write_loses_no_prepared_branch(crash_at: int, commit: bo
 @pytest.mark.parametrize("crash_at", range(4))
 def test_a_crash_during_one_phase_commit_commits_or_rolls_back(crash_at: int) -> None:
     """The branch is committed as soon as the journal says so. Before that, recovery rolls it back."""
-    writes = 0
-
-    def before_write(method: str) -> None:
-        nonlocal writes
-        if writes == crash_at:
-            raise PowerCut
-        writes += 1
-
-    journal = MemoryJournal(before_write)
+    journal = Crashing(crash_at)
     sold: set[bytes] = set()
-    try:
+    with suppress(PowerCut):
         branch_of(JournalResource("inventory", journal, Stock(sold))).commit_one_phase()
-    except PowerCut:
-        journal.before_write = lambda method: None
     restarted = Stock(sold)
     resource = JournalResource("inventory", journal, restarted)
     resource.start()
@@ -268,7 +260,7 @@ def test_a_crash_during_one_phase_commit_commits_or_rolls_back(crash_at: int) ->
 
 
 def test_a_handler_that_fails_in_commit_is_called_again(
-    journal: Journal, caplog: pytest.LogCaptureFixture
+    journal: MemoryJournal, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The transaction stays committed. The failure is logged, not raised."""
     stock = Stock(set())
@@ -289,7 +281,7 @@ def test_a_handler_that_fails_in_commit_is_called_again(
     assert stock.sold == {b"piece"}
 
 
-def test_a_recorded_outcome_never_changes(journal: Journal) -> None:
+def test_a_recorded_outcome_never_changes(journal: MemoryJournal) -> None:
     resource = JournalResource("inventory", journal, Stock(set()))
     journal.add(RECORD)
     journal.decide(GTID, BQUAL, JournalState.COMMITTED)
@@ -297,7 +289,7 @@ def test_a_recorded_outcome_never_changes(journal: Journal) -> None:
     assert journal.get(GTID, BQUAL) is not None
 
 
-def test_a_reservation_is_released_if_the_journal_cannot_be_written(journal: Journal) -> None:
+def test_a_reservation_is_released_if_the_journal_cannot_be_written(journal: MemoryJournal) -> None:
     """The vote is lost, and the branch is rolled back."""
     stock = Stock(set())
     branch = branch_of(JournalResource("inventory", journal, stock))
@@ -330,7 +322,7 @@ class Slow(Stock):
         super().commit(redo)
 
 
-def test_a_handler_never_runs_twice_at_once_for_one_branch(journal: Journal) -> None:
+def test_a_handler_never_runs_twice_at_once_for_one_branch(journal: MemoryJournal) -> None:
     """Handlers are idempotent, but need not be thread-safe. The second caller tries again, and finds it done."""
     stock = Slow()
     stock.resource = resource = JournalResource("inventory", journal, stock)
@@ -341,7 +333,7 @@ def test_a_handler_never_runs_twice_at_once_for_one_branch(journal: Journal) -> 
     assert (stock.commits, stock.sold) == (1, {b"redo"})
 
 
-def test_a_record_that_another_thread_finished_is_not_finished_again(journal: Journal) -> None:
+def test_a_record_that_another_thread_finished_is_not_finished_again(journal: MemoryJournal) -> None:
     """Both threads looked it up. The second one comes after the first has finished."""
     stock = Slow()
     stock.resource = resource = JournalResource("inventory", journal, stock)
