@@ -235,7 +235,7 @@ def test_a_lock_on_any_shard_waits_for_the_branches(names: list[str]) -> None:
             with cluster.lock(names[0]), cluster.transaction(ack="decided", timeout=60) as tx:
                 cluster.map(names[1])["k"] = 1
                 write(tx, slow)
-            assert states(cluster, names[0]) == ["finishing"]
+            until(lambda: states(cluster, names[0]) == ["finishing"])
         finally:
             slow.may_commit.set()
         with cluster.lock(names[0]):

@@ -32,6 +32,8 @@ from tests.clusters import SECRET
 from tests.contract.transactions.test_transactions import Store
 from tests.programs import until
 
+pytestmark = pytest.mark.usefixtures("patient")
+
 Connect = Callable[[], coordlib.Cluster]
 
 
@@ -118,14 +120,18 @@ def test_an_error_of_the_hosts_handle_is_not_the_callers(
     """The caller only learns that the answer is missing. In a transaction that is a certain abort."""
 
     def answer(*_: object) -> bytes:
+        for record in records:
+            record.expires_ms = 0  # the caller would ask again until then
         raise coordlib.ClusterClosed("the handle was closed")
 
     hosting_who(connect(), "a")
+    records: list[Any] = []
     monkeypatch.setattr(Host, "_answer", answer)
     caller = connect()
     with pytest.raises(coordlib.CallLost):
         caller.service("who").name()
-    with pytest.raises(TransactionAborted), caller.transaction(timeout=0.2):
+    with pytest.raises(TransactionAborted), caller.transaction(timeout=60) as tx:
+        records.append(tx._record)
         caller.service("who").name()
 
 

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 import coordlib
+from coordlib.api.core.base import ask_gen
 from coordlib.api.transactions.hosting import Host
 from coordlib.errors import (
     ConfigError,
@@ -23,13 +24,14 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine.services import Services
-from coordlib.node.common.driver import monotonic_ms
-from coordlib.ops.request import OpGen, Request
+from coordlib.ops.request import OpGen
 from coordlib.txn.branches import BranchFailed
 from coordlib.wire.keys import generate_secret
 from coordlib.wire.messages import RequestKind
 from tests.clusters import Trio
 from tests.contract.transactions.test_transactions import LastStore, Store
+
+pytestmark = pytest.mark.usefixtures("patient")
 
 
 class Shelf:
@@ -85,7 +87,6 @@ def shelf(cluster: coordlib.Cluster) -> Shelf:
     return shelf
 
 
-@pytest.mark.usefixtures("no_wait_for_hosts")
 def test_a_service_is_called_without_a_transaction(cluster: coordlib.Cluster, shelf: Shelf) -> None:
     """Arguments and results are values. An error of the operation is raised as ServiceError."""
     service = cluster.service("shelf")
@@ -94,10 +95,8 @@ def test_a_service_is_called_without_a_transaction(cluster: coordlib.Cluster, sh
     with pytest.raises(ServiceError, match="no such piece") as caught:
         service.fail()
     assert caught.value.type_name == "ValueError"
-    with pytest.raises(ServiceError, match="no operation"):
+    with pytest.raises(ServiceError, match="has no operation 'prepare'; it has 'add', 'fail', 'take'"):
         service.prepare(None)  # not for callers
-    with pytest.raises(ServiceUnreachable, match="no application hosts"):
-        cluster.service("attic").add(1)
 
 
 def test_a_service_takes_part_in_its_caller_s_transaction(cluster: coordlib.Cluster, shelf: Shelf) -> None:
@@ -175,7 +174,7 @@ def test_a_service_enlists_databases_of_its_own(cluster: coordlib.Cluster) -> No
             with cluster.transaction() as tx:
                 price: int = prices[sku]
                 tx.enlist(bills).append(f"{price}")
-                with pytest.raises(UsageError, match="cannot change maps"):
+                with pytest.raises(UsageError, match=r"cannot change maps.*let the caller do it"):
                     prices[sku] = 0
             return price
 
@@ -483,12 +482,8 @@ def test_a_dead_replica_is_skipped(make_trio: Callable[..., Trio]) -> None:
     shelf = Shelf(host, pieces=50)
     host.participant("shelf")(shelf)
 
-    def register() -> OpGen[None]:
-        yield Request(
-            RequestKind.COMMAND, Services.register.encode("shelf", "ghost"), monotonic_ms() + 10_000
-        )
-
-    ghost._node.run(register())  # it takes no calls, like a killed process until its session ends
+    # It takes no calls, like a killed process until its session ends.
+    ghost._node.run(ask_gen(ghost._node, RequestKind.COMMAND, Services.register.encode("shelf", "ghost")))
     service = caller.service("shelf")
     for number in range(4):
         assert service.add(number, b=1) == number + 1

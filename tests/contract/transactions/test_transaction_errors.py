@@ -3,20 +3,12 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 import coordlib
-from coordlib.errors import (
-    ServiceError,
-    ServiceUnreachable,
-    TooManyLastResources,
-    TransactionAborted,
-    UsageError,
-)
-from coordlib.txn.resources import SQLite
+from coordlib.errors import ServiceUnreachable, TransactionAborted, UsageError
 
 
 @pytest.mark.parametrize("wrong", ["postgresql://shop", object(), None])
@@ -31,20 +23,6 @@ def test_only_resources_can_be_enlisted(cluster: coordlib.Cluster, wrong: Any) -
     assert cluster.map("stock")["sku-1"] == 1
 
 
-def test_a_second_last_resource_is_refused_at_once(cluster: coordlib.Cluster, tmp_path: Path) -> None:
-    ledgers = [cluster.resource(SQLite(name, tmp_path / name)) for name in ("first", "second")]
-    try:
-        with (
-            pytest.raises(TooManyLastResources, match="a transaction of its own"),
-            cluster.transaction() as tx,
-        ):
-            for ledger in ledgers:
-                tx.enlist(ledger).execute("CREATE TABLE entry (name TEXT)")
-    finally:
-        for ledger in ledgers:
-            ledger.close()
-
-
 def test_using_an_ended_transaction_names_its_outcome(cluster: coordlib.Cluster) -> None:
     with cluster.transaction() as committed:
         cluster.map("stock")["sku-1"] = 1
@@ -55,44 +33,11 @@ def test_using_an_ended_transaction_names_its_outcome(cluster: coordlib.Cluster)
             tx.doom()
 
 
-def test_errors_of_propagation_name_the_option(cluster: coordlib.Cluster) -> None:
-    with pytest.raises(UsageError, match=r"propagation='mandatory'.* there is none"):
-        cluster.transaction(propagation="mandatory").begin()
-    with cluster.transaction(), pytest.raises(UsageError, match=r"propagation='never'.* there is one"):
-        cluster.transaction(propagation="never").begin()
-
-
 def test_outcome_explains_a_gtid_given_as_digits(cluster: coordlib.Cluster) -> None:
     """Log messages show 32 digits, and `outcome` needs bytes."""
     text: Any = "00" * 16
     with pytest.raises(UsageError, match=rf"got '{text}'.*{re.escape('bytes.fromhex(...)')}"):
         cluster.outcome(text)
-
-
-def test_an_unknown_operation_lists_the_known_ones(cluster: coordlib.Cluster) -> None:
-    class Inventory:
-        def reserve(self) -> None: ...
-
-        def count(self) -> None: ...
-
-    cluster.participant("inventory")(Inventory())
-    with pytest.raises(ServiceError, match="has no operation 'reserv'; it has 'count', 'reserve'"):
-        cluster.service("inventory").reserv()
-
-
-def test_a_service_cannot_change_maps_of_its_caller(cluster: coordlib.Cluster) -> None:
-    class Inventory:
-        def reserve(self) -> None:
-            cluster.map("stock")["sku-1"] = 1
-
-    cluster.participant("inventory")(Inventory())
-    with (
-        pytest.raises(
-            ServiceError, match=r"cannot change maps in its caller's transaction: let the caller do it"
-        ),
-        cluster.transaction(),
-    ):
-        cluster.service("inventory").reserve()
 
 
 def test_a_promise_of_the_wrong_type_is_a_vote_of_no(cluster: coordlib.Cluster) -> None:

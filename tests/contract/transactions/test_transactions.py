@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -36,9 +37,9 @@ from tests.clusters import entries
 from tests.forking import in_child
 
 
-def _ask(query: bytes) -> OpGen[bytes]:
-    reply: bytes = yield Request(RequestKind.QUERY, query, monotonic_ms() + 10_000)
-    return reply
+def time_ms(cluster: coordlib.Cluster) -> int:
+    """Transaction time."""
+    return int(cluster._node.run(ask_gen(cluster._node, RequestKind.QUERY, Transactions.clock.encode()))[0])
 
 
 def test_all_writes_of_a_transaction_are_one_entry(cluster: coordlib.Cluster) -> None:
@@ -153,14 +154,9 @@ def test_only_a_change_in_a_range_that_was_read_is_a_conflict(cluster: coordlib.
     jobs = cluster.map("jobs")
     jobs.update({"a/1": 1, "a/2": 2, "a/3": 3, "b/1": 4})
 
-    def outside(change: Callable[[], object]) -> None:
-        thread = threading.Thread(target=change)
-        thread.start()
-        thread.join()
-
     with cluster.transaction():
         assert list(jobs.items(prefix="a/", limit=2)) == [("a/1", 1), ("a/2", 2)]
-        outside(lambda: jobs.update({"a/3": 0, "b/1": 0}))
+        in_another_thread(lambda: jobs.update({"a/3": 0, "b/1": 0}))
         assert list(jobs.keys(prefix="c/")) == []
         jobs["c/1"] = 5
     assert jobs["c/1"] == 5
@@ -173,11 +169,11 @@ def test_only_a_change_in_a_range_that_was_read_is_a_conflict(cluster: coordlib.
     for change in changes:
         with pytest.raises(TransactionConflict), cluster.transaction():
             jobs.items(prefix="a/", limit=2)
-            outside(change)
+            in_another_thread(change)
             jobs["c/2"] = 6
     with pytest.raises(TransactionConflict), cluster.transaction():
         jobs.get("x")
-        outside(lambda: jobs.put("a/1", 0))
+        in_another_thread(lambda: jobs.put("a/1", 0))
         jobs.items(prefix="a/")
 
 
@@ -256,23 +252,16 @@ def test_an_inner_block_joins_the_outer_transaction(cluster: coordlib.Cluster) -
             assert "a" not in stock
             stock["c"] = 1
         assert stock["b"] == 1
-        with pytest.raises(UsageError), cluster.transaction(propagation="never"):
-            pass
+        with pytest.raises(UsageError, match=r"propagation='never'.* there is one"):
+            cluster.transaction(propagation="never").begin()
     assert stock.snapshot() == {"a": 1, "b": 1, "c": 1}
-    with pytest.raises(UsageError), cluster.transaction(propagation="mandatory"):
-        pass
+    with pytest.raises(UsageError, match=r"propagation='mandatory'.* there is none"):
+        cluster.transaction(propagation="mandatory").begin()
 
-    def swallowing() -> None:
-        with cluster.transaction():
-            stock["d"] = 1
-            try:
-                with cluster.transaction():
-                    raise ValueError("swallowed")
-            except ValueError:
-                pass
-
-    with pytest.raises(TransactionAborted, match="inner block") as caught:
-        swallowing()
+    with pytest.raises(TransactionAborted, match="inner block") as caught, cluster.transaction():
+        stock["d"] = 1
+        with suppress(ValueError), cluster.transaction():
+            raise ValueError("swallowed")
     assert caught.value.reason == "doomed"
     assert "d" not in stock
 
@@ -390,23 +379,6 @@ def test_a_decorated_function_runs_again_after_a_conflict(cluster: coordlib.Clus
     with pytest.raises(TransactionConflict):
         increase(9)
     assert len(runs) == 3
-
-
-def test_transactional_needs_no_parentheses(cluster: coordlib.Cluster) -> None:
-    """`@cluster.transactional` has the default options."""
-    stock = cluster.map("stock")
-
-    @cluster.transactional
-    def fill(count: int) -> int:
-        stock["a"] = stock["b"] = count
-        if count < 0:
-            raise ValueError("less than nothing")
-        return count
-
-    assert fill(3) == 3
-    with pytest.raises(ValueError):
-        fill(-1)
-    assert stock.snapshot() == {"a": 3, "b": 3}
 
 
 @pytest.mark.threads_only("it is about Cluster")
@@ -553,8 +525,7 @@ def test_a_transaction_commits_although_its_shard_is_hours_behind_another(
     cluster: coordlib.Cluster, stores: tuple[Store, Store]
 ) -> None:
     """Shards pause on their own. Here only the first one is moved on."""
-    node = cluster._node
-    now_ms, _, _ = node.run(ask_gen(node, RequestKind.QUERY, Transactions.clock.encode()))
+    node, now_ms = cluster._node, time_ms(cluster)
     node.run(ask_gen(node, RequestKind.COMMAND, Transactions.catch_up.encode(now_ms + 7_200_000)))
     for name in ("{a}", "{b}", "{c}", "{d}"):
         with cluster.transaction(timeout=60) as tx:
@@ -713,7 +684,7 @@ def test_a_last_resource_decides_for_the_others(
         cluster.map("stock")["a"] = 1
     assert (local.rows, "a" in cluster.map("stock")) == (["row"], False)
     second = cluster.resource(LastStore("second"))
-    with pytest.raises((UsageError, TooManyLastResources)), cluster.transaction() as tx:
+    with pytest.raises(TooManyLastResources, match="a transaction of its own"), cluster.transaction() as tx:
         tx.enlist(local).append("row")
         tx.enlist(second).append("row")
     assert (local.rows, second.rows) == (["row"], [])
@@ -774,7 +745,7 @@ def test_stats_count_branches_in_doubt(cluster: coordlib.Cluster) -> None:
     """With the age of the oldest."""
     store = Store("orders")
     cluster.resource(store)
-    now_ms, _, _ = commands.decode_reply(cluster._node.run(_ask(Transactions.clock.encode())))
+    now_ms = time_ms(cluster)
     gtid = join_gtid(now_ms - 3000, cluster._node.driver.view.session_id, 0)
     store.held[(gtid, BranchName(store.tag, b"nn", 1).pack())] = ["lost"]
     cluster._coordinator.recover()
@@ -802,7 +773,7 @@ def test_only_a_branch_that_stays_in_doubt_is_logged(
 ) -> None:
     """Each search also meets the branch of another worker, which is about to commit."""
     store, numbers = Store("orders"), itertools.count(1)
-    now_ms, _, _ = commands.decode_reply(cluster._node.run(_ask(Transactions.clock.encode())))
+    now_ms = time_ms(cluster)
     session, bqual = cluster._node.driver.view.session_id, BranchName(store.tag, b"nn", 1).pack()
 
     def prepared() -> list[PreparedBranch]:

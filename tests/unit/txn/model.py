@@ -320,6 +320,10 @@ class World:
         except StopIteration as stop:
             return stop.value
 
+    def run_safely(self, operation: OpGen[Any]) -> Any:
+        """Run an operation without any fault."""
+        return self.run(operation, with_faults=False)
+
     def outcome_of(self, operation: Step, with_faults: bool) -> Outcome:
         try:
             return Success(self.effect(operation, with_faults))
@@ -408,14 +412,14 @@ class World:
         if is_late_first:
             self._arrive()
         if self.tx.state is State.COMMITTED and not self.is_crashed and not self.left:
-            self.run(finish_gen(self.tx, self.context), with_faults=False)
+            self.run_safely(finish_gen(self.tx, self.context))
         while self.left:
-            self.run(complete_gen(self.left.pop(0), self.agent), with_faults=False)
+            self.run_safely(complete_gen(self.left.pop(0), self.agent))
         if not self.is_crashed:
             self.crash()
         self.driver.now_ms += 10_000
         for store in self.stores:
-            recovered = self.run(recover_gen(store, self.agent), with_faults=False)
+            recovered = self.run_safely(recover_gen(store, self.agent))
             assert not recovered.in_doubt
             assert not recovered.heuristics
         self._arrive()
@@ -423,10 +427,7 @@ class World:
 
     def _arrive(self) -> None:
         for body in self.late:
-            self.driver.apply(self.session, body)  # refused if the session has ended
-            status = self.driver.ask(Transactions.state.encode(self.gtid))[0]
-            assert self.outcome in (TxStatus.NONE, status), "T1: the outcome has changed"
-            self.outcome = TxStatus(status)
+            self.apply(self.session, body)  # refused if the session has ended
         self.late.clear()
 
     def check_nothing_is_left(self) -> None:

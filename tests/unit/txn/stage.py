@@ -24,14 +24,12 @@ import psycopg
 import pymysql
 
 import coordlib
+from coordlib.api.core.base import ask_gen
 from coordlib.api.transactions import coordinator
 from coordlib.config import Timing
-from coordlib.machine import commands
 from coordlib.machine.transactions import Transactions
-from coordlib.node.common.driver import monotonic_ms
-from coordlib.ops.request import OpGen, Request
 from coordlib.testing.databases import MariaDBServer, PostgreSQLServer
-from coordlib.txn import commit, recovery, service_branches
+from coordlib.txn import recovery, service_branches
 from coordlib.txn.resources import PostgreSQL, mariadb
 from coordlib.txn.resources.mariadb import MariaDB
 from coordlib.wire.messages import RequestKind
@@ -61,7 +59,6 @@ class Bounds:
         decided: After the decision, if the initiator has died.
         undecided: If the initiator has died before the decision.
         told: If a living process could not reach a participant at first.
-        grace: For an initiator without a reply, after the transaction's timeout.
     """
 
     answer = Timing().request_timeout_ms / 1000
@@ -72,7 +69,6 @@ class Bounds:
     decided = max(ask, search + detached) + answer
     undecided = SESSION_TTL_SECONDS + decided
     told = recovery.TELL_MS / 1000 + recovery.PAUSE_SECONDS_MAX + answer
-    grace = 2 * commit.GRACE_MS / 1000
 
 
 class Process:
@@ -374,13 +370,8 @@ class Stage:
 
     def pending(self) -> list[Any]:
         """Return committed transactions with unfinished branches."""
-
-        def ask() -> OpGen[Any]:
-            body = Transactions.listing.encode(None, 100, True)
-            reply = yield Request(RequestKind.QUERY, body, monotonic_ms() + 10_000)
-            return commands.decode_reply(reply)[0]
-
-        return list(self.cluster._node.run(ask()))
+        node, body = self.cluster._node, Transactions.listing.encode(None, 100, True)
+        return list(node.run(ask_gen(node, RequestKind.QUERY, body))[0])
 
     def date_ms(self) -> int:
         """The date that a write gets."""

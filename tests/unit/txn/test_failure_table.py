@@ -113,9 +113,6 @@ def book(stage: Stage, number: str, places: list[str], timeout: float = 30.0) ->
                 cursor.execute("INSERT INTO transfers VALUES (%s, %s)", (number, change))
 
 
-# -- no failure
-
-
 # -- the initiator
 
 

@@ -18,43 +18,17 @@ from coordlib.txn.transaction import State
 from tests.unit.txn.model import Choices, ModelResource, World
 
 
-def pending(world: World) -> list[bytes]:
-    """Branches that the log still remembers."""
-    rows = world.driver.ask(Transactions.state.encode(world.gtid))[5]
-    return [bqual for _, _, bqual in rows]
-
-
-def committed(world: World) -> World:
-    """A committed transaction of two stores. Both have finished, but the log was not told."""
-    for store in world.stores:
-        world.enlist(store)
-    world.run(commit_gen(world.tx, world.context), with_faults=False)
-    world.forgotten.clear()
-    return world
-
-
-def test_the_sweep_forgets_finished_branches_of_a_dead_initiator() -> None:
-    """Only branches that were pending at the last sweep, too, are checked. None is finished twice."""
-    world = committed(World(Choices((), 0)))
-    stores = {store.name: store for store in world.stores}
-    assert len(pending(world)) == 2
-    seen = world.run(sweep_gen(stores, "n1", (), world.agent), with_faults=False)
-    assert (len(seen), world.forgotten) == (2, [])
-    assert world.run(sweep_gen(stores, "n1", seen, world.agent), with_faults=False) == seen
-    world.apply(world.other, Transactions.forget.encode(world.forgotten))
-    assert pending(world) == []
-    assert world.run(sweep_gen(stores, "n1", seen, world.agent), with_faults=False) == frozenset()
-
-
 def test_the_sweep_commits_a_prepared_branch_of_a_committed_transaction() -> None:
     world = World(Choices((), 0))
     branches = [world.enlist(store) for store in world.stores]
-    world.run(commit_gen(world.tx, world.context, until_applied=False), with_faults=False)
+    world.run_safely(commit_gen(world.tx, world.context, until_applied=False))
     stores = {store.name: store for store in world.stores}
-    seen = world.run(sweep_gen(stores, "n1", (), world.agent), with_faults=False)
-    world.run(sweep_gen(stores, "n1", seen, world.agent), with_faults=False)
+    seen = world.run_safely(sweep_gen(stores, "n1", (), world.agent))
+    world.run_safely(sweep_gen(stores, "n1", seen, world.agent))
     assert [branch.state for branch in branches] == ["committed", "committed"]
     assert sorted(world.forgotten) == sorted(seen)
+    world.apply(world.other, Transactions.forget.encode(world.forgotten))
+    assert world.run_safely(sweep_gen(stores, "n1", seen, world.agent)) == frozenset()
 
 
 def test_only_the_node_with_the_journal_reports_its_branches() -> None:
@@ -65,10 +39,10 @@ def test_only_the_node_with_the_journal_reports_its_branches() -> None:
     body = Transactions.decide.encode(world.gtid, world.tx.deadline_ms, participants=[participant])
     world.apply(world.session, body)
     resources = {journal.name: journal}
-    assert world.run(sweep_gen(resources, "n1", (), world.agent), with_faults=False) == frozenset()
-    seen = world.run(sweep_gen(resources, "n2", (), world.agent), with_faults=False)
+    assert world.run_safely(sweep_gen(resources, "n1", (), world.agent)) == frozenset()
+    seen = world.run_safely(sweep_gen(resources, "n2", (), world.agent))
     assert seen == {(world.gtid, b"branch-xx")}
-    world.run(sweep_gen(resources, "n2", seen, world.agent), with_faults=False)
+    world.run_safely(sweep_gen(resources, "n2", seen, world.agent))
     assert world.forgotten == [(world.gtid, b"branch-xx")]
 
 
@@ -106,7 +80,7 @@ def test_a_branch_that_another_process_finished_is_no_heuristic() -> None:
     branch = world.enlist(store)
     branch.state = "prepared"
     world.is_at_work = False
-    recovered = world.run(recover_gen(store, world.agent), with_faults=False)
+    recovered = world.run_safely(recover_gen(store, world.agent))
     assert (recovered.heuristics, recovered.rolled_back, recovered.in_doubt) == (0, 0, ())
     assert branch.state == "committed"
 
@@ -136,16 +110,16 @@ def test_a_branch_that_cannot_be_finished_keeps_no_other_waiting() -> None:
         world.session, Transactions.decide.encode(world.gtid, world.tx.deadline_ms, participants=participants)
     )
     world.is_at_work = False
-    recovered = world.run(recover_gen(store, world.agent), with_faults=False)
+    recovered = world.run_safely(recover_gen(store, world.agent))
     assert (recovered.committed, len(recovered.in_doubt)) == (1, 1)
     assert recovered.in_doubt[0].branch.bqual == store.held
     assert "its connection still has it" in recovered.in_doubt[0].why
     pending = frozenset((world.gtid, bqual) for bqual in store.branches)
     store.held = None
-    world.run(sweep_gen({store.name: store}, "n1", pending, world.agent), with_faults=False)
+    world.run_safely(sweep_gen({store.name: store}, "n1", pending, world.agent))
     assert sorted(branch.state for branch in store.branches.values()) == ["committed", "prepared"]
     store.held = b""
-    again = world.run(recover_gen(store, world.agent), with_faults=False)
+    again = world.run_safely(recover_gen(store, world.agent))
     assert (again.committed, again.in_doubt) == (1, ())
 
 
@@ -155,7 +129,7 @@ def test_an_outcome_before_the_horizon_is_never_presumed() -> None:
     branch = world.enlist(world.stores[0])
     branch.state = "prepared"
     world.driver.machine.kind(Transactions).horizon_ms = mint_ms_of(world.gtid) + 1
-    recovered = world.run(recover_gen(world.stores[0], world.agent), with_faults=False)
+    recovered = world.run_safely(recover_gen(world.stores[0], world.agent))
     assert [found.branch.bqual for found in recovered.in_doubt] == [branch.bqual]
     assert (recovered.rolled_back, recovered.committed, branch.state) == (0, 0, "prepared")
 
@@ -176,7 +150,7 @@ def test_an_operators_record_ends_a_branch_whose_outcome_is_lost(ending: Finish,
     world.driver.run(
         world.other, Transactions.heuristic.encode(world.gtid, branches[0].bqual, ending.value, "people")
     )
-    recovered = world.run(recover_gen(world.stores[0], world.agent), with_faults=False)
+    recovered = world.run_safely(recover_gen(world.stores[0], world.agent))
     assert (recovered.committed + recovered.rolled_back, len(recovered.in_doubt)) == (1, 1)
     assert [branch.state for branch in branches] == [state, "prepared"]
 
@@ -191,10 +165,10 @@ def test_a_branch_of_a_living_initiator_ends_although_nothing_is_written(lifetim
     branch = world.enlist(world.stores[0])
     branch.state = "prepared"
     world.driver.now_ms += lifetime_ms
-    recovered = world.run(recover_gen(world.stores[0], world.agent), with_faults=False)
+    recovered = world.run_safely(recover_gen(world.stores[0], world.agent))
     assert [found.why for found in recovered.in_doubt] == ["not decided yet, and its initiator is alive"]
     world.driver.now_ms += 1
-    recovered = world.run(recover_gen(world.stores[0], world.agent), with_faults=False)
+    recovered = world.run_safely(recover_gen(world.stores[0], world.agent))
     assert (recovered.rolled_back, recovered.in_doubt, branch.state) == (1, (), "rolled back")
 
 
@@ -222,9 +196,9 @@ def test_a_prepared_branch_in_a_journal_waits_for_its_own_deadline_only() -> Non
     branch = JournalBranch(resource, world.gtid, world.tx.name_branch(resource.tag), deadline_ms, None)
     branch.prepare()
     world.driver.now_ms = deadline_ms
-    assert len(world.run(recover_gen(resource, world.agent), with_faults=False).in_doubt) == 1
+    assert len(world.run_safely(recover_gen(resource, world.agent)).in_doubt) == 1
     world.driver.now_ms = deadline_ms + 1
-    assert world.run(recover_gen(resource, world.agent), with_faults=False).rolled_back == 1
+    assert world.run_safely(recover_gen(resource, world.agent)).rolled_back == 1
     assert resource.prepared() == []
 
 
@@ -236,7 +210,7 @@ def test_an_interrupted_one_phase_commit_is_not_resolved_in_the_log() -> None:
     next(operation)  # waits for the commit
     operation.close()
     (left,) = world.left
-    assert world.run(complete_gen(left, world.agent), with_faults=False)
+    assert world.run_safely(complete_gen(left, world.agent))
     assert world.outcome == TxStatus.NONE
     assert world.tx.state is State.UNKNOWN
 
@@ -253,6 +227,6 @@ def test_a_read_only_branch_is_not_told_to_commit() -> None:
         world.session, Transactions.decide.encode(world.gtid, world.tx.deadline_ms, participants=prepared)
     )
     unfinished = Unfinished(world.gtid, None, participants)
-    assert world.run(complete_gen(unfinished, world.agent), with_faults=False)
+    assert world.run_safely(complete_gen(unfinished, world.agent))
     assert [branch.state for branch in branches] == ["committed", "read-only"]
     assert not branches[1].was_asked_to_commit

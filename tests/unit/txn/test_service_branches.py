@@ -9,7 +9,7 @@ import pytest
 
 from coordlib.errors import CallTimeout, CoordError, ServiceUnreachable, TransactionAborted, UsageError
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.ops.request import Do, Failure, OpGen, Request, Step, Success, Together
+from coordlib.ops.request import Do, Failure, OpGen, Request, Step, Success
 from coordlib.txn.commit import commit_gen
 from coordlib.txn.gtid import join_gtid, node_tag
 from coordlib.txn.journal import JournalBranch, JournalResource, MemoryJournal
@@ -92,27 +92,9 @@ class Site:
 
     def answer(self, body: bytes) -> bytes:
         call = decode_service_call(body)
-        answer = run_here(self.world, self.service_branches.handle_gen(call, 5000, self.execute))
+        answer = self.world.run_safely(self.service_branches.handle_gen(call, 5000, self.execute))
         assert isinstance(answer, ServiceReply)
         return answer.encode()
-
-
-def run_here(world: Services, operation: OpGen[Any]) -> Any:
-    """Run an operation of a service, without any fault."""
-    try:
-        step = next(operation)
-        while True:
-            if isinstance(step, Together):
-                result: Any = [world.outcome_of(each, False) for each in step.steps]
-            else:
-                try:
-                    result = world.effect(step, False)
-                except Exception as error:
-                    step = operation.throw(error)
-                    continue
-            step = operation.send(result)
-    except StopIteration as stop:
-        return stop.value
 
 
 class Services(World):
@@ -181,7 +163,7 @@ class Services(World):
         """Run everything that is due in the services."""
         for site in self.sites.values():
             for branch in site.service_branches.due():
-                run_here(self, site.service_branches.inquire_gen(branch))
+                self.run_safely(site.service_branches.inquire_gen(branch))
 
     def settle(self) -> None:
         is_first = self.choices.choose(2) == 0
@@ -193,7 +175,7 @@ class Services(World):
             self.driver.now_ms += 10_000
             self.inquire()
         for site in self.sites.values():
-            recovered = run_here(self, recover_gen(site.resource, self.agent))
+            recovered = self.run_safely(recover_gen(site.resource, self.agent))
             assert not recovered.in_doubt
             site.resource.deliver_outcomes()
         self.apply(self.other, Transactions.forget.encode(self.forgotten))
@@ -281,11 +263,7 @@ def world() -> Services:
 
 
 def ask(world: Services, call: ServiceCall) -> ServiceReply:
-    answer = run_here(
-        world, world.sites["shelf"].service_branches.handle_gen(call, 5000, world.sites["shelf"].execute)
-    )
-    assert isinstance(answer, ServiceReply)
-    return answer
+    return decode_service_reply(world.sites["shelf"].answer(call.encode()))
 
 
 def call(verb: Verb, seq: int, gtid: bytes = b"g" * 16, operation: str = "take") -> ServiceCall:
@@ -333,14 +311,15 @@ def test_a_handler_that_raised_votes_no(world: Services) -> None:
 
 
 def test_an_unprepared_branch_rolls_back_at_its_timeout(world: Services) -> None:
-    """Later messages are refused."""
+    """Later messages get a certain NO, so the caller is not left in doubt."""
     ask(world, call(Verb.CALL, 1))
     world.inquire()
     assert len(world.sites["shelf"].service_branches.live) == 1
     world.driver.now_ms += 5001
     world.inquire()
     assert world.sites["shelf"].service_branches.live == {}
-    assert ask(world, call(Verb.PREPARE, 2)).status == Status.NO
+    for verb in (Verb.PREPARE, Verb.COMMIT_1P):
+        assert ask(world, call(verb, 2)).status == Status.NO
 
 
 def test_a_prepared_branch_does_not_wait_for_a_silent_initiator_after_the_deadline(
@@ -442,7 +421,7 @@ def test_a_branch_handles_one_call_at_a_time(world: Services) -> None:
 
         return Do(run)
 
-    answer = run_here(world, site.service_branches.handle_gen(call(Verb.CALL, 1), 5000, execute))
+    answer = world.run_safely(site.service_branches.handle_gen(call(Verb.CALL, 1), 5000, execute))
     assert [item.status for item in answers] == [Status.BUSY, Status.BUSY]
     assert answer.status in (Status.RETURNED, Status.READ)
     assert site.service_branches.live == {}
@@ -466,7 +445,7 @@ def test_a_repeated_one_phase_commit_tells_the_real_outcome(world: Services, is_
 
     def told(verb: Verb, seq: int) -> ServiceReply:
         operation = participants.handle_gen(call(verb, seq, world.gtid), 5000, execute)
-        answer: ServiceReply = run_here(world, operation)
+        answer: ServiceReply = world.run_safely(operation)
         return answer
 
     participants = world.sites["shelf"].service_branches
@@ -476,14 +455,6 @@ def test_a_repeated_one_phase_commit_tells_the_real_outcome(world: Services, is_
         world.apply(world.session, Transactions.decide.encode(world.gtid))
     assert told(Verb.COMMIT if is_committed else Verb.ABORT, 2).status == Status.ENDED
     assert told(Verb.COMMIT_1P, 2).status == (Status.ENDED if is_committed else Status.NO)
-
-
-def test_one_phase_commit_after_the_timeout_gets_a_certain_no(world: Services) -> None:
-    """The branch has rolled back, so the caller is not left in doubt."""
-    ask(world, call(Verb.CALL, 1))
-    world.driver.now_ms += 5001
-    world.inquire()
-    assert ask(world, call(Verb.COMMIT_1P, 2)).status == Status.NO
 
 
 def test_an_uncertain_outcome_stays_uncertain() -> None:
