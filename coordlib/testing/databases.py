@@ -363,14 +363,15 @@ class MariaDBServer(DatabaseServer):
         import pymysql
 
         try:
-            pymysql.connect(unix_socket=str(self.socket), user="root").close()
+            pymysql.connect(**self.options()).close()
         except pymysql.OperationalError:
             return False
         return True
 
     def options(self, database: str | None = None, user: str = "root") -> dict[str, Any]:
         """Return the arguments for `pymysql.connect` and the resource `MariaDB`. The database must exist."""
-        return {"unix_socket": str(self.socket), "user": user, "database": database}
+        # The server has no TLS. To offer it, PyMySQL would load all root certificates for each connection.
+        return {"unix_socket": str(self.socket), "user": user, "database": database, "ssl_disabled": True}
 
 
 def _unprivileged(names: tuple[str, ...]) -> pwd.struct_passwd | None:

@@ -198,7 +198,7 @@ class Postgres(Database[PostgreSQL]):
 class Maria(Database[MariaDB]):
     def __init__(self, server: MariaDBServer) -> None:
         self.server, self.options = server, server.options("shop")
-        self.url = f"mariadb+pymysql://root@/shop?unix_socket={server.socket}"
+        self.url = f"mariadb+pymysql://root@/shop?unix_socket={server.socket}&ssl_disabled=true"
         with pymysql.connect(**server.options()) as connection:
             sql(connection, "CREATE DATABASE IF NOT EXISTS shop")
         super().__init__()

@@ -51,6 +51,7 @@ def database(request: pytest.FixtureRequest) -> dict[str, Any]:
         "NAME": "django",
         "USER": "root",
         "HOST": str(server.socket),
+        "OPTIONS": {"ssl_disabled": True},
     }
 
 
