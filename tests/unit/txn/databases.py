@@ -13,6 +13,7 @@ import pytest
 
 import coordlib
 from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQLServer
+from coordlib.txn.branches import Resource
 from coordlib.txn.gtid import BranchName, GtidMinter, cluster_tag, node_tag
 from coordlib.txn.resources import statements
 from coordlib.txn.resources.common import ResourceBusy
@@ -22,6 +23,7 @@ from tests.programs import until
 
 T = TypeVar("T")
 R = TypeVar("R", PostgreSQL, MariaDB)
+S = TypeVar("S", bound=Resource)
 
 CLUSTER = cluster_tag(b"shop")
 INSERT = "INSERT INTO item VALUES (%s)"
@@ -93,7 +95,7 @@ class Database(Generic[R]):
     def resource(self) -> R:
         return self.open()
 
-    def register(self, cluster: coordlib.Cluster, resource: T) -> T:
+    def register(self, cluster: coordlib.Cluster, resource: S) -> S:
         """Give a resource to a cluster. The cluster is closed first: its recovery would connect again."""
         self.stack.callback(resource.close)  # type: ignore[attr-defined]
         self.stack.callback(cluster.close)
