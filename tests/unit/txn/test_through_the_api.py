@@ -167,19 +167,19 @@ def test_the_background_does_not_share_a_connection_with_the_application(
 
 
 def test_a_dropped_transaction_shares_no_connection_with_the_application(
-    cluster: coordlib.Cluster, orders: PostgreSQL, conninfo: str
+    cluster: coordlib.Cluster, orders: PostgreSQL, postgres: Postgres
 ) -> None:
-    with contextlib.closing(psycopg.connect(conninfo)) as own:
+    with contextlib.closing(postgres.connect()) as own:
         tx = cluster.transaction(timeout=60).begin()
-        tx.enlist(orders, using=own).execute("INSERT INTO api_row VALUES ('a')")
+        tx.enlist(orders, using=own).execute("INSERT INTO item VALUES ('a')")
         del tx
         assert own.closed
         with pytest.raises(UsageError, match="without commit"):
             cluster.map("stock").get("a")
-    assert pg_names(conninfo) == []
+    assert postgres.rows() == []
 
 
-def test_a_task_cancelled_while_it_enlists_gets_its_connection_back(options: dict[str, Any]) -> None:
+def test_a_task_cancelled_while_it_enlists_gets_its_connection_back(maria: Maria) -> None:
     """A late rollback would undo its next transaction."""
 
     async def main(own: Any) -> None:
@@ -193,7 +193,7 @@ def test_a_task_cancelled_while_it_enlists_gets_its_connection_back(options: dic
                 is_cancelled.wait()
                 return branch
 
-        with contextlib.closing(Cancelling("bills", is_durable=False, **options)) as bills:
+        with contextlib.closing(Cancelling("bills", is_durable=False, **maria.options)) as bills:
             async with coordlib.AsyncCluster.local() as cluster:
                 await cluster.resource(bills)
                 with pytest.raises(asyncio.CancelledError):
@@ -203,9 +203,9 @@ def test_a_task_cancelled_while_it_enlists_gets_its_connection_back(options: dic
                 insert(own, "a")
                 own.commit()
 
-    with pymysql.connect(**options) as own:
+    with maria.connect() as own:
         asyncio.run(main(own))
-    assert maria_names(options) == ["a"]
+    assert maria.rows() == ["a"]
 
 
 @pytest.fixture
