@@ -186,10 +186,14 @@ def test_a_task_cancelled_while_it_enlists_gets_its_connection_back(maria: Maria
         task, loop, is_cancelled = asyncio.current_task(), asyncio.get_running_loop(), threading.Event()
         assert task is not None
 
+        def cancel() -> None:
+            task.cancel()
+            is_cancelled.set()
+
         class Cancelling(MariaDB):
             def enlist(self, *arguments: Any) -> Any:
                 branch = super().enlist(*arguments)
-                loop.call_soon_threadsafe(lambda: (task.cancel(), is_cancelled.set()))
+                loop.call_soon_threadsafe(cancel)
                 is_cancelled.wait()
                 return branch
 
