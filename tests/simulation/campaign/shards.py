@@ -24,7 +24,7 @@ from coordlib.node.member.leadership import RETRY_MS, STALLS_MS
 from coordlib.sharding import SHARDS_MAX, group_of
 from coordlib.testing.history import HistoryWriter
 from coordlib.testing.simulation.application import SimulatedDriver
-from coordlib.testing.simulation.fault_kinds import Fault
+from coordlib.testing.simulation.fault_kinds import SPOILING_KINDS, Fault
 from coordlib.testing.simulation.faults import FaultInjector
 from coordlib.testing.simulation.network import Network
 from coordlib.testing.simulation.processes import ClientProcess, Process
@@ -165,6 +165,10 @@ class ShardedRun:
             self._await("liveness", lambda: shop.is_read, shop.describe)
             verdict = shop.judge()
             self.world.run(plan.total_ms - self.world.now)
+            for world, injector in zip(self._worlds, self._injectors, strict=True):
+                for member in world.up_members:
+                    member.machine.check_invariants()
+                    self._check_events(injector, member)
             return Report(
                 seed=plan.seed,
                 operations=shop.operations,
@@ -219,12 +223,18 @@ class ShardedRun:
     def _ended(self, injector: FaultInjector, process: Process) -> None:
         if not isinstance(process, ClientProcess):
             injector.ended(process)
+            self._check_events(injector, process)
             return
         for world in self._worlds:
             if process.name in world.processes:
                 world.processes[process.name].crash()
         if process is self.world.processes.get(process.name):
             self.world.after(process.chance.randint(50, 2000), self._start, process.name, self._shop.work)
+
+    def _check_events(self, injector: FaultInjector, member: Process) -> None:
+        has_wiped = any(operator.has_wiped for operator in self._operators)
+        is_spoiled = bool(injector.applied.keys() & SPOILING_KINDS) or has_wiped
+        Invariants.events(member, is_any_disk_spoiled=is_spoiled)
 
     def _add_faults(self) -> None:
         """Kill leaders if too few faults have had a target."""
