@@ -259,7 +259,8 @@ class _Run:
         world, workload = self.world, self.workload
         workload.stop()
         self._await(QUIET_MS_MAX, "applications wait for ever", lambda: workload.is_quiet)
-        self._await(QUIET_MS_MAX, "the states of the members do not become equal", self._is_settled)
+        is_settled = partial(self.invariants.is_settled, world)
+        self._await(QUIET_MS_MAX, "the states of the members do not become equal", is_settled)
         self._check()
         self.invariants.finish(world.up_members)
         for process in world.processes.values():
@@ -270,23 +271,6 @@ class _Run:
         if world.now < self.plan.total_ms:
             self._run_until(self.plan.total_ms)
         self.verdict = workload.judge()
-
-    def _is_settled(self) -> bool:
-        world = self.world
-        members = world.up_members
-        return (
-            len(members) == len(world.members)
-            and len({process.machine.applied_index for process in members}) == 1
-            and members[0].machine.applied_index >= self.invariants.committed_max
-            # A request may arrive late and be proposed after its caller has given up.
-            and not any(p.kernel.log.last_index > p.machine.applied_index for p in members)
-            # The sessions of ended processes have expired, and with them their locks and waiters.
-            and len(members[0].machine.sessions) <= len(world.up_clients)
-            # Background work, such as a release after a timeout, has ended.
-            and not any(p._submitted or p.kernel.session.pending_count for p in world.up_clients)
-            # The last reply to a snapshot may be lost, and is requested again after some time.
-            and not any(process.transfers for process in members)
-        )
 
     # -- steps -------------------------------------------------------------------------------------------------------
 

@@ -122,6 +122,7 @@ class ShardedRun:
         self._operators = [Operator(world, self._marks) for world in self._worlds if plan.has_operator]
         self._observers: list[Invariants] = []
         self._injectors: list[FaultInjector] = []
+        self._is_finishing = False
         for index, world in enumerate(self._worlds):
             world.observer = Invariants(
                 list(world.members),
@@ -165,10 +166,7 @@ class ShardedRun:
             self._await("liveness", lambda: shop.is_read, shop.describe)
             verdict = shop.judge()
             self.world.run(plan.total_ms - self.world.now)
-            for world, injector in zip(self._worlds, self._injectors, strict=True):
-                for member in world.up_members:
-                    member.machine.check_invariants()
-                    self._check_events(injector, member)
+            self._finish()
             return Report(
                 seed=plan.seed,
                 operations=shop.operations,
@@ -204,6 +202,8 @@ class ShardedRun:
 
     def _start(self, name: str, main: Callable[[Cluster, ClientProcess], None]) -> None:
         """Start an application. Like every client, it has to learn the number of shards."""
+        if self._is_finishing:
+            return
         first = _Client(self.world, name, list(self.world.members.values()), None)
         first.together = [first]
 
@@ -263,6 +263,22 @@ class ShardedRun:
             for injector in self._injectors:
                 injector.heal(keep_dead=gone)
             self._await_spread([name for name in names if name not in gone])
+
+    def _finish(self) -> None:
+        """End the applications, whose subscriptions never end. Then the states must become equal."""
+        self._is_finishing = True
+        for client in self.world.up_clients:
+            client.crash()
+        shards = list(zip(self._worlds, self._observers, self._injectors, strict=True))
+        self._await(
+            "liveness",
+            lambda: all(observer.is_settled(world) for world, observer, _ in shards),
+            lambda: "the states of the members do not become equal",
+        )
+        for world, observer, injector in shards:
+            observer.finish(world.up_members)
+            for member in world.up_members:
+                self._check_events(injector, member)
 
     def _behind(self) -> list[tuple[int, str]]:
         """Shard and name of the members that have lost data, and do not have it again."""

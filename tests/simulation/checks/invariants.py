@@ -66,6 +66,7 @@ from coordlib.raft.messages import (
 from coordlib.raft.rawnode import RawNode, Ready
 from coordlib.storage.base import DiskIdentity, Persist, RecoveredGroup
 from coordlib.testing.simulation.violation import Violation
+from coordlib.testing.simulation.world import World
 from tests.simulation.checks.configurations import Configurations
 from tests.simulation.checks.decisions import Decisions
 from tests.simulation.checks.lifetimes import Lifetimes
@@ -694,6 +695,23 @@ class Invariants:
             )
         life.applied = applied
         life.commands = []
+
+    def is_settled(self, world: World) -> bool:
+        """Whether all members run, have applied everything, and have no work left."""
+        members = world.up_members
+        return (
+            len(members) == len(world.members)
+            and len({process.machine.applied_index for process in members}) == 1
+            and members[0].machine.applied_index >= self.committed_max
+            # A request may arrive late and be proposed after its caller has given up.
+            and not any(p.kernel.log.last_index > p.machine.applied_index for p in members)
+            # The sessions of ended processes have expired, and with them their locks and waiters.
+            and len(members[0].machine.sessions) <= len(world.up_clients)
+            # Background work, such as a release after a timeout, has ended.
+            and not any(p._submitted or p.kernel.session.pending_count for p in world.up_clients)
+            # The last reply to a snapshot may be lost, and is requested again after some time.
+            and not any(process.transfers for process in members)
+        )
 
     def finish(self, processes: Sequence[Observed]) -> None:
         """Check the end of a run: all states must be equal, and no member may have unfinished work."""
