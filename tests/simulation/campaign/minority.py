@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Final
 
 from coordlib.api.maps.map import _MapBase
+from coordlib.errors import QuotaExceeded
 from coordlib.node.client.session import RESEND_MS
 from coordlib.ops.request import SessionState
 from coordlib.testing.simulation.fault_kinds import MINORITY_KINDS, Fault
@@ -101,7 +102,9 @@ class FaultyMinority:
         write = application.write
         if write is not None and write.is_done:
             application.write = None
-            if write.error is None:
+            # Lost sessions count until they expire, and some plans allow only a few. That refusal is a committed entry.
+            is_full = isinstance(write.error, QuotaExceeded) and write.error.limit == "sessions_max"
+            if write.error is None or is_full:
                 application.since_ms = now + WRITE_EVERY_MS
         elif write is None and now >= application.since_ms:
             put = _MapBase(process, "probes")._put_gen(f"{process.name} goes on", now, None)
