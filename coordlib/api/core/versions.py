@@ -54,8 +54,7 @@ def merge(codec: Codec, stored: bytes, new: bytes) -> bytes:
     if known == stored:
         return new
     if known is None:
-        if lost := _names(_plain(stored)) - _names(decode_value(new)):
-            raise Unfit(f"it cannot be read, and the write would erase {min(lost)!r}")
+        _check_replaceable(stored, [new])
         return new
     objects = codec.decode(stored), codec.decode(new)
     merged = encode_value(_merge(decode_value(stored), decode_value(known), decode_value(new), *objects))
@@ -67,8 +66,36 @@ def merge(codec: Codec, stored: bytes, new: bytes) -> bytes:
 def merge_all(codec: Codec, stored: Sequence[bytes], new: Sequence[bytes]) -> list[bytes]:
     """`merge` for the values of a key that has several."""
     readable = {each: known for each in stored if (known := known_part(codec, each)) is not None}
+    for each in stored:
+        if each not in readable:
+            _check_replaceable(each, new)
     items = [list(map(decode_value, values)) for values in (readable, readable.values(), new)]
     return list(map(encode_value, _merge_items(*items)))
+
+
+def _check_replaceable(unreadable: bytes, new: Sequence[bytes]) -> None:
+    """Any part of a value that cannot be read may be unknown. So one of the new values must have all its parts."""
+    stored = _plain(unreadable)
+    lost = [_lost_part(stored, each) for each in list(map(decode_value, new)) or [None]]
+    if all(lost):
+        raise Unfit(f"it cannot be read, and the write would erase {lost[0]}")
+
+
+def _lost_part(stored: Any, new: Any) -> str:
+    """The path of a field or an item that only the stored value has; "" if there is none."""
+    new_parts = _parts(new)
+    for name, part in _parts(stored).items():
+        if name not in new_parts:
+            return f"[{name!r:.50}]"
+        if lost := _lost_part(part, new_parts[name]):
+            return f"[{name!r:.50}]{lost}"
+    return ""
+
+
+def _parts(value: Any) -> dict[Any, Any]:
+    if type(value) in (list, tuple):
+        return dict(enumerate(value))
+    return value if type(value) is dict else {}
 
 
 def _merge(stored: Any, known: Any, new: Any, old_object: Any, new_object: Any) -> Any:
@@ -130,13 +157,6 @@ def _plain(stored: bytes) -> Any:
         return decode_value(stored)
     except CBORError:  # of another codec
         return None
-
-
-def _names(value: Any) -> set[str]:
-    """The names of all fields, at any depth."""
-    if type(value) is dict:
-        return set(value) | _names(list(value.values()))
-    return set().union(*map(_names, value)) if type(value) in (list, tuple) else set()
 
 
 def _part(whole: Any, name: str) -> Any:

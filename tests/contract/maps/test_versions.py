@@ -96,8 +96,26 @@ def test_a_value_that_cannot_be_read_is_replaced_only_if_no_field_is_lost(cluste
     plain, old = cluster.map("users"), cluster.map("users", value_type=Old)
     plain.update(ada={"logins": "many"}, eve={"logins": "many", "is_banned": True})
     old["ada"] = Old(1)
-    with pytest.raises(coordlib.ValueUnreadable, match="would erase 'is_banned'"):
+    with pytest.raises(coordlib.ValueUnreadable, match=r"would erase \['is_banned'\]"):
         old["eve"] = Old(1)
+
+
+@pytest.mark.parametrize("resolve", ["last-writer-wins", "keep-all"])
+@pytest.mark.parametrize(
+    "stored",
+    [{"a": {"logins": "many"}, "logins": {}}, {"a": {"logins": ["many", "more"]}}],
+    ids=["a name that another depth has", "items"],
+)
+def test_no_part_of_an_unreadable_value_is_erased(
+    cluster: coordlib.Cluster, resolve: Any, stored: Any
+) -> None:
+    options: Any = {"consistency": "eventual", "resolve": resolve}
+    plain, old = cluster.map("teams", **options), cluster.map("teams", value_type=dict[str, Old], **options)
+    before, after = ([value] if resolve == "keep-all" else value for value in (stored, {"a": Old(1)}))
+    plain["t"] = before
+    with pytest.raises(coordlib.ValueUnreadable, match="would erase"):
+        old["t"] = after
+    assert plain["t"] == before
 
 
 @dataclass
