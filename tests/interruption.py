@@ -11,7 +11,7 @@ from typing import Any
 
 # Python runs signal handlers at calls and where loops begin again, and so never before such a line.
 # The line of a `with` is also traced at the end of its block, just before the lock is released.
-_WITHOUT_CALL = re.compile(r"\s*(return( \w+)?|with self\._lock:)$")
+_WITHOUT_CALL = re.compile(r"\s*(return( \w+)?|with self\._?lock:)$")
 
 
 class Signal(Exception):

@@ -164,11 +164,12 @@ class Replica:
         self.written = 0
         self.horizon_ms = 0
         self._writes = 0  # begun, to see those of signal handlers
+        self._unfinished = 0  # those that have not returned
         self.live_bytes = self.deleted_bytes = 0
         self.elsewhere = Usage()
         self.has_news = False
         self.wake: Callable[[], None] = lambda: None
-        self._lock = lock
+        self.lock = lock
         self._size_bytes_max = size_bytes_max
         self._past: dict[int, int] = {}  # earlier run -> its last number that this one has, too
         # Keys that are deleted now, oldest first: (map, key) -> number of the last change before that.
@@ -189,7 +190,7 @@ class Replica:
         Raises:
             UsageError: There is no such strategy.
         """
-        with self._lock:
+        with self.lock:
             return self._contents(bytes([strategy_number(strategy)]) + name.encode())
 
     def check_strategy(self, contents: Contents) -> None:
@@ -218,7 +219,7 @@ class Replica:
         Raises:
             QuotaExceeded: There is no room. Nothing was changed; deletions still work.
         """
-        with self._lock:
+        with self.lock:
             entry = contents.entries.get(key)
             old = b"" if entry is None else entry[0]
             time = self.clock.time(contents.strategy.time(old) if old else time_of(self.horizon_ms))
@@ -228,6 +229,7 @@ class Replica:
             if contents.strategy.is_live(new):
                 self._check_room(contents, key, old, new)
             self._writes = count = self._writes + 1
+            self._unfinished += 1
             try:
                 self.written = self._put(contents, key, new, None)
             except BaseException:  # of a signal handler, at any place: for example Ctrl-C
@@ -235,8 +237,15 @@ class Replica:
                 raise
             if self._writes != count:  # a signal handler has written meanwhile
                 self._mend()
+            self._unfinished -= 1
         self._tell()
         return old
+
+    def mend_interrupted_write(self) -> None:
+        """For a signal handler that gives up the lock of the code that it has interrupted."""
+        with self.lock:
+            if self._unfinished:
+                self._mend()
 
     def _check_room(self, contents: Contents, key: bytes, old: bytes, new: bytes) -> None:
         size, old_size = _size_of(key, new), _size_of(key, old) if old else 0
@@ -290,7 +299,7 @@ class Replica:
         """
         rows: list[Change] = []
         up_to = since
-        with self._lock:
+        with self.lock:
             for looked, (number, id, key, source) in enumerate(self._rows(since, maps)):
                 if looked == ROWS_MAX:
                     return Changes(rows, up_to, False)
@@ -321,7 +330,7 @@ class Replica:
         whether it is everything.
         """
         rows: list[tuple[bytes, bytes, int, bytes]] = []
-        with self._lock:
+        with self.lock:
             for number, id, key, _ in self.log.after(since):
                 if size_bytes_max < 0:
                     return rows, rows[-1][2], False
@@ -353,7 +362,7 @@ class Replica:
         """
         taken = 0
         for id, key, state in rows:
-            with self._lock, suppress(RemoteProtocolError):
+            with self.lock, suppress(RemoteProtocolError):
                 contents = self._contents(id)
                 old, _ = contents.entries.get(key, (b"", 0))
                 new = contents.strategy.merge(old, state)
@@ -372,7 +381,7 @@ class Replica:
 
     def sweep(self, up_to: int, before_ms: int) -> None:
         """Delete the keys whose number is at most `up_to` and that were written before a time."""
-        with self._lock:
+        with self.lock:
             old = list(takewhile(lambda row: row.number <= up_to, self.log.after(0)))
             for _, id, key, _ in old:
                 contents = self.maps[id]
@@ -390,7 +399,7 @@ class Replica:
     def expire(self) -> None:
         """Remove values whose time to live is over. Every replica that has them does the same, so they are not sent."""
         now_ms = self.clock.monotonic(self.clock.now_ms())
-        with self._lock:
+        with self.lock:
             for _ in range(ROWS_MAX):
                 if not self._timers or self._timers[0][0] > now_ms:
                     return
@@ -424,7 +433,7 @@ class Replica:
         """Forget some deletions that were made before the change after this number. Returns their maps and keys."""
         gone: list[tuple[bytes, bytes]] = []
         removed = self._removed
-        with self._lock:
+        with self.lock:
             for _ in range(min(len(removed), ROWS_MAX)):
                 (id, key), before = next(iter(removed.items()))
                 if before > up_to:
@@ -447,7 +456,7 @@ class Replica:
         """
         gone: list[tuple[bytes, bytes]] = []
         expired, now_ms = self._expired, self.clock.now_ms()
-        with self._lock:
+        with self.lock:
             for _ in range(min(len(expired), ROWS_MAX)):
                 if self.deleted_bytes <= self._size_bytes_max // EXPIRED_SHARE:
                     break
@@ -564,18 +573,19 @@ class Replica:
 
     def watch(self, contents: Contents, watcher: Watcher) -> None:
         """Note the keys that change from now on, until `unwatch`."""
-        with self._lock:
+        with self.lock:
             contents.watchers += (watcher,)
 
     def unwatch(self, contents: Contents, watcher: Watcher) -> None:
         """End it, and wake who waits."""
-        with self._lock:
+        with self.lock:
             contents.watchers = tuple(other for other in contents.watchers if other is not watcher)
-            watcher.wake()
+            wake, watcher.wake = watcher.wake, _nobody
+            wake()
 
     def take(self, watcher: Watcher, wake: Callable[[], object]) -> None:
         """Move the keys that have changed to `watcher.taken`. If there are none, `wake` is called at the next change."""
-        with self._lock:
+        with self.lock:
             if watcher.before and not watcher.taken:
                 taken = deque(watcher.before.items())
                 # Without a call between them, where Ctrl-C could come.

@@ -110,8 +110,8 @@ class Cluster(ClusterBase):
         A signal handler may call it at every moment, also while the cluster starts.
 
         Args:
-            timeout: Seconds for all of it. Then the handle stops in any case. By default 25 for the services, and 5 for
-                the session. None: no limit.
+            timeout: Seconds for the services and the session. Then the handle stops in any case. By default 25 for the
+                services, and 5 for the session. None: no limit. If the member or the node thread hangs, up to 13 seconds come on top.
 
         Raises:
             ConfigError: The timeout is no number of seconds. Nothing was closed.

@@ -16,6 +16,7 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
 
@@ -25,7 +26,15 @@ from coordlib.api.core.routing import Router, sender
 from coordlib.api.locks.grants import Grant, GrantCallbacks
 from coordlib.backoff import backoff
 from coordlib.config import ClientSettings, Timing, milliseconds
-from coordlib.errors import ClusterClosed, CoordError, ForkedError, NoQuorum, StorageFailed, UsageError
+from coordlib.errors import (
+    ClusterClosed,
+    CoordError,
+    FatalError,
+    ForkedError,
+    NoQuorum,
+    StorageFailed,
+    UsageError,
+)
 from coordlib.node.client.driver import ClientDriver
 from coordlib.node.common.driver import monotonic_ms
 from coordlib.ops.request import (
@@ -83,6 +92,7 @@ class _Runtime:
     What one process has of a handle, from its first use until `close()`.
 
     Attributes:
+        last_driver: The one that was made last, also after its start has failed.
         due: Registrations that have not succeeded here yet.
         held_back: Services of an import, or of an earlier runtime. They become due with `is_serving`.
         is_serving: The application has called `start()`, and not merely imported a module that calls it.
@@ -93,6 +103,7 @@ class _Runtime:
         self.process = fork.process()
         self.is_forked = is_forked
         self.driver: NodeDriver | None = None
+        self.last_driver: NodeDriver | None = None
         self.lock = threading.RLock()  # a part may need another part
         self.parts: dict[object, Any] = {}
         self.kept_locks: OrderedDict[Any, Any] = OrderedDict()
@@ -105,6 +116,12 @@ class _Runtime:
         self.registering = threading.RLock()
         self.paused: dict[Background, None] = {}
         self.is_closed = self.has_stopped = False
+
+
+def _pass_on_writes(failed: NodeDriver, new: NodeDriver) -> None:
+    """Writes to eventual maps need no start, so they outlast a failed one. But they do not outlast a restore."""
+    if failed.replica.written and not isinstance(failed.fatal or failed.start_error, FatalError):
+        new.replica = failed.replica
 
 
 class ClusterNode:
@@ -456,6 +473,8 @@ class ClusterNode:
                 if driver is not None:
                     driver.stop(0)  # its member may still be stopping
                 driver = self._make_driver(runtime.is_forked)
+                if (last := runtime.last_driver) is not None:
+                    _pass_on_writes(last, driver)
                 driver.add_listener(runtime.callbacks.session_changed)
                 paused = self.background.copy()
                 if runtime.driver is not before:  # a signal handler has used the handle meanwhile
@@ -463,7 +482,7 @@ class ClusterNode:
                     return self.launch()
                 # No call between that check and these lines: signal handlers run at calls.
                 self.clock, runtime.paused = driver.clock, paused
-                runtime.driver = driver  # from here on, close() stops it
+                runtime.driver = runtime.last_driver = driver  # from here on, close() stops it
                 if runtime.is_closed:  # meanwhile, by another thread or a signal handler
                     driver.stop(0)
                     raise ClusterClosed("this handle was closed while it started")
@@ -537,11 +556,13 @@ class ClusterNode:
             def seconds_left() -> float:
                 return max(0, deadline_ms - self.clock()) / 1000
 
-            try:
+            with ExitStack() as stack:
+                for shard in (self, *self._other_shards.values()):
+                    if isinstance(shard._driver, ClientDriver):
+                        stack.enter_context(shard._driver.replica_unlocked())
+                stack.callback(lambda: self.stop(driver, seconds_left()))
                 for part in cast(list[Part], [*self._lasting_parts.values(), *runtime.parts.values()]):
                     part.close(partial(run, router), min(PART_TIMEOUT_SECONDS, seconds_left()))
-            finally:
-                self.stop(driver, seconds_left())
             runtime.has_stopped = True
         for shard in list(self._other_shards.values()):
             shard.close(0)
@@ -569,7 +590,12 @@ def _at_exit(close: Callable[[], None]) -> Callable[[], object]:
         return partial(atexit.unregister, close)
     from multiprocessing.util import Finalize  # a child of it does not call the functions of `atexit`
 
-    return Finalize(None, close, exitpriority=-1).cancel
+    def close_after_threads() -> None:
+        # Older Pythons wait for the application's threads only after the finalizers, with this same call.
+        threading._shutdown()  # type: ignore[attr-defined]
+        close()
+
+    return Finalize(None, close_after_threads, exitpriority=-1).cancel
 
 
 @cache

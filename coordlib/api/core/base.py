@@ -210,10 +210,10 @@ class NodeDriver(RequestDriver, Protocol):
 
     start_error: CoordError | None
     """Why it could not start."""
-
-    @property
-    def replica(self) -> Replica:
-        """Of the eventual maps."""
+    fatal: CoordError | None
+    """What has stopped it since."""
+    replica: Replica
+    """Of the eventual maps. It can be replaced until `begin`."""
 
     @property
     def view(self) -> SessionView: ...

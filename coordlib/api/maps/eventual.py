@@ -51,6 +51,14 @@ FIRST_READ_MS: Final = 1000
 """The first use of a map goes on without its contents if no key has arrived for so long."""
 
 
+def _replica_of(node: Node) -> Replica:
+    """Raises if the node is closed or has stopped: its replica then neither hears nor sends a change."""
+    driver = node.driver
+    if driver.fatal is not None:
+        raise driver.fatal.with_traceback(None)
+    return driver.replica
+
+
 class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
     """What `EventualMap` and `AsyncEventualMap` share: everything that does not wait."""
 
@@ -78,14 +86,14 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
         Raises:
             UsageError: In a transaction; or the map is known with another strategy.
-            ForkedError, ClusterClosed: The node cannot be used any more.
+            ForkedError, ClusterClosed, FatalError: The node cannot be used any more.
         """
         if enclosing(self._node) is not None:
             raise UsageError(
                 f"the eventual map {self.name!r} cannot be used in a transaction, which could not undo or repeat that: use it "
                 "before or after, or a map without consistency='eventual'"
             )
-        replica, opened = self._node.driver.replica, self._opened
+        replica, opened = _replica_of(self._node), self._opened
         if opened is None or opened[0] is not replica:  # the first use in this runtime
             contents = replica.open(self.name, self._resolve)
             if not contents.was_awaited:
@@ -381,7 +389,7 @@ class _Following(_WatchBase[K, V]):
                 wake()
 
         while not watcher.taken and not self._is_closed:
-            if node.driver.replica is not replica:  # also raises if the cluster was closed
+            if _replica_of(node) is not replica:
                 raise ForkedError(
                     "this watch began before a fork or a restart, and hears of nothing: begin a new one"
                 )

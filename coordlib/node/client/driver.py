@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import os
+import threading
 from collections import deque
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from coordlib import cbor, system
 from coordlib.config import ClientSettings
@@ -70,7 +72,6 @@ class ClientDriver(Driver[ClientKernel]):
         self._process = system.identify_process(os.getpid())
         self._submitted: deque[Request] = deque()
         self._listeners: list[SessionListener] = []
-        self.replica.wake = self._wake
 
     # -- life ----------------------------------------------------------------------------------------------
 
@@ -121,6 +122,21 @@ class ClientDriver(Driver[ClientKernel]):
         super().stop(timeout_seconds)
         if self.supervisor is not None:
             self.supervisor.wait_for_end()
+
+    @contextlib.contextmanager
+    def replica_unlocked(self) -> Iterator[None]:
+        """A signal handler may have interrupted code that holds the lock of the replica. The node thread needs it to stop."""
+        lock, depth = cast("threading.RLock", self.replica.lock), 0
+        self.replica.mend_interrupted_write()
+        with contextlib.suppress(RuntimeError):  # this thread does not hold it any more
+            while True:
+                lock.release()
+                depth += 1
+        try:
+            yield
+        finally:
+            for _ in range(depth):
+                lock.acquire()
 
     def after_fork_in_child(self) -> None:
         """The session is the parent's, too."""
@@ -301,6 +317,9 @@ class ClientDriver(Driver[ClientKernel]):
 
     def _open(self) -> None:
         settings, supervisor, now = self._settings, self.supervisor, monotonic_ms()
+        self.replica.wake = self._wake
+        if self.replica.maps:  # it may come from a driver that could not start
+            self.replica.has_news = True
         kernel = ClientKernel(
             name=self.name,
             timing=settings.timing,

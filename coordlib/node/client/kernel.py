@@ -370,6 +370,9 @@ class ClientKernel:
             self._is_leaderless or not self._up
         ) and now >= self._closing_since + LEADERLESS_CLOSE_MS
         if (is_answered and self.gossip.is_delivered) or is_leaderless or now >= self._close_deadline:
+            if not self.gossip.is_delivered:
+                text = "this handle closes before a member has its latest writes to eventual maps: they may be lost"
+                self.out.say(logging.ERROR, "eventual.not-delivered", text)
             self.session.closed()
             return True
         return False

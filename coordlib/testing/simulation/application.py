@@ -105,6 +105,7 @@ class SimulatedDriver:
     def __init__(self, scheduler: Scheduler, process: ClientProcess) -> None:
         self.name = process.host
         self.start_error: CoordError | None = None
+        self.fatal: CoordError | None = None
         self.replica = process.replica
         self._scheduler = scheduler
         self._process = process

@@ -27,9 +27,10 @@ from coordlib.api.core.write_buffer import WriteBuffer
 from coordlib.ops.parallel import Stages, do_all
 from coordlib.ops.pool import WorkerPool
 from coordlib.txn.resources.sqlite import SQLite
-from tests.clusters import SECRET, free_ports, members_on
+from tests.clusters import SECRET, client_of, free_ports, members_on
 from tests.contract.locks.test_locks import lose_session
-from tests.interruption import Signal
+from tests.interruption import Signal, interrupted
+from tests.programs import until
 from tests.signals import WORKLOADS, Workloads
 from tests.unit.ids.test_threads import InterruptAt
 
@@ -137,6 +138,24 @@ def test_a_signal_handler_may_use_a_cluster_that_starts() -> None:
                 break
             assert dict(numbers) == {"handler": 2, "main": 1}
     assert nth > 30
+
+
+def test_a_close_in_a_signal_handler_delivers_the_earlier_eventual_writes() -> None:
+    """It interrupts a write at each line. At some of them, the write has the lock that the node thread needs."""
+    with coordlib.local() as member:
+        seen = member.map("views", consistency="eventual", resolve="counter")
+        for line in count(1):
+            with client_of(member) as client:
+                views, driver = (
+                    client.map("views", consistency="eventual", resolve="counter"),
+                    client._node.driver,
+                )
+                views.add(line, 10)
+                with suppress(coordlib.ClusterClosed):
+                    if not interrupted(partial(views.add, line), line, client.close):
+                        break
+                assert not driver.is_running
+        until(lambda: len(seen) == line and min(seen.values()) >= 10)
 
 
 def test_what_a_signal_handler_writes_during_a_commit_is_kept(

@@ -130,6 +130,27 @@ def test_a_child_of_multiprocessing_forgets_closed_handles() -> None:
     assert child.exitcode == 0
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
+def test_a_child_of_multiprocessing_keeps_its_locks_until_its_threads_have_ended() -> None:
+    context = get_context("fork")
+    was_held = context.Event()
+
+    def work() -> None:
+        grant = coordlib.local().lock("a").acquire()
+
+        def outlive_the_target() -> None:
+            threading.main_thread().join()
+            if grant is not None and not grant.lost:
+                was_held.set()
+
+        threading.Thread(target=outlive_the_target).start()
+
+    child = context.Process(target=work)
+    child.start()
+    child.join(20)
+    assert (child.exitcode, was_held.is_set()) == (0, True)
+
+
 def test_a_closed_handle_stays_closed_until_it_is_started() -> None:
     """Then all its objects work again, with the old data. Its old grants stay lost."""
     with coordlib.local() as cluster:

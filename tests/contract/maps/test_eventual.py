@@ -5,15 +5,19 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import coordlib
 from coordlib import ABSENT
-from coordlib.errors import CommitTimeout, ForkedError, KeyMissing, UsageError
+from coordlib.errors import CommitTimeout, FatalError, ForkedError, KeyMissing, StartError, UsageError
+from coordlib.node.client.driver import ClientDriver
 from coordlib.testing import Simulation
+from tests.clusters import client_of, single_member
 from tests.contract.locks.test_locks import run_simulated
 from tests.forking import in_child
 from tests.programs import until
@@ -233,6 +237,39 @@ def test_a_watch_tells_of_changes(cluster: coordlib.Cluster) -> None:
 def client(trio: Any) -> Iterator[coordlib.Cluster]:
     with trio.connect() as client:
         yield client
+
+
+def test_a_copy_is_not_used_after_its_node_has_stopped() -> None:
+    def fail(*_: object) -> None:
+        raise FatalError("the cluster was restored")
+
+    with coordlib.local() as cluster:
+        online, driver = eventual(cluster), cluster._node.driver
+        assert isinstance(driver, ClientDriver)
+        with online.watch() as changes:
+            driver._ask_later(fail)
+            for use in (lambda: next(iter(changes)), lambda: online.get("ada"), lambda: online.put("ada", 1)):
+                with pytest.raises(FatalError, match="restored"):
+                    use()
+
+
+def test_writes_outlast_a_failed_start(tmp_path: Path) -> None:
+    member = coordlib.Cluster(**single_member(tmp_path))
+    with closing(client_of(member, start_timeout=0.1, request_timeout=0.1)) as client:
+        eventual(client)["ada"] = 1
+        with pytest.raises(StartError):
+            client.start()
+        with member:
+            eventual(client).flush(timeout=30)
+            until(lambda: eventual(member).get("ada") == 1)
+
+
+def test_a_close_logs_that_it_could_not_deliver_writes(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with closing(client_of(coordlib.Cluster(**single_member(tmp_path)), request_timeout=0.1)) as client:
+        eventual(client)["ada"] = 1
+    until(lambda: "they may be lost" in caplog.text)
 
 
 def test_a_map_alone_starts_no_node() -> None:
