@@ -111,7 +111,8 @@ class Cluster(ClusterBase):
 
         Args:
             timeout: Seconds for the services and the session. Then the handle stops in any case. By default 25 for the
-                services, and 5 for the session. None: no limit. If the member or the node thread hangs, up to 13 seconds come on top.
+                services, and 5 for the session. None: no limit.
+                If the member or the node thread hangs, up to 13 seconds come on top.
 
         Raises:
             ConfigError: The timeout is no number of seconds. Nothing was closed.
