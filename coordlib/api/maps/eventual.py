@@ -439,11 +439,13 @@ class EventualMap(_EventualMapBase[K, V]):
         """
         Wait until everything that this cluster handle has written to eventual maps is on a member's disk, or in etcd.
 
+        That does not include writes from before a `close()`, which drops those that it cannot deliver. So flush first.
+
         Args:
             timeout: Seconds. None: without a limit. -1: the request timeout.
 
         Raises:
-            CommitTimeout: It is not safe yet. Nothing is lost while this process lives.
+            CommitTimeout: It is not safe yet. Nothing is lost until this handle is closed.
         """
         self._node.run(self._flush_gen(timeout))
 
@@ -459,6 +461,9 @@ class EventualMap(_EventualMapBase[K, V]):
 
         If a key changes several times before the consumer looks, it gets one change, from the first to the last value. The
         time is that of the write, by its writer's clock. The revision is 0.
+
+        After a fork, or a `close()` and a new start, a callback gets every key once more.
+        It does not hear of keys that `close()` has dropped.
         """
         return _EventualWatch(self, key, prefix)._begin(on_change)
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from contextvars import Context
 from datetime import UTC, datetime
 from functools import lru_cache, partial
-from inspect import isawaitable, iscoroutinefunction
+from inspect import isawaitable, iscoroutine, iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Self, TypeVar, cast
 
 from coordlib.api.core.base import (
@@ -148,12 +148,23 @@ def wait_for_gen(
                     return cast(V, ABSENT)
             elif data is not None:
                 value = decode(data)
-                if predicate is None or predicate(value):
+                if predicate is None or _is_true(predicate(value)):
                     return value
         if node.clock() >= until_ms:
             raise WaitTimeout(
                 f"key {decode_key(key)!r} did not become what was waited for within {timeout:g} s"
             )
+
+
+def _is_true(result: object) -> bool:
+    """Of the result of a predicate. An awaitable would always be true."""
+    if isawaitable(result):
+        if iscoroutine(result):
+            result.close()
+        raise FlavourError(
+            "the predicate of wait_for() is not awaited: pass a plain function, without `async`"
+        )
+    return bool(result)
 
 
 class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):

@@ -371,7 +371,9 @@ class ClientKernel:
         ) and now >= self._closing_since + LEADERLESS_CLOSE_MS
         if (is_answered and self.gossip.is_delivered) or is_leaderless or now >= self._close_deadline:
             if not self.gossip.is_delivered:
-                text = "this handle closes before a member has its latest writes to eventual maps: they may be lost"
+                text = (
+                    "this node stops before a member has its latest writes to eventual maps: they may be lost"
+                )
                 self.out.say(logging.ERROR, "eventual.not-delivered", text)
             self.session.closed()
             return True

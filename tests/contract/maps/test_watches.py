@@ -295,6 +295,16 @@ def test_a_watch_leaves_a_member_that_has_a_leader_but_applies_nothing() -> None
         sim.run_until(lambda: application.is_done, seconds=10)
 
 
+def test_wait_for_refuses_a_predicate_that_must_be_awaited(cluster: coordlib.Cluster) -> None:
+    async def is_paid(value: str) -> bool:
+        return value == "paid"
+
+    orders = cluster.map("orders")
+    orders["a"] = "unpaid"
+    with pytest.raises(coordlib.FlavourError, match="plain function"):
+        orders.wait_for("a", is_paid, timeout=5)
+
+
 def test_wait_for_a_key_or_for_a_value(cluster: coordlib.Cluster) -> None:
     m = cluster.map("m")
 
