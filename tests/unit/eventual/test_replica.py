@@ -13,7 +13,7 @@ from coordlib import cbor
 from coordlib.errors import QuotaExceeded, UsageError
 from coordlib.eventual.clock import HybridClock, milliseconds_of
 from coordlib.eventual.log import SEGMENT_ROWS, Change, ChangeLog, Place
-from coordlib.eventual.replica import Replica
+from coordlib.eventual.replica import Replica, Watcher
 from coordlib.eventual.strategies import STRATEGIES, Causal, Counter, LastWriterWins, Stamp
 from tests.interruption import Signal, interrupted
 from tests.replicas import WALL_MS, new_replica
@@ -279,6 +279,18 @@ def test_deletions_are_forgotten_when_they_may_be() -> None:
     delete(replica, b"b")
     forget(replica, 99)
     assert replica.live_bytes == replica.deleted_bytes == 0 < size_bytes
+
+
+def test_a_watcher_that_is_removed_twice_is_woken_once() -> None:
+    """Its waiter may be gone, after Ctrl-C. A second wake-up would release a lock that is free."""
+    replica = new_replica(1)
+    contents, watcher = replica.open("m", "last-writer-wins"), Watcher()
+    wakes: list[None] = []
+    replica.watch(contents, watcher)
+    replica.take(watcher, lambda: wakes.append(None))
+    replica.unwatch(contents, watcher)
+    replica.unwatch(contents, watcher)
+    assert len(wakes) == 1
 
 
 @pytest.mark.parametrize("raises", [True, False])
