@@ -164,7 +164,7 @@ class Replica:
         self.written = 0
         self.horizon_ms = 0
         self._writes = 0  # begun, to see those of signal handlers
-        self._unfinished = 0  # those that have not returned
+        self._unfinished = 0  # writes that have begun and not returned, also those that have raised
         self.live_bytes = self.deleted_bytes = 0
         self.elsewhere = Usage()
         self.has_news = False

@@ -6,7 +6,7 @@ transport a message passes through these modules:
 * `schema.py` encodes a batch of messages as CBOR, and decodes untrusted input strictly.
 * `channel.py` authenticates the two ends of a connection and seals every batch. `keys.py` derives the keys
   from the cluster's secret, `cose.py` has the encryption formats.
-* `faults.py` has the errors for bad input, `quarantine.py` shuts out peers that repeat them.
+* `faults.py` has the errors for bad input, and `quarantine.py` ignores a peer that keeps failing authentication.
 
 docs/internals/formats.md describes the bytes.
 """

@@ -298,9 +298,8 @@ class _LockBase:
             LockTimeout, LockCancelled: Not granted. The others are those of `Lock.acquire`.
         """
         attempt = attempt or _Attempt()
-        may_be_granted = (
-            False  # an earlier try: until its withdrawal arrives, or the cluster ends its session
-        )
+        # An earlier try may hold the lock, until its withdrawal arrives or the cluster ends its session.
+        may_be_granted = False
         try:
             self._attempts[attempt] = None
             while True:

@@ -439,7 +439,7 @@ class EventualMap(_EventualMapBase[K, V]):
         """
         Wait until everything that this cluster handle has written to eventual maps is on a member's disk, or in etcd.
 
-        That does not include writes from before a `close()`, which drops those that it cannot deliver. So flush first.
+        Call it before `close()`. A close drops the writes that it cannot deliver, and a later flush does not report them.
 
         Args:
             timeout: Seconds. None: without a limit. -1: the request timeout.
