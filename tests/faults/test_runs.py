@@ -103,8 +103,8 @@ def test_a_power_cut_finds_an_fsync_that_does_nothing(runs: dict[str, _Done]) ->
     assert "was acknowledged to" in text
 
 
-def test_a_child_that_keeps_the_lease_of_its_parent_mints_duplicates(tmp_path: Path) -> None:
-    arguments = ("--workload", "ids", "--faults", "fork-client", "--sabotage", "fork-keeps-lease")
+def test_ids_that_a_child_shares_with_its_parent_are_found(tmp_path: Path) -> None:
+    arguments = ("--workload", "ids", "--faults", "fork-client", "--sabotage", "fork-keeps-chunk")
     command = [*COMMAND, *arguments, "--dir", str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS, check=False)
     assert done.returncode == 1

@@ -39,7 +39,7 @@ NO_FSYNC: Final = "no-fsync"
 OWN_SABOTAGES: Final = (NO_EFFECT, NO_FSYNC)
 """Defects for tests of the run itself: network faults or fsync that do nothing."""
 
-SABOTAGES: Final = ("lost-write", "stale-read", "two-holders", "fork-keeps-lease", *OWN_SABOTAGES)
+SABOTAGES: Final = ("lost-write", "stale-read", "two-holders", "fork-keeps-chunk", *OWN_SABOTAGES)
 """All defects that the checks must find. The first ones are those of applications."""
 
 

@@ -72,9 +72,16 @@ class Work(base.Work):
     def fork(self) -> int:
         """Fork a client while it mints. Return the exit code of the child."""
         self._forks += 1
+        path = self._path(f"child-{self._forks}.ids")
+        if "fork-keeps-chunk" in self._sabotage:
+            # Both use the ids that the parent had reserved. With only the lease in common, the scheduler would decide
+            # whether they ever mint in the same millisecond.
+            reserved = array("q", self._ids.mint_many(100))
+            _append(self._path(f"parent-{self._forks}.ids"), reserved)
+            _append(path, reserved)
         if not (child := os.fork()):
             try:
-                self._run_child(self._path(f"child-{self._forks}.ids"))
+                self._run_child(path)
                 os._exit(0)
             except BaseException:
                 traceback.print_exc()
@@ -83,12 +90,6 @@ class Work(base.Work):
 
     def _run_child(self, path: str) -> None:
         """Mint with the inherited generator, which must get a worker number of its own."""
-        if "fork-keeps-lease" in self._sabotage:
-            self._ids._minter._stop_error = None
-            for _ in range(CHILD_BLOCKS):
-                _append(path, array("q", self._ids._minter.mint_many(100)))
-                sleep(0.001)
-            return
         left, deadline = CHILD_BLOCKS, monotonic() + CHILD_SECONDS_MAX
         while left:
             try:
