@@ -140,7 +140,7 @@ class LeaderInfo(NamedTuple):
 
 
 class ClientInfo(NamedTuple):
-    """A client's answer to a LeaderInfo. It is sent again for each new session."""
+    """A client's answer to a LeaderInfo. Also sent first if the client knows its cluster, and for each new session."""
 
     cluster_uuid: bytes
     session: int  # 0: it has none

@@ -165,6 +165,8 @@ class ClientKernel:
     def peer_up(self, name: str, incarnation: int, now: int) -> None:
         self._up[name] = None
         self.mismatches.pop(name, None)
+        if self.cluster_uuid:
+            self._introduce(name)  # before all else: a member of another cluster must not act on it
         if name == self._leader or not self.session.leader:
             self._route(name, now)
         self.calls.link_up(name)
@@ -196,6 +198,8 @@ class ClientKernel:
             is_usual = group == self.out.group and self.shard_count
             if not is_usual and not self._check_group(name, group, message, now):
                 continue
+            if name in self.mismatches and not isinstance(message, LeaderInfo | StatusReply | LogLine):
+                continue  # it was asked before its LeaderInfo, which comes first
             if isinstance(message, Replies):
                 if name == self.session.leader:
                     self._silent_at = _NEVER

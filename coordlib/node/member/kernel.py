@@ -162,6 +162,7 @@ class MemberKernel:
         self._on_applied = on_applied
         self._core_type = core_type
         self._clients: dict[bytes, str] = {}  # route -> name
+        self._cluster_of: dict[bytes, bytes] = {}  # by route, as the client has said
         self._log_readers: dict[bytes, None] = {}  # routes of the clients on this host, the oldest first
         self._now = self._next_status = now
         self._wall_offset_ms: int | None = None  # wall clock minus monotonic clock, from the first tick on
@@ -443,6 +444,7 @@ class MemberKernel:
     def client_gone(self, route: bytes, unsent: Sequence[tuple[int, Any]] = ()) -> None:
         """A client is gone, or does not read its messages. Those in `unsent` were not sent."""
         self._clients.pop(route, None)
+        self._cluster_of.pop(route, None)
         self._log_readers.pop(route, None)
         for _, message in unsent:
             if type(message) is ServiceCall:
@@ -456,6 +458,12 @@ class MemberKernel:
         for group, message in messages:
             if group != self.out.group and not isinstance(message, StatusQuery):
                 continue  # the client sees this group in `LeaderInfo`: it adopts the group, or reports the mismatch
+            if (
+                (theirs := self._cluster_of.get(route))
+                and theirs != self.cluster_uuid
+                and self._ignores(message)
+            ):
+                continue
             if isinstance(message, Requests):
                 self._serve_client(route, message.requests, now)
             elif isinstance(message, LocalQuery):
@@ -473,7 +481,16 @@ class MemberKernel:
             else:
                 self.counters["untrusted_messages"] += 1
 
+    def _ignores(self, message: Any) -> bool:
+        """For a client of another cluster with this name. Its session numbers and revisions mean something else here."""
+        if (
+            not self.cluster_uuid
+        ):  # this member may yet join that cluster. Until then it refuses all but gossip
+            return isinstance(message, GossipQuery | GossipReply)
+        return not isinstance(message, ClientInfo | StatusQuery)
+
     def _introduced(self, route: bytes, info: ClientInfo) -> None:
+        self._cluster_of[route] = info.cluster_uuid
         if info.wants_log:
             self._log_readers[route] = None
         # In another cluster, the number means another session.

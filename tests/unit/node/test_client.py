@@ -8,16 +8,18 @@ from collections.abc import Iterator
 import pytest
 
 import coordlib
+from coordlib import cbor
 from coordlib.api.locks.lock import _LockBase
 from coordlib.api.maps.map import _MapBase
 from coordlib.errors import NoQuorum
 from coordlib.node.client.kernel import DETOUR_MS, ClientKernel
 from coordlib.node.client.session import RESEND_MS
+from coordlib.ops.request import Request
 from coordlib.testing import Simulation
 from coordlib.testing.simulation.processes import ImpatientNode
 from coordlib.testing.simulation.world import World
 from coordlib.transport.base import RouteEnded
-from coordlib.wire.messages import ClientInfo, LeaderInfo, LogLine
+from coordlib.wire.messages import ClientInfo, LeaderInfo, LocalReply, LogLine, RequestKind
 from tests.unit.node.support import all_work, leader_of, make_kernel, run, running, separate
 
 SESSION_TTL = 2.0
@@ -106,6 +108,37 @@ def test_a_client_that_finds_only_another_cluster_does_not_use_it() -> None:
         kernel.peer_messages("n1", [(0, LeaderInfo(1, "n1", (), b"x" * 16))], client.clock())
         assert kernel.connected == []
         assert "belongs to another cluster" in str(kernel.out.events)
+
+
+def test_a_client_takes_no_answer_from_another_cluster() -> None:
+    """It has asked as soon as it was connected. The answer would put foreign changes into its watches."""
+    with Simulation(1, members=1) as sim:
+        client = sim.world.start_client("c1", list(sim.world.members.values()))
+        kernel = client.kernel
+        assert isinstance(kernel, ClientKernel)
+        sim.run_until(lambda: kernel.has_usable_leader, seconds=15)
+        query = Request(RequestKind.LOCAL_QUERY, b"question")
+        kernel.submit(query, client.clock())
+        answer = LocalReply(kernel.local.outgoing[-1].number, cbor.encode((0,)))
+        kernel.peer_messages("n1", [(0, LeaderInfo(1, "n1", (), b"x" * 16))], client.clock())
+        kernel.peer_messages("n1", [(0, answer)], client.clock())
+        assert query.reply is None
+
+
+def test_a_member_does_nothing_for_a_client_of_another_cluster() -> None:
+    """A command would run in the session of a stranger, and eventual maps of both clusters would merge."""
+    with Simulation(1, members=1) as sim:
+        world = sim.world
+        client = world.start_client("c1", list(world.members.values()))
+        kernel = client.kernel
+        assert isinstance(kernel, ClientKernel)
+        sim.run_until(lambda: kernel.has_usable_leader, seconds=15)
+        run(client, _MapBase(client, "m")._put_gen("k", 1, None))
+        kernel.cluster_uuid = b"x" * 16
+        kernel.peer_down("n1")
+        kernel.peer_up("n1", 0, client.clock())
+        with pytest.raises(coordlib.CommitTimeout):
+            run(client, _MapBase(ImpatientNode(client.clock, 500), "m")._put_gen("k", 2, None))
 
 
 @pytest.fixture
