@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-import socket
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import closing
@@ -26,35 +25,21 @@ from coordlib.machine.commands import decode_reply
 from coordlib.machine.transactions import Transactions
 from coordlib.node.common.driver import monotonic_ms
 from coordlib.ops.request import OpGen, Request
+from coordlib.testing.ports import free_endpoints, free_port
 from coordlib.wire.keys import generate_secret
 from coordlib.wire.messages import RequestKind
 from tests.programs import until
 
 SECRET = generate_secret(bytes)
 OTHER_SECRET = generate_secret(lambda size: b"x" * size)
-PORT_ATTEMPTS = 5
+STEADY = (3.0, 4.5)
+"""An election timeout that keeps the leader on a busy machine."""
 LOCAL_OWNER = f"local.{os.getpid()}"
-
-
-def free_ports(count: int) -> list[int]:
-    """Ports that were free a moment ago. Another process may take one, so callers try again."""
-    sockets = [socket.socket() for _ in range(count)]
-    try:
-        for s in sockets:
-            s.bind(("127.0.0.1", 0))
-        return [s.getsockname()[1] for s in sockets]
-    finally:
-        for s in sockets:
-            s.close()
-
-
-def members_on(ports: list[int]) -> dict[str, str]:
-    return {f"n{i}": f"tcp://127.0.0.1:{port}" for i, port in enumerate(ports, 1)}
 
 
 def single_member(directory: Path | None, **changes: Any) -> dict[str, Any]:
     """The arguments of `Cluster` for a cluster with one member, on a free port."""
-    members = members_on(free_ports(1))
+    members = free_endpoints(["n1"])
     return {
         "name": "shop",
         "node": "n1",
@@ -70,7 +55,7 @@ def environment_of(directory: Path) -> dict[str, str]:
     return {
         "COORDLIB_CLUSTER": "shop",
         "COORDLIB_NODE": "n1",
-        "COORDLIB_MEMBERS": f"n1=tcp://127.0.0.1:{free_ports(1)[0]}",
+        "COORDLIB_MEMBERS": f"n1=tcp://127.0.0.1:{free_port()}",
         "COORDLIB_SECRET": SECRET,
         "COORDLIB_DATA_DIR": str(directory),
     }
@@ -109,12 +94,32 @@ def member_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> Any:
     return getattr(driver.supervisor, "member", None) or driver.supervisor._server.driver
 
 
+def elect(nodes: Mapping[str, coordlib.Cluster], leader: str) -> None:
+    """Launch the members of a new cluster. If they run on threads, `leader` campaigns without an election timeout."""
+
+    def hurry(member: Any, is_candidate: bool) -> None:
+        log = getattr(member._kernel, "raft_log", None)  # as soon as the cluster has formed
+        if log is not None and log.raft.term == 0:
+            log.raft._election.silent_until = 0  # it has promised nothing, so it may vote at once
+            if is_candidate:
+                log.raft.campaign()
+
+    drivers: dict[str, Any] = {name: node._node.launch() for name, node in nodes.items()}
+    while not all(driver.view.session_id for driver in drivers.values()):
+        for name, driver in drivers.items():
+            if driver.start_error:  # at the latest after `start_timeout`
+                raise driver.start_error
+            if (server := driver.supervisor._server) and server.driver.has_opened:
+                server.driver.ask(partial(hurry, server.driver, name == leader), 30)
+        time.sleep(0.02)
+
+
 class Trio:
     """Three members in this process, on real sockets and files."""
 
     def __init__(self, directory: Path, **settings: Any) -> None:
         self.directory = directory
-        self.settings = {"isolation": "thread", "session_ttl": 3.0, "start_timeout": 15.0, **settings}
+        self.settings = {"isolation": "thread", "election_timeout": STEADY, **settings}
         self.members: dict[str, str] = {}
         self.nodes: dict[str, coordlib.Cluster] = {}
 
@@ -137,33 +142,9 @@ class Trio:
             kinds: The class of a member's handle, if that is not `Cluster`.
             leader: It campaigns at once. By default any member.
         """
-        for attempts_left in reversed(range(PORT_ATTEMPTS)):
-            self.members = dict(zip(names, members_on(free_ports(3)).values(), strict=True))
-            self.nodes = {name: self.make(name, kinds.get(name, coordlib.Cluster)) for name in names}
-            try:
-                self._elect(leader or random.choice(names))
-                return
-            except StartError as error:
-                self.close(timeout=0)
-                if not attempts_left or "taken" not in str(error):
-                    raise
-
-    def _elect(self, leader: str) -> None:
-        def hurry(member: Any, is_candidate: bool) -> None:
-            log = getattr(member._kernel, "raft_log", None)  # as soon as the cluster has formed
-            if log is not None and log.raft.term == 0:
-                log.raft._election.silent_until = 0  # it has promised nothing, so it may vote at once
-                if is_candidate:
-                    log.raft.campaign()
-
-        drivers: dict[str, Any] = {name: node._node.launch() for name, node in self.nodes.items()}
-        while not all(driver.view.session_id for driver in drivers.values()):
-            for name, driver in drivers.items():
-                if driver.start_error:  # at the latest after `start_timeout`
-                    raise driver.start_error
-                if (server := driver.supervisor._server) and server.driver.has_opened:
-                    server.driver.ask(partial(hurry, server.driver, name == leader), 30)
-            time.sleep(0.02)
+        self.members = free_endpoints(names)
+        self.nodes = {name: self.make(name, kinds.get(name, coordlib.Cluster)) for name in names}
+        elect(self.nodes, leader or random.choice(names))
 
     def restart(self, names: Sequence[str]) -> None:
         """Start closed members again, from their disks."""
@@ -175,12 +156,18 @@ class Trio:
 
     @property
     def leader(self) -> str:
-        leader = next(iter(self.nodes.values())).stats()["leader"]
-        assert isinstance(leader, str)
-        return leader
+        """The running member that leads. Waits for the end of an election."""
+        leaders: list[str] = []
+
+        def look() -> bool:
+            leaders[:] = [name for name, node in self.nodes.items() if node.stats().get("role") == "leader"]
+            return len(leaders) == 1
+
+        until(look)
+        return leaders[0]
 
     def connect(self, **settings: Any) -> coordlib.Cluster:
-        arguments = {"secret": SECRET, "cluster": "trio", "session_ttl": 3.0, **settings}
+        arguments = {"secret": SECRET, "cluster": "trio", **settings}
         return coordlib.connect(",".join(self.members.values()), **arguments)
 
     def close(self, timeout: float = 1) -> None:

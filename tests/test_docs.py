@@ -28,8 +28,9 @@ import pytest
 import coordlib
 from coordlib.api.cluster.runtime import ClusterNode
 from coordlib.testing.databases import PostgreSQLServer
+from coordlib.testing.ports import free_port
 from coordlib.txn import resources
-from tests.clusters import SECRET, free_ports
+from tests.clusters import SECRET
 from tests.etcd.servers import servers
 from tests.unit.txn.conftest import mariadb_server, postgresql_server
 
@@ -71,7 +72,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """An empty working directory, and the variables of a cluster with one member."""
     for name in [name for name in os.environ if name.startswith("COORDLIB_")]:
         monkeypatch.delenv(name)
-    members = f"a=tcp://127.0.0.1:{free_ports(1)[0]}"
+    members = f"a=tcp://127.0.0.1:{free_port()}"
     settings = {"CLUSTER": "shop", "NODE": "a", "MEMBERS": members, "SECRET": SECRET, "DATA_DIR": "data"}
     for name, value in settings.items():
         monkeypatch.setenv(f"COORDLIB_{name}", value)
@@ -149,6 +150,7 @@ def test_the_code_for_another_system_runs(system: str, request: pytest.FixtureRe
         if BLOCK.search(text)
     ],
 )
+@pytest.mark.usefixtures("patient")
 def test_the_page_runs(
     page: Path,
     request: pytest.FixtureRequest,

@@ -17,7 +17,8 @@ from pathlib import Path
 import pytest
 from celery import Celery
 
-from tests.clusters import SECRET, free_ports
+from coordlib.testing.ports import free_port
+from tests.clusters import SECRET
 from tests.programs import HERE, has_ended, host_of
 
 APPLICATION = """
@@ -91,7 +92,7 @@ class Server:
                     "QUEUE": json.dumps(queue),
                     "COORDLIB_CLUSTER": "shop",
                     "COORDLIB_NODE": "n1",
-                    "COORDLIB_MEMBERS": f"n1=tcp://127.0.0.1:{free_ports(1)[0]}",
+                    "COORDLIB_MEMBERS": f"n1=tcp://127.0.0.1:{free_port()}",
                     "COORDLIB_SECRET": SECRET,
                     "COORDLIB_DATA_DIR": str(self.data_dir),
                 },

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.clusters import free_ports
+from coordlib.testing.ports import free_port
 
 PAGE = (Path(__file__).parent.parent / "docs/start/tutorial.md").read_text("utf-8")
 
@@ -27,7 +27,7 @@ WAITS = {"start c\n": "watch a b c\n", "a.pid)\n": "watch b c\n", "start a\n": "
 @pytest.mark.slow
 def test_the_shops_survive_a_kill(tmp_path: Path) -> None:
     steps = PAGE[PAGE.index("## 2.") : PAGE.index("## 5.")]
-    for number, port in enumerate(free_ports(3), 7401):
+    for number, port in enumerate([free_port() for _ in range(3)], 7401):
         steps = steps.replace(f"127.0.0.1:{number}", f"127.0.0.1:{port}")
     for source, name in re.findall(r"```python\n(# (\S+).*?)```", steps, re.S):
         (tmp_path / name).write_text(source)

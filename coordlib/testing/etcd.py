@@ -8,26 +8,19 @@
 
 from __future__ import annotations
 
-import socket
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack, closing
+from contextlib import closing
 from http.client import HTTPConnection, HTTPException
 from typing import Final, Self
 
 from coordlib.errors import StartError
 from coordlib.testing.databases import DatabaseServer, _binary
+from coordlib.testing.ports import free_port
 
-__all__ = ["EtcdCluster", "EtcdServer", "etcd_command", "free_ports"]
+__all__ = ["EtcdCluster", "EtcdServer", "etcd_command"]
 
 ELECTION_SECONDS_MAX: Final = 60.0
-
-
-def free_ports(count: int) -> list[int]:
-    """Return ports that were free a moment ago."""
-    with ExitStack() as stack:
-        servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
-        return [server.getsockname()[1] for server in servers]
 
 
 def etcd_command(number: int, directory: str, peer_ports: Sequence[int], client_url: str) -> list[str]:
@@ -101,7 +94,7 @@ class EtcdCluster:
 
     def __init__(self, *options: str, count: int = 3, directory: str | None = None) -> None:
         secure = "s" if any(option.startswith("--cert-file") for option in options) else ""
-        ports = free_ports(3 * count)
+        ports = [free_port() for _ in range(3 * count)]
         self.servers: list[EtcdServer] = []
         for number in range(count):
             address = f"127.0.0.1:{ports[count + number]}"

@@ -1,4 +1,4 @@
-"""Free addresses on loopback, for the members of a real cluster in a test."""
+"""Free ports on loopback, for the servers of a test."""
 
 from __future__ import annotations
 
@@ -6,29 +6,38 @@ import errno
 import random
 import socket
 from collections.abc import Sequence
-from contextlib import ExitStack
 from typing import Final
 
-__all__ = ["free_endpoints"]
+__all__ = ["free_endpoints", "free_port"]
 
-SHARD_PORTS: Final = range(15_000, 30_000)
-"""Outgoing connections use higher ones. They could take a port of a row while its member is down."""
+PORTS: Final = range(15_000, 30_000)
+"""Outgoing connections use higher ones. They could take the port of a server that is down."""
+
+
+def free_port(count: int = 1) -> int:
+    """Return the first of so many free ports in a row. For a minute, no other call in any process returns one of them."""
+    while True:
+        first = random.SystemRandom().choice(PORTS)
+        try:
+            for port in range(first, first + count):
+                _reserve(port)
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+        else:
+            return first
+
+
+def _reserve(port: int) -> None:
+    """Leave a connection in TIME_WAIT. Until that ends, binding the port needs SO_REUSEADDR, which servers set."""
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", port))
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.listen()
+        with socket.create_connection(("127.0.0.1", port)):
+            listener.accept()[0].close()  # the side that closes first keeps its port
 
 
 def free_endpoints(names: Sequence[str], shards: int = 1) -> dict[str, str]:
     """Return a free address on loopback for each name. The next ports are free, too: one for each shard."""
-    endpoints: dict[str, str] = {}
-    with ExitStack() as sockets:
-        for name in names:
-            while name not in endpoints:
-                first = sockets.enter_context(socket.socket())
-                try:
-                    first.bind(("127.0.0.1", 0 if shards == 1 else random.SystemRandom().choice(SHARD_PORTS)))
-                    port = first.getsockname()[1]
-                    for index in range(1, shards):
-                        sockets.enter_context(socket.socket()).bind(("127.0.0.1", port + index))
-                    endpoints[name] = f"tcp://127.0.0.1:{port}"
-                except OSError as error:
-                    if error.errno != errno.EADDRINUSE:
-                        raise
-    return endpoints
+    return {name: f"tcp://127.0.0.1:{free_port(shards)}" for name in names}

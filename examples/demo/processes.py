@@ -97,8 +97,7 @@ class Deployment(ExitStack):
         for service in SERVICES:
             self.books[service] = self._open_book(service, database)
             self.books[service].create(OPENING[service])
-        # Ports for several shards come from a range that outgoing connections do not take while a host is down.
-        endpoints, secret = free_endpoints(HOSTS, max(2, shards)), generate_secret(os.urandom)
+        endpoints, secret = free_endpoints(HOSTS, shards), generate_secret(os.urandom)
         self._variables = {
             "COORDLIB_CLUSTER": "demo",
             "COORDLIB_MEMBERS": ",".join(map("=".join, endpoints.items())),

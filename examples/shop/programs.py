@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -17,7 +16,7 @@ import httpx
 import psycopg
 
 from coordlib.testing.databases import PostgreSQLServer
-from coordlib.testing.ports import free_endpoints
+from coordlib.testing.ports import free_endpoints, free_port
 from coordlib.wire.keys import generate_secret
 
 ROOT: Final = Path(__file__).resolve().parent.parent
@@ -94,11 +93,6 @@ class Program:
             with suppress(subprocess.TimeoutExpired):
                 self.process.wait(STOP_SECONDS)
         self.kill()
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
 
 
 def database_server() -> PostgreSQLServer:

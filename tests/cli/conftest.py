@@ -1,8 +1,9 @@
-"""Members of real clusters in the test's process, on ports that were free a moment ago."""
+"""Members of real clusters in the test's process."""
 
 from __future__ import annotations
 
 import os
+import random
 import shlex
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -11,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from coordlib import Cluster, StartError
+from coordlib import Cluster
 from coordlib.cli.app import main
 from coordlib.testing.ports import free_endpoints
 from coordlib.wire.keys import generate_secret
+from tests.clusters import STEADY, elect
 
 SECRET = generate_secret(bytes)
-ATTEMPTS = 3
 
 
 def free_endpoint() -> str:
@@ -44,6 +45,7 @@ class Members:
             start_timeout=start_timeout,
             shards=self.shards,
             isolation="thread",
+            election_timeout=STEADY,
         )
 
     def start(self, names: list[str]) -> None:
@@ -115,16 +117,12 @@ def cluster(solo: Members, cli: CommandLine) -> Cluster:
 
 
 def start_members(names: list[str], directory: Path) -> Members:
-    for attempt in range(1, ATTEMPTS + 1):
-        members = Members(names, directory / str(attempt))
-        try:
-            members.start(names)
-        except StartError as error:
-            if attempt == ATTEMPTS or "is taken" not in str(error):
-                raise
-            continue
-        return members
-    raise AssertionError("unreachable")
+    members = Members(names, directory)
+    members.clusters = {name: members.make(name) for name in names}
+    elect(members.clusters, random.choice(names))
+    for cluster in members.clusters.values():
+        cluster.start()
+    return members
 
 
 @pytest.fixture

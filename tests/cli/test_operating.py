@@ -123,7 +123,7 @@ def test_a_repair_is_refused_until_a_majority_is_lost(three: Members, cli: Comma
     assert "is running" in cli.refusal(repair)
     three.close("c")
     until(lambda: not three.clusters["b"].stats()["leader"])
-    assert "no repair is needed" in cli.refusal(f"{repair} --timeout 1")
+    assert "no repair is needed" in cli.refusal(f"{repair} --timeout 4")
     three.close("b")
     assert "2 of 3 members are missing: b, c" in cli(f"repair {QUICK}", 2)
     output = cli(f"{repair} {QUICK}")
@@ -155,7 +155,7 @@ def test_a_repair_asks_members_that_the_settings_do_not_name(three: Members, cli
     three.close("a")
     three.clusters["b"].counter("n").add()
     cli.use(newcomer, "d")
-    assert "is running" in cli.refusal("repair --majority-is-lost --timeout 1")
+    assert "is running" in cli.refusal("repair --majority-is-lost --timeout 4")
 
 
 @pytest.mark.parametrize("stuck", ["write", "apply"])

@@ -51,7 +51,10 @@ def check(cluster: coordlib.Cluster, tokens: list[int]) -> None:
             assert grant.token > token
 
 
-def test_the_page_and_the_metrics_show_every_shard() -> None:
+def test_the_page_and_the_metrics_show_every_shard(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        "coordlib.node.member.leadership.STALLS_MAX", 1000
+    )  # a busy machine is no problem here
     with coordlib.local(shards=2) as cluster, site_of(cluster.asgi(token=TOKEN, read_only=False)) as site:
         tokens = fill(cluster)
         overview = site.overview()

@@ -28,9 +28,8 @@ def local(kind: Kind, request: pytest.FixtureRequest) -> Iterator[Any]:
 @contextmanager
 def members(kind: Kind, request: pytest.FixtureRequest) -> Iterator[Any]:
     """Three members on real sockets and files. The handle is that of a follower."""
-    # A long election timeout keeps the leader on a busy machine. The first election does not wait for it.
     directory = request.getfixturevalue("tmp_path_factory").mktemp("members")
-    trio = Trio(directory, election_timeout=(3.0, 4.5), session_ttl=10.0)
+    trio = Trio(directory)
     try:
         trio.start(["local", "n2", "n3"], leader="n2", kinds={"local": kind})
         yield trio.nodes.pop("local")

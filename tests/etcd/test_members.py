@@ -15,7 +15,8 @@ import pytest
 from coordlib import Cluster, ConfigError, CoordError, Overloaded, StartError
 from coordlib.cli import main
 from coordlib.cli.http import serving
-from coordlib.testing.etcd import EtcdCluster, free_ports
+from coordlib.testing.etcd import EtcdCluster
+from coordlib.testing.ports import free_port
 from tests.cli.conftest import SECRET, _no_settings
 from tests.clusters import OTHER_SECRET, assert_start_fails
 from tests.etcd.servers import etcdctl, servers
@@ -28,7 +29,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 FORKS = """
 import os, sys, coordlib
-cluster = coordlib.Cluster("shop", log=sys.argv[1], secret=sys.argv[2], bind=sys.argv[3], node="web")
+cluster = coordlib.Cluster("shop", log=sys.argv[1], secret=sys.argv[2], bind=sys.argv[3], node="web", election_timeout=(3, 4.5))
 visits = cluster.counter("visits")
 visits.add(1)
 for _ in range(3):
@@ -62,7 +63,7 @@ def python(*arguments: str) -> str:
 
 
 def test_forked_workers_share_one_member(etcd_url: str) -> None:
-    assert python("-c", FORKS, etcd_url, SECRET, f"tcp://127.0.0.1:{free_ports(1)[0]}") == "[0, 0, 0] 5 1\n"
+    assert python("-c", FORKS, etcd_url, SECRET, f"tcp://127.0.0.1:{free_port()}") == "[0, 0, 0] 5 1\n"
 
 
 def test_host_names_are_found_after_the_main_thread_has_ended(etcd_url: str) -> None:
@@ -145,7 +146,7 @@ def test_the_tools_name_the_log(
         return "".join(capsys.readouterr())
 
     url, token = etcd_url.replace("//", "//127.0.0.1:1,"), "t" * 16
-    for name, value in {"CLUSTER": "shop", "SECRET": SECRET, "LOG": url}.items():
+    for name, value in {"CLUSTER": "shop", "SECRET": SECRET, "LOG": url, "ELECTION_TIMEOUT": "3,4.5"}.items():
         monkeypatch.setenv(f"COORDLIB_{name}", value)
     assert "no member of cluster 'shop' runs" in run("status", 2)
     findings = run("doctor", 0)

@@ -108,7 +108,9 @@ class Pods(ExitStack):
     def await_health(self, name: str) -> None:
         """Wait until this member is ready, and its page shows no problem."""
         self.await_probe("readyz", name)
-        until(lambda: json.loads(self.get(name, "overview")[1])["health"] == "healthy")
+        until(
+            lambda: json.loads(self.get(name, "overview")[1])["health"] == "healthy", 90
+        )  # it may be unfit for 30 s
 
     def leads(self, name: str) -> bool:
         return "\ncoordlib_is_leader 1" in self.get(name, "metrics")[1]

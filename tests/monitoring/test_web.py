@@ -186,7 +186,7 @@ def test_closing_the_cluster_ends_the_observer(cluster: coordlib.Cluster, site: 
 def test_the_page_follows_a_cluster_into_an_outage(tmp_path: Path, kind: str) -> None:
     """Without a quorum, a node is alive but not ready, and its page still has the state."""
     with closing(start_members(["a", "b", "c"], tmp_path)) as members:
-        client = coordlib.connect(members.endpoints["a"], cluster="shop", secret=SECRET, session_ttl=2)
+        client = coordlib.connect(members.endpoints["a"], cluster="shop", secret=SECRET)
         with client if kind == "client" else members.make("a") as cluster, site_of(cluster.asgi()) as site:
             cluster.map("rates")["eur"] = 1
             until(lambda: site.overview()["health"] == "healthy" and site.ask("readyz")[0] == 200)

@@ -16,7 +16,8 @@ import pytest
 import coordlib
 from coordlib import system
 from coordlib.system import ProcessWatcher, identify_process
-from tests.clusters import SECRET, free_ports
+from coordlib.testing.ports import free_port
+from tests.clusters import SECRET
 from tests.programs import HERE
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="imitates the others, and looks into /proc")
@@ -73,7 +74,7 @@ def run(platform: str, folder: Path, *arguments: str, **settings: str) -> str:
 
 
 def member_settings(directory: Path) -> dict[str, str]:
-    members = f"a=tcp://127.0.0.1:{free_ports(1)[0]}"
+    members = f"a=tcp://127.0.0.1:{free_port()}"
     return {"cluster": "shop", "node": "a", "members": members, "secret": SECRET, "data_dir": str(directory)}
 
 
@@ -86,7 +87,7 @@ def test_a_local_cluster_works(platform: str, tmp_path: Path) -> None:
 @BOTH
 def test_a_client_works(platform: str, tmp_path: Path) -> None:
     """The member runs on Linux."""
-    port = free_ports(1)[0]
+    port = free_port()
     code = f"""
 options = dict(cluster="shop", endpoints=["tcp://localhost:{port}"], secret={SECRET!r})
 with coordlib.connect(**options) as cluster: use(cluster)

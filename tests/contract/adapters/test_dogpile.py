@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
+from unittest.mock import Mock, patch
 
 import pytest
 from dogpile.cache import make_region
@@ -27,6 +29,17 @@ def _running() -> Iterator[None]:
 class TestBackend(fixtures._GenericBackendTestSuite):
     backend = "coordlib"
     config_args = {"arguments": ARGUMENTS}
+
+    def test_region_expire(self) -> None:
+        """With a clock that advances only by `sleep`: the original fails if the machine pauses for a second."""
+        clock = Mock(wraps=time, **{"time.return_value": time.time()})
+        clock.sleep = lambda seconds: clock.time.configure_mock(return_value=clock.time() + seconds)
+        with (
+            patch("dogpile.cache.region.time", clock),
+            patch("dogpile.lock.time", clock),
+            patch.object(fixtures, "time", clock),
+        ):
+            super().test_region_expire()
 
 
 class TestMutexAndSerializer(fixtures._GenericSerializerTestSuite, fixtures._GenericMutexTestSuite):

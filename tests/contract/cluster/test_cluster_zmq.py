@@ -112,7 +112,7 @@ def test_a_wrong_secret_is_reported_on_both_sides(trio: Trio, caplog: pytest.Log
 
 def test_a_request_without_a_quorum_ends_at_its_deadline(make_trio: Callable[..., Trio]) -> None:
     """The error says whether it may have happened."""
-    trio = make_trio(request_timeout=1.0)
+    trio = make_trio(request_timeout=1.0, election_timeout=(0.3, 0.6))  # no lease outlasts the first request
     last = next(name for name in trio.nodes if name != trio.leader)
     node = trio.nodes[last]
     for name in list(trio.nodes):

@@ -18,7 +18,8 @@ import pytest
 import coordlib
 from coordlib.config import MemberSettings, Tuning
 from coordlib.errors import StorageCorrupt
-from tests.clusters import SECRET, entries, free_ports, member_of
+from coordlib.testing.ports import free_port
+from tests.clusters import SECRET, entries, member_of
 from tests.contract.cluster.test_shared import Shelf
 
 VALUE = "costs 100"
@@ -27,7 +28,7 @@ WITHOUT_DATA = r"lock|member\.json|attached-.*|.*-commits|.*\.tmp"
 
 def member(directory: Path, transport: str = "memory") -> coordlib.Cluster:
     """It has small segments, and saves a snapshot soon."""
-    endpoint = f"memory://{directory}" if transport == "memory" else f"tcp://127.0.0.1:{free_ports(1)[0]}"
+    endpoint = f"memory://{directory}" if transport == "memory" else f"tcp://127.0.0.1:{free_port()}"
     with patch.multiple(
         "coordlib.api.cluster.base",
         Tuning=partial(Tuning, snapshot_entries=10),

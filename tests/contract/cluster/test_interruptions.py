@@ -26,8 +26,9 @@ import coordlib
 from coordlib.api.core.write_buffer import WriteBuffer
 from coordlib.ops.parallel import Stages, do_all
 from coordlib.ops.pool import WorkerPool
+from coordlib.testing.ports import free_endpoints
 from coordlib.txn.resources.sqlite import SQLite
-from tests.clusters import SECRET, client_of, free_ports, members_on
+from tests.clusters import SECRET, client_of
 from tests.contract.locks.test_locks import lose_session
 from tests.interruption import Signal, interrupted
 from tests.programs import until
@@ -184,7 +185,9 @@ def test_a_signal_ends_the_wait_for_a_quorum(kind: type, number: int, tmp_path: 
     def note(number: int, frame: object) -> None:
         noted.append(number)
 
-    cluster = kind("c", node="n1", members=members_on(free_ports(2)), secret=SECRET, data_dir=tmp_path / "n1")
+    cluster = kind(
+        "c", node="n1", members=free_endpoints(["n1", "n2"]), secret=SECRET, data_dir=tmp_path / "n1"
+    )
     before = signal.signal(number, note)
 
     def send() -> None:

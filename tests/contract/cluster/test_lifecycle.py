@@ -21,15 +21,16 @@ from typing import Any
 import pytest
 
 import coordlib
+from coordlib.testing.ports import free_endpoints, free_port
 from coordlib.txn.resources import SQLite
-from tests.clusters import OTHER_SECRET, SECRET, free_ports, members_on, single_member
+from tests.clusters import OTHER_SECRET, SECRET, single_member
 from tests.contract.locks.test_locks import wait_for_waiters
 from tests.programs import Background, in_threads, until
 
 
 def lonely(directory: Path) -> dict[str, Any]:
     """The settings of a member whose only peer is down."""
-    return single_member(directory, members=members_on(free_ports(2)), start_timeout=0.5)
+    return single_member(directory, members=free_endpoints(["n1", "n2"]), start_timeout=0.5)
 
 
 def open_descriptors() -> set[str]:
@@ -250,7 +251,9 @@ def test_a_port_in_use_is_named_in_the_error(tmp_path: Path) -> None:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = taken.getsockname()[1]
-        fails_to_start(single_member(tmp_path / "d", members=members_on([port])), str(port), "taken")
+        fails_to_start(
+            single_member(tmp_path / "d", members={"n1": f"tcp://127.0.0.1:{port}"}), str(port), "taken"
+        )
 
 
 def test_the_error_names_members_that_do_not_answer(tmp_path: Path) -> None:
@@ -284,7 +287,7 @@ def test_another_nodes_directory_is_refused(tmp_path: Path) -> None:
     """A directory belongs to one node name."""
     with coordlib.Cluster(**single_member(tmp_path / "d")):
         pass
-    port = free_ports(1)[0]
+    port = free_port()
     other = single_member(tmp_path / "d", node="n9", members={"n9": f"tcp://127.0.0.1:{port}"})
     fails_to_start(other, "n1", "n9")
     fails_to_start(single_member(tmp_path / "d", name="other"), "shop", "other")
@@ -302,7 +305,7 @@ def test_a_failed_start_may_be_tried_again(tmp_path: Path) -> None:
 
 def test_a_client_without_a_member_names_its_endpoints() -> None:
     """Within its deadline."""
-    port = free_ports(1)[0]
+    port = free_port()
     client = coordlib.connect(f"tcp://127.0.0.1:{port}", cluster="shop", secret=SECRET, start_timeout=0.5)
     with pytest.raises(coordlib.StartError, match=str(port)):
         client.start()

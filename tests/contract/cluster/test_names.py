@@ -6,8 +6,9 @@ import enum
 from pathlib import Path
 
 import coordlib
+from coordlib.testing.ports import free_port
 from coordlib.txn.resources.sqlite import SQLite
-from tests.clusters import SECRET, free_ports
+from tests.clusters import SECRET
 
 
 class Name(str, enum.Enum):  # noqa: UP042  # unlike a StrEnum, it formats as "Name.A"
@@ -70,7 +71,7 @@ def test_an_enum_names_a_cluster_a_member_a_service_and_a_database(tmp_path: Pat
         def a(self) -> str:
             return "called"
 
-    endpoint = f"tcp://127.0.0.1:{free_ports(1)[0]}"
+    endpoint = f"tcp://127.0.0.1:{free_port()}"
     with (
         coordlib.Cluster(A, node=A, members={A: endpoint}, secret=SECRET, data_dir=tmp_path / "d") as host,
         coordlib.connect(endpoint, cluster=A, name=A, secret=SECRET) as client,

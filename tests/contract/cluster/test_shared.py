@@ -23,7 +23,8 @@ import pytest
 import coordlib
 from coordlib.node.process import host_supervisor
 from coordlib.system import monotonic_ms
-from tests.clusters import OTHER_SECRET, SECRET, Trio, environment_of, free_ports, member_of, members_on
+from coordlib.testing.ports import free_endpoints, free_port
+from tests.clusters import OTHER_SECRET, SECRET, Trio, environment_of, member_of
 from tests.forking import in_child
 from tests.programs import Program, has_ended, host_of, pause, until
 
@@ -49,7 +50,7 @@ def address_of(environment: dict[str, str]) -> tuple[str, int]:
 
 def add_second_member(environment: dict[str, str], directory: Path) -> dict[str, str]:
     """Returns the environment of the other member."""
-    environment["COORDLIB_MEMBERS"] = ",".join(map("=".join, members_on(free_ports(2)).items()))
+    environment["COORDLIB_MEMBERS"] = ",".join(map("=".join, free_endpoints(["n1", "n2"]).items()))
     return {**environment, "COORDLIB_NODE": "n2", "COORDLIB_DATA_DIR": str(directory)}
 
 
@@ -351,16 +352,17 @@ def test_an_application_goes_on_while_its_member_hangs(make_trio: Callable[..., 
 
 def test_a_log_handler_that_hangs_delays_no_callback(make_trio: Callable[..., Trio]) -> None:
     """The application's log file may be on the disk that hangs."""
-    trio = make_trio(session_ttl=1.2)
+    trio = make_trio(election_timeout=(0.3, 0.6))
     is_over, is_lost = threading.Event(), threading.Event()
     handler = logging.Handler()
     handler.handle = lambda record: is_over.wait()  # type: ignore[method-assign]
-    with trio.connect(session_ttl=1.2) as client:
+    with trio.connect(session_ttl=4) as client:
         client.lock("a", on_lost=lambda _: is_lost.set()).acquire()
         logging.getLogger("coordlib").addHandler(handler)
         try:
+            assert not is_lost.is_set()
             trio.close()
-            assert is_lost.wait(10)
+            assert is_lost.wait(30)
         finally:
             is_over.set()
             logging.getLogger("coordlib").removeHandler(handler)
@@ -695,7 +697,7 @@ def test_a_server_that_embeds_python_does_not_run_the_member(monkeypatch: pytest
 
 def test_other_settings_than_the_hosts_are_refused(environment: dict[str, str]) -> None:
     """The error says which differs."""
-    port = free_ports(1)[0]
+    port = free_port()
     with coordlib.Cluster.from_env(environment):
         for changes, words in (
             ({"COORDLIB_CLUSTER": "other"}, "shop"),

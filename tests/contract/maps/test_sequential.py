@@ -159,9 +159,7 @@ def test_reads_go_on_without_a_quorum(trio: Trio) -> None:
     cluster = trio.nodes.pop(name)
     flags = cluster.map("flags", consistency="sequential")
     flags["new"] = True
-    before = flags.age()
-    assert before is not None
-    assert before < 3
+    until(lambda: (age := flags.age()) is not None and age < 3)
     trio.close()  # all others
     time.sleep(1.5)
     assert flags["new"] is True

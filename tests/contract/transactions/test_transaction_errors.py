@@ -10,6 +10,8 @@ import pytest
 import coordlib
 from coordlib.errors import ServiceUnreachable, TransactionAborted, UsageError
 
+pytestmark = pytest.mark.usefixtures("patient")
+
 
 @pytest.mark.parametrize("wrong", ["postgresql://shop", object(), None])
 def test_only_resources_can_be_enlisted(cluster: coordlib.Cluster, wrong: Any) -> None:

@@ -80,8 +80,8 @@ class _Application:
         """End the work."""
         work = self._work
         if work is None:
-            return {"stuck": [], "errors": {}, "done": 0}
-        return {"stuck": work.stop(), "errors": work.errors, "done": work.done}
+            return {"stuck": [], "errors": {}}
+        return {"stuck": work.stop(), "errors": work.errors}
 
     def progress(self, _: dict[str, Any]) -> dict[str, Any]:
         return {"done": 0 if self._work is None else self._work.done}
@@ -151,12 +151,19 @@ class _Application:
             return {"is_written": True}
         return {"is_written": False}
 
+    def _answer(self, request: dict[str, Any]) -> Any:
+        """The final reads wait for the end of an election. The rig limits their time."""
+        while request["do"] in ("contents", "items", "versions"):
+            with suppress(coordlib.NoQuorum):
+                return getattr(self, request["do"])(request)
+        return getattr(self, request["do"])(request)
+
     def serve(self) -> None:
         for line in sys.stdin:
             request = json.loads(line)
             answer: dict[str, Any]
             try:
-                answer = {"answer": getattr(self, request["do"])(request)}
+                answer = {"answer": self._answer(request)}
             except FatalError as error:
                 _end_fatally(error)
             except CoordError as error:

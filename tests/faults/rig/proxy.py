@@ -18,7 +18,7 @@ import tempfile
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from coordlib.testing.ports import free_endpoints
+from coordlib.testing.ports import free_endpoints, free_port
 from tests.faults.rig.network import Link, Seen
 
 __all__ = ["DirectNetwork", "ProxyNetwork"]
@@ -97,9 +97,7 @@ class ProxyNetwork:
                 os.mkdir(os.path.dirname(path))
                 accept = functools.partial(self._accept, (opener, target))
                 self._listeners[opener, target] = await asyncio.start_unix_server(accept, path)
-        # Ports for several shards come from a range that outgoing connections do not take while a member restarts.
-        for name, endpoint in free_endpoints(self._members, 2).items():
-            self._own[name] = int(endpoint.rpartition(":")[2])
+        self._own |= {name: free_port() for name in self._members}
 
     async def close(self) -> None:
         for server in self._listeners.values():

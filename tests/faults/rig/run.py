@@ -112,7 +112,8 @@ async def run(settings: Settings, workspace: Workspace) -> Outcome:
             await fleet.load()
             await _check_progress(fleet)  # from now on, a fault can destroy something
             await _apply_faults(settings, fleet, rng, outcome)
-            await _check_progress(fleet)
+            if NO_FSYNC not in settings.sabotage:  # that cluster has lost its identity, so clients refuse it
+                await _check_progress(fleet)
             await fleet.unload()
 
         try:
@@ -255,7 +256,7 @@ async def _apply_in_turn(
 
 async def _check_progress(fleet: Fleet) -> None:
     """
-    Set the clocks right, and wait until all processes make progress.
+    Set the clocks right, and wait until all threads of all processes make progress.
 
     Raises:
         LivenessError: A process does not.

@@ -22,6 +22,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordlib.system import raise_limit
+from coordlib.testing.ports import free_port
 from coordlib.testing.suites.transport import Endpoint, cluster_keys, pump
 from coordlib.transport.base import (
     ConnectionDown,
@@ -64,9 +65,7 @@ def test_strangers_who_hold_connections_stop_nobody(tmp_path: Path) -> None:
     """
     They open 400 a second, and hold more than the process can have. The log opens new files, and clients connect.
     """
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()
     raise_limit()  # this process holds the other ends
     held: list[socket.socket] = []
     command = [sys.executable, "-c", MEMBER, f"tcp://127.0.0.1:{port}", str(tmp_path / "data")]

@@ -129,12 +129,13 @@ def test_leader_is_cut_off_before_the_decision(stage: Stage, links: Links) -> No
     """The next leader decides, by the same request."""
     initiator = waiting(stage, "p5")
     leader = stage.fleet.leader()
+    term = leader.do("stats")["term"]
     links.isolate(leader.name, [name for name in MEMBERS if name != leader.name])
     initiator.go_on()
     assert initiator.said() == "committed"
     stage.await_end("p5", EVERYWHERE, Bounds.told)
     assert links.heal().number > 0
-    assert stage.fleet.leader().name != leader.name
+    assert stage.fleet.leader().do("stats")["term"] > term
     stage.rest(initiator)
 
 

@@ -75,7 +75,12 @@ class Work:
         self._stopping = threading.Event()
         self._threads: list[threading.Thread] = []
         self.errors: Counter[str] = Counter()
-        self.done = 0
+        self._done: list[int] = []  # by thread
+
+    @property
+    def done(self) -> int:
+        """The operations of the slowest thread. Others may need no quorum."""
+        return min(self._done)
 
     def start(self) -> None:
         """Start the threads."""
@@ -106,6 +111,8 @@ class Work:
 
     def _repeat(self, operation: Callable[[], None], rng: random.Random) -> None:
         """Start a thread that repeats an operation."""
+        number = len(self._done)
+        self._done.append(0)
 
         def loop() -> None:
             while not self._stopping.wait(rng.uniform(0.5, 1.5) * self.pause_seconds):
@@ -118,6 +125,6 @@ class Work:
                     self.errors[type(error).__name__] += 1
                     self._stopping.wait(ERROR_PAUSE_SECONDS)
                 else:
-                    self.done += 1
+                    self._done[number] += 1
 
         self._spawn(loop)

@@ -220,11 +220,6 @@ class _Locks(_Worker):
                 else:
                     given, release = {"token": int(grant.token)}, partial(lock.release, wait=True)
                     self.note("release", f"lock/{name}", given, release, lambda _: {"ok": True})
-        if self.is_sabotaged("two-holders", 1):
-            # Claim to hold the lock after its release.
-            began = monotonic_ns()
-            self._work._stopping.wait(1.0)
-            self._work._notes.note(lock=name, token=int(grant.token), from_ns=began, to_ns=monotonic_ns())
 
     def _acquire(self, lock: coordlib.Lock, timeout: float) -> coordlib.Grant | None:
         """A call that loses its session is two operations: its request in that session may be granted, and nobody sees it."""
@@ -258,6 +253,8 @@ class _Locks(_Worker):
         ended = monotonic_ns()
         grant.ensure_held()
         self._work._notes.note(lock=name, token=token, from_ns=began, to_ns=ended)
+        if self.is_sabotaged("two-holders", 1):
+            self._work._notes.note(lock=name, token=token + 1, from_ns=began + 1, to_ns=ended)
 
 
 class _Visits(_Worker):

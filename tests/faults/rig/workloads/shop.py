@@ -17,7 +17,8 @@ from typing import Final
 
 import httpx
 
-from examples.shop.programs import COMMANDS, Program, create_databases, database_variables, free_port
+from coordlib.testing.ports import free_port
+from examples.shop.programs import COMMANDS, Program, create_databases, database_variables
 from tests.faults.rig.fleet import Fleet
 from tests.faults.rig.http_proxy import HTTPProxy
 from tests.faults.rig.workloads import base
