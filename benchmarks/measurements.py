@@ -10,13 +10,13 @@ import subprocess
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from time import monotonic, sleep
 from typing import Final
 
 from benchmarks import loads
 from benchmarks.loads import Figures
-from benchmarks.stage import CoordlibServers, EtcdServers, Servers, Stage, cpu_seconds
+from benchmarks.stage import CoordlibServers, EtcdServers, Servers, Stage, Worker, cpu_seconds
 from coordlib.testing.databases import PostgreSQLServer
 
 __all__ = ["MEASUREMENTS", "Measurement", "Rounds"]
@@ -53,6 +53,8 @@ class Measurement:
         sides: Starts the processes. Returns the side of coordlib, and that of the peer.
         seconds: Of one side in one round. 0: a round takes as long as it takes, and nothing warms up.
         unit: "s" for a time, "/s" for a rate, "%" for a share of one core.
+        takes_turns: False: the sides run one after the other, because together they would overload two cores. Each starts
+            its processes in its first round.
     """
 
     titles: Sequence[str]
@@ -60,21 +62,23 @@ class Measurement:
     seconds: float = 1.5
     unit: str = "s"
     peer: str = "etcd"
+    takes_turns: bool = True
     is_on_request: bool = False
 
     def run(self, rounds: int, *, is_quick: bool) -> dict[str, Rounds]:
         """Return the rounds of each row, by its title."""
         seconds = min(self.seconds, QUICK_SECONDS) if is_quick else self.seconds
-        results: dict[str, Rounds] = {title: [] for title in self.titles}
-        with Stage(is_quick=is_quick) as stage:
-            sides = self.sides(stage)
-            for side in sides if seconds else ():
-                side(min(seconds, WARM_UP_SECONDS))
-            for number in range(rounds):
-                order = (1, 0) if number % 2 else (0, 1)  # a drift of the machine must favour neither
-                figures = {place: sides[place](seconds) for place in order}
-                for row, title in enumerate(self.titles):
-                    results[title].append([float(f"{figures[place][row]:.4g}") for place in (0, 1)])
+        results = {title: [[0.0, 0.0] for _ in range(rounds)] for title in self.titles}
+        for places in [(0, 1)] if self.takes_turns else [(0,), (1,)]:
+            with Stage(is_quick=is_quick) as stage:
+                sides = self.sides(stage)
+                for place in places if seconds else ():
+                    sides[place](min(seconds, WARM_UP_SECONDS))
+                for number in range(rounds):
+                    # A drift of the machine must favour neither.
+                    for place in reversed(places) if number % 2 else places:
+                        for title, figure in zip(self.titles, sides[place](seconds), strict=False):
+                            results[title][number][place] = float(f"{figure:.4g}")
         return results
 
 
@@ -123,22 +127,23 @@ def _watch(stage: Stage) -> list[Side]:
 def _idle_clients(stage: Stage) -> list[Side]:
     workers, clients = (1, 2) if stage.is_quick else (IDLE_CLIENTS // CLIENTS_PER_WORKER, CLIENTS_PER_WORKER)
 
-    def side(servers: Servers) -> Side:
+    @cache
+    def fleet(start: Callable[[Stage], Servers]) -> tuple[list[int], list[Worker]]:
+        servers = start(stage)
         # One worker after the other, so that the starting ones leave CPU time for the servers.
         holders = [stage.workers(partial(loads.Holders, servers.connect, clients))[0] for _ in range(workers)]
-        pids = servers.pids()
+        return servers.pids(), holders
 
-        def one_round(seconds: float) -> Figures:
-            began, used = monotonic(), sum(map(cpu_seconds, pids))
-            sleep(seconds)
-            share = (sum(map(cpu_seconds, pids)) - used) / (monotonic() - began)
-            for worker in holders:
-                worker.call(loads.Holders.check)
-            return [100 * share]
+    def one_round(start: Callable[[Stage], Servers], seconds: float) -> Figures:
+        pids, holders = fleet(start)
+        began, used = monotonic(), sum(map(cpu_seconds, pids))
+        sleep(seconds)
+        share = (sum(map(cpu_seconds, pids)) - used) / (monotonic() - began)
+        for worker in holders:
+            worker.call(loads.Holders.check)
+        return [100 * share]
 
-        return one_round
-
-    return [side(servers) for servers in _both(stage)]
+    return [partial(one_round, CoordlibServers), partial(one_round, EtcdServers)]
 
 
 def _failover(_: Stage) -> list[Side]:
@@ -223,7 +228,13 @@ MEASUREMENTS: Final = {
     "threads": Measurement(["64 puts in flight, threads"], _calls(loads.in_threads, "put", 64), unit="/s"),
     "watch": Measurement(["From a put to its watcher"], _watch),
     "ids": Measurement(["Make an id; only etcd needs a request"], _calls(loads.in_loop, "mint"), 0.3),
-    "idle": Measurement([f"CPU of 3 servers with {IDLE_CLIENTS} idle clients"], _idle_clients, 3.4, unit="%"),
+    "idle": Measurement(
+        [f"CPU of 3 servers with {IDLE_CLIENTS} idle clients"],
+        _idle_clients,
+        3.4,
+        unit="%",
+        takes_turns=False,
+    ),
     "failover": Measurement(["From kill -9 of the leader to the next put"], _failover, 0),
     "script": Measurement(["A script that takes one lock"], _scripts, 0.7),
     "imports": Measurement(["That script, and importing zmq and cbor2"], _imports, 0.7, peer="imports"),
