@@ -455,7 +455,8 @@ class WriteBuffer:
         """
         if self._process is not fork.process():
             raise ForkedError(
-                "this transaction belongs to the parent process, where it goes on; begin another one here"
+                "this process was forked inside a transaction, which belongs to the parent process. Begin another one "
+                "here, or start child processes before the block"
             )
         if self.has_ended:
             raise UsageError(

@@ -458,11 +458,8 @@ class MemberKernel:
         for group, message in messages:
             if group != self.out.group and not isinstance(message, StatusQuery):
                 continue  # the client sees this group in `LeaderInfo`: it adopts the group, or reports the mismatch
-            if (
-                (theirs := self._cluster_of.get(route))
-                and theirs != self.cluster_uuid
-                and self._ignores(message)
-            ):
+            theirs = self._cluster_of.get(route)
+            if theirs and theirs != self.cluster_uuid and self._ignores(message):
                 continue
             if isinstance(message, Requests):
                 self._serve_client(route, message.requests, now)
@@ -483,9 +480,8 @@ class MemberKernel:
 
     def _ignores(self, message: Any) -> bool:
         """For a client of another cluster with this name. Its session numbers and revisions mean something else here."""
-        if (
-            not self.cluster_uuid
-        ):  # this member may yet join that cluster. Until then it refuses all but gossip
+        if not self.cluster_uuid:
+            # This member may yet join that cluster. Until then, only gossip would have an effect.
             return isinstance(message, GossipQuery | GossipReply)
         return not isinstance(message, ClientInfo | StatusQuery)
 
