@@ -18,9 +18,14 @@ from coordlib.errors import StartError
 from coordlib.testing.databases import DatabaseServer, _binary
 from coordlib.testing.ports import free_port
 
-__all__ = ["EtcdCluster", "EtcdServer", "etcd_command"]
+__all__ = ["EtcdCluster", "EtcdServer", "etcd_command", "free_ports"]
 
 ELECTION_SECONDS_MAX: Final = 60.0
+
+
+def free_ports(count: int) -> list[int]:
+    """Return so many free ports: see `free_port`."""
+    return [free_port() for _ in range(count)]
 
 
 def etcd_command(number: int, directory: str, peer_ports: Sequence[int], client_url: str) -> list[str]:
@@ -94,7 +99,7 @@ class EtcdCluster:
 
     def __init__(self, *options: str, count: int = 3, directory: str | None = None) -> None:
         secure = "s" if any(option.startswith("--cert-file") for option in options) else ""
-        ports = [free_port() for _ in range(3 * count)]
+        ports = free_ports(3 * count)
         self.servers: list[EtcdServer] = []
         for number in range(count):
             address = f"127.0.0.1:{ports[count + number]}"
