@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -12,7 +13,7 @@ from coordlib import cbor
 from coordlib.api.locks.lock import _LockBase
 from coordlib.api.maps.map import _MapBase
 from coordlib.errors import NoQuorum
-from coordlib.node.client.kernel import DETOUR_MS, ClientKernel
+from coordlib.node.client.kernel import DETOUR_MS
 from coordlib.node.client.session import RESEND_MS
 from coordlib.ops.request import Request
 from coordlib.testing import Simulation
@@ -98,47 +99,41 @@ def test_a_client_leaves_a_member_that_has_lost_the_others() -> None:
         sim.run_until(lambda: application.is_done, seconds=9)
 
 
-def test_a_client_that_finds_only_another_cluster_does_not_use_it() -> None:
+@pytest.fixture
+def client() -> Iterator[Any]:
+    """A client with a session, in a cluster whose only member is n1."""
+    with Simulation(1, members=1) as sim:
+        client = sim.world.start_client("c1", list(sim.world.members.values()))
+        sim.run_until(lambda: client.kernel.has_usable_leader, seconds=15)
+        yield client
+
+
+def test_a_client_that_finds_only_another_cluster_does_not_use_it(client: Any) -> None:
     """Its watches and copies would wait there for revisions of the former cluster, and look fresh."""
-    with Simulation(1, members=1) as sim:
-        client = sim.world.start_client("c1", list(sim.world.members.values()))
-        kernel = client.kernel
-        assert isinstance(kernel, ClientKernel)
-        sim.run_until(lambda: kernel.has_usable_leader, seconds=15)
-        kernel.peer_messages("n1", [(0, LeaderInfo(1, "n1", (), b"x" * 16))], client.clock())
-        assert kernel.connected == []
-        assert "belongs to another cluster" in str(kernel.out.events)
+    kernel = client.kernel
+    kernel.peer_messages("n1", [(0, LeaderInfo(1, "n1", (), b"x" * 16))], client.clock())
+    assert kernel.connected == []
+    assert "belongs to another cluster" in str(kernel.out.events)
 
 
-def test_a_client_takes_no_answer_from_another_cluster() -> None:
+def test_a_client_takes_no_answer_from_another_cluster(client: Any) -> None:
     """It has asked as soon as it was connected. The answer would put foreign changes into its watches."""
-    with Simulation(1, members=1) as sim:
-        client = sim.world.start_client("c1", list(sim.world.members.values()))
-        kernel = client.kernel
-        assert isinstance(kernel, ClientKernel)
-        sim.run_until(lambda: kernel.has_usable_leader, seconds=15)
-        query = Request(RequestKind.LOCAL_QUERY, b"question")
-        kernel.submit(query, client.clock())
-        answer = LocalReply(kernel.local.outgoing[-1].number, cbor.encode((0,)))
-        kernel.peer_messages("n1", [(0, LeaderInfo(1, "n1", (), b"x" * 16))], client.clock())
-        kernel.peer_messages("n1", [(0, answer)], client.clock())
-        assert query.reply is None
+    kernel, query = client.kernel, Request(RequestKind.LOCAL_QUERY, b"question")
+    kernel.submit(query, client.clock())
+    answer = LocalReply(kernel.local.outgoing[-1].number, cbor.encode((0,)))
+    kernel.peer_messages("n1", [(0, LeaderInfo(1, "n1", (), b"x" * 16))], client.clock())
+    kernel.peer_messages("n1", [(0, answer)], client.clock())
+    assert query.reply is None
 
 
-def test_a_member_does_nothing_for_a_client_of_another_cluster() -> None:
-    """A command would run in the session of a stranger, and eventual maps of both clusters would merge."""
-    with Simulation(1, members=1) as sim:
-        world = sim.world
-        client = world.start_client("c1", list(world.members.values()))
-        kernel = client.kernel
-        assert isinstance(kernel, ClientKernel)
-        sim.run_until(lambda: kernel.has_usable_leader, seconds=15)
-        run(client, _MapBase(client, "m")._put_gen("k", 1, None))
-        kernel.cluster_uuid = b"x" * 16
-        kernel.peer_down("n1")
-        kernel.peer_up("n1", 0, client.clock())
-        with pytest.raises(coordlib.CommitTimeout):
-            run(client, _MapBase(ImpatientNode(client.clock, 500), "m")._put_gen("k", 2, None))
+def test_a_member_runs_no_command_for_a_client_of_another_cluster(client: Any) -> None:
+    """It would run in the session of a stranger that has the same number."""
+    run(client, _MapBase(client, "m")._put_gen("k", 1, None))
+    client.kernel.cluster_uuid = b"x" * 16
+    client.kernel.peer_down("n1")
+    client.kernel.peer_up("n1", 0, client.clock())
+    with pytest.raises(coordlib.CommitTimeout):
+        run(client, _MapBase(ImpatientNode(client.clock, 500), "m")._put_gen("k", 2, None))
 
 
 @pytest.fixture
