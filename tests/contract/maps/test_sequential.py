@@ -6,6 +6,7 @@ import asyncio
 import pickle
 import threading
 import time
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -153,13 +154,16 @@ def test_no_write_waits_for_a_heartbeat() -> None:
             sim.run_until(lambda: application.is_done, seconds=60)  # noqa: B023  # called at once
 
 
-def test_reads_go_on_without_a_quorum(trio: Trio) -> None:
+def test_reads_go_on_without_a_quorum(make_trio: Callable[..., Trio]) -> None:
     """They say how old they may be."""
+    trio = make_trio(session_ttl=3.0, election_timeout=(0.3, 0.6))  # a keep-alive renews the age every second
     name = next(name for name in trio.nodes if name != trio.leader)
     cluster = trio.nodes.pop(name)
     flags = cluster.map("flags", consistency="sequential")
     flags["new"] = True
-    until(lambda: (age := flags.age()) is not None and age < 3)
+    before = flags.age()
+    assert before is not None
+    assert before < 3
     trio.close()  # all others
     time.sleep(1.5)
     assert flags["new"] is True
