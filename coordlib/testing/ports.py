@@ -29,7 +29,11 @@ def free_port(count: int = 1) -> int:
 
 
 def _reserve(port: int) -> None:
-    """Leave a connection in TIME_WAIT. Until that ends, binding the port needs SO_REUSEADDR, which servers set."""
+    """
+    Reserve a port for about a minute, by leaving a closed connection there in the TCP state TIME_WAIT.
+
+    Meanwhile only sockets with SO_REUSEADDR can bind the port. Servers set that option; this function binds without it.
+    """
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", port))
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -439,7 +439,8 @@ class EventualMap(_EventualMapBase[K, V]):
         """
         Wait until everything that this cluster handle has written to eventual maps is on a member's disk, or in etcd.
 
-        Call it before `close()`. A close drops the writes that it cannot deliver, and a later flush does not report them.
+        Flush before you call `close()`, which drops the writes that it cannot deliver. If you start the handle again,
+        `flush()` succeeds although those writes are lost.
 
         Args:
             timeout: Seconds. None: without a limit. -1: the request timeout.

@@ -479,7 +479,11 @@ class MemberKernel:
                 self.counters["untrusted_messages"] += 1
 
     def _ignores(self, message: Any) -> bool:
-        """For a client of another cluster with this name. Its session numbers and revisions mean something else here."""
+        """
+        Whether to drop this message from a client that belongs to another cluster of the same name.
+
+        That client's session numbers and revisions would be mistaken for ours.
+        """
         if not self.cluster_uuid:
             # This member may yet join that cluster. Until then, only gossip would have an effect.
             return isinstance(message, GossipQuery | GossipReply)

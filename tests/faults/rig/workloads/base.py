@@ -79,7 +79,7 @@ class Work:
 
     @property
     def done(self) -> int:
-        """The operations of the slowest thread. Others may need no quorum."""
+        """How many operations the slowest thread has done. A sum would rise without a quorum, by eventual writes."""
         return min(self._done)
 
     def start(self) -> None:
