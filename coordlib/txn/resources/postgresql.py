@@ -611,11 +611,13 @@ class _Branch(BranchBase[PostgreSQL, Any]):
 
     def _find_outcome_gen(self, lost: psycopg.Error) -> Flow[None]:
         """
-        Find out whether a COMMIT happened whose connection was lost. Return if it did.
+        Raise the error for a COMMIT whose connection was lost.
+
+        The status "committed" proves nothing: after a crash, the server may have given the number to another transaction.
 
         Raises:
-            BranchFailed: It did not.
-            BranchUnknown: The server cannot tell.
+            BranchFailed: It did not commit.
+            BranchUnknown: It may have committed.
         """
         name = self.resource.name
         if self._evidence is None:
@@ -637,14 +639,11 @@ class _Branch(BranchBase[PostgreSQL, Any]):
             finally:
                 watchdog.get().unwatch(watched)
                 yield connection.close()
-            if finish is Finish.ALREADY:
-                return
             if finish is Finish.HEURISTIC_ROLLBACK:
                 raise BranchFailed(f"the connection to {name!r} was lost; nothing was committed") from lost
             break
         raise BranchUnknown(
-            f"the connection to {name!r} was lost during COMMIT, and the server does not tell whether it committed; "
-            f"ask it later: SELECT pg_xact_status('{self._evidence.xid}')"
+            f"the connection to {name!r} was lost during COMMIT, which may or may not have taken effect"
         ) from lost
 
     def _finish_gen(self, commit: bool) -> Flow[None]:

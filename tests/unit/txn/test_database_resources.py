@@ -10,7 +10,16 @@ import pymysql
 import pytest
 
 from coordlib.errors import FlavourError, InvariantViolation, UsageError
-from coordlib.txn.branches import AsyncBranch, Branch, BranchFailed, BranchHeuristic, Finish, Resource, Vote
+from coordlib.txn.branches import (
+    AsyncBranch,
+    Branch,
+    BranchFailed,
+    BranchHeuristic,
+    BranchUnknown,
+    Finish,
+    Resource,
+    Vote,
+)
 from coordlib.txn.gtid import cluster_tag
 from tests.unit.txn.databases import INSERT, Either, Postgres, names, sql, when_free
 
@@ -139,10 +148,16 @@ def test_the_reply_to_prepare_is_lost(db: Either, is_done: bool) -> None:
 
 @pytest.mark.parametrize("is_done", [True, False])
 def test_the_connection_is_lost_during_a_one_phase_commit(db: Either, is_done: bool) -> None:
-    """The adapter finds out whether the branch committed."""
+    """MariaDB's marker proves a commit. PostgreSQL has no proof, because it reuses transaction numbers after a crash."""
     branch = db.written()
     db.cut(branch, "commit", is_done=is_done)
-    with contextlib.nullcontext() if is_done else pytest.raises(BranchFailed, match="nothing was committed"):
+    if not is_done:
+        with pytest.raises(BranchFailed, match="nothing was committed"):
+            branch.commit_one_phase()
+    elif isinstance(db, Postgres):
+        with pytest.raises(BranchUnknown):
+            branch.commit_one_phase()
+    else:
         branch.commit_one_phase()
     assert db.rows() == (["a"] if is_done else [])
 

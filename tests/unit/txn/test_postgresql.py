@@ -341,7 +341,7 @@ def test_a_one_phase_commit_with_an_unknown_outcome(
 
     monkeypatch.setattr(branch, "_reconnect", refuse)
     monkeypatch.setattr(branch, "_pause", lambda seconds: None)
-    with pytest.raises(BranchUnknown, match="pg_xact_status"):
+    with pytest.raises(BranchUnknown, match="may or may not"):
         branch.commit_one_phase()
 
 
