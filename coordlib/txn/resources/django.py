@@ -216,22 +216,18 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
     def _choose(self, own: Any) -> Any:
         """The connection for a new branch."""
         if own.in_atomic_block:
-            block, *inner = own.atomic_blocks
-            # The block of ATOMIC_REQUESTS is no choice of the view. If it has only read, it need not commit with the branch.
-            is_of_request = self._settings["ATOMIC_REQUESTS"] and not inner
-            if not is_of_request or vars(own).get(_WRITTEN_IN) is block:
-                raise UsageError(
-                    f"an atomic() block of {self.alias!r} is around this transaction, and they cannot commit together: "
-                    "begin the transaction first. With ATOMIC_REQUESTS, write nothing before it"
-                )
-        elif own.connection is not None:
+            raise UsageError(
+                f"an atomic() block of {self.alias!r} is around this transaction, and they cannot commit together: "
+                "begin the transaction first. With ATOMIC_REQUESTS, decorate the view with @transaction.non_atomic_requests"
+            )
+        if own.connection is not None:
             if not own.autocommit:
                 raise UsageError(f"autocommit of {self.alias!r} is off: turn it on before the transaction")
             return own
         if (idle := self._idle.take()) is not None:
             idle.close_if_unusable_or_obsolete()
             return idle
-        return _guarded(db.connections.create_connection(self.alias)) if own.in_atomic_block else own
+        return own
 
     def _keep(self, wrapper: Any) -> None:
         """Take a connection that belongs to no thread. CONN_MAX_AGE says how long it stays open."""

@@ -255,18 +255,14 @@ def test_a_block_of_atomic_around_the_transaction_is_refused(
         tx.enlist(register("other"))
 
 
-def test_a_view_begins_a_transaction_with_atomic_requests(
+def test_a_view_cannot_begin_a_transaction_with_atomic_requests(
     cluster: coordlib.Cluster, register: Register
 ) -> None:
-    """Unless it has written before."""
+    """It would need a second connection, which lacks the state of the first one, such as a tenant's search path."""
     register(ATOMIC_REQUESTS=True)
-    with transaction.atomic():
-        rows()
+    with transaction.atomic(), pytest.raises(UsageError, match="non_atomic_requests"):
         cluster.transactional(add)("a")
-        add("b")
-        with pytest.raises(UsageError, match="write nothing before"):
-            cluster.transactional(add)("c")
-    assert rows() == ["a", "b"]
+    assert rows() == []
 
 
 def test_in_a_test_case_of_django_a_transaction_is_a_savepoint(
