@@ -22,6 +22,11 @@ NO_CPYTHON_TESTS = (
 )
 
 
+def service_of(**functions: Callable[..., object]) -> object:
+    """Return a service whose methods are these functions."""
+    return type("Service", (), {name: staticmethod(function) for name, function in functions.items()})()
+
+
 class Program:
     """
     Python code in a process of its own. It begins with `cluster = coordlib.Cluster.from_env()`.

@@ -183,17 +183,22 @@ class _Hosted:
         self.is_registered = False
 
 
+def _is_method(attribute: object) -> bool:
+    return inspect.isfunction(attribute) or isinstance(attribute, staticmethod | classmethod)
+
+
 def operations_of(name: str, handler: Any, *, is_async: bool) -> dict[str, Operation]:
     """
     Raises:
         UsageError: The handler of this service has some of the methods for a journal, but not all.
         FlavourError: One of its methods is an `async def`, and must not be.
     """
-    has_journal = hasattr(handler, "prepare")
+    has_journal, own = hasattr(handler, "prepare"), getattr(handler, "__dict__", ())
     found = {
-        key: value
-        for key, value in inspect.getmembers(handler, callable)
-        if not key.startswith("_") and not (has_journal and key in _HANDLER_METHODS)
+        key: getattr(handler, key)
+        # Only the methods of the class: a callable in an attribute is usually a dependency, which callers must not reach.
+        for key, _ in inspect.getmembers_static(type(handler), _is_method)
+        if not key.startswith("_") and not (has_journal and key in _HANDLER_METHODS) and key not in own
     }
     if not is_async:
         for key, value in found.items():

@@ -15,7 +15,6 @@ from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
 from queue import SimpleQueue
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -25,7 +24,7 @@ from coordlib.testing.ports import free_endpoints, free_port
 from coordlib.txn.resources import SQLite
 from tests.clusters import OTHER_SECRET, SECRET, single_member
 from tests.contract.locks.test_locks import wait_for_waiters
-from tests.programs import Background, in_threads, until
+from tests.programs import Background, in_threads, service_of, until
 
 
 def lonely(directory: Path) -> dict[str, Any]:
@@ -177,7 +176,7 @@ def test_what_was_registered_goes_on_after_a_restart(tmp_path: Path) -> None:
     """A watch with a callback, a service and a database."""
     cluster, changes = coordlib.local(), SimpleQueue[Any]()
     database = cluster.resource(SQLite("shop", tmp_path / "shop.db"))
-    cluster.participant("names")(SimpleNamespace(upper=str.upper))
+    cluster.participant("names")(service_of(upper=str.upper))
     cluster.map("m").watch(on_change=changes.put)
     for number in range(3):
         with cluster:

@@ -598,11 +598,11 @@ def test_no_thread_of_coordlib_imports_a_module(environment: dict[str, str], iso
 
 FORKED = """
 import queue
-from types import SimpleNamespace
+from tests.programs import service_of
 from coordlib.api.transactions import services
 services.HOST_WAIT_SHARE = 0
 changes = queue.SimpleQueue()
-cluster.participant("who")(SimpleNamespace(pid=os.getpid))
+cluster.participant("who")(service_of(pid=os.getpid))
 cluster.start()
 for kind in ("linearizable", "eventual"):
     cluster.map(kind, consistency=kind).watch(on_change=lambda change: changes.put(change.value))

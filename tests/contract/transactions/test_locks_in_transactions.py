@@ -20,7 +20,7 @@ from coordlib.testing import Simulation
 from coordlib.txn.branches import PreparedBranch
 from tests.contract.locks.test_locks import run_simulated
 from tests.contract.transactions.test_transactions import LastStore, Store, StoreBranch
-from tests.programs import until
+from tests.programs import service_of, until
 
 Make = Callable[[coordlib.Cluster], Any]
 KINDS: dict[str, Make] = {
@@ -159,7 +159,7 @@ def test_a_service_holds_its_lock_until_its_part_has_ended(cluster: coordlib.Clu
         with cluster.lock("a"), cluster.transaction() as tx:
             write(tx, store)
 
-    cluster.participant("orders")(SimpleNamespace(place=place))
+    cluster.participant("orders")(service_of(place=place))
     for has_map in (False, True):
         with cluster.transaction(timeout=60):
             cluster.service("orders").place()

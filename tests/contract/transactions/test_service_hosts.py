@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
-from types import ModuleType, SimpleNamespace
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -30,7 +30,7 @@ from coordlib.txn.branches import BranchFailed
 from coordlib.txn.service_errors import service_error
 from tests.clusters import SECRET
 from tests.contract.transactions.test_transactions import Store
-from tests.programs import until
+from tests.programs import service_of, until
 
 pytestmark = pytest.mark.usefixtures("patient")
 
@@ -54,7 +54,7 @@ def connect(request: pytest.FixtureRequest) -> Iterator[Connect]:
 
 
 def hosting_who(cluster: coordlib.Cluster, name: str) -> coordlib.Cluster:
-    cluster.participant("who")(SimpleNamespace(name=lambda: name))
+    cluster.participant("who")(service_of(name=lambda: name))
     cluster.start()
     return cluster
 
@@ -70,11 +70,11 @@ class OutOfStock(LookupError):
         return f"{self.missing} {self.item} are missing"
 
 
-def raising(error: Exception) -> SimpleNamespace:
+def raising(error: Exception) -> object:
     def look_up_item() -> None:
         raise error
 
-    return SimpleNamespace(reserve=look_up_item)
+    return service_of(reserve=look_up_item)
 
 
 def test_an_exception_is_caught_by_its_class_and_logged_by_its_host(
@@ -215,7 +215,7 @@ def test_a_transaction_at_work_does_not_wait_behind_new_calls(
 
         def take(self) -> None: ...
 
-    cluster.participant("who")(SimpleNamespace(name=lambda: "a"))
+    cluster.participant("who")(service_of(name=lambda: "a"))
     stock = cluster.service("stock")
     with ThreadPoolExecutor(1) as pool:
         with cluster.transaction(timeout=30) as tx:
@@ -288,9 +288,9 @@ def test_a_call_waits_for_the_next_host(connect: Connect, monkeypatch: pytest.Mo
 
 
 MODULE = """
-import types
+from tests.programs import service_of
 cluster.start()
-cluster.participant("who")(types.SimpleNamespace(name=lambda: "imported"))
+cluster.participant("who")(service_of(name=lambda: "imported"))
 cluster.start()
 """
 

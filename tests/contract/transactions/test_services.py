@@ -190,6 +190,26 @@ def test_a_service_enlists_databases_of_its_own(cluster: coordlib.Cluster) -> No
     assert (bills.rows, prices["sold"]) == (["7"], 1)
 
 
+def test_only_the_methods_of_the_class_are_exposed(cluster: coordlib.Cluster) -> None:
+    @cluster.participant("reports")
+    class Reports:
+        error_class = ValueError
+
+        def __init__(self) -> None:
+            self.send = lambda: "an injected dependency"
+
+        @property
+        def sender(self) -> Callable[[], str]:
+            return self.send
+
+        def count(self) -> int:
+            return 1
+
+    for name in ("send", "sender", "error_class"):
+        with pytest.raises(ServiceError, match=f"has no operation '{name}'; it has 'count'$"):
+            cluster.service("reports").call(name)
+
+
 def test_invalid_services_are_refused(cluster: coordlib.Cluster, shelf: Shelf) -> None:
     """A name twice or missing, an incomplete handler."""
     with pytest.raises(UsageError, match="already"):
