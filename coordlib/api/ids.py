@@ -558,7 +558,7 @@ AnyIds = TypeVar("AnyIds", Ids, AsyncIds)
 
 
 class Generators:
-    """The generators of one cluster handle, by name: all callers that ask for a name share one worker. A `LastingPart`."""
+    """A `PersistentComponent` with the generators by name, so that all callers who use a name share one worker."""
 
     def __init__(self, node: Node) -> None:
         self._node = node

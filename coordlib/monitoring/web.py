@@ -116,7 +116,7 @@ def _in_thread(answer: Callable[[Request], Response]) -> Endpoint:
 
 
 def _observer(node: MonitoredNode) -> Observer:
-    """A part of the node: the first look at the page makes it, and it ends with the node."""
+    """A component that is created when the page is first requested, and is closed with the node."""
     timing = Timing(request_timeout_ms=ANSWER_MS)
     settings = [shard.observer_settings for shard in node.shards if shard.observer_settings]
     return Observer(*(replace(one, name=f"page-{os.getpid()}", timing=timing) for one in settings))
@@ -186,7 +186,7 @@ class _Site:
     def overview(self, request: Request) -> Response:
         prefix = request.query_params.get("prefix", "")[:PREFIX_LENGTH_MAX]
         self._node.is_ready()  # starts the node, as every first use does
-        overview = take_overview(self._node.part(_observer), prefix)
+        overview = take_overview(self._node.component(_observer), prefix)
         return JSONResponse({**asdict(overview), "read_only": self._read_only}, headers=_HEADERS)
 
     def break_lock(self, request: Request) -> Response:

@@ -297,7 +297,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
 
     def ids(self, name: str = "default", *, layout: Layout | None = None, window: float = 60.0) -> AsyncIds:
         """The generator of ids of this name, for tasks. See `Cluster.ids`."""
-        return self._node.lasting_part(Generators).get(AsyncIds, name, layout, window)
+        return self._node.persistent_component(Generators).get(AsyncIds, name, layout, window)
 
     def compare(self, *conditions: Equals | Unchanged) -> AsyncBatch:
         """Begin a conditional batch. See `Cluster.compare`."""

@@ -252,7 +252,7 @@ class ClusterBase:
         with fork.importing:
             from coordlib.api.transactions.coordinator import Coordinator
 
-        return self._node.part(Coordinator)
+        return self._node.component(Coordinator)
 
     def _register(self, resource: R) -> R:
         if not all(hasattr(resource, name) for name in ("name", "tag", "prepared", "finish")):
@@ -270,9 +270,9 @@ class ClusterBase:
         def register() -> None:
             if hasattr(resource, "open"):
                 resource.open(cluster_tag(self._node.cluster_uuid))
-            self._node.part(Coordinator).register(cast("Resource", resource))
+            self._node.component(Coordinator).register(cast("Resource", resource))
             if isinstance(resource, DecidingResource):
-                self._node.part(Host).answer_for(resource)
+                self._node.component(Host).answer_for(resource)
 
         if hasattr(resource, "attach"):
             resource.attach(self._find_transaction, lambda: innermost() is not None)
@@ -358,7 +358,7 @@ class ClusterBase:
             operations_of(name, handler, is_async=is_async)  # raises if it cannot be hosted
             self._node.register(
                 f"service {name!r}",
-                lambda: self._node.part(Host).add(name, handler, where, is_async=is_async),
+                lambda: self._node.component(Host).add(name, handler, where, is_async=is_async),
                 is_service=True,
             )
             if isinstance(target, type):
@@ -370,7 +370,7 @@ class ClusterBase:
     def _stats(self) -> dict[str, Any]:
         each = [shard.driver.stats() for shard in self._node.shards]
         stats = {**each[0], "transactions_here": self._coordinator.stats()}
-        stats["stuck_consumers"] = self._node.part(Stalls).stats()
+        stats["stuck_consumers"] = self._node.component(Stalls).stats()
         return {**stats, "shards": each} if len(each) > 1 else stats
 
 

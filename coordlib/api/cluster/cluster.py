@@ -505,7 +505,7 @@ class Cluster(ClusterBase):
         with fork.importing:
             from coordlib.api.ids import Generators, Ids
 
-        return self._node.lasting_part(Generators).get(Ids, name, layout, window)
+        return self._node.persistent_component(Generators).get(Ids, name, layout, window)
 
     def compare(self, *conditions: Equals | Unchanged) -> Batch:
         """

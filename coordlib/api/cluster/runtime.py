@@ -21,7 +21,15 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
 
 from coordlib import fork
-from coordlib.api.core.base import NOT_GIVEN, AnyPart, Background, LastingPart, Node, NodeDriver, Part
+from coordlib.api.core.base import (
+    NOT_GIVEN,
+    AnyComponent,
+    Background,
+    Component,
+    Node,
+    NodeDriver,
+    PersistentComponent,
+)
 from coordlib.api.core.routing import Router, sender
 from coordlib.api.locks.grants import Grant, GrantCallbacks
 from coordlib.backoff import backoff
@@ -56,7 +64,7 @@ if TYPE_CHECKING:
 __all__ = ["ClusterNode"]
 
 T = TypeVar("T")
-L = TypeVar("L", bound=LastingPart)
+L = TypeVar("L", bound=PersistentComponent)
 log = logging.getLogger("coordlib")
 _CLOSED: Final = "this handle was closed, or this process is ending; call start() if it goes on"
 CLOSE_TIMEOUT_SECONDS: Final = 5.0
@@ -163,7 +171,7 @@ class ClusterNode:
         self._make_driver = make_driver
         self._is_local = is_local
         self._registrations: list[_Registration] = []
-        self._lasting_parts: dict[object, Any] = {}
+        self._persistent_components: dict[object, Any] = {}
         self.background: dict[Background, None] = {}
         self._runtime = _Runtime([])
         self._forked_runtimes = fork.PerProcess(self._make_forked_runtime)
@@ -324,25 +332,25 @@ class ClusterNode:
     def run_in_background(self, operation: OpGen[None]) -> None:
         start(sender(self), operation)
 
-    def part(self, kind: Callable[[Node], AnyPart]) -> AnyPart:
+    def component(self, kind: Callable[[Node], AnyComponent]) -> AnyComponent:
         runtime = self._current()
-        found: AnyPart | None = runtime.parts.get(kind)
+        found: AnyComponent | None = runtime.parts.get(kind)
         return self._add_part(runtime, runtime.parts, kind) if found is None else found
 
-    def lasting_part(self, kind: Callable[[Node], L]) -> L:
+    def persistent_component(self, kind: Callable[[Node], L]) -> L:
         """The handle's one object of this class. The first call makes it."""
-        found: L | None = self._lasting_parts.get(kind)
-        return self._add_part(self._current(), self._lasting_parts, kind) if found is None else found
+        found: L | None = self._persistent_components.get(kind)
+        return self._add_part(self._current(), self._persistent_components, kind) if found is None else found
 
     def _add_part(
-        self, runtime: _Runtime, parts: dict[object, Any], kind: Callable[[Node], AnyPart]
-    ) -> AnyPart:
+        self, runtime: _Runtime, parts: dict[object, Any], kind: Callable[[Node], AnyComponent]
+    ) -> AnyComponent:
         with runtime.lock:
             if kind not in parts:
                 parts.setdefault(kind, kind(self))  # a signal handler may have made another one meanwhile
                 if runtime.is_closed:
                     parts[kind].close(lambda operation: operation.close(), 0.0)
-        found: AnyPart = parts[kind]
+        found: AnyComponent = parts[kind]
         return found
 
     def register(self, what: object, register: Callable[[], None], *, is_service: bool = False) -> None:
@@ -447,7 +455,7 @@ class ClusterNode:
                 if self._runtime is runtime:
                     for shard in reversed(self.shards):
                         shard._runtime = _Runtime(shard._registrations)
-                    for part in list(self._lasting_parts.values()):
+                    for part in list(self._persistent_components.values()):
                         part.restart()
             runtime = self._runtime
         if not self._is_imported():
@@ -561,7 +569,9 @@ class ClusterNode:
                     if isinstance(shard._driver, ClientDriver):
                         stack.enter_context(shard._driver.replica_unlocked())
                 stack.callback(lambda: self.stop(driver, seconds_left()))
-                for part in cast(list[Part], [*self._lasting_parts.values(), *runtime.parts.values()]):
+                for part in cast(
+                    list[Component], [*self._persistent_components.values(), *runtime.parts.values()]
+                ):
                     part.close(partial(run, router), min(PART_TIMEOUT_SECONDS, seconds_left()))
             runtime.has_stopped = True
         for shard in list(self._other_shards.values()):

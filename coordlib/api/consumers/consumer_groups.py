@@ -26,7 +26,7 @@ from zlib import crc32
 
 from coordlib.api.consumers.handlers import Handler, Handlers
 from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner
-from coordlib.api.core.base import Node, deadline_of, look_gen
+from coordlib.api.core.base import Node, deadline_of, retry_in_outage_gen
 from coordlib.api.core.codec import decode_value, encode_value
 from coordlib.api.core.positions import (
     distance,
@@ -173,8 +173,10 @@ class _GroupBase(Runner):
     def _wait_gen(self, position: int, timeout: float | None) -> OpGen[bool]:
         deadline_ms = deadline_of(self._node, timeout)
         check_gen = partial(ReplicatedStreams(self._node).check_position_gen, position)
-        yield from look_gen(self._node, deadline_ms, check_gen)
-        while not reaches((yield from look_gen(self._node, deadline_ms, self._position_gen)), position):
+        yield from retry_in_outage_gen(self._node, deadline_ms, check_gen)
+        while not reaches(
+            (yield from retry_in_outage_gen(self._node, deadline_ms, self._position_gen)), position
+        ):
             if self._node.clock() >= deadline_ms:
                 return False
             yield Pause(POLL_SECONDS)

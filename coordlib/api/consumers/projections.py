@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol, cast
 from coordlib.api.consumers.handlers import Handler, Handlers, call, check_handler
 from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner, Worker, in_thread
 from coordlib.api.consumers.tables import DatabaseView, Mark, overtaken
-from coordlib.api.core.base import Node, deadline_of, ensure_running, look_gen
+from coordlib.api.core.base import Node, deadline_of, ensure_running, retry_in_outage_gen
 from coordlib.api.core.positions import distance, latest, reaches, storable
 from coordlib.api.core.routing import root_of, shard_for
 from coordlib.api.locks.grants import Grant
@@ -227,8 +227,10 @@ class _ProjectionBase(Runner):
         def poll_gen() -> OpGen[bool]:
             return bool((yield Do(poll, partial(in_thread, poll))))
 
-        yield from look_gen(node, deadline_ms, partial(ReplicatedStreams(node).check_position_gen, position))
-        while not (yield from look_gen(node, deadline_ms, poll_gen)):
+        yield from retry_in_outage_gen(
+            node, deadline_ms, partial(ReplicatedStreams(node).check_position_gen, position)
+        )
+        while not (yield from retry_in_outage_gen(node, deadline_ms, poll_gen)):
             if node.clock() >= deadline_ms:
                 return False
         return True

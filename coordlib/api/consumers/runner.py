@@ -141,7 +141,7 @@ class Runner:
 
     def _monitor(self, worker: Worker) -> threading.Event:
         """Watch the worker from another thread, and let the metrics see its error, until the returned event is set."""
-        has_ended, stalls = threading.Event(), root_of(self._node).part(Stalls)
+        has_ended, stalls = threading.Event(), root_of(self._node).component(Stalls)
 
         def watch() -> None:
             stalls.sources[worker] = self._kind, self.name, lambda: self.error

@@ -35,28 +35,28 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ABSENT",
-    "LOOK_AGAIN_SECONDS",
     "NOT_GIVEN",
+    "RETRY_INTERVAL_SECONDS",
     "Absent",
-    "AnyPart",
+    "AnyComponent",
     "AsyncBlock",
     "Background",
-    "LastingPart",
+    "Component",
     "Node",
     "NodeDriver",
-    "Part",
+    "PersistentComponent",
     "Revision",
     "Stalls",
     "Token",
     "ask_gen",
     "deadline_of",
     "ensure_running",
-    "look_gen",
+    "retry_in_outage_gen",
 ]
 
 T = TypeVar("T")
 log = logging.getLogger("coordlib")
-LOOK_AGAIN_SECONDS: Final = 0.1
+RETRY_INTERVAL_SECONDS: Final = 0.1
 
 
 class _NotGiven:
@@ -194,8 +194,8 @@ class Node(Protocol):
     def run_in_background(self, operation: OpGen[None]) -> None:
         """Run an operation in the background, see `request.start`. Raises as `driver` does."""
 
-    def part(self, kind: Callable[[Node], AnyPart]) -> AnyPart:
-        """The node's one object of this class in this runtime. The first call makes it."""
+    def component(self, kind: Callable[[Node], AnyComponent]) -> AnyComponent:
+        """Return this process's instance of a component class, creating it on first use."""
 
     @property
     def background(self) -> dict[Background, None]:
@@ -244,16 +244,16 @@ class NodeDriver(RequestDriver, Protocol):
     def stats(self) -> dict[str, Any]: ...
 
 
-class Part(Protocol):
-    """Something that a node has once, for example its transactions. See `Node.part`."""
+class Component(Protocol):
+    """A helper object that exists once per cluster object and process, such as the transaction coordinator."""
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
-        """The cluster is being closed. `run` still runs operations, and the handle does not. Must not raise."""
+        """Clean up, without raising. The cluster object already refuses operations, so run them with `run`."""
 
 
 class Stalls:
     """
-    A `Part`: why the projections and consumer groups of this process are stuck.
+    A `Component`: why the projections and consumer groups of this process are stuck.
 
     Attributes:
         sources: For each worker that runs: its kind, its name, and a function that returns its error.
@@ -273,11 +273,11 @@ class Stalls:
         """The workers end by themselves."""
 
 
-class LastingPart(Part, Protocol):
-    """A part whose objects the application keeps. So it belongs to the handle, and outlives a fork and a `close()`."""
+class PersistentComponent(Component, Protocol):
+    """A component that survives forks and `close()`, because the application holds references to its objects."""
 
     def restart(self) -> None:
-        """The handle is started again after `close`."""
+        """Become usable again, because the cluster object is being restarted after `close()`."""
 
 
 class Background(Protocol):
@@ -295,7 +295,7 @@ class Background(Protocol):
         """The handle has a new driver: go on there. Must not wait. With `needs_loop`, it is called in the event loop."""
 
 
-AnyPart = TypeVar("AnyPart", bound=Part)
+AnyComponent = TypeVar("AnyComponent", bound=Component)
 
 
 def ensure_running(node: Node) -> NodeDriver:
@@ -319,18 +319,20 @@ def deadline_of(node: Node, timeout: float | None) -> int:
     return node.clock() + (wait_ms + 1 if timeout else 0)
 
 
-def look_gen(node: Node, deadline_ms: int, look: Callable[[], OpGen[T]]) -> OpGen[T]:
+def retry_in_outage_gen(node: Node, deadline_ms: int, attempt: Callable[[], OpGen[T]]) -> OpGen[T]:
     """
-    One look of a method that waits. It has the whole request timeout, and is repeated during an outage.
+    Run one step of a waiting method, and retry it for as long as the cluster is unavailable.
+
+    Each attempt gets the full request timeout, even if that extends beyond the deadline.
 
     Raises:
-        NoQuorum, Overloaded: The deadline of the wait is over, and the cluster has not answered.
+        NoQuorum, Overloaded: The deadline has passed, and the cluster has not answered.
     """
     while True:
         try:
-            return (yield from look())
+            return (yield from attempt())
         except (NoQuorum, Overloaded) as error:
             if node.clock() >= deadline_ms:
                 raise
             log.warning("a wait goes on: %s", error, extra={"event": "wait.stalled"})
-        yield Pause(LOOK_AGAIN_SECONDS)
+        yield Pause(RETRY_INTERVAL_SECONDS)

@@ -79,7 +79,7 @@ class Shard:
         self.background = root.background
         self.shard = root.shard
         self.enter_loop = root.enter_loop
-        self.part = root.part
+        self.component = root.component
         self.register_now = root.register_now
         self._index: int | None = None
 

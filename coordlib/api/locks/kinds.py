@@ -43,7 +43,7 @@ class _ReentrantHolds(Holds):
         self._node = node
 
     def table(self) -> dict[Hold, None]:
-        return self._node.part(_Owned)
+        return self._node.component(_Owned)
 
     def all(self) -> list[Hold]:
         return [hold for hold in list(self.table()) if hold.holds.name == self.name]

@@ -15,7 +15,7 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypedDict, cast
 
-from coordlib.api.core.base import LOOK_AGAIN_SECONDS, AsyncBlock, Node, ask_gen
+from coordlib.api.core.base import RETRY_INTERVAL_SECONDS, AsyncBlock, Node, ask_gen
 from coordlib.api.core.blocks import watched_exit
 from coordlib.api.core.codec import encode_name
 from coordlib.api.core.routing import root_of, shard_for, together
@@ -321,7 +321,7 @@ class _LockBase:
                     may_be_granted = may_be_granted or not isinstance(error, NoQuorum)
                     extra = {"event": "wait.stalled", "lock": self.name}
                     log.warning("lock %r: the wait goes on: %s", self.name, error, extra=extra)
-                yield Pause(LOOK_AGAIN_SECONDS)
+                yield Pause(RETRY_INTERVAL_SECONDS)
                 self._check_cancelled(attempt)
         finally:
             self._attempts.pop(attempt, None)

@@ -21,7 +21,7 @@ from coordlib.api.core.base import (
     ask_gen,
     deadline_of,
     ensure_running,
-    look_gen,
+    retry_in_outage_gen,
 )
 from coordlib.api.core.codec import Span, decode_key, encode_key, encode_name
 from coordlib.api.core.feed import RETRY_SECONDS, AsyncFeedIterator, Feed, FeedIterator, FeedIteratorBase
@@ -131,7 +131,7 @@ def wait_for_gen(
         found: list[bytes | None] = []
         try:
             if feed is None:
-                _, revision, data = yield from look_gen(
+                _, revision, data = yield from retry_in_outage_gen(
                     node, until_ms, partial(ask_gen, node, RequestKind.QUERY, question)
                 )
                 feed = MapFeed(node, name, only(key), revision)

@@ -18,7 +18,7 @@ from functools import partial
 from inspect import isawaitable, iscoroutinefunction
 from typing import ClassVar, Final
 
-from coordlib.api.core.base import AsyncBlock, Node, deadline_of, look_gen
+from coordlib.api.core.base import AsyncBlock, Node, deadline_of, retry_in_outage_gen
 from coordlib.api.core.codec import decode_value, encode_name, encode_value
 from coordlib.api.core.routing import shard_for
 from coordlib.api.recipes.prefixes import EphemeralKey, Items, KeyPrefix, WatchCache, unique_name
@@ -101,7 +101,7 @@ class _BarrierBase:
         node = self._node
         until_ms = deadline_of(node, self._timeout if timeout == -1 else timeout)
         while True:
-            index = yield from look_gen(node, until_ms, partial(self._arrive_gen, party, until_ms))
+            index = yield from retry_in_outage_gen(node, until_ms, partial(self._arrive_gen, party, until_ms))
             if index is not None:
                 return index
 
@@ -319,7 +319,7 @@ class _LatchBase:
     def _wait_gen(self, timeout: float | None) -> OpGen[bool]:
         until_ms = deadline_of(self._node, timeout)
         cache = WatchCache(self._prefix)
-        yield from look_gen(self._node, until_ms, cache.load_gen)
+        yield from retry_in_outage_gen(self._node, until_ms, cache.load_gen)
         while len(cache.items) < self.count:
             if self._node.clock() >= until_ms and not cache.feed.found:
                 return False

@@ -146,7 +146,7 @@ class _Membership:
 
 
 class _Memberships:
-    """The memberships of this process, by handle. A forked child has none. See `Node.part`."""
+    """The memberships of this process, by handle. A forked child has none. See `Node.component`."""
 
     def __init__(self, node: Node) -> None:
         self.by_handle: dict[_GroupBase, _Membership] = {}
@@ -184,13 +184,13 @@ class _GroupBase:
     @property
     def member(self) -> str | None:
         """The name under which this handle has joined in this process, if it has."""
-        membership = self._node.part(_Memberships).by_handle.get(self)
+        membership = self._node.component(_Memberships).by_handle.get(self)
         return None if membership is None else membership.member
 
     def _join_gen(self, payload: Any, member: str | None, unique: str) -> OpGen[str]:
         member = (self.member or unique) if member is None else plain_name(member)
         encode_name(member, "member")  # raises if it is no name
-        memberships = self._node.part(_Memberships)
+        memberships = self._node.component(_Memberships)
         membership = _Membership(self._prefix, unique, member, payload)
         try:
             yield from membership.ephemerals[0].write_gen()
@@ -205,7 +205,7 @@ class _GroupBase:
         return member
 
     def _leave_gen(self) -> OpGen[None]:
-        membership = self._node.part(_Memberships).by_handle.pop(self, None)
+        membership = self._node.component(_Memberships).by_handle.pop(self, None)
         if membership is not None:
             yield from membership.end_gen()
 

@@ -122,7 +122,7 @@ class _Call:
             and error.reason == "deadline"
         ):
             raise self._conflict
-        if self._retries == self._function.limit or not self._node.part(Coordinator).is_conflict(error):
+        if self._retries == self._function.limit or not self._node.component(Coordinator).is_conflict(error):
             return False
         self._conflict, self._expires_ms = error, self._expires_ms or record.expires_ms
         self._retries += 1

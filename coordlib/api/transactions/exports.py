@@ -63,7 +63,7 @@ _OWN_ROWS: Final = (
 
 
 class _Keys:
-    """The keys for headers and votes, as a part of a node."""
+    """A component with the keys for headers and votes."""
 
     def __init__(self, node: Node) -> None:
         settings = cast(Any, node).observer_settings
@@ -100,7 +100,7 @@ class ExportedCall:
         header = Header(
             cluster_tag(node.cluster_uuid), record.gtid, record.deadline_ms, remaining_ms, new_execution()
         )
-        self.header = seal(node.part(_Keys).all, header, name)
+        self.header = seal(node.component(_Keys).all, header, name)
         self.timeout: float = (remaining_ms + GRACE_MS / 2) / 1000
         record.is_exported = True
         record.participants.append(self._callee)
@@ -130,7 +130,7 @@ class ExportedCall:
         if callee.vote is not None:
             raise UsageError("this call has its vote already: export the transaction once for each request")
         try:
-            found = CalleeVote(*unseal(self._node.part(_Keys).all, CalleeVote, vote or "", self.header))
+            found = CalleeVote(*unseal(self._node.component(_Keys).all, CalleeVote, vote or "", self.header))
         except AuthenticationError:
             found = CalleeVote(Status.UNSURE, f"{callee.label} answered without a valid vote")
         if found.status == Status.UNSURE:
@@ -146,7 +146,7 @@ class ExportedCall:
             record.participants.remove(callee)
 
     def _too_late(self) -> TransactionAborted:
-        self._node.part(Coordinator).doubt_time()
+        self._node.component(Coordinator).doubt_time()
         why = f"its timeout ended before {self._callee.label} had finished"
         why += _OWN_ROWS if len(self._record.participants) > 1 else ""
         self._record.doomed = why
@@ -173,7 +173,7 @@ def export_gen(found: Enclosing | None, name: str) -> OpGen[ExportedCall]:
 
 def join_gen(kind: type[C], node: Node, text: str, name: str) -> OpGen[C]:
     """See `Cluster.join_transaction`."""
-    keys, coordinator = node.part(_Keys).all, node.part(Coordinator)
+    keys, coordinator = node.component(_Keys).all, node.component(Coordinator)
     header = Header(*unseal(keys, Header, text, name))
     arrived_ms = node.clock()
     try:
@@ -233,7 +233,7 @@ class _CalleeBase(RemoteTransaction):
         its branches would be rolled back while the caller commits.
         """
         try:
-            unseal(self._node.part(_Keys).all, CalleeVote, vote, self._header)
+            unseal(self._node.component(_Keys).all, CalleeVote, vote, self._header)
         except AuthenticationError:
             return
         call = ExportedCall(self, self._require_active(), "the forwarded request")
@@ -266,7 +266,7 @@ class _CalleeBase(RemoteTransaction):
         if self._enclosing is not None:
             raise UsageError("a transaction can begin only once: make a new one")
         self._driver = sender(self._node)
-        self._branches = self._node.part(Host).service_branches
+        self._branches = self._node.component(Host).service_branches
         if LISTENERS.name not in self._coordinator.resources:
             self._coordinator.register(LISTENERS)
         outer = innermost()
@@ -313,7 +313,7 @@ class _CalleeBase(RemoteTransaction):
         if isinstance(payload, str):
             payload = payload[:REASON_SIZE_MAX]
         vote = CalleeVote(status, payload, self._session, branch.execution)
-        self._vote = seal(self._node.part(_Keys).all, vote, self._header)
+        self._vote = seal(self._node.component(_Keys).all, vote, self._header)
         if status != Status.VOTED:
             yield from self._run_hooks_gen("on_abort")
 

@@ -234,7 +234,7 @@ class Host:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._driver = node.driver
-        coordinator = self._coordinator = node.part(Coordinator)
+        coordinator = self._coordinator = node.component(Coordinator)
         self._name = coordinator.process_name
         self.service_branches = ServiceBranches(
             self._name,

@@ -154,7 +154,7 @@ class _ServiceBase:
         give_up_ms = now + HOST_WAIT_SHARE * (by - now)
         for attempt in itertools.count():
             rows, _ = yield from ask_gen(self._node, RequestKind.QUERY, Services.listing.encode(self._name))
-            first = self._node.part(Coordinator).next_turn(self._name) % len(rows) if rows else 0
+            first = self._node.component(Coordinator).next_turn(self._name) % len(rows) if rows else 0
             for _, session, *_ in (*rows[first:], *rows[:first]):
                 try:
                     return (yield from call_gen(session))

@@ -211,7 +211,7 @@ class _TransactionBase:
 
     @property
     def _coordinator(self) -> Coordinator:
-        return self._node.part(Coordinator)
+        return self._node.component(Coordinator)
 
     @property
     def _outermost(self) -> _TransactionBase:

@@ -244,7 +244,7 @@ def test_a_host_that_closes_finishes_its_work_and_takes_no_more(connect: Connect
             return "old"
 
     old.start()
-    host, who = old._node.part(Host), caller.service("who")
+    host, who = old._node.component(Host), caller.service("who")
     with ThreadPoolExecutor(2) as pool:
         with caller.transaction(timeout=20):
             assert who.name() == "old"
@@ -265,7 +265,7 @@ def test_a_host_that_closes_answers_a_running_call(connect: Connect) -> None:
     class Prices:
         def look_up(self) -> Any:
             is_running.set()
-            until(lambda: old._node.part(Host)._is_draining)
+            until(lambda: old._node.component(Host)._is_draining)
             return old.map("prices").get("pears", "free")
 
     old.start()
@@ -314,6 +314,6 @@ def test_close_without_a_limit_gives_services_all_their_time(
     """None does not stand for the default limits."""
     old = hosting_who(connect(), "old")
     limits: list[float] = []
-    monkeypatch.setattr(old._node.part(Host), "drain", limits.append)
+    monkeypatch.setattr(old._node.component(Host), "drain", limits.append)
     old.close(timeout=None)
     assert limits[0] > 86400

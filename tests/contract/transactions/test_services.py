@@ -146,7 +146,7 @@ def test_a_service_alone_commits_in_one_phase(cluster: coordlib.Cluster, shelf: 
     with pytest.raises(ValueError, match="no"), cluster.transaction():
         service.take(1)
         raise ValueError("no")
-    host = cluster._node.part(Host)
+    host = cluster._node.component(Host)
     assert host.service_branches.live == {}
     assert (shelf.pieces, shelf.reserved) == (4, 0)
     assert "log_entries" not in cluster._coordinator.counters
@@ -351,7 +351,7 @@ def test_every_exception_and_result_is_answered(
     ):
         odd.again()  # a service that calls itself
     assert runs == [operation for operation in expected for _ in range(2)] + ["again", "stammer"]
-    host = cluster._node.part(Host)
+    host = cluster._node.component(Host)
     assert all(thread.is_alive() for thread in host._hosted["odd"].pool._threads)
     assert odd.answer() == 42
 
@@ -436,14 +436,14 @@ def test_operations_of_a_plain_cluster_are_plain_functions(cluster: coordlib.Clu
 
     with pytest.raises(FlavourError, match="async def"):
         cluster.participant("tasks")(Tasks)
-    assert "tasks" not in cluster._node.part(Host)._hosted
+    assert "tasks" not in cluster._node.component(Host)._hosted
 
 
 def test_a_failed_registration_can_be_repeated(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With the same handler, which keeps its restored promises."""
-    shelf, host = Shelf(cluster), cluster._node.part(Host)
+    shelf, host = Shelf(cluster), cluster._node.component(Host)
 
     def no_quorum(name: str) -> OpGen[None]:
         raise NoQuorum("nobody there")

@@ -416,7 +416,7 @@ def test_the_middleware_lets_the_orm_take_part(
             with other.export_transaction(f"GET /?name={name}") as exported:
                 exported.receive(Context().run(serve, name, exported.header))
 
-        with contextlib.closing(other._node.part(Coordinator).resources["rows"]), other:  # type: ignore[type-var]
+        with contextlib.closing(other._node.component(Coordinator).resources["rows"]), other:  # type: ignore[type-var]
             with pytest.raises(RuntimeError), other.transaction():
                 call("rolled-back")
                 raise RuntimeError

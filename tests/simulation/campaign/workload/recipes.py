@@ -38,7 +38,7 @@ class _Runner:
     def __getattr__(self, name: str) -> Any:
         return getattr(self.driver, name)
 
-    def part(self, kind: Callable[[Any], Any]) -> Any:
+    def component(self, kind: Callable[[Any], Any]) -> Any:
         return self._parts.setdefault(kind, kind(self))
 
 
