@@ -487,12 +487,9 @@ class Locks(Kind):
         return lock not in self.table
 
     @write(2)
-    def give_back(
-        self, changes: dict[tuple[bytes, int], None], lock: Name, acquisition: Uint, session: Uint = 0
-    ) -> None:
-        """`release`, as part of a transaction. With a `session`, it does nothing in another one, whose sequences differ."""
-        if session in (0, self.context.session):
-            changes[lock, acquisition] = None
+    def give_back(self, changes: dict[tuple[bytes, int], None], lock: Name, acquisition: Uint) -> None:
+        """Release an acquisition of this session, in the same step as the other writes of a decision."""
+        changes[lock, acquisition] = None
 
     def growth(self, changes: dict[tuple[bytes, int], None]) -> int:
         return 0

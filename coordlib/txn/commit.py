@@ -59,7 +59,6 @@ __all__ = [
     "Unfinished",
     "abort_gen",
     "commit_gen",
-    "finish_gen",
     "leave_to_recovery",
 ]
 
@@ -152,12 +151,12 @@ def _unknown(tx: Transaction, why: str, cause: BaseException | None) -> Transact
 # --- commit -----------------------------------------------------------------------------------------------
 
 
-def commit_gen(tx: Transaction, context: CommitContext, *, until_applied: bool = True) -> OpGen[CommitResult]:
+def commit_gen(tx: Transaction, context: CommitContext) -> OpGen[CommitResult]:
     """
     Commit an ACTIVE transaction everywhere or nowhere.
 
-    When this returns, the transaction is committed for good. With `until_applied` each participant has finished too, or
-    was unreachable for `GRACE_MS` and finishes later. Without it, the caller runs `finish_gen` next.
+    When this returns, the transaction is committed for good. Each participant has finished too, or
+    was unreachable for `GRACE_MS` and finishes later.
 
     Raises:
         TransactionAborted: Nothing was changed. `reason` is "vote-no" (see the cause), "deadline", "lock-lost", "quota",
@@ -170,7 +169,7 @@ def commit_gen(tx: Transaction, context: CommitContext, *, until_applied: bool =
     """
     invariant(tx.state is State.ACTIVE, "cannot commit: transaction is %s", tx.state)
     try:
-        result = yield from _commit_gen(tx, context, until_applied)
+        result = yield from _commit_gen(tx, context)
     except GeneratorExit:
         # The generator was closed, so it can yield nothing more.
         leave_to_recovery(tx, context)
@@ -204,7 +203,7 @@ def _count_failure(context: CommitContext, error: BaseException) -> None:
         context.count("interrupted")
 
 
-def _commit_gen(tx: Transaction, context: CommitContext, until_applied: bool) -> OpGen[CommitResult]:
+def _commit_gen(tx: Transaction, context: CommitContext) -> OpGen[CommitResult]:
     refusal = _refusal(tx, context)
     if refusal is not None:
         yield from abort_gen(tx, context)
@@ -213,22 +212,22 @@ def _commit_gen(tx: Transaction, context: CommitContext, until_applied: bool) ->
         return (yield from _commit_state_gen(tx, context))
     last = next((participant for participant in tx.participants if participant.is_last_resource), None)
     if last is not None and len(tx.participants) > 1:
-        return (yield from _commit_by_last_resource_gen(tx, last, context, until_applied))
+        return (yield from _commit_by_last_resource_gen(tx, last, context))
     to_prepare = list(tx.participants)
     if not tx.change.is_needed and not tx.is_exported:
         writers = [participant for participant in tx.participants if not participant.expects_read_only]
         if len(tx.participants) == 1:
             context.count("one_phase")
-            return (yield from _one_phase_gen(tx, tx.participants[0], context, until_applied))
+            return (yield from _one_phase_gen(tx, tx.participants[0], context))
         if len(writers) == 1:
             readers = [participant for participant in tx.participants if participant.expects_read_only]
             votes = yield from _prepare_gen(tx, readers, context)
             if not any(vote.prepared for vote in votes):
                 context.count("dynamic_one_phase")
-                return (yield from _one_phase_gen(tx, writers[0], context, until_applied))
+                return (yield from _one_phase_gen(tx, writers[0], context))
             to_prepare = writers
     yield from _prepare_gen(tx, to_prepare, context)
-    return (yield from _commit_prepared_gen(tx, context, until_applied))
+    return (yield from _commit_prepared_gen(tx, context))
 
 
 def _refusal(tx: Transaction, context: CommitContext) -> CoordError | None:
@@ -306,9 +305,7 @@ def _commit_state_gen(tx: Transaction, context: CommitContext) -> OpGen[CommitRe
     return result
 
 
-def _one_phase_gen(
-    tx: Transaction, participant: Participant, context: CommitContext, until_applied: bool
-) -> OpGen[CommitResult]:
+def _one_phase_gen(tx: Transaction, participant: Participant, context: CommitContext) -> OpGen[CommitResult]:
     yield from _check_locks_gen(tx, context)
     tx.become(State.ONE_PHASE)
     deadline_ms = tx.expires_ms + GRACE_MS
@@ -323,7 +320,7 @@ def _one_phase_gen(
         vote = participant.read_one_phase(outcome)
     if vote.prepared:
         # The service has several branches, so it could only prepare them.
-        return (yield from _commit_prepared_gen(tx, context, until_applied))
+        return (yield from _commit_prepared_gen(tx, context))
     if vote.error is None:
         tx.become(State.COMMITTED)
         tx.become(State.ENDED)
@@ -367,7 +364,7 @@ def _prepare_gen(
     return votes
 
 
-def _commit_prepared_gen(tx: Transaction, context: CommitContext, until_applied: bool) -> OpGen[CommitResult]:
+def _commit_prepared_gen(tx: Transaction, context: CommitContext) -> OpGen[CommitResult]:
     """Decide in the log. All participants have prepared, or read only."""
     if not any(participant.prepared for participant in tx.participants):
         return (yield from _commit_state_gen(tx, context))
@@ -391,8 +388,7 @@ def _commit_prepared_gen(tx: Transaction, context: CommitContext, until_applied:
         except TransactionAborted:
             yield from _rollback_gen(tx, context, ())
             raise
-    if until_applied:
-        yield from finish_gen(tx, context)
+    yield from _finish_gen(tx, context)
     return result
 
 
@@ -417,13 +413,13 @@ def _resolve_gen(tx: Transaction, context: CommitContext, cause: CoordError) -> 
 
 
 def _commit_by_last_resource_gen(
-    tx: Transaction, last: Participant, context: CommitContext, until_applied: bool
+    tx: Transaction, last: Participant, context: CommitContext
 ) -> OpGen[CommitResult]:
     others = [participant for participant in tx.participants if participant is not last]
     votes = yield from _prepare_gen(tx, others, context)
     if not any(vote.prepared for vote in votes):
         context.count("one_phase")
-        return (yield from _one_phase_gen(tx, last, context, until_applied))
+        return (yield from _one_phase_gen(tx, last, context))
     assert isinstance(last, LocalParticipant)
     decider = cast(DecidingResource, last.branch.resource)
     yield from _check_locks_gen(tx, context)
@@ -446,8 +442,7 @@ def _commit_by_last_resource_gen(
         yield from _rollback_gen(tx, context, (last,))
         raise _aborted(tx, "vote-no", f"the last resource could not commit: {outcome.error}", outcome.error)
     tx.become(State.COMMITTED)
-    if until_applied:
-        yield from finish_gen(tx, context)
+    yield from _finish_gen(tx, context)
     return CommitResult()
 
 
@@ -516,7 +511,7 @@ def _not_decided(tx: Transaction, error: CoordError) -> TransactionAborted:
 # --- after the decision -----------------------------------------------------------------------------------
 
 
-def finish_gen(tx: Transaction, context: CommitContext) -> OpGen[None]:
+def _finish_gen(tx: Transaction, context: CommitContext) -> OpGen[None]:
     """
     Tell all prepared participants to commit.
 

@@ -18,8 +18,8 @@ def test_a_service_takes_part_in_a_simulated_cluster() -> None:
             self._cluster = cluster
 
         def price(self, sku: str) -> int:
-            with self._cluster.transaction(propagation="mandatory"):
-                return len(sku)
+            assert self._cluster.current_transaction().is_remote
+            return len(sku)
 
     def host(cluster: coordlib.Cluster) -> None:
         cluster.participant("shelf")(Shelf(cluster))

@@ -141,7 +141,7 @@ class Run:
         ]
 
     def transact_gen(self, operation: OpGen[T]) -> OpGen[T]:
-        buffer = WriteBuffer(self.node, is_read_only=False, is_serializable=True)
+        buffer = WriteBuffer(self.node, is_read_only=False)
         block = Enclosing(self.node, buffer, self, None)
         block.enter()
         try:

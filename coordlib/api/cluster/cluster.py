@@ -533,7 +533,7 @@ class Cluster(ClusterBase):
         The decision checks a lock if the lock's shard makes it. Otherwise the holder's clock is read just before the commit.
 
         Args:
-            options: timeout, isolation, ack, read_only, propagation: see
+            options: timeout, read_only, propagation: see
             `coordlib.api.transactions.transaction.TransactionOptions`.
 
         The end of the block raises as `coordlib.txn.commit.commit_gen` does: TransactionAborted, its subclass

@@ -30,7 +30,6 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine.commands import Part
-from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.transactions import Transactions
 from coordlib.ops.request import FOREVER_MS, OpGen
@@ -219,7 +218,6 @@ class WriteBuffer:
         node: Node,
         *,
         is_read_only: bool,
-        is_serializable: bool,
         why_read_only: str = "this transaction was begun with read_only=True, and cannot write",
     ) -> None:
         self.is_read_only = is_read_only
@@ -231,7 +229,6 @@ class WriteBuffer:
         self._subject: Part | None = None  # of the conflict that a read has met
         self._node = node
         self._why_read_only = why_read_only
-        self._is_serializable = is_serializable
         self._pin: int | None = None
         self._has_older_reads = False  # than the last lock that it took
         self._reads: dict[Place, tuple[bytes | None, int]] = {}  # value and revision
@@ -256,7 +253,7 @@ class WriteBuffer:
             self.shard = together(self.shard, node)
 
     def lock_taken(self) -> None:
-        """A value that is read again under the lock must be the present one, whatever the isolation is."""
+        """A value that is read again under the lock must be the present one."""
         self._has_older_reads = self._pin is not None
         if self.turn is not None:
             self.turn.may_wait = False  # the holder of the turn may need the lock
@@ -443,11 +440,6 @@ class WriteBuffer:
         self.note_change()
         self._guards[guard] = None
 
-    def release(self, lock: bytes, sequence: int, session: int) -> None:
-        self.check_open()
-        part = Locks.give_back.part(lock, sequence, session)
-        self._parts[part] = part
-
     def check_open(self) -> None:
         """
         Raises:
@@ -506,26 +498,17 @@ class WriteBuffer:
         """The read that has caused a conflict, if one has. `failed` is the place of the commit's failed condition, or -1."""
         if failed < 0:
             return self._subject
-        return list(self._read_conditions(is_written=not self._is_serializable))[failed]
+        return list(self._read_conditions())[failed]
 
-    def _read_conditions(self, *, is_written: bool = False) -> dict[Part, Part]:
-        """For each read, the condition that it still holds. With `is_written` only what this transaction also writes."""
-        maps = {name for name, _ in self._writes}
-        found: dict[Part, Part] = {
-            scan: condition
-            for scan, (_, condition) in self._scans.items()
-            if not is_written or scan[0] in maps
-        }
+    def _read_conditions(self) -> dict[Part, Part]:
+        """Return, for each read, the condition that its result still holds."""
+        found: dict[Part, Part] = {scan: condition for scan, (_, condition) in self._scans.items()}
         found |= {
             Maps.get_versioned.part(name, key): Maps.key_is_at.part(name, key, mod)
             for (name, key), (_, mod) in self._reads.items()
-            if (name, EVERYTHING, None) not in self._scans and (not is_written or (name, key) in self._writes)
+            if (name, EVERYTHING, None) not in self._scans
         }
-        found |= {
-            question: condition
-            for question, (_, condition) in self._answers.items()
-            if not is_written or question in self._parts
-        }
+        found |= {question: condition for question, (_, condition) in self._answers.items()}
         return found
 
     def change(self, *, has_branches: bool) -> StateChange:
@@ -535,8 +518,7 @@ class WriteBuffer:
 
         if not self.has_writes and not has_branches:
             return StateChange(guards=tuple(self._guards)) if self._guards else StateChange()
-        # Snapshot isolation: only what it writes must be unchanged.
-        conditions = self._read_conditions(is_written=not self._is_serializable).values()
+        conditions = self._read_conditions().values()
         writes = [
             Maps.delete_key.part(name, key)
             if value is None

@@ -15,7 +15,6 @@ import threading
 import zlib
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from contextvars import copy_context
 from functools import partial
 from typing import Any, Final
 
@@ -66,9 +65,7 @@ FORGET_EVERY_MS: Final = 500
 UNFINISHED_MAX: Final = 10_000
 """How many transactions may wait to be finished. The rest is found later, by the searches of the resources."""
 
-LATER_MAX: Final = 32
 SESSION_PAUSE_SECONDS: Final = 0.02
-NOTIFIERS: Final = 8
 HELPERS: Final = 8
 FINISHERS: Final = 8
 
@@ -108,8 +105,7 @@ class Coordinator:
         self.resources: dict[str, Resource] = {}
         self.service_branches: ServiceBranches | None = None  # of the services that this handle hosts
         self._turns: dict[str, int] = {}  # by service: how often a replica was chosen
-        # Three pools: a dead participant must not delay the delivery of other decisions.
-        self._notifiers = WorkerPool("coordlib-transactions-tell", NOTIFIERS, on_error=_log_failure)
+        # Two pools, so that a dead participant does not delay searches and rollbacks.
         self._helpers = WorkerPool("coordlib-transactions-help", HELPERS, on_error=_log_failure)
         # Work for a dead participant takes up to a minute and a half.
         self._finishers = WorkerPool("coordlib-transactions-finish", FINISHERS, on_error=_log_failure)
@@ -262,7 +258,7 @@ class Coordinator:
         oldest_ms = min(map(mint_ms_of, waiting), default=0)
         return {
             "live": live,
-            "backlog": self._notifiers.backlog + self._helpers.backlog + self._finishers.backlog,
+            "backlog": self._helpers.backlog + self._finishers.backlog,
             "in_doubt": len(waiting),
             "in_doubt_oldest_ms": max(0, self._estimate_ms() - oldest_ms) if waiting else 0,
             "counters": dict(sorted(self.counters.copy().items())),
@@ -352,13 +348,6 @@ class Coordinator:
                 "branches"
             )
 
-    def later(self, operation: OpGen[None]) -> bool:
-        """Run an operation in the background. False: too many wait already, the caller must run it itself."""
-        if self._is_closed or self._notifiers.backlog >= LATER_MAX:
-            return False
-        self._notifiers.submit(partial(copy_context().run, self._node.run, operation))
-        return True
-
     def help(self, operation: OpGen[None]) -> None:
         """Run an operation in the background, however many wait. Neither blocks nor raises."""
         self._helpers.submit(lambda: self._node.run(operation))
@@ -391,7 +380,7 @@ class Coordinator:
             self._is_closed = True
             thread, self._thread = self._thread, None
         self._wake.put(None)
-        for pool in (self._notifiers, self._helpers, self._finishers):
+        for pool in (self._helpers, self._finishers):
             pool.close(max(0, deadline - self.clock()) / 1000)
         if thread is not None:
             join(thread, max(0, deadline - self.clock()) / 1000)

@@ -131,10 +131,6 @@ def _branch_maker(tx: Any, record: Record, resource: Any, using: Any, flavour: s
     enlist = getattr(resource, f"{flavour}enlist", None)
     if enlist is None:
         raise UsageError(f"{resource!r} makes its connections itself: enlist it without using=...")
-    if not tx._outermost._options.until_applied:
-        raise UsageError(
-            'with ack="decided" the branch would still use your connection after the block: leave out `using` or `ack`'
-        )
     return lambda: enlist(using, gtid, bqual, left)
 
 

@@ -125,7 +125,7 @@ class RemoteTransaction(_TransactionBase):
         """Make it the transaction of this context."""
         branch = self._service_branch
         # Changes of maps would have to be sent back to the caller. So they are refused.
-        buffer = WriteBuffer(self._node, is_read_only=True, is_serializable=True, why_read_only=_NO_CHANGES)
+        buffer = WriteBuffer(self._node, is_read_only=True, why_read_only=_NO_CHANGES)
         buffer.locks = branch.locks = branch.locks or TransactionLocks(self._node, self._require_active())
         buffer.expires_ms = branch.expires_ms
         self._buffer, self._enclosing = buffer, Enclosing(self._node, buffer, self, outer)
@@ -160,7 +160,7 @@ class JoinedTransaction(RemoteTransaction, Transaction):
     @property
     def _open_buffer(self) -> WriteBuffer:
         raise UsageError(
-            "a service changes no replicated state in its caller's transaction: guards, releases of locks and savepoints are "
+            "a service changes no replicated state in its caller's transaction: guards and savepoints are "
             "for the application that began it"
         )
 

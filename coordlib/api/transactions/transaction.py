@@ -28,12 +28,10 @@ from coordlib.api.core.base import AsyncBlock, Node, Revision, ask_gen, ensure_r
 from coordlib.api.core.blocks import is_context_dropped, watched_exit
 from coordlib.api.core.codec import Codec
 from coordlib.api.core.guards import Guard, guard_of
-from coordlib.api.core.routing import count_gen, once_routable, root_of, sender
+from coordlib.api.core.routing import count_gen, once_routable, sender
 from coordlib.api.core.turns import Turn
 from coordlib.api.core.values import K, V
 from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, enclosing, innermost
-from coordlib.api.locks.grants import Grant
-from coordlib.api.locks.holds import Hold
 from coordlib.api.maps.backends import reach_writes_gen
 from coordlib.api.maps.counters import AsyncCounter, Counter, _CounterBase
 from coordlib.api.maps.map import AsyncMap, Map, _MapBase
@@ -49,7 +47,6 @@ from coordlib.errors import (
     CoordError,
     FlavourError,
     ForkedError,
-    NotHolder,
     TransactionAborted,
     TransactionOutcomeUnknown,
     UsageError,
@@ -58,7 +55,7 @@ from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
 from coordlib.ops.request import Do, OpGen, RequestDriver, run
 from coordlib.ops.tasks import arun
 from coordlib.txn.branches import BranchFailed, Enlistable
-from coordlib.txn.commit import abort_gen, commit_gen, finish_gen, leave_to_recovery
+from coordlib.txn.commit import abort_gen, commit_gen, leave_to_recovery
 from coordlib.txn.gtid import node_tag
 from coordlib.txn.outcomes import ALL_OUTCOMES
 from coordlib.txn.participants import abandon_branches, next_before_vote
@@ -81,9 +78,7 @@ H = TypeVar("H", bound=_MapBase[Any, Any] | _CounterBase | _ServiceBase | _Strea
 C = TypeVar("C")
 Hook = Callable[[], Any]
 log = logging.getLogger("coordlib")
-ISOLATIONS: Final = ("serializable", "snapshot")
-ACKS: Final = ("applied", "decided")
-PROPAGATIONS: Final = ("join", "requires_new", "mandatory", "never")
+PROPAGATIONS: Final = ("join", "requires_new")
 TIMEOUT_MS_MAX: Final = 600_000
 
 
@@ -94,59 +89,40 @@ class TransactionOptions(TypedDict, total=False):
     Attributes:
         timeout: Seconds, 5 by default. A transaction that is not decided by then is aborted. For a decorated function it
             covers all runs.
-        isolation: "serializable", the default, commits only if no key that it read has changed. "snapshot" commits if
-            no key that it writes has changed.
-        ack: "applied", the default: the block ends when every database has committed. "decided": it ends at the
-            decision, and the databases commit in the background.
-        read_only: Writes to maps are refused.
-        propagation: Inside of another transaction, "join" it, the default, or begin a new one ("requires_new").
-            "mandatory" is an error outside of a transaction, "never" is an error inside of one.
-        implicit: True, the default: all maps, counters and services of the handle belong to the transaction, in the
-            context in which it began. False: only those of `tx.map`, `tx.counter` and `tx.service` do, in every thread.
+        read_only: If True, writes to maps, counters and streams raise UsageError. It does not restrict databases or services.
+        propagation: What to do inside another transaction: "join" it, which is the default, or begin an independent one
+            ("requires_new").
     """
 
     timeout: float
-    isolation: str
-    ack: str
     read_only: bool
     propagation: str
-    implicit: bool
 
 
 class Options(NamedTuple):
     """`TransactionOptions`, checked."""
 
     timeout_ms: int
-    is_serializable: bool
-    until_applied: bool
     is_read_only: bool
     propagation: str
-    is_implicit: bool
 
     @classmethod
     def of(
-        cls,
-        timeout: float = 5.0,
-        isolation: str = "serializable",
-        ack: str = "applied",
-        read_only: bool = False,
-        propagation: str = "join",
-        implicit: bool = True,
+        cls, /, timeout: float = 5.0, read_only: bool = False, propagation: str = "join", **unknown: object
     ) -> Options:
         """
+        Check the options that the application has given.
+
         Raises:
-            UsageError: One of them is wrong.
+            UsageError: An option is unknown, or has an invalid value.
         """
-        for name, value, known in (
-            ("isolation", isolation, ISOLATIONS),
-            ("ack", ack, ACKS),
-            ("propagation", propagation, PROPAGATIONS),
-        ):
-            if value not in known:
-                raise UsageError(f"{name} is one of {', '.join(map(repr, known))}; got {value!r}")
-        timeout_ms = milliseconds(timeout, "timeout", low=1, high=TIMEOUT_MS_MAX)
-        is_serializable, until_applied = isolation == "serializable", ack == "applied"
-        return cls(timeout_ms, is_serializable, until_applied, bool(read_only), propagation, bool(implicit))
+        if unknown:
+            raise UsageError(
+                f"a transaction has no option {min(unknown)!r}; its options are timeout, read_only and propagation"
+            )
+        if propagation not in PROPAGATIONS:
+            raise UsageError(f"propagation must be 'join' or 'requires_new'; got {propagation!r}")
+        return cls(milliseconds(timeout, "timeout", low=1, high=TIMEOUT_MS_MAX), bool(read_only), propagation)
 
 
 class Outcome:
@@ -194,13 +170,11 @@ class _TransactionBase:
         self._joined: _TransactionBase | None = None  # the outer transaction that this one has joined
         self._inner_blocks: set[Enclosing] = set()  # that have joined it, and have not ended
         self._is_block = False
-        self._is_finishing = False  # `_finish_gen` tells the participants
         self._naming = threading.RLock()
         self._calling: dict[str, object] = {}  # by service: the call that runs
         self._process = fork.process()
         self._hooks: dict[str, list[Hook]] = {"before_commit": [], "on_commit": [], "on_abort": []}
         self._result: CommitResult | None = None
-        self._holds: list[Hold] = []  # ended by the commit
         self._services: dict[str, RemoteParticipant] = {}
         self._service_numbers: dict[str, int] = {}
         self._notes: dict[Any, Any] = {}
@@ -293,27 +267,6 @@ class _TransactionBase:
         self._open_buffer.use(grant._node)
         self._open_buffer.guard(guard)
 
-    def release(self, grant: Grant) -> None:
-        """
-        Release the lock by the commit itself, and commit only if the lock is still held then.
-
-        After an abort the lock is held as before. If the outcome is unknown, the lock is released. Of a reentrant lock it
-        ends only the innermost acquisition.
-
-        Raises:
-            NotHolder: The grant was released, or is one of another handle.
-        """
-        self.guard(grant)
-        if root_of(grant._node) is not root_of(self._node):
-            raise NotHolder(
-                f"another handle holds lock {grant.name!r}: release it there, and use guard() here"
-            )
-        holds = [hold for hold in grant._uses if hold.is_open]
-        if not holds:
-            raise NotHolder(f"lock {grant.name!r} (token {grant.token}) was released before")
-        self._open_buffer.locks.keep(grant)
-        self._outermost._holds.append(holds[-1])
-
     @property
     def _open_buffer(self) -> WriteBuffer:
         if self._joined is not None:
@@ -335,7 +288,7 @@ class _TransactionBase:
         """
         buffer = self._open_buffer
         savepoint = buffer.save()
-        lists: list[list[Any]] = [self._outermost._holds, *self._outermost._hooks.values()]
+        lists = list(self._outermost._hooks.values())
         counts = [len(items) for items in lists]
         try:
             yield
@@ -388,24 +341,15 @@ class _TransactionBase:
     def _begin(self) -> None:
         """
         Raises:
-            UsageError: It has begun before, `propagation` forbids it here, or no code would be in it.
+            UsageError: It has begun before, or no code would be in it.
         """
         if self._record is not None or self._joined is not None:
             raise UsageError("a transaction can begin only once: make a new one")
-        is_implicit = self._options.is_implicit
-        found = enclosing(self._node) if is_implicit else None
+        found = enclosing(self._node)
         outer: _TransactionBase | None = None if found is None else found.transaction
         if outer is not None and outer._process is not fork.process():
             outer = None  # this is a forked child, and the transaction is the parent's
         propagation = self._options.propagation
-        if outer is None and propagation == "mandatory":
-            raise UsageError(
-                "propagation='mandatory': this must be called within a transaction of the same handle, and there is none"
-            )
-        if outer is not None and propagation == "never":
-            raise UsageError(
-                "propagation='never': this must not be called within a transaction, and there is one"
-            )
         if found is not None and outer is not None and propagation != "requires_new":
             found.buffer.check_open()
             self._joined = outer
@@ -414,17 +358,15 @@ class _TransactionBase:
             self._enclosing.enter()
             del vars(self)["_finalize"]
             return
-        other = innermost() if found is None and is_implicit and propagation == "join" else None
+        other = innermost() if found is None and propagation == "join" else None
         if other is not None and other.transaction is not None:
             other.transaction._check_other_handle()
-        if is_implicit and is_context_dropped():
+        if is_context_dropped():
             raise UsageError(
                 f"this block begins in a thread of its own, as a plain `def` dependency does. {_OUTSIDE}"
             )
         options = self._options
-        buffer = WriteBuffer(
-            self._node, is_read_only=options.is_read_only, is_serializable=options.is_serializable
-        )
+        buffer = WriteBuffer(self._node, is_read_only=options.is_read_only)
         if self._turn is not None and not options.is_read_only:
             buffer.turn, self._turn.may_wait = self._turn, True
         self._driver = sender(self._node, lambda: buffer.shard)
@@ -432,9 +374,8 @@ class _TransactionBase:
         record = Record(b"", "", b"\0\0", NO_DEADLINE, buffer.expires_ms)
         buffer.locks = TransactionLocks(self._node, record)
         self._record, self._buffer = record, buffer
-        self._enclosing = Enclosing(self._node, buffer, self, innermost() if is_implicit else None)
-        if is_implicit:
-            self._enclosing.enter()
+        self._enclosing = Enclosing(self._node, buffer, self, innermost())
+        self._enclosing.enter()
         del vars(self)["_finalize"]
 
     def _name_gen(self) -> OpGen[Record]:
@@ -490,12 +431,7 @@ class _TransactionBase:
             end(self._end_gen(error))
             return
         record = self._record
-        if (
-            record is not None
-            and self.has_ended
-            and self._process is fork.process()
-            and not self._is_finishing
-        ):
+        if record is not None and self.has_ended and self._process is fork.process():
             leave_to_recovery(record, self._coordinator.context)
             self._coordinator.ended(record.gtid)
         self._abandon_locks()
@@ -540,11 +476,11 @@ class _TransactionBase:
             raise UsageError(f"{method}() is for the thread or task that began the transaction")
 
     def _is_current(self) -> bool:
-        """Whether the caller is in the context in which it began. Without `implicit`, every context will do."""
+        """Whether the caller is in the context in which it began."""
         found = innermost()
         while found is not None and found.transaction is not self._outermost:
             found = found.outer
-        return found is not None or not self._outermost._options.is_implicit
+        return found is not None
 
     def _leave(self) -> None:
         """The code after this is no longer inside of the transaction."""
@@ -609,15 +545,8 @@ class _TransactionBase:
         assert record is not None and buffer is not None
         try:
             yield from self._decide_gen(record)
-            if record.state is State.COMMITTED and not self._options.until_applied:
-                finish = self._finish_gen(record)
-                if not self._finish_later(finish):
-                    # Too many wait already: do it here.
-                    self._is_finishing = True
-                    yield from finish
-                self._is_finishing = True
         except BaseException as error:
-            if record.state is State.COMMITTED and not self._is_finishing:
+            if record.state is State.COMMITTED:
                 leave_to_recovery(
                     record, coordinator.context
                 )  # interrupted before all participants were told
@@ -625,7 +554,7 @@ class _TransactionBase:
                 yield from self._after_end_gen(record)
             raise
         finally:
-            if record.gtid and not self._is_finishing:
+            if record.gtid:
                 coordinator.ended(record.gtid)
         late: CommitTimeout | None = None
         try:
@@ -640,19 +569,12 @@ class _TransactionBase:
     def _decide_gen(self, record: Record) -> OpGen[None]:
         buffer, coordinator = self._buffer, self._coordinator
         assert buffer is not None
-        grants = [
-            grant
-            for hold in self._holds
-            if (grant := hold.grant) and buffer.locks.is_last_holder(grant, self._holds)
-        ]
         try:
-            for grant in grants:
-                buffer.release(grant._lock_name, grant._sequence, grant._view.session_id)
             self._leave()  # what a signal handler writes from here on would be lost in it
             record.change = buffer.change(has_branches=bool(record.participants))
             buffer.locks.keep_open_ones()
             record.locks = buffer.locks.held(buffer.shard)
-            commit = commit_gen(record, coordinator.context, until_applied=self._options.until_applied)
+            commit = commit_gen(record, coordinator.context)
             self._result = yield from once_routable(buffer.shard, commit)
         except TransactionOutcomeUnknown:
             coordinator.doubt_time()
@@ -663,21 +585,6 @@ class _TransactionBase:
             if isinstance(error.__cause__, BranchFailed) and (own := error.__cause__.for_caller):
                 raise own from own.__cause__
             raise
-        finally:
-            if record.outcome is State.COMMITTED:
-                for hold in self._holds:
-                    hold.end()
-                for grant in grants:
-                    (grant._give_back if grant.lost else grant._released)()
-            elif record.state in (State.DECIDING, State.UNKNOWN):
-                for hold in self._holds:
-                    hold.abandon()  # the lock may have passed on, so nobody may rely on the grant
-
-    def _finish_gen(self, record: Record) -> OpGen[None]:
-        try:
-            yield from finish_gen(record, self._coordinator.context)
-        finally:
-            self._coordinator.ended(record.gtid)
 
     def _roll_back_gen(self) -> OpGen[None]:
         record, coordinator = self._record, self._coordinator
@@ -695,10 +602,6 @@ class _TransactionBase:
             if record.gtid:
                 coordinator.ended(record.gtid)
         yield from self._after_end_gen(record)
-
-    def _finish_later(self, finish: OpGen[None]) -> bool:
-        """Run it in the background. False: too many wait already."""
-        return self._coordinator.later(finish)
 
     def _after_end_gen(self, record: Record) -> OpGen[None]:
         """Release the locks, and then call the hooks, which may need them."""
@@ -774,7 +677,7 @@ class _TransactionBase:
 _OUTSIDE: Final = (
     "So its code is not in the transaction, and what it writes to maps would stay after an error. For FastAPI, decorate the "
     "endpoint with @cluster.transactional, or write the dependency as `async def`, with `async with cluster.transaction() as "
-    "tx: yield tx`. With implicit=False, tx.map(...), tx.counter(...) and tx.service(...) take part from everywhere"
+    "tx: yield tx`"
 )
 
 
@@ -949,15 +852,14 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
 
     def _end_later(self, end: OpGen[None]) -> None:
         try:
-            self._loop.call_soon_threadsafe(self._finish_later, end)
+            self._loop.call_soon_threadsafe(self._end_in_task, end)
         except RuntimeError:  # the loop was closed
             super()._end_later(end)
 
-    def _finish_later(self, finish: OpGen[None]) -> bool:
+    def _end_in_task(self, end: OpGen[None]) -> None:
         # In a task: asynchronous connections belong to this event loop.
         assert self._driver is not None
-        self._coordinator.keep_task(asyncio.ensure_future(arun(self._driver, finish)))
-        return True
+        self._coordinator.keep_task(asyncio.ensure_future(arun(self._driver, end)))
 
     @overload
     async def enlist(self, resource: object, *, using: C, read_only: bool = False) -> C: ...

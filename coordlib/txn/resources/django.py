@@ -199,7 +199,7 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         """
         if getattr(self._current(), "gtid", None) != gtid:
             raise UsageError(
-                "Django's ORM takes part only in the current transaction: not with implicit=False"
+                "Django's ORM takes part only in the current transaction: enlist it in the thread or task that runs the block"
             )
         with _not_enlisting():
             own = _own(self.alias)

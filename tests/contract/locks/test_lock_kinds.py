@@ -131,33 +131,12 @@ def test_wrong_arguments_are_refused_before_anything_is_sent(wrong: Make) -> Non
 
 
 @every_kind
-def test_a_transaction_is_guarded_by_a_grant_and_releases_it(cluster: coordlib.Cluster, make: Make) -> None:
-    for _ in range(3):
-        with make(cluster) as grant:
-            with cluster.transaction() as tx:
-                tx.release(grant)
-            assert not cluster.lock("a").locked()
-
-
-@every_kind
-def test_a_grant_ends_if_a_transaction_may_have_released_it(
-    monkeypatch: pytest.MonkeyPatch, make: Make
-) -> None:
-    """The commit is applied, and its reply is lost. So the lock has a new holder."""
-
-    def main(cluster: coordlib.Cluster) -> None:
-        with make(cluster) as grant:
-            with (
-                monkeypatch.context() as patch,
-                pytest.raises(coordlib.TransactionOutcomeUnknown),
-                cluster.transaction(timeout=2) as tx,
-            ):
-                tx.release(grant)
-                patch.setattr(RequestService, "_reply", lambda *_: None)
-            assert cluster.lock("a").acquire(False)
-            assert grant.state == "released"
-
-    run_simulated(main)
+def test_a_transaction_is_guarded_by_a_grant(cluster: coordlib.Cluster, make: Make) -> None:
+    for number in range(3):
+        with make(cluster) as grant, cluster.transaction() as tx:
+            tx.guard(grant)
+            cluster.map("m")["k"] = number
+    assert cluster.map("m")["k"] == 2
 
 
 # --- loss and control ---------------------------------------------------------------------------------------
@@ -400,16 +379,6 @@ def test_a_kept_lock_is_not_lent_without_contact_to_the_cluster() -> None:
         sim.run_until(lambda: application.is_done, seconds=100)
 
 
-def test_a_commit_releases_a_kept_lock() -> None:
-    def main(cluster: coordlib.Cluster) -> None:
-        with kept(cluster) as grant, cluster.transaction() as transaction:
-            transaction.release(grant)
-        with cluster.rlock("a", timeout=0):
-            assert cluster.lock("a").acquire(False) is None
-
-    run_simulated(main)
-
-
 def test_a_kept_lock_is_lent_again_only_after_its_guarded_writes() -> None:
     def main(cluster: coordlib.Cluster) -> None:
         lock, data = kept(cluster), cluster.map("m")
@@ -419,10 +388,6 @@ def test_a_kept_lock_is_lent_again_only_after_its_guarded_writes() -> None:
             assert second.token == first.token + 1
             with pytest.raises(coordlib.LockLost):
                 data.put("k", 2, guard=first)
-        with pytest.raises(coordlib.TransactionAborted), cluster.transaction(implicit=False) as tx:
-            with lock as third:
-                tx.map("m").put("k", 3, guard=third)
-            assert lock.acquire()
         assert data["k"] == 1
 
     run_simulated(main)

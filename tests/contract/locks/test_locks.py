@@ -167,9 +167,8 @@ def test_a_guard_is_of_the_same_cluster(cluster: coordlib.Cluster) -> None:
             ):
                 with pytest.raises(coordlib.UsageError, match="another cluster"):
                     write()
-            for use in (coordlib.Transaction.guard, coordlib.Transaction.release):
-                with pytest.raises(coordlib.UsageError, match="another cluster"), cluster.transaction() as tx:
-                    use(tx, grant)
+            with pytest.raises(coordlib.UsageError, match="another cluster"), cluster.transaction() as tx:
+                tx.guard(grant)
             assert (rates.snapshot(), hits.value()) == ({}, 0)
         late = lock.acquire()
     with pytest.raises(coordlib.LockLost, match="closed"):
@@ -258,16 +257,11 @@ def test_on_lost_is_called_when_the_session_ends(cluster: coordlib.Cluster) -> N
 
 
 def test_a_block_may_release_its_lock(cluster: coordlib.Cluster) -> None:
-    """Itself, or by a transaction. It may acquire the lock again: the end of the block releases that grant, too."""
+    """It may acquire the lock again: the end of the block releases that grant, too."""
     lock = cluster.lock("a")
     with lock:
         lock.release()
         assert not lock.locked()
-    with lock as grant, cluster.transaction() as tx:
-        tx.release(grant)
-    with lock as grant:
-        with cluster.transaction() as tx:
-            tx.release(grant)
         with pytest.raises(coordlib.NotHolder):
             lock.release()
     with lock:

@@ -11,7 +11,6 @@ import pytest
 
 import coordlib
 from coordlib.testing import Simulation
-from tests.clusters import client_of
 from tests.contract.locks.test_lock_kinds import KINDS, Make, every_kind
 from tests.programs import Background
 
@@ -64,7 +63,7 @@ def test_a_thread_does_not_release_what_it_has_not_got(
 def test_a_shared_handle_shows_each_caller_its_own_grant(
     cluster: coordlib.Cluster, other: ThreadPoolExecutor
 ) -> None:
-    """Otherwise `tx.release(lock.grant)` would end the acquisition of another thread."""
+    """Otherwise `guard=lock.grant` would rely on the acquisition of another thread."""
     permits = cluster.semaphore("a", 2)
     own, theirs = permits.acquire(), other.submit(permits.acquire).result()
     assert (permits.grant, other.submit(lambda: permits.grant).result()) == (own, theirs)
@@ -124,27 +123,6 @@ async def test_the_block_of_an_async_generator_ends_its_own_acquisition(
     await streams[0].aclose()
     assert [grant.state for grant in grants] == ["released", "held"]
     await streams[1].aclose()
-
-
-def test_a_commit_ends_one_acquisition_of_a_reentrant_lock(cluster: coordlib.Cluster) -> None:
-    with cluster.rlock("a") as outer:
-        with cluster.rlock("a") as inner, cluster.transaction() as tx:
-            tx.release(inner)
-        assert is_held(cluster, outer)
-    assert not cluster.lock("a").locked()
-
-
-def test_a_transaction_does_not_release_the_grant_of_another_handle() -> None:
-    """In its own session, the number of that acquisition means another one."""
-    with (
-        coordlib.local() as first,
-        client_of(first) as second,
-        first.semaphore("a", 2) as theirs,
-        second.semaphore("a", 2),
-    ):
-        with pytest.raises(coordlib.NotHolder, match="another handle"), second.transaction() as tx:
-            tx.release(theirs)
-        assert len(first.lock("a").contenders()) == 2
 
 
 @every_kind

@@ -138,16 +138,15 @@ def test_an_append_with_an_id_is_made_once(cluster: coordlib.Cluster, expected: 
 
 
 @pytest.mark.refused_on("etcd")
-@pytest.mark.parametrize("isolation", ["serializable", "snapshot"])
-def test_an_append_with_an_id_is_made_once_in_transactions(cluster: coordlib.Cluster, isolation: Any) -> None:
+def test_an_append_with_an_id_is_made_once_in_transactions(cluster: coordlib.Cluster) -> None:
     """In the same one, in later ones, and in concurrent ones."""
     order = cluster.stream("order-17")
     assert order.version() == 0
     for result in ((2, 0), (2, 2)):
-        with cluster.transaction(isolation=isolation):
+        with cluster.transaction():
             for _ in range(2):
                 assert order.append([Paid(1), Paid(2)], expected=0, id=UUID(int=1)) == result
-    with pytest.raises(TransactionConflict), cluster.transaction(isolation=isolation):
+    with pytest.raises(TransactionConflict), cluster.transaction():
         order.append(Paid(3), id=UUID(int=2))
         in_threads(1, lambda: order.append(Paid(3), id=UUID(int=2)))
     assert order.version() == 3

@@ -191,31 +191,41 @@ class SlowStore(Store):
         return super().finish(branch, commit)
 
 
+class UnreachableStore(SlowStore):
+    """Its prepared branches cannot be reached until `may_commit` is set."""
+
+    def finish(self, branch: PreparedBranch, commit: bool) -> Any:
+        if not self.may_commit.is_set():
+            raise ConnectionError("the database is down")
+        return super().finish(branch, commit)
+
+
+@pytest.fixture
+def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make a commit leave an unreachable branch to recovery soon."""
+    monkeypatch.setattr("coordlib.txn.commit.GRACE_MS", 100)
+
+
+@pytest.mark.usefixtures("short_grace")
 @pytest.mark.parametrize(
     ("way", "decider"),
-    [
-        *itertools.product(["around", "kept", "acquired", "inside"], ["log", "last resource"]),
-        ("released", "log"),
-    ],
+    list(itertools.product(["around", "kept", "acquired", "inside"], ["log", "last resource"])),
 )
 def test_a_lock_passes_on_only_when_every_branch_has_finished(
     cluster: coordlib.Cluster, way: str, decider: str
 ) -> None:
-    """With ack="decided", the block ends before that."""
+    """The block ends before that if a database cannot be reached."""
     first = cluster.resource(Store("first") if decider == "log" else LastStore("first"))
-    slow, lock = cluster.resource(SlowStore("slow")), cluster.lock("a", keep=way == "kept")
+    slow, lock = cluster.resource(UnreachableStore("slow")), cluster.lock("a", keep=way == "kept")
     try:
         with ExitStack() as around:
             if way in ("around", "kept"):
                 around.enter_context(lock)
             elif way != "inside":
                 lock.acquire()
-            with cluster.transaction(ack="decided", timeout=60) as tx, ExitStack() as inside:
+            with cluster.transaction(timeout=60) as tx, ExitStack() as inside:
                 if way == "inside":
                     inside.enter_context(lock)
-                elif way == "released":
-                    assert lock.grant
-                    tx.release(lock.grant)
                 write(tx, first, slow)
             if way == "acquired":
                 lock.release()
@@ -227,12 +237,13 @@ def test_a_lock_passes_on_only_when_every_branch_has_finished(
         assert slow.rows == ["row"]
 
 
+@pytest.mark.usefixtures("short_grace")
 @pytest.mark.parametrize("names", [["{x}", "{x}-map"], ["{x}", "{y}-map"], ["{x}", "{z}-map"]], ids=" ".join)
 def test_a_lock_on_any_shard_waits_for_the_branches(names: list[str]) -> None:
     with coordlib.local(shards=4) as cluster:
-        slow = cluster.resource(SlowStore("slow"))
+        slow = cluster.resource(UnreachableStore("slow"))
         try:
-            with cluster.lock(names[0]), cluster.transaction(ack="decided", timeout=60) as tx:
+            with cluster.lock(names[0]), cluster.transaction(timeout=60) as tx:
                 cluster.map(names[1])["k"] = 1
                 write(tx, slow)
             until(lambda: states(cluster, names[0]) == ["finishing"])
@@ -365,11 +376,11 @@ def test_a_value_that_was_read_before_a_lock_is_checked_when_it_is_read_under_it
 ) -> None:
     stock = cluster.map("stock")
     stock["a"] = 1
-    with pytest.raises(TransactionConflict), cluster.transaction(isolation="snapshot", timeout=60):
+    with cluster.transaction(timeout=60):
         assert stock["a"] == 1
         outside(lambda: stock.put("a", 2))
-        with cluster.lock("a"):
-            stock["b"] = stock["a"]
+        with cluster.lock("a"), pytest.raises(TransactionConflict):
+            stock.get("a")
 
 
 @pytest.mark.parametrize("timeout", [None, 0])

@@ -167,19 +167,16 @@ class Model:
 
     async def call(self, cluster: coordlib.AsyncCluster, call: Call) -> None:
         around = call.names[:1] if self.maybe(0.5) else []
-        options: Any = {
-            "timeout": self.chance.choice([0.2, 2, 2]),
-            "ack": self.chance.choice(["applied", "decided"]),
-        }
+        timeout = self.chance.choice([0.2, 2, 2])
         try:
             async with asyncio.timeout(self.chance.choice([None, None, self.chance.random() / 2])):
                 async with AsyncExitStack() as stack:
                     for name in around:
                         await self.take(cluster, stack, name)
                     if self.maybe(0.5):
-                        await cluster.transactional(**options)(self.body)(cluster, call, around)
+                        await cluster.transactional(timeout=timeout)(self.body)(cluster, call, around)
                     else:
-                        async with cluster.transaction(**options):
+                        async with cluster.transaction(timeout=timeout):
                             await self.body(cluster, call, around)
                             inherited = contextvars.copy_context()
                         with suppress(UsageError):

@@ -7,6 +7,7 @@ import contextvars
 import functools
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, TypeVar
 
@@ -109,9 +110,9 @@ def test_nested_transactions_of_two_clusters_are_separate(cluster: coordlib.Clus
 
 
 @contextmanager
-def dependency(cluster: coordlib.Cluster, **options: Any) -> Iterator[coordlib.Transaction]:
+def dependency(cluster: coordlib.Cluster) -> Iterator[coordlib.Transaction]:
     """A plain `def` dependency of FastAPI."""
-    with cluster.transaction(**options) as tx:
+    with cluster.transaction() as tx:
         yield tx
 
 
@@ -161,7 +162,7 @@ def test_a_block_whose_context_is_lost_is_refused(cluster: coordlib.Cluster) -> 
 
 
 def test_handles_of_a_transaction_work_in_every_thread(cluster: coordlib.Cluster) -> None:
-    """With `implicit=False` only they belong to it."""
+    """In a new thread, only they belong to it."""
     stock, sold = cluster.map("stock"), cluster.counter("sold")
 
     @cluster.participant("till")
@@ -180,11 +181,16 @@ def test_handles_of_a_transaction_work_in_every_thread(cluster: coordlib.Cluster
         with pytest.raises(UsageError, match="one log entry"):
             cluster.compare(coordlib.Equals(tx.map("stock"), "a", 1))
 
-    asyncio.run(request(dependency(cluster, implicit=False), buy))
+    def buy_in_a_new_thread() -> None:
+        with ThreadPoolExecutor(1) as pool, cluster.transaction() as tx:
+            pool.submit(buy, tx).result()
+
+    buy_in_a_new_thread()
     assert (stock.snapshot(), sold.value()) == ({"a": 1, "seen": False}, 1)
     del stock["a"]
     stock["b"] = 1
-    asyncio.run(request(dependency(cluster, implicit=False), buy))
+    with pytest.raises(ValueError, match="once is enough"):
+        buy_in_a_new_thread()
     assert (stock.snapshot(), sold.value()) == ({"b": 1, "seen": False}, 1)
     with cluster.transaction() as tx:
         late = tx.map("stock")
@@ -470,22 +476,6 @@ def test_a_conflict_in_a_task_group_runs_the_function_again(cluster: coordlib.Cl
     assert others == []
 
 
-def test_a_savepoint_undoes_the_release_of_a_lock(cluster: coordlib.Cluster) -> None:
-    """The grant is still held."""
-    lock = cluster.lock("sku")
-    grant = lock.acquire()
-    assert grant
-    with cluster.transaction() as tx:
-        cluster.map("stock")["a"] = 1
-        with pytest.raises(ValueError, match="no"), tx.savepoint():
-            tx.release(grant)
-            raise ValueError("no")
-    assert grant.state == coordlib.GrantState.HELD
-    assert lock.locked()
-    lock.release()
-    assert not lock.locked()
-
-
 # --- retries ----------------------------------------------------------------------------------------------
 
 
@@ -717,11 +707,11 @@ def test_an_interrupt_after_the_decision_still_finishes_the_branches(
     """Otherwise they would keep their locks as long as this process lives."""
     heard: list[str] = []
 
-    def interrupt(finish: object) -> bool:
+    def interrupt(tx: object, context: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(cluster._coordinator, "later", interrupt)
-    with pytest.raises(KeyboardInterrupt), cluster.transaction(ack="decided") as tx:
+    monkeypatch.setattr("coordlib.txn.commit._finish_gen", interrupt)
+    with pytest.raises(KeyboardInterrupt), cluster.transaction() as tx:
         tx.on_commit(lambda: heard.append("committed"))
         for store in stores:
             tx.enlist(store).append("row")

@@ -177,20 +177,6 @@ def test_only_a_change_in_a_range_that_was_read_is_a_conflict(cluster: coordlib.
         jobs.items(prefix="a/")
 
 
-def test_snapshot_isolation_ignores_changes_of_keys_only_read(cluster: coordlib.Cluster) -> None:
-    """Changes of keys that it writes are conflicts."""
-    stock = cluster.map("stock")
-    stock.update(a=1, b=2)
-    with cluster.transaction(isolation="snapshot"):
-        stock["b"] = stock["a"] + stock["b"]
-        in_another_thread(lambda: stock.put("a", 9))
-    assert stock["b"] == 3
-    with pytest.raises(TransactionConflict), cluster.transaction(isolation="snapshot"):
-        stock["b"] += 1
-        in_another_thread(lambda: stock.put("b", 9))
-    assert stock["b"] == 9
-
-
 def test_every_method_of_a_map_works_in_a_transaction(cluster: coordlib.Cluster) -> None:
     """The results are those of a dict. After the commit, the map equals that dict."""
     stock = cluster.map("stock")
@@ -252,11 +238,7 @@ def test_an_inner_block_joins_the_outer_transaction(cluster: coordlib.Cluster) -
             assert "a" not in stock
             stock["c"] = 1
         assert stock["b"] == 1
-        with pytest.raises(UsageError, match=r"propagation='never'.* there is one"):
-            cluster.transaction(propagation="never").begin()
     assert stock.snapshot() == {"a": 1, "b": 1, "c": 1}
-    with pytest.raises(UsageError, match=r"propagation='mandatory'.* there is none"):
-        cluster.transaction(propagation="mandatory").begin()
 
     with pytest.raises(TransactionAborted, match="inner block") as caught, cluster.transaction():
         stock["d"] = 1
@@ -337,14 +319,14 @@ def test_hooks_are_called_at_the_end(cluster: coordlib.Cluster, caplog: pytest.L
     assert (stock["a"], seen) == (1, ["committed", "aborted"])
 
 
-def test_a_commit_can_check_and_release_a_lock(cluster: coordlib.Cluster) -> None:
-    """By the same log entry: the next holder sees the writes."""
+def test_a_commit_checks_its_guards(cluster: coordlib.Cluster) -> None:
     stock, lock = cluster.map("stock"), cluster.lock("sku")
     grant = lock.acquire()
     assert grant
     with cluster.transaction() as tx:
         stock["a"] = 1
-        tx.release(grant)
+        tx.guard(grant)
+    lock.release()
     assert not lock.locked()
     assert grant.state == coordlib.GrantState.RELEASED
     second = cluster.lock("sku").acquire()
@@ -395,9 +377,11 @@ def test_decorators_refuse_the_wrong_kind_of_function(cluster: coordlib.Cluster)
             cluster.transactional()(function)
     with pytest.raises(FlavourError):
         coordlib.AsyncCluster.local().transactional()(lambda: None)
-    for wrong in ({"isolation": "none"}, {"ack": "maybe"}, {"propagation": "sometimes"}, {"timeout": 0}):
-        with pytest.raises(UsageError):
-            cluster.transaction(**wrong)
+    wrong: Any
+    for wrong in ({"isolation": "serializable"}, {"propagation": "sometimes"}, {"timeout": 0}):
+        for make in (cluster.transaction, cluster.transactional):
+            with pytest.raises(UsageError, match=next(iter(wrong))):
+                make(**wrong)
     with pytest.raises(UsageError):
         cluster.transactional(retries=-1)
     wrong_call: Any = cluster.transactional
@@ -621,13 +605,10 @@ def test_a_wrong_read_only_hint_costs_a_round_trip(
     assert orders.rows == ["order"]
 
 
-def test_a_lost_commit_message_is_repeated_in_the_background(
-    cluster: coordlib.Cluster, stores: tuple[Store, Store]
-) -> None:
-    """The caller goes on. With ack="decided" it does not even wait for the first attempt."""
+def test_a_lost_commit_message_is_repeated(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:
     orders, billing = stores
     orders.at, orders.problem = "commit", ConnectionError("lost")
-    with cluster.transaction(ack="decided") as tx:
+    with cluster.transaction() as tx:
         tx.enlist(orders).append("order")
         tx.enlist(billing).append("bill")
     assert orders.ended.wait(30)

@@ -207,9 +207,7 @@ class LogModel:
 
     def _decide(self, index: int, session: int, args: list[Any], results: list[Any]) -> None:
         _, gtid, _, participants, guards, _, writes, _ = args
-        releases = [
-            write[1:3] for write in writes if write[0] == Locks.give_back.number and write[3] in (0, session)
-        ]
+        releases = [write[1:3] for write in writes if write[0] == Locks.give_back.number]
         self.released_locks = tuple(lock for lock, _ in releases)
         status, _, revision, _, _ = results
         if status == TxStatus.COMMITTED and revision == index:  # otherwise an earlier entry decided it

@@ -259,15 +259,6 @@ def test_an_aborted_transaction_releases_nothing() -> None:
     assert driver.ask(Locks.info.encode(b"lock"))[0][0] == session
 
 
-def test_a_release_for_an_earlier_session_ends_nothing() -> None:
-    """The session of a process may end while its commit waits to be sent."""
-    driver, old = ready()
-    new = driver.open()
-    driver.run(new, Locks.acquire.encode(b"lock"))
-    decide(driver, new, b"", writes=[Locks.give_back.part(b"lock", driver.last(new), old)])
-    assert driver.ask(Locks.info.encode(b"lock"))[0][0] == new
-
-
 def test_an_acquisition_that_comes_after_its_release_is_refused() -> None:
     """A late acquisition that was released before would be held by nobody."""
     driver, session = ready()

@@ -110,7 +110,7 @@ CRASHES: Final[dict[str, Callable[[], None]]] = {
     "before-prepare": lambda: None,  # in the transaction's block
     "after-one-promise": _dies_after_one_promise,
     "after-prepare": lambda: _dies_before(commit, "_commit_prepared_gen"),
-    "after-decide": lambda: _dies_before(commit, "finish_gen"),
+    "after-decide": lambda: _dies_before(commit, "_finish_gen"),
     "before-last-resource": lambda: _dies_around_the_last_resource(is_after=False),
     "after-last-resource": lambda: _dies_around_the_last_resource(is_after=True),
     "host-called": lambda: _dies_before(_Vault, "begins"),
@@ -128,7 +128,7 @@ PAUSES: Final[dict[str, Callable[[], None]]] = {
     "": lambda: None,
     "before-prepare": lambda: _waits_before(PostgreSQLBranch, "_add_evidence", _is_second),
     "before-decide": lambda: _waits_before(commit, "_decide_body"),  # all have prepared
-    "after-decide": lambda: _waits_before(commit, "finish_gen"),
+    "after-decide": lambda: _waits_before(commit, "_finish_gen"),
     "before-one-phase": lambda: _waits_before(PostgreSQLBranch, "_commit_unprepared_gen"),
 }
 

@@ -24,11 +24,11 @@ from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.ops.request import Do, Failure, OpGen, Outcome, Pause, Request, Step, Success, Together
 from coordlib.txn.branches import BranchFailed, DecidingResource, Finish, PreparedBranch, Vote
-from coordlib.txn.commit import CommitContext, Unfinished, finish_gen
+from coordlib.txn.commit import CommitContext, Unfinished
 from coordlib.txn.gtid import join_gtid, node_tag, resource_tag
 from coordlib.txn.participants import LocalParticipant
 from coordlib.txn.recovery import complete_gen, recover_gen
-from coordlib.txn.transaction import CommitResult, State, StateChange, Transaction
+from coordlib.txn.transaction import CommitResult, StateChange, Transaction
 from coordlib.wire.messages import RequestKind
 from tests.unit.machine.driver import Driver
 
@@ -411,8 +411,6 @@ class World:
         is_late_first = self.choices.choose(2) == 0
         if is_late_first:
             self._arrive()
-        if self.tx.state is State.COMMITTED and not self.is_crashed and not self.left:
-            self.run_safely(finish_gen(self.tx, self.context))
         while self.left:
             self.run_safely(complete_gen(self.left.pop(0), self.agent))
         if not self.is_crashed:

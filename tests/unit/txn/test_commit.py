@@ -12,23 +12,21 @@ from coordlib.txn.transaction import CommitResult
 from tests.unit.txn.model import Choices, Crashed, World, explore
 
 
-def commit(world: World, *, until_applied: bool) -> CommitResult | CoordError | None:
+def commit(world: World) -> CommitResult | CoordError | None:
     """Commit, with faults. Return None if the initiator crashed."""
     try:
-        result: CommitResult = world.run(commit_gen(world.tx, world.context, until_applied=until_applied))
+        result: CommitResult = world.run(commit_gen(world.tx, world.context))
     except Crashed:
         return None
     except CoordError as error:
         world.check_nothing_is_left()
         return error
-    if until_applied:
-        world.check_nothing_is_left()
+    world.check_nothing_is_left()
     return result
 
 
-@pytest.mark.parametrize("until_applied", [True, False])
 @pytest.mark.parametrize("has_writes", [True, False])
-def test_two_branches_end_the_same_way(until_applied: bool, has_writes: bool) -> None:
+def test_two_branches_end_the_same_way(has_writes: bool) -> None:
     """T1, T2, T4, T5, T6: votes, lost replies, crashes, early recovery, deadlines and late commands, in every order."""
     seen: dict[str, int] = {}
 
@@ -38,7 +36,7 @@ def test_two_branches_end_the_same_way(until_applied: bool, has_writes: bool) ->
             world.enlist(store)
         if has_writes:
             world.write()
-        result = commit(world, until_applied=until_applied)
+        result = commit(world)
         world.settle()
         world.check(result)
         name = type(result).__name__
@@ -50,19 +48,18 @@ def test_two_branches_end_the_same_way(until_applied: bool, has_writes: bool) ->
     assert {"CommitResult", "TransactionAborted", "TransactionOutcomeUnknown", "NoneType"} <= set(seen)
 
 
-@pytest.mark.parametrize("until_applied", [True, False])
-def test_one_branch_and_replicated_changes_end_the_same_way(until_applied: bool) -> None:
+def test_one_branch_and_replicated_changes_end_the_same_way() -> None:
     """One database and a map."""
 
     def scenario(choices: Choices) -> None:
         world = World(choices)
         world.enlist(world.stores[0])
         world.write()
-        result = commit(world, until_applied=until_applied)
+        result = commit(world)
         world.settle()
         world.check(result)
 
-    assert explore(scenario, 3 if until_applied else 2) > 100
+    assert explore(scenario, 3) > 100
 
 
 def test_one_branch_alone_is_committed_in_one_phase() -> None:
@@ -72,7 +69,7 @@ def test_one_branch_alone_is_committed_in_one_phase() -> None:
         world = World(choices)
         branch = world.enlist(world.stores[0])
         before = world.driver.index
-        result = commit(world, until_applied=True)
+        result = commit(world)
         if not choices.taken or not any(choices.taken):
             assert isinstance(result, CommitResult)
         if not world.is_crashed and world.outcome == TxStatus.NONE:
@@ -100,7 +97,7 @@ def test_a_reader_and_a_writer_need_no_log_entry() -> None:
         participant = world.tx.participants[0]
         assert isinstance(participant, LocalParticipant)
         participant.expects_read_only = True
-        result = commit(world, until_applied=True)
+        result = commit(world)
         world.settle()
         for name, number in world.counters.items():
             shortcuts[name] = shortcuts.get(name, 0) + number
@@ -128,7 +125,7 @@ def test_the_last_resource_decides_for_all() -> None:
         last = world.enlist(world.last, is_last=True)
         world.enlist(world.stores[0])
         world.enlist(world.stores[1])
-        result = commit(world, until_applied=True)
+        result = commit(world)
         was_decided = bool(world.last.markers)
         world.settle()
         seen[type(result).__name__] = seen.get(type(result).__name__, 0) + 1

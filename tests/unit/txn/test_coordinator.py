@@ -13,11 +13,11 @@ import pytest
 import coordlib
 from coordlib import cbor
 from coordlib.api.core.base import Node, ask_gen
-from coordlib.api.transactions.coordinator import FINISHERS, FORGET_BATCH_MAX, HELPERS, LATER_MAX, Coordinator
+from coordlib.api.transactions.coordinator import FINISHERS, FORGET_BATCH_MAX, HELPERS, Coordinator
 from coordlib.errors import NoQuorum, SessionExpired, StorageFailed
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.node.common.driver import monotonic_ms
-from coordlib.ops.request import FOREVER_MS, Do, OpGen, Pause, Request
+from coordlib.ops.request import FOREVER_MS, Do, OpGen, Request
 from coordlib.txn.branches import Finish, PreparedBranch
 from coordlib.txn.commit import Unfinished
 from coordlib.txn.gtid import BranchName, join_gtid, mint_ms_of, node_tag, resource_tag
@@ -280,16 +280,8 @@ def test_a_refused_batch_does_not_block_the_next(offline: Offline) -> None:
 
 
 def test_background_work_is_limited(offline: Offline, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Beyond the limit, the initiator delivers the outcome itself, and searches find the rest."""
+    """Beyond the limit, searches of the resources find the unfinished branches."""
     monkeypatch.setattr("coordlib.api.transactions.coordinator.UNFINISHED_MAX", 3)
-
-    def operation() -> OpGen[None]:
-        yield Pause(1)
-
-    assert [offline.coordinator.later(operation()) for _ in range(LATER_MAX + 1)] == [
-        *[True] * LATER_MAX,
-        False,
-    ]
     gtids = [join_gtid(number, 1, 0) for number in range(4)]
     for gtid in gtids:
         offline.coordinator.finish_later(Unfinished(gtid, True, ()))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -251,8 +252,9 @@ def test_a_block_of_atomic_around_the_transaction_is_refused(
         cluster.transaction(),
     ):
         add("a")
-    with pytest.raises(UsageError, match="implicit"), cluster.transaction(implicit=False) as tx:
-        tx.enlist(register("other"))
+    other = register("other")
+    with pytest.raises(UsageError, match="only in the current transaction"), cluster.transaction() as tx:
+        contextvars.Context().run(tx.enlist, other)
 
 
 def test_a_view_cannot_begin_a_transaction_with_atomic_requests(

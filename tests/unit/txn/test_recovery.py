@@ -18,10 +18,14 @@ from coordlib.txn.transaction import State
 from tests.unit.txn.model import Choices, ModelResource, World
 
 
-def test_the_sweep_commits_a_prepared_branch_of_a_committed_transaction() -> None:
+def test_the_sweep_commits_a_prepared_branch_of_a_committed_transaction(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The initiator stops right after the decision."""
+    monkeypatch.setattr("coordlib.txn.commit._finish_gen", lambda tx, context: iter(()))
     world = World(Choices((), 0))
     branches = [world.enlist(store) for store in world.stores]
-    world.run_safely(commit_gen(world.tx, world.context, until_applied=False))
+    world.run_safely(commit_gen(world.tx, world.context))
     stores = {store.name: store for store in world.stores}
     seen = world.run_safely(sweep_gen(stores, "n1", (), world.agent))
     world.run_safely(sweep_gen(stores, "n1", seen, world.agent))

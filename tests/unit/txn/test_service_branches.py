@@ -185,7 +185,7 @@ class Services(World):
             self.deliver_late()
 
 
-def ordering(world: Services, names: list[str], until_applied: bool = True) -> OpGen[CommitResult]:
+def ordering(world: Services, names: list[str]) -> OpGen[CommitResult]:
     """What an application does: it calls each service, then commits. A failed call dooms the transaction."""
     for name in names:
         participant = world.join(name)
@@ -193,7 +193,7 @@ def ordering(world: Services, names: list[str], until_applied: bool = True) -> O
             answer = decode_service_reply((yield participant.call("take", piece, world.tx.expires_ms)))
             if answer.status not in (Status.RETURNED, Status.READ):
                 world.tx.doomed = "a call failed"
-    return (yield from commit_gen(world.tx, world.context, until_applied=until_applied))
+    return (yield from commit_gen(world.tx, world.context))
 
 
 def run_scenario(world: Services, names: list[str]) -> CommitResult | CoordError | None:

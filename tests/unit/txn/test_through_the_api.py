@@ -126,18 +126,6 @@ def test_one_thread_sends_each_phase_to_all_servers_before_it_waits(
     assert postgres.rows() == ["a", "b"] * writes
 
 
-def test_a_connection_of_the_application_is_refused_if_the_block_ends_before_its_branch(
-    cluster: coordlib.Cluster, orders: PostgreSQL, postgres: Postgres
-) -> None:
-    """Two threads would use it, and one could wait for ever for an answer that the other has read."""
-    with (
-        postgres.connect() as own,
-        pytest.raises(UsageError, match="ack="),
-        cluster.transaction(ack="decided", timeout=60) as tx,
-    ):
-        tx.enlist(orders, using=own)
-
-
 def test_the_background_does_not_share_a_connection_with_the_application(
     cluster: coordlib.Cluster, orders: PostgreSQL, postgres: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -117,9 +117,9 @@ class Work(base.Work):
         number, amount = f"{self._name}.{next(self._numbers)}", rng.randrange(1, 100)
         stores = rng.sample(["map", "vault", *self._databases], 2)
         self._notes.note(begin=number, stores=stores, amount=amount)
-        outcome, ack = "unknown", rng.choice(("applied", "decided"))
+        outcome = "unknown"
         try:
-            with self._cluster.transaction(timeout=TIMEOUT_SECONDS, ack=ack) as tx:
+            with self._cluster.transaction(timeout=TIMEOUT_SECONDS) as tx:
                 for store, change in zip(stores, (-amount, amount), strict=True):
                     self._book(tx, store, rng.randrange(ACCOUNTS), change, number)
             outcome = "done"

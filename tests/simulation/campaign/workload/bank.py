@@ -4,13 +4,13 @@ Each process starts transactions and hosts a service with a journal on its own m
 local one that cannot prepare, and runs an agent that finishes abandoned transactions. All of this is production code:
 `coordlib.txn`, and calls between applications over the simulated connections.
 
-Some transactions hold the lock of a vault. Its token guards them, and their decision may release it. Sometimes an operator
+Some transactions hold the lock of a vault. Its token guards them. Sometimes an operator
 declares that decisions may have been lost, so that no process presumes an abort (`coordlib tx skip`).
 
 The checks, during the run or at its end:
 
 * All parts of a transaction have the same outcome, and no part ends before the decision.
-* Only the holder of its lock changes a vault. A lock in a decision is free exactly if the decision has committed.
+* Only the holder of its lock changes a vault.
 * An initiator that got "committed" or "aborted" got the truth.
 * A call runs once. Reserved money is not reserved twice. The total stays the same.
 * At the end nothing is in doubt and nothing is pending.
@@ -259,7 +259,7 @@ class Bank(Service):
         mine = stream.choice(PAIR)
 
         def withdraw(task: Task) -> OpGen[None]:
-            buffer = WriteBuffer(bank_process.process, is_read_only=False, is_serializable=True)
+            buffer = WriteBuffer(bank_process.process, is_read_only=False)
             values = {}
             for key in PAIR:
                 value = yield from buffer.get_gen(SKEW, key)
@@ -282,7 +282,7 @@ class Bank(Service):
         since = self.site.revision_min
 
         def look(task: Task) -> OpGen[dict[tuple[bytes, bytes], bytes | None]]:
-            buffer = WriteBuffer(bank_process.process, is_read_only=True, is_serializable=True)
+            buffer = WriteBuffer(bank_process.process, is_read_only=True)
             found = {}
             for name, key in places:
                 found[name, key] = yield from buffer.get_gen(name, key)

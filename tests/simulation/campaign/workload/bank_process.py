@@ -32,7 +32,7 @@ from coordlib.node.common.effects import InboundCall
 from coordlib.ops.request import FOREVER_MS, Do, OpGen, Pause, Request, Together
 from coordlib.testing.simulation.choices import Stream
 from coordlib.txn.branches import Branch, DecidingResource, Resource
-from coordlib.txn.commit import CommitContext, Unfinished, abort_gen, commit_gen, finish_gen
+from coordlib.txn.commit import CommitContext, Unfinished, abort_gen, commit_gen
 from coordlib.txn.gtid import GtidMinter, node_tag
 from coordlib.txn.journal import JournalBranch, JournalResource
 from coordlib.txn.recovery import Recovered, complete_gen, recover_gen, sweep_gen
@@ -46,7 +46,7 @@ from coordlib.txn.service import (
     decode_service_reply,
 )
 from coordlib.txn.service_branches import BranchState, ServiceBranch, ServiceBranches
-from coordlib.txn.transaction import State, StateChange, Transaction
+from coordlib.txn.transaction import StateChange, Transaction
 from coordlib.wire.messages import CallStatus, RequestKind
 from tests.simulation.campaign.workload.site import Task, Worker
 from tests.simulation.campaign.workload.stores import (
@@ -117,16 +117,14 @@ class Leg(NamedTuple):
 class Transfer:
     """A transaction, with the facts that the checks need."""
 
-    def __init__(self, plan: tuple[Leg, ...], who: str, waits: bool) -> None:
+    def __init__(self, plan: tuple[Leg, ...], who: str) -> None:
         self.plan = plan
         self.who = who
-        self.waits = waits
         self.gtid = b""
         self.parts: list[Part] = []
         self.keys: tuple[bytes, ...] = ()  # keys of the map that its decision changes
         self.decider: LastBook | None = None
         self.grant: Grant | None = None  # of the lock of the vault that it changes
-        self.is_releasing = False  # whether its decision releases the lock
         self.result: bool | None = None  # whether the initiator got "committed"; None: unknown
 
     def is_alone(self, part: Part) -> bool:
@@ -529,7 +527,7 @@ class BankProcess:
         if stream.random() < 0.5:
             signed = [-amount for amount in signed]
         plan = tuple(Leg(*place, amount) for place, amount in zip(places, signed, strict=True))
-        return Transfer(plan, self.process_name, stream.random() < 0.7)
+        return Transfer(plan, self.process_name)
 
     def _places(self, stream: Stream) -> list[tuple[str, str, str]]:
         bank = self.bank
@@ -578,11 +576,7 @@ class BankProcess:
         except BaseException:
             yield from self._release_gen(transfer)
             raise
-        if not transfer.is_releasing:
-            yield from self._release_gen(transfer)
-        elif transfer.grant is not None:
-            self.bank.hit("tx_lock_released")
-            transfer.grant._released()
+        yield from self._release_gen(transfer)
 
     def _take_vault_gen(self, transfer: Transfer, buffer: WriteBuffer) -> OpGen[None]:
         """Change a vault under its lock. The token must stop a former holder, because the vault is not read first."""
@@ -592,9 +586,6 @@ class BankProcess:
         grant = transfer.grant = yield from lock._acquire_gen(VAULT_SECONDS)
         guard = (grant._lock_name, grant._token)
         buffer.put(VAULTS, name, encode(grant._token), guard)
-        transfer.is_releasing = stream.random() < 0.6
-        if transfer.is_releasing:
-            buffer.release(grant._lock_name, grant._sequence, grant._view.session_id)
         if stream.random() < 0.15:
             # Continue without noticing that the lock has another holder.
             yield from self._release_gen(transfer)
@@ -611,7 +602,6 @@ class BankProcess:
         tx = yield from self._begin_gen(self.stream.choice(self.settings.timeouts_ms))
         transfer.gtid = tx.gtid
         self.bank.transfers[tx.gtid] = self.transfers[tx.gtid] = transfer
-        is_kept = False
         try:
             try:
                 yield from self._work_gen(tx, transfer)
@@ -623,25 +613,16 @@ class BankProcess:
             except BaseException:
                 self.finish_later(Unfinished(tx.gtid, False, tuple(tx.participants)))
                 raise
-            yield from self.slow(commit_gen(tx, self.context, until_applied=transfer.waits))
-            if tx.state is State.COMMITTED and not transfer.waits:
-                is_kept = True
-                self._start(self._finish_gen(tx))
+            yield from self.slow(commit_gen(tx, self.context))
         finally:
-            if not is_kept and self.process.is_up:  # otherwise the end of the process handles it
+            if self.process.is_up:  # otherwise the end of the process handles it
                 self.transfers.pop(tx.gtid, None)
-
-    def _finish_gen(self, tx: Transaction) -> OpGen[None]:
-        try:
-            yield from finish_gen(tx, self.context)
-        finally:
-            self.transfers.pop(tx.gtid, None)
 
     def _work_gen(self, tx: Transaction, transfer: Transfer) -> OpGen[None]:
         if any(leg.kind == "last" for leg in transfer.plan):
             tx.set_decider(self.local.tag)
             transfer.decider = self.local.book
-        buffer = WriteBuffer(self.process, is_read_only=False, is_serializable=True)
+        buffer = WriteBuffer(self.process, is_read_only=False)
         if transfer.decider is None and self._vault_stream.random() < self.bank.vault_share:
             yield from self._take_vault_gen(transfer, buffer)
         for number, leg in enumerate(transfer.plan):

@@ -110,7 +110,7 @@ class MapTransactions(Service):
         way = stream.choice((self._take_by_key_gen, self._take_by_scan_gen, self._take_all_gen))
 
         def move_gen(_: Task) -> OpGen[None]:
-            buffer = WriteBuffer(worker.process, is_read_only=False, is_serializable=True)
+            buffer = WriteBuffer(worker.process, is_read_only=False)
             maps = self._open(worker, buffer)
             taken = yield from way(stream.sample(maps, len(maps)), stream)
             if not taken:
@@ -215,7 +215,7 @@ class MapTransactions(Service):
         since = self.site.revision_min
 
         def look_gen(_: Task) -> OpGen[Found]:
-            buffer = WriteBuffer(worker.process, is_read_only=True, is_serializable=True)
+            buffer = WriteBuffer(worker.process, is_read_only=True)
             maps = self._open(worker, buffer)
             found: Found = {}
             for item_map in stream.sample(maps, len(maps)):
@@ -296,7 +296,7 @@ class MapTransactions(Service):
 
     def read_back(self, worker: Worker, client: str) -> OpGen[None]:
         found: Found = {}
-        buffer = WriteBuffer(worker.process, is_read_only=True, is_serializable=True)
+        buffer = WriteBuffer(worker.process, is_read_only=True)
         for item_map in self._open(worker, buffer):
             items = dict((yield from item_map._items_gen()))
             found.update(self._as_stored(item_map, items))
