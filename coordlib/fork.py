@@ -14,9 +14,7 @@ from __future__ import annotations
 # need this lock, and our hook waits for the import.
 import logging  # noqa: F401
 import os
-import sys
 import threading
-import traceback
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -29,7 +27,6 @@ __all__ = [
     "Process",
     "importing",
     "importing_extra",
-    "is_importing",
     "keep",
     "process",
     "register",
@@ -152,19 +149,6 @@ def importing_extra(extra: str) -> Iterator[None]:
             yield
     except ModuleNotFoundError as error:
         raise ConfigError(f"{error.name} is not installed: pip install 'coordlib[{extra}]'") from error
-
-
-def is_importing() -> bool:
-    """
-    Whether an import runs the calling code. Then the code cannot know what this process is for.
-
-    Not so if a worker of gunicorn, uvicorn or Django's runserver imports its application: that process is there to serve.
-    """
-    frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
-    servers = ("gunicorn.workers.base", "uvicorn.server", "django.core.servers.basehttp")
-    if any(frame.f_globals.get("__name__") in servers for frame in frames):
-        return False
-    return any(frame.f_code.co_filename.startswith("<frozen importlib") for frame in frames)
 
 
 def _enter_child(*, starts_program: bool = False) -> None:

@@ -52,6 +52,7 @@ def main() -> None:
         goods, money = Shelf(cluster, 5), Shelf(cluster, 100)
         cluster.participant("inventory")(goods)
         cluster.participant("billing")(money)
+        cluster.host_services()
 
         inventory, billing = cluster.service("inventory"), cluster.service("billing")
         orders = cluster.map("orders")

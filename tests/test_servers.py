@@ -17,9 +17,10 @@ from pathlib import Path
 import pytest
 from celery import Celery
 
+import coordlib
 from coordlib.testing.ports import free_port
 from tests.clusters import SECRET
-from tests.programs import HERE, has_ended, host_of
+from tests.programs import HERE, has_ended, host_of, until
 
 APPLICATION = """
 import asyncio, os, coordlib
@@ -29,6 +30,11 @@ cluster = coordlib.Cluster.from_env()
 def visit():
     with cluster.lock("x"):
         return f"{os.getpid()} {cluster.counter('visits').add()}"
+
+@cluster.participant("shop")
+class Shop:
+    def visit(self):
+        return visit()
 
 def wsgi(environ, start_response):
     start_response("200 OK", [])
@@ -41,6 +47,28 @@ async def asgi(scope, receive, send):
 """
 
 STARTED = "import shop; shop.cluster.start(wait=False); wsgi = shop.wsgi"
+
+HOSTING = """
+from contextlib import asynccontextmanager
+from fastapi import FastAPI
+from shop import cluster, wsgi
+
+cluster.start(wait=False)
+
+@asynccontextmanager
+async def lifespan(app):
+    cluster.host_services(wait=False)
+    yield
+    cluster.close()
+
+app = FastAPI(lifespan=lifespan)
+"""
+
+HOOKS = """
+def post_worker_init(worker):
+    from shop import cluster
+    cluster.host_services(wait=False)
+"""
 
 TASKS = """
 import json, os, celery, shop
@@ -55,7 +83,14 @@ class Server:
     """A server with three workers. It accepts connections from the beginning, and answers them when it can."""
 
     def __init__(self, command: str, directory: Path) -> None:
-        for name, text in (("shop", APPLICATION), ("started", STARTED), ("tasks", TASKS)):
+        modules = {
+            "shop": APPLICATION,
+            "started": STARTED,
+            "hosting": HOSTING,
+            "hooks": HOOKS,
+            "tasks": TASKS,
+        }
+        for name, text in modules.items():
             (directory / f"{name}.py").write_text(text)
         for name in ("outbox", "queue", "results"):
             (directory / name).mkdir()
@@ -75,6 +110,7 @@ class Server:
         self._sending = threading.Lock()
         self._address = f"{directory}/http"
         self.data_dir = directory / "data"
+        self.endpoint = f"tcp://127.0.0.1:{free_port()}"
         with socket.socket(socket.AF_UNIX) as listener:
             listener.bind(self._address)
             listener.listen(100)
@@ -92,7 +128,7 @@ class Server:
                     "QUEUE": json.dumps(queue),
                     "COORDLIB_CLUSTER": "shop",
                     "COORDLIB_NODE": "n1",
-                    "COORDLIB_MEMBERS": f"n1=tcp://127.0.0.1:{free_port()}",
+                    "COORDLIB_MEMBERS": f"n1={self.endpoint}",
                     "COORDLIB_SECRET": SECRET,
                     "COORDLIB_DATA_DIR": str(self.data_dir),
                 },
@@ -169,6 +205,31 @@ def test_a_web_server_loses_nothing_with_its_workers(command: str, tmp_path: Pat
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "command",
+    [
+        "gunicorn --workers 3 --bind fd://{socket} --no-control-socket --config hooks.py hosting:wsgi",
+        "gunicorn --workers 3 --bind fd://{socket} --no-control-socket --config hooks.py --preload hosting:wsgi",
+        "uvicorn --workers 3 --fd {socket} hosting:app",
+    ],
+    ids=["gunicorn", "gunicorn-preload", "uvicorn"],
+)
+def test_every_worker_hosts_the_services_and_the_main_process_does_not(command: str, tmp_path: Path) -> None:
+    with serving(command, tmp_path) as server:
+        with coordlib.connect(server.endpoint, cluster="shop", secret=SECRET, start_timeout=60) as client:
+            hosts: set[int] = set()
+
+            def count_hosts() -> int:
+                hosts.add(int(client.service("shop").visit().split()[0]))
+                return len(hosts)
+
+            until(lambda: count_hosts() == 3, 60)
+            assert [count_hosts() for _ in range(8)] == [3] * 8
+        assert server.process.pid not in hosts
+        server.stop()
+
+
+@pytest.mark.slow
 def test_celery_may_replace_its_workers(tmp_path: Path) -> None:
     """After six tasks each: three workers are not enough for twenty."""
     command = "celery --app tasks worker --concurrency 3 --max-tasks-per-child 6 --without-mingle"
@@ -187,16 +248,11 @@ import shop  # also in the process of the autoreloader, as models are
 execute_from_command_line(sys.argv)
 """
 
-HOSTING = """
-cluster.start(wait=False)
-cluster.participant("shop")(type("Shop", (), {"visit": staticmethod(visit)}))
-"""
-
 RELOADING = """
 import os
 from shop import cluster
 
-cluster.start()
+cluster.host_services()
 host, number = map(int, cluster.service("shop").visit().split())
 print("visit", number, host == os.getpid(), flush=True)
 cluster.close()
@@ -206,7 +262,7 @@ os._exit(3 if number == 1 else 0)  # with 3, the autoreloader starts the server 
 
 @pytest.mark.slow
 def test_runserver_hosts_services_and_keeps_a_local_cluster_over_a_reload(tmp_path: Path) -> None:
-    files = {"manage": MANAGE, "shop": APPLICATION + HOSTING, "wsgi": RELOADING, "urls": "urlpatterns = []"}
+    files = {"manage": MANAGE, "shop": APPLICATION, "wsgi": RELOADING, "urls": "urlpatterns = []"}
     for name, text in files.items():
         (tmp_path / f"{name}.py").write_text(text)
     environment = {"PYTHONPATH": f"{HERE}{os.pathsep}{HERE / 'transports'}", "COORDLIB_LOCAL_DIR": "local"}

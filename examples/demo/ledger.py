@@ -88,6 +88,7 @@ def main(name: str, kind: str, address: str) -> None:
     with coordlib.connect(name=name) as cluster:
         ledger = open_ledger(cluster, name, Book(kind, address))
         cluster.participant(name, directory=Path(name))(ledger)
+        cluster.host_services()
         print("ready", flush=True)
         sys.stdin.read()
 

@@ -23,6 +23,7 @@ def test_a_service_takes_part_in_a_simulated_cluster() -> None:
 
     def host(cluster: coordlib.Cluster) -> None:
         cluster.participant("shelf")(Shelf(cluster))
+        cluster.host_services()
         time.sleep(20)
 
     def order(cluster: coordlib.Cluster, found: list[int]) -> None:

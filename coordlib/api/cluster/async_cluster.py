@@ -75,7 +75,12 @@ class AsyncCluster(ClusterBase, AsyncBlock):
             except BaseException:
                 await asyncio.shield(asyncio.to_thread(self._node.start_failed, driver))
                 raise
-            await asyncio.to_thread(self._node.register_due)
+            await asyncio.to_thread(self._node.registrar.register_pending)
+
+    async def host_services(self, *, wait: bool = True) -> None:
+        """Start serving calls, as `Cluster.host_services` does. Await it in the event loop that should run the methods."""
+        await self.start(wait=wait)
+        await asyncio.to_thread(self._node.registrar.host_services, wait=wait)
 
     async def close(self, *, timeout: float | None = NOT_GIVEN) -> None:
         """See `Cluster.close`."""
@@ -354,7 +359,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         See `Cluster.participant`. Methods that are `async def` run in the event loop that uses this handle, the others on
         threads.
 
-        Use it before the start: afterwards it blocks the event loop for one round trip.
+        Declare services before `host_services`. A later declaration blocks the event loop for one round trip.
 
         Raises:
             FlavourError: One of prepare, restore, commit and abort is an `async def`.

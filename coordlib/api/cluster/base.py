@@ -18,6 +18,7 @@ from typing import (
 )
 
 from coordlib import fork, system
+from coordlib.api.cluster.registrations import Registration
 from coordlib.api.cluster.runtime import ClusterNode
 from coordlib.api.core.base import NodeDriver, Stalls
 from coordlib.api.core.write_buffer import innermost
@@ -276,7 +277,7 @@ class ClusterBase:
 
         if hasattr(resource, "attach"):
             resource.attach(self._find_transaction, lambda: innermost() is not None)
-        self._node.register(resource, register)
+        self._node.registrar.declare(Registration(resource, register))
         return resource
 
     def _find_transaction(self) -> object:
@@ -353,19 +354,19 @@ class ClusterBase:
         if where is not None and directory is not None:
             where = os.fspath(directory)
 
-        def host(target: R2) -> R2:
+        def declare(target: R2) -> R2:
             handler = target() if isinstance(target, type) else target
             operations_of(name, handler, is_async=is_async)  # raises if it cannot be hosted
-            self._node.register(
-                f"service {name!r}",
-                lambda: self._node.component(Host).add(name, handler, where, is_async=is_async),
-                is_service=True,
-            )
+
+            def register() -> None:
+                self._node.component(Host).add(name, handler, where, is_async=is_async)
+
+            self._node.registrar.declare(Registration(f"service {name!r}", register, is_service=True))
             if isinstance(target, type):
                 note_name(target, name)
             return target
 
-        return host
+        return declare
 
     def _stats(self) -> dict[str, Any]:
         each = [shard.driver.stats() for shard in self._node.shards]

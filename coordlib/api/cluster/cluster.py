@@ -76,8 +76,8 @@ class Cluster(ClusterBase):
         Start the handle, and return when it has a session. If it runs already, do nothing.
 
         The first use of a handle starts it, too. But a member should run even while its application is idle: the others
-        may need it for a quorum. Only `start()` starts a handle again after `close()`, and lets a process host the services
-        that it has imported or inherited: see `participant`.
+        may need it for a quorum. Using a closed handle does not restart it, but `start()` does. Starting never makes a
+        process host services: see `host_services`.
 
         The first handle of a host also waits for the member, and raises if that cannot start. Later ones need only some member.
 
@@ -97,7 +97,35 @@ class Cluster(ClusterBase):
             except BaseException:
                 self._node.start_failed(driver)
                 raise
-            self._node.register_due()
+            self._node.registrar.register_pending()
+
+    def host_services(self, *, wait: bool = True) -> None:
+        """
+        Start serving calls to the services that `participant` has declared, and to any that it declares later.
+
+        This calls `start()` first, and can safely be called again. The calls are served on threads of coordlib, so the method
+        returns. Call it in each process that should serve, for example in a server's startup hook. Avoid calling it at
+        import time in a module that shells and scripts also import.
+
+        Hosting lasts until `close()`. A forked child does not inherit it, and `start()` after `close()` does not resume it:
+        call this method again in both cases.
+
+        If another process owns the journal of a service, that is not an error. This process takes over when the other exits.
+
+        Args:
+            wait: If True, return when callers can reach the services. If False, return immediately, and log errors instead
+                of raising them.
+
+        Raises:
+            StartError: The cluster did not start, and nothing is hosted. The other errors of `start` also apply.
+            ConfigError: A service needs a journal, but has no directory for it.
+            NoQuorum, CommitTimeout: The cluster did not confirm the registration of a service.
+            Exception: Whatever the `restore` method of a service raised.
+
+        If one service fails, the others are still hosted, and the failed one is retried in the background until `close()`.
+        """
+        self.start(wait=wait)
+        self._node.registrar.host_services(wait=wait)
 
     def close(self, *, timeout: float | None = NOT_GIVEN) -> None:
         """
@@ -634,23 +662,22 @@ class Cluster(ClusterBase):
         self, name: str, *, directory: str | os.PathLike[str] | None = None
     ) -> Callable[[R2], R2]:
         """
-        Host a service. Decorate its class, which is called without arguments; or pass an object.
+        Declare a service. Decorate its class, which is instantiated without arguments, or pass an object.
 
         Other applications call its public methods, which run on threads of coordlib. In a caller's transaction,
         `cluster.transaction()` joins it, and can enlist databases. A service without a database has the methods of
         `coordlib.txn.journal.Handler`, and coordlib keeps its promises in a journal.
         The annotations of a method convert and check its arguments and its result.
 
-        A process hosts a service that it has imported, or inherited by a fork, only once it calls `start()`. A `start()`
-        that runs during an import does not count. So a shell, or the master of `gunicorn --preload`, serves no calls.
+        A process serves calls only after it has called `host_services`, so it is safe to import the class anywhere. If that
+        call has already been made, the service is hosted immediately, and the errors of `host_services` can be raised here.
 
         Args:
             directory: For the journal: on a local disk, for this process only. By default the member's `data_dir`.
 
         Raises:
-            UsageError: The name is already hosted here, or a method is missing.
+            UsageError: The name is already declared, or a method is missing.
             FlavourError: A method is an `async def`: host it with an `AsyncCluster`.
-            ConfigError: The service needs a journal, and there is no directory.
         """
         return self._participant(name, directory, is_async=False)
 

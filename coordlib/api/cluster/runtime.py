@@ -13,7 +13,6 @@ import atexit
 import logging
 import sys
 import threading
-import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
@@ -21,6 +20,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
 
 from coordlib import fork
+from coordlib.api.cluster.registrations import Registrar
 from coordlib.api.core.base import (
     NOT_GIVEN,
     AnyComponent,
@@ -32,7 +32,6 @@ from coordlib.api.core.base import (
 )
 from coordlib.api.core.routing import Router, sender
 from coordlib.api.locks.grants import Grant, GrantCallbacks
-from coordlib.backoff import backoff
 from coordlib.config import ClientSettings, Timing, milliseconds
 from coordlib.errors import (
     ClusterClosed,
@@ -40,7 +39,6 @@ from coordlib.errors import (
     FatalError,
     ForkedError,
     NoQuorum,
-    StorageFailed,
     UsageError,
 )
 from coordlib.node.client.driver import ClientDriver
@@ -75,24 +73,8 @@ DRAIN_SECONDS: Final = 25.0
 DRAIN_SHARE: Final = 0.8
 """The same, as a share of a timeout that the application gives."""
 
-REGISTER_SECONDS: Final = 0.1
-"""So often a thread looks whether there is a session for the registrations that wait for one."""
-
-REGISTER_SECONDS_MAX: Final = 1.0
-"""The pause between attempts doubles up to this time, for example while a database is down."""
-
 PART_TIMEOUT_SECONDS: Final = 1.0
 """How long each part may take to close. Anything that it still holds then expires in the cluster."""
-
-
-class _Registration:
-    """A resource or a service, and the function that registers it in this process."""
-
-    def __init__(self, what: object, register: Callable[[], None], is_service: bool) -> None:
-        self.what = what
-        self.register = register
-        self.is_service = is_service
-        self.problem = ""
 
 
 class _Runtime:
@@ -101,13 +83,10 @@ class _Runtime:
 
     Attributes:
         last_driver: The one that was made last, also after its start has failed.
-        due: Registrations that have not succeeded here yet.
-        held_back: Services of an import, or of an earlier runtime. They become due with `is_serving`.
-        is_serving: The application has called `start()`, and not merely imported a module that calls it.
         paused: Background work that has yet to go on with the present driver.
     """
 
-    def __init__(self, registrations: list[_Registration], *, is_forked: bool = False) -> None:
+    def __init__(self, registrar: Registrar, *, is_forked: bool = False) -> None:
         self.process = fork.process()
         self.is_forked = is_forked
         self.driver: NodeDriver | None = None
@@ -118,10 +97,7 @@ class _Runtime:
         self.callbacks = GrantCallbacks()
         self.loop: AbstractEventLoop | None = None
         self.forget_exit: Callable[[], object] | None = None
-        self.held_back = [one for one in registrations if one.is_service]
-        self.is_serving = False
-        self.due = [one for one in registrations if one not in self.held_back]
-        self.registering = threading.RLock()
+        self.registrar = registrar
         self.paused: dict[Background, None] = {}
         self.is_closed = self.has_stopped = False
 
@@ -170,14 +146,13 @@ class ClusterNode:
         self.clock: Callable[[], int] = monotonic_ms
         self._make_driver = make_driver
         self._is_local = is_local
-        self._registrations: list[_Registration] = []
         self._persistent_components: dict[object, Any] = {}
         self.background: dict[Background, None] = {}
-        self._runtime = _Runtime([])
+        self._runtime = _Runtime(Registrar())
         self._forked_runtimes = fork.PerProcess(self._make_forked_runtime)
 
     def _make_forked_runtime(self) -> _Runtime:
-        runtime = _Runtime(self._registrations, is_forked=True)
+        runtime = _Runtime(self._runtime.registrar.successor(), is_forked=True)
         runtime.is_closed = runtime.has_stopped = self._runtime.is_closed
         return runtime
 
@@ -353,85 +328,15 @@ class ClusterNode:
         found: AnyComponent = parts[kind]
         return found
 
-    def register(self, what: object, register: Callable[[], None], *, is_service: bool = False) -> None:
-        """
-        Register a resource or a service, in this runtime and in each later one.
-
-        With a session, this happens now, and raises as `register` does. Otherwise it happens as soon as there is one; and if
-        another process has the journal of the service, as soon as that one has ended. It does not start the node.
-        A service that an import registers waits for `start()`, too.
-        """
+    @property
+    def registrar(self) -> Registrar:
         runtime = self._current()
         if runtime.is_closed:
             raise ClusterClosed(_CLOSED)
-        registration = _Registration(what, register, is_service)
-        if is_service and not runtime.is_serving and self._is_imported():
-            runtime.held_back.append(registration)
-            self._registrations.append(registration)
-            return
-        is_due = runtime.driver is None or not runtime.driver.view.session_id
-        if not is_due:
-            try:
-                register()
-            except StorageFailed:
-                is_due = True
-        if is_due:
-            self._add_due(runtime, [registration])
-        self._registrations.append(registration)
-
-    def _is_imported(self) -> bool:
-        """Whether the caller may run in a process that must not serve: a shell, or the master of `gunicorn --preload`."""
-        return not self._is_local and fork.is_importing()
-
-    def _add_due(self, runtime: _Runtime, registrations: list[_Registration]) -> None:
-        runtime.due += registrations
-        if len(runtime.due) == len(registrations):  # otherwise a thread looks already
-            self._register_later(runtime)
+        return runtime.registrar
 
     def register_now(self, what: object) -> None:
-        runtime = self._current()
-        for registration in runtime.due.copy():
-            if registration.what is what:
-                self._do(runtime, registration)
-
-    def _do(self, runtime: _Runtime, registration: _Registration) -> None:
-        with runtime.registering:
-            if registration in runtime.due:  # no other thread has done it meanwhile
-                registration.register()
-                runtime.due.remove(registration)
-
-    def register_due(self) -> None:
-        """Do all registrations that are due. Those that fail stay due, and are tried again in the background."""
-        runtime = self._current()
-        for registration in runtime.due.copy():
-            try:
-                self._do(runtime, registration)
-            except Exception as error:
-                if registration.problem != str(error):
-                    registration.problem = str(error)
-                    log.warning(
-                        "%s is not registered yet: %s",
-                        registration.what,
-                        error,
-                        extra={"event": "node.not-registered"},
-                    )
-
-    def _register_later(self, runtime: _Runtime) -> None:
-        driver = runtime.driver
-        if driver is None or not runtime.due:
-            return
-
-        def work() -> None:
-            attempts = 0
-            while runtime.due:
-                time.sleep(backoff(attempts, REGISTER_SECONDS, REGISTER_SECONDS_MAX))
-                if driver is not runtime.driver or driver.start_error or runtime.is_closed:
-                    return
-                if driver.view.session_id:
-                    self.register_due()
-                    attempts += 1
-
-        threading.Thread(target=work, name="coordlib-registrations", daemon=True).start()
+        self._current().registrar.register_now(what)
 
     @property
     def cluster_uuid(self) -> bytes:
@@ -447,22 +352,16 @@ class ClusterNode:
     # -- life
 
     def begin_start(self) -> NodeDriver:
-        """`launch`, because the application has asked for it: also after `close`, and with the services that were held back."""
+        """`launch`, because the application has asked for it: also after `close`."""
         runtime = self._current()
         if runtime.is_closed:
             self.close()  # the first one may have been interrupted
             with runtime.lock:
                 if self._runtime is runtime:
                     for shard in reversed(self.shards):
-                        shard._runtime = _Runtime(shard._registrations)
+                        shard._runtime = _Runtime(shard._runtime.registrar.successor())
                     for part in list(self._persistent_components.values()):
                         part.restart()
-            runtime = self._runtime
-        if not self._is_imported():
-            runtime.is_serving = True
-            services, runtime.held_back = runtime.held_back, []
-            if services:
-                self._add_due(runtime, services)
         return self.launch()
 
     def launch(self) -> NodeDriver:
@@ -500,7 +399,7 @@ class ClusterNode:
                     driver.begin()
                     for shard in self.shards[1:]:  # the others may need each of them for a quorum
                         shard.launch()
-                    self._register_later(runtime)
+                    runtime.registrar.attach(driver)
                     self._resume(runtime, has_loop=False)
                 except BaseException:  # a signal handler may raise, and there may be no free thread
                     self.start_failed(driver)  # the next use makes another one
@@ -531,6 +430,7 @@ class ClusterNode:
         self.stop(driver)
         with self._runtime.lock:
             if self._driver is driver:
+                self._runtime.registrar.detach()
                 for shard in self.shards:
                     shard._runtime.driver = None
 
@@ -589,6 +489,7 @@ class ClusterNode:
                     part.drain(timeout_seconds)
         finally:
             runtime.is_closed = True
+            runtime.registrar.detach()
         return self.clock() - began_ms
 
 

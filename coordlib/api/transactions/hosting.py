@@ -6,6 +6,8 @@
     class Inventory:
         def reserve(self, sku, count): ...
 
+    cluster.host_services()
+
 A service with databases uses `cluster.transaction()` in its methods: that joins the caller's transaction. A service with
 other state has the four methods of `coordlib.txn.journal.Handler`.
 

@@ -164,8 +164,8 @@ class _ServiceBase:
                 break
             yield Pause(backoff(attempt, RETRY_SECONDS, RETRY_SECONDS_MAX))
         raise ServiceUnreachable(
-            f"no application hosts service {self._name!r} now, or none can be reached; nothing was done. Start one, or try "
-            "again. A process that has imported the service, or was forked, hosts it only after it calls cluster.start()"
+            f"no reachable process hosts service {self._name!r}; nothing was done. Start one, or try again. A process hosts "
+            "its services only after it has called cluster.host_services(), and a forked child must call that itself"
         )
 
     def _call_in_transaction_gen(self, outer: Any, operation: str, payload: bytes) -> OpGen[ServiceReply]:

@@ -49,6 +49,7 @@ def member(directory: Path, transport: str = "memory") -> coordlib.Cluster:
 
 def write_everything(cluster: coordlib.Cluster) -> None:
     cluster.participant("shelf")(Shelf(VALUE))
+    cluster.host_services()
     cluster.stream("prices").append(("Set", {"tea": VALUE}))
     prices = cluster.map("prices", consistency="eventual")
     prices["tea"] = VALUE
@@ -61,6 +62,7 @@ def write_everything(cluster: coordlib.Cluster) -> None:
 
 def read_everything(cluster: coordlib.Cluster) -> list[Any]:
     cluster.participant("shelf")(Shelf(VALUE))
+    cluster.host_services()
     eventual = cluster.map("prices", consistency="eventual")
     eventual.flush()  # waits for the contents
     return [

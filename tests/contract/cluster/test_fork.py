@@ -120,7 +120,7 @@ def test_a_child_has_the_resources_and_services_of_its_parent(tmp_path: Path, is
     def use() -> None:
         with cluster.transaction() as tx:
             tx.enlist(store).execute("CREATE TABLE IF NOT EXISTS things (name)")
-        cluster.start()
+        cluster.host_services()
         assert cluster.service("adder").add(1, 2) == 3
         cluster.close()
         store.close()

@@ -20,6 +20,7 @@ from typing import Any
 import pytest
 
 import coordlib
+from coordlib.api.cluster.registrations import Registration
 from coordlib.testing.ports import free_endpoints, free_port
 from coordlib.txn.resources import SQLite
 from tests.clusters import OTHER_SECRET, SECRET, single_member
@@ -87,7 +88,7 @@ def test_the_first_use_starts_a_handle() -> None:
 def test_one_thread_waits_to_register_everything(tmp_path: Path) -> None:
     """However many resources and services are registered before there is a session."""
     cluster, before = coordlib.Cluster(**lonely(tmp_path)), set(threading.enumerate())
-    cluster.start(wait=False)
+    cluster.host_services(wait=False)
     for number in range(5):
         cluster.participant(f"s{number}")(object())
     names = [thread.name for thread in set(threading.enumerate()) - before]
@@ -97,7 +98,7 @@ def test_one_thread_waits_to_register_everything(tmp_path: Path) -> None:
 
 def test_a_registration_that_fails_is_repeated_ever_more_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its database may be down for hours."""
-    monkeypatch.setattr("coordlib.api.cluster.runtime.REGISTER_SECONDS", 0.04)
+    monkeypatch.setattr("coordlib.api.cluster.registrations.RETRY_SECONDS", 0.04)
     times: list[float] = []
     cluster = coordlib.local()
 
@@ -105,7 +106,7 @@ def test_a_registration_that_fails_is_repeated_ever_more_rarely(monkeypatch: pyt
         times.append(time.monotonic())
         raise OSError("the database is down")
 
-    cluster._node.register("a database", fail)
+    cluster._node.registrar.declare(Registration("a database", fail))
     with cluster:
         until(lambda: len(times) >= 5)
     assert times[4] - times[3] > 0.3
@@ -182,6 +183,7 @@ def test_what_was_registered_goes_on_after_a_restart(tmp_path: Path) -> None:
         with cluster:
             cluster.map("m")["k"] = number
             assert changes.get(timeout=10).value == number
+            cluster.host_services()
             assert cluster.service("names").upper("a") == "A"
             with cluster.transaction() as transaction:
                 transaction.enlist(database).execute(f"create table t{number} (a)")

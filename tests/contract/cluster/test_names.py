@@ -77,6 +77,7 @@ def test_an_enum_names_a_cluster_a_member_a_service_and_a_database(tmp_path: Pat
         coordlib.connect(endpoint, cluster=A, name=A, secret=SECRET) as client,
     ):
         host.participant(A)(Service)
+        host.host_services()
         assert client.service("a").call("a") == client.service(A).call(A) == "called"
         assert [member.name for member in client.members.list()] == ["a"]
     assert f"{SQLite(A, tmp_path / 'db').name}" == "a"

@@ -453,10 +453,10 @@ def test_the_member_starts_and_stops_under_gevent(environment: dict[str, str], t
 JOURNAL = """
 from tests.contract.cluster.test_shared import Shelf, until
 cluster.participant("shelf")(Shelf("shelf"))
-cluster.start()
+cluster.host_services()
 if os.fork():
     sys.exit()
-cluster.start()
+cluster.host_services()
 def answers():
     try:
         return cluster.service("shelf").name() and os.getppid() != parent
@@ -575,9 +575,9 @@ class Names:
         with cluster.transaction():
             return text.upper()
 is_called, is_lost = threading.Event(), threading.Event()
-cluster.start(wait=False)
+cluster.host_services(wait=False)
 cluster.map("m").watch(on_change=lambda change: is_called.set())
-cluster.start()
+cluster.host_services()
 with cluster.transaction():
     cluster.map("m")["k"] = cluster.service("names").upper("a")
 cluster.lock("a", ttl=0.1, on_lost=lambda grant: is_lost.set()).acquire()
@@ -603,7 +603,7 @@ from coordlib.api.transactions import services
 services.HOST_WAIT_SHARE = 0
 changes = queue.SimpleQueue()
 cluster.participant("who")(service_of(pid=os.getpid))
-cluster.start()
+cluster.host_services()
 for kind in ("linearizable", "eventual"):
     cluster.map(kind, consistency=kind).watch(on_change=lambda change: changes.put(change.value))
 reader, writer = os.pipe()
@@ -611,11 +611,12 @@ if not os.fork():
     os.read(reader, 1)
     cluster.map("eventual", consistency="eventual")["k"] = "later"
     print(sorted(changes.get(timeout=10) for _ in range(2)), flush=True)
+    cluster.start()
     try:
         print(cluster.service("who").pid(), flush=True)
     except coordlib.ServiceUnreachable:
         print("nobody serves", flush=True)
-    cluster.start()
+    cluster.host_services()
     print(cluster.service("who").pid() == os.getpid(), flush=True)
     cluster.close()
     os._exit(0)
@@ -626,7 +627,7 @@ os.wait()
 """
 
 
-def test_a_forked_child_goes_on_watching_and_serves_only_when_started(environment: dict[str, str]) -> None:
+def test_a_forked_child_inherits_watches_but_not_hosting(environment: dict[str, str]) -> None:
     """Its watches go on from the revision of its parent."""
     with Program(FORKED, environment) as program:
         lines = [program.line() for _ in range(3)]
@@ -664,8 +665,8 @@ def test_another_process_takes_over_a_service_with_a_journal(environment: dict[s
     """All have the same journal, so one of them hosts the service."""
     first, second = coordlib.Cluster.from_env(environment), coordlib.Cluster.from_env(environment)
     for name, cluster in (("first", first), ("second", second)):
-        cluster.start()
         cluster.participant("shelf")(Shelf(name))
+        cluster.host_services()
     assert second.service("shelf").name() == "first"
     first.close()
 

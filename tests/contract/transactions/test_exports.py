@@ -110,6 +110,7 @@ def test_chains_go_through_callees_and_services_in_any_order(cluster: coordlib.C
             step(path)
 
     cluster.participant("steps")(Steps())
+    cluster.host_services()
     for path, error in [("csc!", TransactionAborted), ("scs!", TransactionAborted), ("csc?", VoteMissing)]:
         with pytest.raises(error), cluster.transaction(timeout=LONG), contextlib.suppress(error):
             step(path)
@@ -131,6 +132,7 @@ async def test_services_can_be_called_in_parallel(cluster: coordlib.AsyncCluster
 
     for name in "ab":
         cluster.participant(name)(Meeting())
+    await cluster.host_services()
     async with cluster.transaction(timeout=LONG):
         calls = [cluster.service(name).meet(number) for number, name in enumerate("aabb")]
         assert await asyncio.gather(*calls) == [0, 1, 2, 3]

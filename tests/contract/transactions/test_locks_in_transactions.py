@@ -160,6 +160,7 @@ def test_a_service_holds_its_lock_until_its_part_has_ended(cluster: coordlib.Clu
             write(tx, store)
 
     cluster.participant("orders")(service_of(place=place))
+    cluster.host_services()
     for has_map in (False, True):
         with cluster.transaction(timeout=60):
             cluster.service("orders").place()

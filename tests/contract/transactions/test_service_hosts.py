@@ -8,9 +8,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from importlib.machinery import SourceFileLoader
-from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import pytest
@@ -55,7 +52,7 @@ def connect(request: pytest.FixtureRequest) -> Iterator[Connect]:
 
 def hosting_who(cluster: coordlib.Cluster, name: str) -> coordlib.Cluster:
     cluster.participant("who")(service_of(name=lambda: name))
-    cluster.start()
+    cluster.host_services()
     return cluster
 
 
@@ -82,6 +79,7 @@ def test_an_exception_is_caught_by_its_class_and_logged_by_its_host(
 ) -> None:
     """With and without a transaction, which it aborts for certain."""
     cluster.participant("stock")(raising(OutOfStock("pears", 2)))
+    cluster.host_services()
     stock, orders = cluster.service("stock"), cluster.map("orders")
     with pytest.raises(OutOfStock, match="2 pears are missing") as alone:
         stock.reserve()
@@ -108,6 +106,7 @@ def test_some_classes_do_not_reach_the_caller(error: Exception) -> None:
     """They would mislead it, or cannot be made without arguments."""
     with coordlib.local() as cluster:
         cluster.participant("stock")(raising(error))
+        cluster.host_services()
         with pytest.raises(ServiceError) as caught:
             cluster.service("stock").reserve()
     assert not isinstance(caught.value, type(error))
@@ -168,6 +167,8 @@ def test_a_conflict_in_a_service_runs_the_transaction_again(connect: Connect, mo
             if rows.at in ("call", "ignored"):
                 raise Deadlock
 
+    host.host_services()
+
     @caller.transactional(timeout=30)
     def buy() -> None:
         runs.append(None)
@@ -216,6 +217,7 @@ def test_a_transaction_at_work_does_not_wait_behind_new_calls(
         def take(self) -> None: ...
 
     cluster.participant("who")(service_of(name=lambda: "a"))
+    cluster.host_services()
     stock = cluster.service("stock")
     with ThreadPoolExecutor(1) as pool:
         with cluster.transaction(timeout=30) as tx:
@@ -243,7 +245,7 @@ def test_a_host_that_closes_finishes_its_work_and_takes_no_more(connect: Connect
                 tx.enlist(rows).append(old.map("prices").get("pears", "free"))
             return "old"
 
-    old.start()
+    old.host_services()
     host, who = old._node.component(Host), caller.service("who")
     with ThreadPoolExecutor(2) as pool:
         with caller.transaction(timeout=20):
@@ -268,7 +270,7 @@ def test_a_host_that_closes_answers_a_running_call(connect: Connect) -> None:
             until(lambda: old._node.component(Host)._is_draining)
             return old.map("prices").get("pears", "free")
 
-    old.start()
+    old.host_services()
     with ThreadPoolExecutor(1) as pool:
         price = pool.submit(connect().service("prices").look_up)
         assert is_running.wait(30)
@@ -287,25 +289,41 @@ def test_a_call_waits_for_the_next_host(connect: Connect, monkeypatch: pytest.Mo
         assert name.result() == "new"
 
 
-MODULE = """
-from tests.programs import service_of
-cluster.start()
-cluster.participant("who")(service_of(name=lambda: "imported"))
-cluster.start()
-"""
-
-
 @pytest.mark.usefixtures("no_wait_for_hosts")
-def test_an_import_does_not_make_a_process_serve(connect: Connect, tmp_path: Path) -> None:
-    """Not even if it starts the handle. The process may be a shell, or the master of `gunicorn --preload`."""
-    path, shell, module = tmp_path / "shop.py", connect(), ModuleType("shop")
-    path.write_text(MODULE)
-    vars(module)["cluster"] = shell
-    SourceFileLoader("shop", str(path)).exec_module(module)
-    with pytest.raises(ServiceUnreachable, match=r"only after it calls cluster\.start"):
-        shell.service("who").name()
-    shell.start()
-    assert shell.service("who").name() == "imported"
+def test_a_service_is_hosted_only_from_host_services_until_close(cluster: coordlib.Cluster) -> None:
+    def assert_not_hosted() -> None:
+        cluster.start()
+        with pytest.raises(ServiceUnreachable, match=r"cluster\.host_services\(\)"):
+            cluster.service("early").name()
+
+    cluster.participant("early")(service_of(name=lambda: "early"))
+    assert_not_hosted()
+    cluster.host_services()
+    cluster.host_services()
+    cluster.participant("late")(service_of(name=lambda: "late"))
+    assert [cluster.service(name).name() for name in ("early", "late")] == ["early", "late"]
+    cluster.close()
+    assert_not_hosted()
+    cluster.close()
+    cluster.host_services()
+    assert [cluster.service(name).name() for name in ("early", "late")] == ["early", "late"]
+
+
+def test_host_services_raises_the_error_of_one_service_and_hosts_the_others(connect: Connect) -> None:
+    client = connect()
+    client.participant("journal")(service_of(prepare=bytes, restore=bytes, commit=bytes, abort=bytes))
+    client.participant("who")(service_of(name=lambda: "other"))
+    for _ in range(2):
+        with pytest.raises(coordlib.ConfigError, match="directory"):
+            client.host_services()
+    assert connect().service("who").name() == "other"
+
+
+def test_a_name_cannot_be_declared_twice_even_before_it_is_hosted(connect: Connect) -> None:
+    declare = connect().participant("who")
+    declare(service_of(name=lambda: "first"))
+    with pytest.raises(coordlib.UsageError, match="'who' is already declared"):
+        declare(service_of(name=lambda: "second"))
 
 
 def test_close_without_a_limit_gives_services_all_their_time(

@@ -52,6 +52,7 @@ ADA = Customer(name="ada")
 
 def test_arguments_and_results_keep_their_classes(cluster: coordlib.Cluster) -> None:
     cluster.participant("till")(Till())
+    cluster.host_services()
     till = cluster.service(Till)
     assert assert_type(till.sell(ADA, Line("a"), Line("b"), gift=Line("c")), Receipt).skus == {"a", "b", "c"}
     assert (till.call(), till.call(line=Line("a"))) == ([Line("default")], [Line("a")])
@@ -66,6 +67,7 @@ def test_tasks_call_a_service_through_its_class() -> None:
     async def main() -> None:
         async with coordlib.AsyncCluster.local() as cluster:
             cluster.participant("till")(Till())
+            await cluster.host_services()
             till = cluster.service(AsyncTill, name="till")
             assert assert_type(await till.double(Line("a")), Line) == Line("a", 2)
             async with cluster.transaction() as tx:
@@ -96,6 +98,7 @@ def test_each_side_converts_by_its_own_annotations(cluster: coordlib.Cluster) ->
         def double(self, line: Any) -> Customer: ...
 
     cluster.participant("till")(Till())
+    cluster.host_services()
     assert cluster.service("till").double({"sku": "a", "new": 1}) == {"sku": "a", "count": 2}
     with pytest.raises(ServiceError, match=r"not called: argument line.sku does not fit"):
         cluster.service("till").double({"sku": 1})
@@ -110,6 +113,7 @@ def test_an_annotation_that_cannot_be_read_is_refused(cluster: coordlib.Cluster)
     class Hidden:
         def take(self, other: Hidden) -> None: ...
 
+    cluster.host_services()
     with pytest.raises(ServiceError, match="'Hidden' is not defined"):
         cluster.service("hidden").take({})
 
@@ -118,6 +122,7 @@ def test_a_decorated_class_knows_the_name_of_its_service(cluster: coordlib.Clust
     @cluster.participant("first")
     class Checkout(Till): ...
 
+    cluster.host_services()
     assert cluster.service(Checkout).call() == [Line("default")]
     cluster.participant("second")(Checkout)
     with pytest.raises(UsageError, match="give name="):

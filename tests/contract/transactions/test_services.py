@@ -84,6 +84,7 @@ class Shelf:
 def shelf(cluster: coordlib.Cluster) -> Shelf:
     shelf = Shelf(cluster)
     cluster.participant("shelf")(shelf)
+    cluster.host_services()
     return shelf
 
 
@@ -178,6 +179,7 @@ def test_a_service_enlists_databases_of_its_own(cluster: coordlib.Cluster) -> No
                     prices[sku] = 0
             return price
 
+    cluster.host_services()
     with cluster.transaction():
         assert cluster.service("billing").charge("sku") == 7
         prices["sold"] = 1
@@ -205,6 +207,7 @@ def test_only_the_methods_of_the_class_are_exposed(cluster: coordlib.Cluster) ->
         def count(self) -> int:
             return 1
 
+    cluster.host_services()
     for name in ("send", "sender", "error_class"):
         with pytest.raises(ServiceError, match=f"has no operation '{name}'; it has 'count'$"):
             cluster.service("reports").call(name)
@@ -263,6 +266,7 @@ def test_a_handler_is_in_its_caller_s_transaction(cluster: coordlib.Cluster) -> 
                 with pytest.raises(UsageError, match="SQLite"):
                     tx.enlist(local)
 
+    cluster.host_services()
     till = cluster.service("till")
     with cluster.transaction() as tx:
         till.look()
@@ -327,6 +331,7 @@ def test_every_exception_and_result_is_answered(
             return 42
 
     cluster.participant("odd")(Odd())
+    cluster.host_services()
     odd = cluster.service("odd")
     expected = {
         "leave": "SystemExit: for good",
@@ -370,6 +375,7 @@ def test_an_async_cluster_hosts_coroutines() -> None:
 
     async def main() -> None:
         async with early as cluster:
+            await cluster.host_services()
             assert (await cluster.service("greeter").greet()).startswith("hello")
             loop, both = asyncio.get_running_loop(), asyncio.Barrier(2)
 
@@ -434,6 +440,7 @@ def test_operations_of_a_plain_cluster_are_plain_functions(cluster: coordlib.Clu
     class Tasks:
         async def work(self) -> None: ...
 
+    cluster.host_services()
     with pytest.raises(FlavourError, match="async def"):
         cluster.participant("tasks")(Tasks)
     assert "tasks" not in cluster._node.component(Host)._hosted
@@ -443,6 +450,7 @@ def test_a_failed_registration_can_be_repeated(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With the same handler, which keeps its restored promises."""
+    cluster.host_services()
     shelf, host = Shelf(cluster), cluster._node.component(Host)
 
     def no_quorum(name: str) -> OpGen[None]:
@@ -466,8 +474,9 @@ def test_a_cluster_named_local_has_a_journal_on_disk() -> None:
     secret, endpoint = generate_secret(bytes), "memory://named-local"
     member = coordlib.Cluster("local", node="n1", members={"n1": endpoint}, secret=secret, transport="memory")
     client = coordlib.connect(endpoint, cluster="local", secret=secret, transport="memory")
+    client.participant("till")(Shelf(client))
     with member, client, pytest.raises(ConfigError, match="directory"):
-        client.participant("till")(Shelf(client))
+        client.host_services()
 
 
 @pytest.mark.usefixtures("no_wait_for_hosts")
@@ -477,7 +486,9 @@ def test_services_of_other_processes_take_part(make_trio: Callable[..., Trio], t
     host, caller = trio.nodes["n1"], trio.nodes["n2"]
     shelf = Shelf(host)
     host.participant("shelf")(shelf)
+    host.host_services()
     with trio.connect(name="till") as client:
+        client.host_services()
         with pytest.raises(ConfigError, match="directory"):
             client.participant("till")(Shelf(client))
         till = Shelf(client)
@@ -501,6 +512,7 @@ def test_a_dead_replica_is_skipped(make_trio: Callable[..., Trio]) -> None:
     caller, host, ghost = trio.nodes.values()
     shelf = Shelf(host, pieces=50)
     host.participant("shelf")(shelf)
+    host.host_services()
 
     # It takes no calls, like a killed process until its session ends.
     ghost._node.run(ask_gen(ghost._node, RequestKind.COMMAND, Services.register.encode("shelf", "ghost")))

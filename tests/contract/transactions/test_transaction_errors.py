@@ -62,6 +62,7 @@ def test_a_promise_of_the_wrong_type_is_a_vote_of_no(cluster: coordlib.Cluster) 
             aborted.append(redo)
 
     cluster.participant("inventory")(Inventory())
+    cluster.host_services()
     with (
         pytest.raises(
             TransactionAborted, match=r"prepare\(\) of service 'inventory' returned a str: return bytes"
@@ -78,7 +79,7 @@ def test_a_promise_of_the_wrong_type_is_a_vote_of_no(cluster: coordlib.Cluster) 
 def test_a_call_to_a_service_without_a_host_has_no_effect(cluster: coordlib.Cluster) -> None:
     """The error says so. A transaction around it can go on."""
     with pytest.raises(
-        ServiceUnreachable, match=r"no application hosts service 'billing'.* nothing was done"
+        ServiceUnreachable, match=r"no reachable process hosts service 'billing'.* nothing was done"
     ):
         cluster.service("billing").charge()
     with cluster.transaction():

@@ -81,6 +81,7 @@ async def test_an_abandoned_call_dooms_the_transaction(cluster: coordlib.AsyncCl
             is_in.set()
             await may_go.wait()
 
+    await cluster.host_services()
     with pytest.raises(TransactionAborted, match="given up") as caught:
         async with cluster.transaction():
             call = asyncio.create_task(cluster.service("slow").work())
@@ -171,6 +172,8 @@ def test_handles_of_a_transaction_work_in_every_thread(cluster: coordlib.Cluster
             with cluster.transaction() as tx:
                 return tx.map("stock").get("a") is None and tx.state == "active"
 
+    cluster.host_services()
+
     def buy(tx: coordlib.Transaction) -> None:
         tx.map("stock")["a"] = 1
         tx.counter("sold").add(1)
@@ -256,6 +259,7 @@ def test_calls_of_one_transaction_share_a_branch(cluster: coordlib.Cluster) -> N
                 rows.append(str(number))
             return len(rows)
 
+    cluster.host_services()
     with cluster.transaction():
         counts = [cluster.service("billing").charge(number) for number in range(10)]
     assert counts == list(range(1, 11))

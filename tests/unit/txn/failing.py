@@ -238,6 +238,7 @@ def main() -> None:
         directory = Path(given["directory"])
         directory.mkdir(exist_ok=True)
         cluster.participant("vault", directory=directory)(_Vault(cluster, str(directory / "vault")))
+        cluster.host_services()
         say("open")
         for line in sys.stdin:
             CRASHES[json.loads(line)["crash"]]()

@@ -188,6 +188,7 @@ def test_an_async_service_uses_the_session_of_its_callers_transaction(run: Run) 
             async def add(self, name: str) -> None:
                 (await cluster.current_transaction().enlist(rows)).add(Row(name=name))
 
+        await cluster.host_services()
         async with cluster.transaction():
             await cluster.service("rows").add("a")
             await cluster.map("m").put("k", 1)

@@ -325,6 +325,7 @@ def test_a_service_keeps_its_branch_between_calls(cluster: coordlib.Cluster, reg
             branches.append(connections["default"])
             return rows()
 
+    cluster.host_services()
     with pytest.raises(RuntimeError), cluster.transaction():
         assert [cluster.service("rows").add(name) for name in "ab"] == [["a"], ["a", "b"]]
         raise RuntimeError

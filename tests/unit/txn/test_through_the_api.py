@@ -340,6 +340,7 @@ def test_an_async_service_enlists_databases(postgres: Postgres, caplog: pytest.L
                         connections.append(connection.pgconn)
                         await connection.execute("INSERT INTO item VALUES (%s)", (name,))
 
+            await cluster.host_services()
             shop, stock = cluster.service("shop"), cluster.map("stock")
             async with cluster.transaction():
                 await shop.order("two phases")
@@ -629,6 +630,7 @@ def test_listeners_in_a_service_cannot_write_outside_of_the_transaction(
                 event.listen(tx.enlist(orm), when, lambda *_: index.put("row", 1))
                 tx.enlist(orm).add(Row(name="a"))
 
+    cluster.host_services()
     with pytest.raises(TransactionAborted), cluster.transaction():
         cluster.service("rows").add()
     assert (index.snapshot(), postgres.rows()) == ({}, [])

@@ -97,6 +97,7 @@ class Work(base.Work):
         self._vaults = cluster.service("vault")
         os.makedirs(directory, exist_ok=True)
         cluster.participant("vault", directory=directory)(Vault(cluster, os.path.join(directory, "vault")))
+        cluster.host_services(wait=False)
         for name, dsn in self._given["dsns"].items():
             self._spawn(partial(self._open, name, dsn))
         for rng in map(self._rng, range(TELLERS)):

@@ -1,0 +1,163 @@
+"""
+The databases and services that an application has declared, and their registration in the current process.
+
+Declarations usually run at import time, before there is a session, and they must also apply in forked children and after a
+restart. So a declaration is only recorded. It is carried out once the process has a session, and is retried in the background
+until it succeeds. A service additionally waits for `host_services`, which forks and restarts do not inherit.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Final
+
+from coordlib.api.core.base import NodeDriver
+from coordlib.backoff import backoff
+from coordlib.errors import StorageFailed, UsageError
+
+__all__ = ["Registrar", "Registration"]
+
+log = logging.getLogger("coordlib")
+
+RETRY_SECONDS: Final = 0.1
+"""The interval at which pending registrations check for a session. It doubles after each failed attempt."""
+
+RETRY_SECONDS_MAX: Final = 1.0
+
+
+@dataclass(frozen=True, eq=False)
+class Registration:
+    """
+    A declared resource or service.
+
+    Attributes:
+        subject: The resource, or a description of the service that includes its name.
+        register: Makes it available in the calling process. Raises StorageFailed while another process owns its journal.
+    """
+
+    subject: object
+    register: Callable[[], None]
+    is_service: bool = False
+
+
+class Registrar:
+    """Carries out the registrations for one runtime. Thread-safe."""
+
+    def __init__(self, declared: Iterable[Registration] = ()) -> None:
+        self._declared = list(declared)
+        self._pending = [registration for registration in self._declared if not registration.is_service]
+        self._logged_errors: dict[Registration, str] = {}
+        self._is_hosting = False
+        self._driver: NodeDriver | None = None
+        self._lock = threading.RLock()  # never held during I/O
+        self._attempt_lock = threading.RLock()  # one attempt at a time, so that none is made twice
+
+    def successor(self) -> Registrar:
+        """Return the registrar for a forked child or a restart. It has the same declarations, and hosts no services yet."""
+        return Registrar(self._declared)
+
+    def attach(self, driver: NodeDriver) -> None:
+        """Carry out pending registrations in the background as soon as this driver has a session."""
+        with self._lock:
+            self._driver = driver
+            if self._pending:
+                self._start_retrying(driver)
+
+    def detach(self) -> None:
+        """Stop retrying, because the driver is stopping."""
+        self._driver = None
+
+    def declare(self, registration: Registration) -> None:
+        """
+        Record a registration, and carry it out immediately if that is possible.
+
+        Raises:
+            UsageError: A service of this name has already been declared.
+            Exception: Whatever the immediate attempt raised. The registration is then not recorded.
+        """
+        if registration.is_service:
+            with self._lock:
+                if any(
+                    other.is_service and other.subject == registration.subject for other in self._declared
+                ):
+                    raise UsageError(f"{registration.subject} is already declared here; choose another name")
+                if not self._is_hosting:
+                    self._declared.append(registration)
+                    return
+        driver = self._driver
+        if driver is None or not driver.view.session_id:
+            self._defer([registration])
+        else:
+            try:
+                registration.register()
+            except StorageFailed:
+                self._defer([registration])
+        self._declared.append(registration)
+
+    def host_services(self, *, wait: bool) -> None:
+        """
+        Register the declared services, and all that are declared from now on.
+
+        Args:
+            wait: Make the first attempt in this thread, and raise the first error. A service that fails remains pending.
+        """
+        with self._lock:
+            if not self._is_hosting:
+                self._is_hosting = True
+                self._defer([registration for registration in self._declared if registration.is_service])
+        if wait:
+            for registration, error in self.register_pending().items():
+                if registration.is_service and not isinstance(error, StorageFailed):
+                    raise error
+
+    def register_now(self, subject: object) -> None:
+        """Carry out the registration of `subject` if it is still pending, and raise its error if it fails."""
+        for registration in self._pending.copy():
+            if registration.subject is subject:
+                self._attempt(registration)
+
+    def register_pending(self) -> dict[Registration, Exception]:
+        """Attempt every pending registration. Return the errors of those that remain pending, and log each new one."""
+        errors = {}
+        for registration in self._pending.copy():
+            try:
+                self._attempt(registration)
+            except Exception as error:
+                errors[registration] = error
+                if self._logged_errors.get(registration) != str(error):
+                    self._logged_errors[registration] = str(error)
+                    extra = {"event": "node.not-registered"}
+                    log.warning("%s is not registered yet: %s", registration.subject, error, extra=extra)
+        return errors
+
+    def _attempt(self, registration: Registration) -> None:
+        with self._attempt_lock:
+            if registration in self._pending:  # another thread may have been faster
+                registration.register()
+                self._pending.remove(registration)
+
+    def _defer(self, registrations: list[Registration]) -> None:
+        with self._lock:
+            self._pending += registrations
+            is_retrying = len(self._pending) > len(registrations)  # a thread runs while any are pending
+            if registrations and not is_retrying and (driver := self._driver) is not None:
+                self._start_retrying(driver)
+
+    def _start_retrying(self, driver: NodeDriver) -> None:
+        threading.Thread(
+            target=self._retry, args=(driver,), name="coordlib-registrations", daemon=True
+        ).start()
+
+    def _retry(self, driver: NodeDriver) -> None:
+        attempts = 0
+        while self._pending:
+            time.sleep(backoff(attempts, RETRY_SECONDS, RETRY_SECONDS_MAX))
+            if driver is not self._driver or driver.start_error:
+                return
+            if driver.view.session_id:
+                self.register_pending()
+                attempts += 1
