@@ -18,7 +18,7 @@ from coordlib.errors import ConfigError
 from coordlib.wire.keys import generate_secret
 
 
-class Kind(NamedTuple):
+class SettingType(NamedTuple):
     """A type of value."""
 
     form: str
@@ -49,14 +49,14 @@ def _parse_members(text: str) -> dict[str, str]:
     return members
 
 
-TEXT: Final = Kind("TEXT", str)
-PATH: Final = Kind("PATH", str)
-FLAG: Final = Kind("1 or 0", _parse_flag, (bool,))
-INTEGER: Final = Kind("INTEGER", int, (int,))
-NUMBER: Final = Kind("NUMBER", float, (int, float))
-RANGE: Final = Kind("LOW,HIGH", lambda text: tuple(map(float, _split(text))), (list,))
-TEXTS: Final = Kind("TEXT,...", _split, (list,))
-MEMBERS: Final = Kind("NAME=ENDPOINT,...", _parse_members, (dict,))
+TEXT: Final = SettingType("TEXT", str)
+PATH: Final = SettingType("PATH", str)
+FLAG: Final = SettingType("1 or 0", _parse_flag, (bool,))
+INTEGER: Final = SettingType("INTEGER", int, (int,))
+NUMBER: Final = SettingType("NUMBER", float, (int, float))
+RANGE: Final = SettingType("LOW,HIGH", lambda text: tuple(map(float, _split(text))), (list,))
+TEXTS: Final = SettingType("TEXT,...", _split, (list,))
+MEMBERS: Final = SettingType("NAME=ENDPOINT,...", _parse_members, (dict,))
 
 MEMBER: Final = frozenset({"member"})
 CLIENT: Final = frozenset({"client"})
@@ -66,7 +66,7 @@ BOTH: Final = MEMBER | CLIENT
 class Setting(NamedTuple):
     """A row of the table. Its name is also the argument and the key in TOML: see `option_of` and `variable_of`."""
 
-    kind: Kind
+    kind: SettingType
     roles: frozenset[str]
     """Whether members, clients or both obey it."""
     help: str | None

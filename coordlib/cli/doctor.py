@@ -27,8 +27,8 @@ from coordlib.monitoring.health import (
     headline_of,
     problems_of,
 )
-from coordlib.monitoring.observer import Observer
-from coordlib.node.etcd.requests import Equals, Put, Txn
+from coordlib.monitoring.observer import MonitoringClient
+from coordlib.node.etcd.requests import Compare, PutOp, Txn
 from coordlib.sharding import directory_of, endpoint_of
 from coordlib.storage.base import check_identity
 from coordlib.storage.files import PosixFileSystem, check_mode
@@ -84,7 +84,7 @@ def _is_client(arguments: argparse.Namespace) -> bool:
 def _client(checks_events: bool) -> list[Finding]:
     arguments = argparse.Namespace(config=None, timeout=CONNECT_SECONDS)
     settings = client_settings(arguments, f"doctor-{os.getpid()}")
-    with closing(Observer(settings)) as observer:
+    with closing(MonitoringClient(settings)) as observer:
         events = _events(observer) if checks_events else []
         survey, *others = observer.surveys()
     head = (OK, f"settings: a client of cluster {settings.cluster!r}, because COORDLIB_NODE is not set")
@@ -126,7 +126,7 @@ def _member_with_etcd(cluster: Cluster, values: dict[str, Any]) -> list[Finding]
             client.refresh()
             endpoints, begin = stored.endpoints(), time.perf_counter()
             # It changes nothing, but needs the permission, a quorum and room.
-            client.ask(Txn((Equals(b"probe", b"never"),), (Put(b"probe", b"never"),)))
+            client.ask(Txn((Compare(b"probe", b"never"),), (PutOp(b"probe", b"never"),)))
         except CoordError as error:
             return [*findings, (FAIL, f"log: {error.message}")]
         write_ms = (time.perf_counter() - begin) * 1000
@@ -176,7 +176,7 @@ def _open_files() -> list[Finding]:
     return []
 
 
-def _observer(cluster: Cluster, values: dict[str, Any]) -> Observer:
+def _observer(cluster: Cluster, values: dict[str, Any]) -> MonitoringClient:
     timing = Timing(request_timeout_ms=round(CONNECT_SECONDS * 1000))
     shards = []
     for index, shard in enumerate(cluster._node.shards):
@@ -187,10 +187,10 @@ def _observer(cluster: Cluster, values: dict[str, Any]) -> Observer:
         if os.path.exists(settings.endpoints[0].removeprefix("ipc://")):
             endpoints.append(settings.endpoints[0])
         shards.append(replace(settings, endpoints=tuple(endpoints), timing=timing))
-    return Observer(*shards)
+    return MonitoringClient(*shards)
 
 
-def _events(observer: Observer) -> list[Finding]:
+def _events(observer: MonitoringClient) -> list[Finding]:
     """Let the members check their events, one shard after the other."""
     names = dict.fromkeys(name for survey in observer.surveys() for name in survey.endpoints)
     if not names:

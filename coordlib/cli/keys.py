@@ -26,7 +26,7 @@ from coordlib.cli.client import format_table
 from coordlib.cli.settings import client_settings
 from coordlib.errors import ConfigError, UsageError
 from coordlib.monitoring.health import Survey, by_shard
-from coordlib.monitoring.observer import Observer
+from coordlib.monitoring.observer import MonitoringClient
 from coordlib.wire.keys import ClusterKeys, generate_secret
 
 __all__ = ["run"]
@@ -44,7 +44,7 @@ def run(arguments: argparse.Namespace) -> int:
             raise ConfigError("this command changes a file with the present secret: give --secret-file FILE")
     settings = client_settings(arguments, f"keys-{os.getpid()}")
     ids = [id.hex() for id in ClusterKeys.from_secrets(settings.secrets, settings.cluster).epoch_ids]
-    with Observer(settings) as observer:
+    with MonitoringClient(settings) as observer:
         surveys = observer.surveys()
     obstacles = by_shard([_member_obstacles(survey, ids) for survey in surveys])
     if not (is_rotating and arguments.ignore_clients):

@@ -20,7 +20,7 @@ from coordlib.errors import ConfigError, FatalError, StartError
 from coordlib.node.client.driver import ClientDriver
 from coordlib.node.common.driver import monotonic_ms
 from coordlib.node.member.driver import STOP_SECONDS, ServerDriver
-from coordlib.node.process.directory import MemberDirectory, Run, Version
+from coordlib.node.process.directory import MemberDirectory, MemberVersion, Run
 from coordlib.node.process.server import Server, driver_maker
 from coordlib.storage.files import PosixLock
 from coordlib.storage.segments import directory_error
@@ -82,7 +82,7 @@ def run(arguments: argparse.Namespace) -> int:
 @contextmanager
 def _serving(settings: MemberSettings) -> Iterator[ServerDriver]:
     """Run the member in this process. One that applications have started makes room for it."""
-    directory, version = MemberDirectory(settings), Version.of(settings, monotonic_ms(), is_pinned=True)
+    directory, version = MemberDirectory(settings), MemberVersion.of(settings, monotonic_ms(), is_pinned=True)
     with ExitStack() as stack:
         try:
             directory.make()
@@ -107,7 +107,7 @@ def _serving(settings: MemberSettings) -> Iterator[ServerDriver]:
         yield server.driver
 
 
-def _leave(directory: MemberDirectory, version: Version, attachment: PosixLock) -> None:
+def _leave(directory: MemberDirectory, version: MemberVersion, attachment: PosixLock) -> None:
     with suppress(OSError):  # somebody has removed the directory
         directory.detach(version, attachment)
         directory.remove_if_unused()

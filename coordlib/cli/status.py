@@ -11,7 +11,7 @@ from coordlib.cli.client import format_table
 from coordlib.cli.settings import client_settings
 from coordlib.errors import StartError
 from coordlib.monitoring.health import Survey, by_shard, format_rate, headline_of, problems_of
-from coordlib.monitoring.observer import Observer
+from coordlib.monitoring.observer import MonitoringClient
 
 __all__ = ["render", "run"]
 
@@ -29,7 +29,7 @@ def run(arguments: argparse.Namespace) -> int:
 
         return watch(settings)
     try:
-        with Observer(settings) as observer:
+        with MonitoringClient(settings) as observer:
             surveys = observer.surveys()
             names = observer.driver.names
     except StartError as error:

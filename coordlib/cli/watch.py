@@ -9,14 +9,14 @@ from typing import Final
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.panel import Panel
-from rich.table import Table as Grid
+from rich.table import Table
 from rich.text import Text
 
 from coordlib.cli.values import printable
 from coordlib.config import ClientSettings
 from coordlib.monitoring.health import format_rate
-from coordlib.monitoring.observer import Observer
-from coordlib.monitoring.overview import Overview, Table, take_overview
+from coordlib.monitoring.observer import MonitoringClient
+from coordlib.monitoring.overview import Overview, OverviewTable, take_overview
 
 __all__ = ["draw", "watch"]
 
@@ -32,7 +32,7 @@ def watch(settings: ClientSettings) -> int:
     screen = (
         Live(console=console, screen=True, auto_refresh=False) if console.is_interactive else nullcontext()
     )
-    with suppress(KeyboardInterrupt), closing(Observer(settings)) as observer, screen as live:
+    with suppress(KeyboardInterrupt), closing(MonitoringClient(settings)) as observer, screen as live:
         while True:
             picture = draw(take_overview(observer), console)
             if live is None:
@@ -63,7 +63,7 @@ def draw(overview: Overview, console: Console) -> Group:
         columns = ["Name", "Role", *(f">{fact}" for fact in members[0].facts), "Endpoint"]
         rows = [[member.name, member.role, *member.facts.values(), member.endpoint] for member in members]
         styles = [_ROLE_STYLES.get(member.role.partition(",")[0], "yellow") for member in members]
-        parts.append(_panel(Table("Members", columns, rows), len(rows), styles))
+        parts.append(_panel(OverviewTable("Members", columns, rows), len(rows), styles))
     lines_left = console.height - len(console.render_lines(Group(*parts)))
     tables = [table for table in overview.tables if table.rows][: max(0, lines_left) // (FRAME_LINES + 2)]
     for place, table in enumerate(tables):
@@ -73,8 +73,8 @@ def draw(overview: Overview, console: Console) -> Group:
     return Group(*parts)
 
 
-def _panel(table: Table, row_count: int, styles: list[str] | None = None) -> Panel:
-    grid = Grid(box=None, expand=True, pad_edge=False, header_style="dim", row_styles=styles)
+def _panel(table: OverviewTable, row_count: int, styles: list[str] | None = None) -> Panel:
+    grid = Table(box=None, expand=True, pad_edge=False, header_style="dim", row_styles=styles)
     for title in table.columns:
         is_number = title.startswith(">")
         grid.add_column(title.lstrip(">"), justify="right" if is_number else "left", no_wrap=is_number)

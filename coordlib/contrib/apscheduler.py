@@ -28,7 +28,7 @@ from apscheduler.executors.base import BaseExecutor, MaxInstancesReachedError
 from apscheduler.job import Job
 
 from coordlib.api.cluster.cluster import Cluster
-from coordlib.api.recipes.runs import OUTAGES, RETRY_SECONDS, Record, Runs
+from coordlib.api.recipes.runs import OUTAGES, RETRY_SECONDS, RunRecord, Runs
 from coordlib.contrib.common import cluster_of, short
 from coordlib.errors import CoordError, UsageError
 
@@ -174,7 +174,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         self._waiting = {key: runs for key, runs in waiting.items() if runs}
         return min(pauses, default=math.inf)
 
-    def _look_at_job(self, key: str, runs: list[_Run], last: Record | None) -> float:
+    def _look_at_job(self, key: str, runs: list[_Run], last: RunRecord | None) -> float:
         now, date = time.monotonic(), self._runs.now()
         pause, ready = math.inf, []
         try:
@@ -214,14 +214,14 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         workers = getattr(getattr(self._executor, "_pool", None), "_max_workers", math.inf)
         return bool(running.get(job.id, 0) >= job.max_instances or sum(running.values()) >= workers)
 
-    def _claim(self, key: str, last: Record | None, ready: list[_Run]) -> bool:
+    def _claim(self, key: str, last: RunRecord | None, ready: list[_Run]) -> bool:
         times = sorted({run.time.astimezone(UTC): run.time for run in ready}.items())
         job, latest = _without_grace_time(ready[-1].job), times[-1][1]
         following = _without_jitter(job.trigger).get_next_fire_time(latest, latest) or latest
         kept = max(following - latest, timedelta()) + RECORD_KEPT
         start = partial(self._executor.submit_job, job, [at for _, at in times[-1 if job.coalesce else 0 :]])
         deliver = start if self._loop is None else partial(self._call_in_loop, self._loop, start)
-        return self._runs.claim(key, last, Record.new(latest), deliver, kept.total_seconds())
+        return self._runs.claim(key, last, RunRecord.new(latest), deliver, kept.total_seconds())
 
     def _call_in_loop(self, loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:
         """Call it in the scheduler's event loop, and wait. If this raises, it was not called, or has raised."""

@@ -16,7 +16,7 @@ from typing import Any, Final
 from celery import beat
 from celery.utils.time import maybe_make_aware
 
-from coordlib.api.recipes.runs import OUTAGES, RETRY_SECONDS, Record, Runs
+from coordlib.api.recipes.runs import OUTAGES, RETRY_SECONDS, RunRecord, Runs
 from coordlib.contrib.common import cluster_of, short
 from coordlib.errors import CoordError, DefiniteError, IndeterminateError
 
@@ -94,7 +94,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         retries = max(0, len(self.connection.alt) - 1)
         return self.connection.ensure_connection(max_retries=retries, interval_start=0, interval_step=0)
 
-    def _forget_removed(self, records: dict[str, Record]) -> None:
+    def _forget_removed(self, records: dict[str, RunRecord]) -> None:
         """Delete the records of this app's entries that no running beat has. During a deploy, beats differ."""
         others = records.keys() - self.schedule
         removed = {name for name in others if records[name].note.partition(" ")[2] == str(self.app.main)}
@@ -102,7 +102,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             for name in removed.difference(*self._beats.members().values()):
                 self._runs.replace(name, records[name], None)
 
-    def _try(self, entry: Any, record: Record | None) -> float:
+    def _try(self, entry: Any, record: RunRecord | None) -> float:
         """Look at one entry, and back off if it fails. Returns the seconds until its next look."""
         attempt, pause = self._backoffs.get(entry.name, (0.0, 0.0))
         if (left := attempt - time.monotonic()) > 0:
@@ -120,7 +120,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         self._backoffs.pop(entry.name, None)
         return seconds
 
-    def _send_if_due(self, entry: Any, record: Record | None) -> float:
+    def _send_if_due(self, entry: Any, record: RunRecord | None) -> float:
         runs, start = self._runs, self._starts[entry.name]
         if start is not None and record and record.note.partition(" ")[0] not in (self._zone, ""):
             # As Celery does when it starts with another time zone.
@@ -132,7 +132,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             age = 0 if start is None else time.monotonic() - start
             if age < 0:
                 return -age
-            record = Record.new(runs.now() - timedelta(seconds=age), self._note)
+            record = RunRecord.new(runs.now() - timedelta(seconds=age), self._note)
             if not runs.replace(entry.name, None, record):
                 return 0
         self._starts[entry.name] = None
@@ -142,7 +142,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             return left  # a schedule that ignores the last run: Celery asks it again only after its pause
         if is_due:
             producer = self.producer  # first: without a broker, this raises
-            new = Record.new(runs.now(), self._note)
+            new = RunRecord.new(runs.now(), self._note)
             runs.claim(entry.name, record, new, lambda: self.apply_entry(entry, producer=producer))
         return seconds
 

@@ -15,7 +15,7 @@ from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.ids import deconstruct_default
 from coordlib.api.locks.lock import Lock
 from coordlib.contrib.common import cluster_of
-from coordlib.contrib.web import ENVIRON_KEY, VOTE_HEADER, Answer, call_name, note_response
+from coordlib.contrib.web import ENVIRON_KEY, VOTE_HEADER, MiddlewareResponse, call_name, note_response
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted
 from coordlib.ids.layout import DEFAULT, Layout
 from coordlib.txn.resources.django import Django, aliases_of
@@ -110,7 +110,7 @@ class TransactionMiddleware:
         try:
             transaction = self._cluster.join_transaction(request.META[ENVIRON_KEY], name)
         except (AuthenticationError, TransactionAborted) as error:
-            answer = Answer.refusal(error)
+            answer = MiddlewareResponse.refusal(error)
             return HttpResponse(answer.text, status=answer.status, headers=answer.headers)
         request._coordlib_transaction = transaction
         try:

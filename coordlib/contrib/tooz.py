@@ -18,7 +18,7 @@ from tooz.coordination import Capabilities, Characteristics, CoordAsyncResult
 import coordlib
 from coordlib.contrib.common import short
 
-__all__ = ["Driver", "Lock"]
+__all__ = ["Driver", "ToozLock"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -62,7 +62,7 @@ def _name(kind: str, name: bytes) -> str:
     return short(f"tooz.{kind}/{_text(name)}")
 
 
-class Lock(locking.Lock):
+class ToozLock(locking.Lock):
     """An exclusive or shared lock. `break_()` passes it on at once, and the old holder learns of that at its `release()`."""
 
     def __init__(self, driver: Driver, name: bytes) -> None:
@@ -153,8 +153,8 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
         self.cluster.close()
         self._cluster = None
 
-    def get_lock(self, name: bytes) -> Lock:
-        return Lock(self, name)
+    def get_lock(self, name: bytes) -> ToozLock:
+        return ToozLock(self, name)
 
     # -- groups
 

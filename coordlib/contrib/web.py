@@ -98,7 +98,7 @@ def _name_of(method: str, url: str) -> str:
     return call_name(method, unquote(parts.path), parts.query)
 
 
-class Answer(NamedTuple):
+class MiddlewareResponse(NamedTuple):
     """A response of the middleware itself."""
 
     status: HTTPStatus
@@ -106,14 +106,14 @@ class Answer(NamedTuple):
     vote: str | None
 
     @classmethod
-    def refusal(cls, error: AuthenticationError | TransactionAborted) -> Answer:
+    def refusal(cls, error: AuthenticationError | TransactionAborted) -> MiddlewareResponse:
         if isinstance(error, AuthenticationError):
             return cls(HTTPStatus.FORBIDDEN, str(error), None)
         status = HTTPStatus.FORBIDDEN if error.reason == "deadline" else HTTPStatus.SERVICE_UNAVAILABLE
         return cls(status, f"the transaction was aborted ({error.reason})", error.vote)
 
     @classmethod
-    def failure(cls, vote: str) -> Answer:
+    def failure(cls, vote: str) -> MiddlewareResponse:
         return cls(HTTPStatus.INTERNAL_SERVER_ERROR, "Internal Server Error", vote)
 
     @property
@@ -167,7 +167,7 @@ class ASGIMiddleware:
         try:
             transaction = await self._node.arun(join_gen(self._kind, self._node, ",".join(found), name))
         except (AuthenticationError, TransactionAborted) as error:
-            return await Answer.refusal(error).send(send)
+            return await MiddlewareResponse.refusal(error).send(send)
         block, has_started = AsyncExitStack(), False
 
         async def send_with_vote(message: Message) -> None:
@@ -190,7 +190,7 @@ class ASGIMiddleware:
                     transaction.fail("it sent no response")
         except Exception:
             if not has_started and transaction._vote:
-                await Answer.failure(transaction.vote).send(send)
+                await MiddlewareResponse.failure(transaction.vote).send(send)
             raise
         return None
 
@@ -220,7 +220,7 @@ class WSGIMiddleware:
         try:
             transaction = self._cluster.join_transaction(environ[ENVIRON_KEY], name)
         except (AuthenticationError, TransactionAborted) as error:
-            return Answer.refusal(error).start(start_response)
+            return MiddlewareResponse.refusal(error).start(start_response)
         response = _HeldResponse()
         try:
             with transaction:
@@ -232,7 +232,7 @@ class WSGIMiddleware:
                 raise
             # The server's own error page would have no vote.
             log.exception("the application raised", extra={"event": "service.raised"})
-            return Answer.failure(transaction.vote).start(start_response)
+            return MiddlewareResponse.failure(transaction.vote).start(start_response)
         return response.release(start_response, transaction.vote)
 
 

@@ -7,7 +7,7 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-__all__ = ["Change", "ChangeLog", "Place", "Row"]
+__all__ = ["ChangeLog", "KeyChange", "Place", "Row"]
 
 SEGMENT_ROWS: Final = 4096  # filtered at once, in less than a millisecond
 
@@ -19,7 +19,7 @@ class Place(NamedTuple):
     number: int
 
 
-class Change(NamedTuple):
+class KeyChange(NamedTuple):
     """The new state of a key, as it is stored and sent."""
 
     map: bytes  # one byte for its strategy, then its name

@@ -22,11 +22,11 @@ from typing import Final, NamedTuple
 
 from coordlib.errors import RemoteProtocolError, UsageError
 from coordlib.eventual.clock import HybridClock, milliseconds_of, time_of
-from coordlib.eventual.log import Change, ChangeLog, Place, Row
+from coordlib.eventual.log import ChangeLog, KeyChange, Place, Row
 from coordlib.eventual.strategies import FOREVER_MS, STRATEGIES, Stamp, Strategy, strategy_number
 from coordlib.quotas import Quotas, exceeded
 
-__all__ = ["Change", "Changes", "Contents", "Replica", "Usage", "Watcher", "with_all_strategies"]
+__all__ = ["Changes", "Contents", "KeyChange", "Replica", "Usage", "Watcher", "with_all_strategies"]
 
 ENTRY_OVERHEAD_BYTES: Final = 300  # of a key in memory, measured
 STATE_SIZE_BYTES_MAX: Final = 256 * 1024  # that this process writes
@@ -46,7 +46,7 @@ class Usage(NamedTuple):
 class Changes(NamedTuple):
     """All changes up to a number that somebody does not have yet."""
 
-    rows: list[Change]
+    rows: list[KeyChange]
     up_to: int
     is_complete: bool  # there is nothing after `up_to`
 
@@ -297,7 +297,7 @@ class Replica:
             coming: Run of a replica -> a number here. Stop before a later change that came from this run: the asker will soon
                 have it from there.
         """
-        rows: list[Change] = []
+        rows: list[KeyChange] = []
         up_to = since
         with self.lock:
             for looked, (number, id, key, source) in enumerate(self._rows(since, maps)):
@@ -309,7 +309,7 @@ class Replica:
                     size_bytes_max -= len(key) + len(state)
                     if (size_bytes_max < 0 and rows) or (source and coming.get(source.run, number) < number):
                         return Changes(rows, up_to, False)
-                    rows.append(Change(id, key, state))
+                    rows.append(KeyChange(id, key, state))
                 up_to = number
             return Changes(rows, self.log.last, True)
 
@@ -352,7 +352,7 @@ class Replica:
         self._past = dict(past)
         self.log.last = max([self.log.last, *past.values()])
 
-    def merge(self, rows: Iterable[Change], source: Place, *, is_everything: bool = False) -> int:
+    def merge(self, rows: Iterable[KeyChange], source: Place, *, is_everything: bool = False) -> int:
         """
         Take changes of another replica. Malformed ones are left out. Returns the number of the others.
 

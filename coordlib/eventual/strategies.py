@@ -31,7 +31,7 @@ __all__ = [
     "FOREVER_MS",
     "STRATEGIES",
     "Causal",
-    "Counter",
+    "CounterStrategy",
     "LastWriterWins",
     "Stamp",
     "Strategy",
@@ -270,7 +270,7 @@ _Counts: TypeAlias = dict[tuple[int, int], list[int]]
 TOTAL_MAX: Final = 2**63 - 1
 
 
-class Counter(Strategy):
+class CounterStrategy(Strategy):
     """
     The sum of each writer, and how much of it was deleted. Nobody else changes the sum of a writer.
 
@@ -340,7 +340,7 @@ STRATEGIES: Final[dict[int, Strategy]] = {
     3: Causal("set"),
     4: Causal("max", partial(max, key=_rank)),
     5: Causal("min", partial(min, key=_rank)),
-    6: Counter(),
+    6: CounterStrategy(),
 }
 """By their numbers on the wire and on disk, which are never used again."""
 

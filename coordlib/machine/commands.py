@@ -226,10 +226,10 @@ Part: TypeAlias = tuple[Any, ...]
 Reply: TypeAlias = tuple[Any, ...]
 """The results of a command or query."""
 
-KeyRange: TypeAlias = tuple[bytes, bytes | None]
+KeyBounds: TypeAlias = tuple[bytes, bytes | None]
 """Keys from the first one on, and before the second one. None: there is no end."""
 
-Keys: TypeAlias = KeyRange | frozenset[bytes] | None
+Keys: TypeAlias = KeyBounds | frozenset[bytes] | None
 Topics: TypeAlias = dict[object, Keys]
 """What a caller waits for: topic -> which of its keys. None: any change."""
 

@@ -1,17 +1,17 @@
 """What a member keeps for a scan of a map, so that all its pages are of one revision."""
 
 from coordlib.machine.history import Rewind
-from coordlib.machine.table import View
+from coordlib.machine.table import TableView
 
-__all__ = ["Cursor"]
+__all__ = ["MapCursor"]
 
 
-class Cursor:
+class MapCursor:
     """A map as it was at a revision, for callers that read it page by page. Each node has its own cursors."""
 
     __slots__ = ("rewind", "used_ms", "view")
 
-    def __init__(self, view: View, used_ms: int, rewind: Rewind | None = None) -> None:
+    def __init__(self, view: TableView, used_ms: int, rewind: Rewind | None = None) -> None:
         self.view = view
         self.used_ms = used_ms
         self.rewind = rewind  # if the map was changed before the cursor was opened

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from coordlib.errors import invariant
 from coordlib.machine.table import BytesTable, Space
 
-__all__ = ["EXPIRY_BYTES", "ExpiryIndex", "KeyExpiry"]
+__all__ = ["EXPIRY_BYTES", "ExpiryEntry", "ExpiryIndex"]
 
 _RECORD = struct.Struct(">QQQ")
 _NAME_SIZE = struct.Struct(">I")
@@ -19,7 +19,7 @@ _ORDER = struct.Struct(">BQ")
 _URGENT, _TIME, _SESSION = 0, 1, 2
 
 
-class KeyExpiry(NamedTuple):
+class ExpiryEntry(NamedTuple):
     """When the value expires that a key got at `revision`. If the key has changed since, this is obsolete."""
 
     revision: int
@@ -48,11 +48,11 @@ class ExpiryIndex:
     def __len__(self) -> int:
         return len(self.table)
 
-    def get(self, name: bytes, key: bytes) -> KeyExpiry | None:
+    def get(self, name: bytes, key: bytes) -> ExpiryEntry | None:
         record = self.table.get(_place(name, key))
-        return None if record is None else KeyExpiry(*_RECORD.unpack(record))
+        return None if record is None else ExpiryEntry(*_RECORD.unpack(record))
 
-    def set(self, name: bytes, key: bytes, expiry: KeyExpiry) -> None:
+    def set(self, name: bytes, key: bytes, expiry: ExpiryEntry) -> None:
         self.discard(name, key)
         self.load(_place(name, key), _RECORD.pack(*expiry))
 

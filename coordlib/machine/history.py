@@ -14,11 +14,11 @@ from typing import Final, TypeAlias
 
 from coordlib.errors import invariant
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES
-from coordlib.machine.table import CHUNK_BYTES, View
+from coordlib.machine.table import CHUNK_BYTES, TableView
 
-__all__ = ["CHANGE_OVERHEAD_BYTES", "DROPS_MAX", "Change", "History", "HistoryView", "Rewind"]
+__all__ = ["CHANGE_OVERHEAD_BYTES", "DROPS_MAX", "ChangeFields", "History", "HistoryView", "Rewind"]
 
-Change: TypeAlias = tuple[int, int, bytes, bytes | None, bytes | None, int, int]
+ChangeFields: TypeAlias = tuple[int, int, bytes, bytes | None, bytes | None, int, int]
 """
 Revision, date in ms, key, new record, old record (None: the key was not there), number of the key's previous change, elapsed
 time in ms.
@@ -27,7 +27,7 @@ time in ms.
 # What a change costs beside its key and the old record (measured).
 CHANGE_OVERHEAD_BYTES: Final = 2 * ENTRY_OVERHEAD_BYTES
 
-_DROPPED: Final[Change] = (0, 0, b"", None, None, -1, 0)
+_DROPPED: Final[ChangeFields] = (0, 0, b"", None, None, -1, 0)
 LOOKAHEAD: Final = 1000  # changes: in about 0.05 ms
 REWOUND_MAX: Final = 4096  # changes in one step of a `Rewind`
 DROPS_MAX: Final = 512  # changes that one command drops: in about 0.2 ms
@@ -72,7 +72,7 @@ class History:
         self.configure(changes_max, age_ms_max)
         self.count = 0
         self.size_bytes = 0
-        self._changes: list[Change] = []
+        self._changes: list[ChangeFields] = []
         self._dropped = 0  # changes at the beginning of the list that are no longer there
         self._shift = 0  # the number of the first change in the list. Each member has its own numbers
         self._last: dict[bytes, int] = {}  # the number of each key's last change
@@ -129,7 +129,7 @@ class History:
             self._dropped = 0
         return size
 
-    def since(self, revision: int, start: bytes, stop: bytes | None) -> Iterator[Change]:
+    def since(self, revision: int, start: bytes, stop: bytes | None) -> Iterator[ChangeFields]:
         """Yield the changes after a revision with start <= key < stop, oldest first. None: there is no end."""
         if revision >= self.revision:
             return
@@ -165,7 +165,7 @@ class History:
         """The number of the first change after a revision."""
         return self._shift + bisect_right(self._changes, revision, self._dropped, key=_revision_of)
 
-    def take(self, first: int, end: int) -> list[Change] | None:
+    def take(self, first: int, end: int) -> list[ChangeFields] | None:
         """The changes with these numbers, without `end`. None: some have been dropped."""
         position = first - self._shift
         return None if position < self._dropped else self._changes[position : end - self._shift]
@@ -219,7 +219,7 @@ class History:
         """How many changes there are after a revision."""
         return len(self._changes) - bisect_right(self._changes, revision, self._dropped, key=_revision_of)
 
-    def parts(self) -> list[list[Change]]:
+    def parts(self) -> list[list[ChangeFields]]:
         """The changes in small lists, to be freed one after the other."""
         return [self._changes[first : first + DROPS_MAX] for first in range(0, len(self._changes), DROPS_MAX)]
 
@@ -275,7 +275,7 @@ class Rewind:
 
     __slots__ = ("_end", "_history", "_next", "_seen", "table")
 
-    def __init__(self, view: View, history: History, revision: int) -> None:
+    def __init__(self, view: TableView, history: History, revision: int) -> None:
         self.table = view.to_table()
         self._history = history
         self._next = history.first_after(revision)
@@ -306,7 +306,7 @@ class HistoryView:
 
     __slots__ = ("_changes", "_header")
 
-    def __init__(self, header: bytes, changes: list[Change]) -> None:
+    def __init__(self, header: bytes, changes: list[ChangeFields]) -> None:
         self._header = header
         self._changes = changes
 

@@ -37,7 +37,7 @@ from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import Limits, exceeded
 from coordlib.machine.table import BytesTable
 
-__all__ = ["DEFAULT_EPOCH_MS", "HISTORY_MAX", "SKIP_MS_MAX", "IdWindows", "Layout"]
+__all__ = ["DEFAULT_EPOCH_MS", "HISTORY_MAX", "SKIP_MS_MAX", "GeneratorLayout", "IdWindows"]
 
 DEFAULT_EPOCH_MS = 1_735_689_600_000
 """2025-01-01T00:00Z: what a layout with epoch 0 gets. Disk: never changed, logs are replayed with it."""
@@ -77,7 +77,7 @@ LayoutFields: TypeAlias = Annotated[Sequence[int], _check_layout]
 WindowMs: TypeAlias = Annotated[int, _check_window]
 
 
-class Layout(NamedTuple):
+class GeneratorLayout(NamedTuple):
     """
     How a generator composes its ids, as far as it is replicated.
 
@@ -135,7 +135,7 @@ class _Generator:
 
     __slots__ = ("free_at", "heap", "layout")
 
-    def __init__(self, layout: Layout) -> None:
+    def __init__(self, layout: GeneratorLayout) -> None:
         self.layout = layout
         # Invariant: the workers used are 0 .. len(free_at) - 1.
         self.free_at: dict[int, int] = {}
@@ -202,14 +202,14 @@ class IdWindows(Kind):
         Reply: worker, lease, from unit, until unit, present unit of the lease's clock, epoch in ms.
 
         Args:
-            layout: The fields of `Layout`. An epoch of 0 is the cluster's own.
+            layout: The fields of `GeneratorLayout`. An epoch of 0 is the cluster's own.
 
         Raises:
             ConditionFailed: The name has another layout.
             QuotaExceeded: All workers are leased, or there are too many generators.
             IdOverflow: The layout's time is used up.
         """
-        wanted = Layout(*layout)
+        wanted = GeneratorLayout(*layout)
         if wanted.epoch_ms == 0:
             wanted = wanted._replace(epoch_ms=DEFAULT_EPOCH_MS)
         self._check_lease(name, layout, window_ms)
@@ -365,7 +365,7 @@ class IdWindows(Kind):
     def load(self, table: str, key: bytes, record: bytes) -> None:
         super().load(table, key, record)
         if table == "layouts":
-            self._generators[key] = _Generator(Layout(*decode(record)))
+            self._generators[key] = _Generator(GeneratorLayout(*decode(record)))
         else:
             name, (worker,) = key[: -_NUMBER.size], _NUMBER.unpack(key[-_NUMBER.size :])
             held = _decoded(record)
@@ -415,7 +415,7 @@ class IdWindows(Kind):
                 lead_ms = max(lead_ms, units * layout.unit_ms)
         return self.ahead_ms + lead_ms
 
-    def _is_stranded(self, layout: Layout, units_left: int) -> bool:
+    def _is_stranded(self, layout: GeneratorLayout, units_left: int) -> bool:
         """Whether a lease has more time left than it can have got: the date has gone back."""
         return units_left > layout.window(self.context.limits.ids_window_ms_max)
 

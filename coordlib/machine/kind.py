@@ -15,20 +15,20 @@ from coordlib.machine.ledger import Ledger
 from coordlib.machine.limits import Limits, exceeded
 from coordlib.machine.table import Reclaimer, Space, Table
 
-__all__ = ["BEGINNING", "Contacts", "Context", "EventSource", "EventUnavailable", "Kind", "Progress"]
+__all__ = ["BEGINNING", "Contacts", "Context", "EventSource", "EventUnavailable", "Kind", "MachineProgress"]
 
 
 Contacts = Callable[[], dict[str, tuple[str, bool]]]
 
 
-class Progress(NamedTuple):
+class MachineProgress(NamedTuple):
     """How far a machine has come: its last log index, and the position of its newest event."""
 
     revision: int
     position: int
 
 
-BEGINNING: Final = Progress(0, 0)
+BEGINNING: Final = MachineProgress(0, 0)
 
 
 class EventUnavailable(Exception):

@@ -51,7 +51,7 @@ __all__ = [
     "TOKENS_MAX",
     "AcquisitionState",
     "Demand",
-    "Lock",
+    "LockState",
     "Locks",
     "Terms",
 ]
@@ -145,7 +145,7 @@ class Acquisition:
 _NO_WAITERS: Final[OrderedDict[Acquisition, None]] = OrderedDict()
 
 
-class Lock:
+class LockState:
     """A lock that has a holder or a waiter. Changed only by `Locks`."""
 
     __slots__ = ("holders", "permits", "waiters")
@@ -194,13 +194,13 @@ class Lock:
             del self.waiters[acquisition]
 
 
-class _LockTable(Table[Lock]):
+class _LockTable(Table[LockState]):
     __slots__ = ()
 
     KEYS_MAX = 128  # a split copies the list of all leaves: with smaller ones, that shows at 200,000 locks
 
 
-def _freeze(lock: Lock) -> bytes:
+def _freeze(lock: LockState) -> bytes:
     everyone = [*lock.holders.values(), *lock.waiters]
     rows = [
         (
@@ -332,7 +332,7 @@ class Locks(Kind):
         for name in names:
             lock = self.table.get(name)
             if lock is None:
-                self.table.put(name, lock := Lock())
+                self.table.put(name, lock := LockState())
             else:
                 self.table.touch(name)
             lock.add(new)
@@ -521,7 +521,7 @@ class Locks(Kind):
         Reply: [session, owner, token, since ms] of the oldest holder or None, [[session, owner], ...] of the first waiters,
         number of waiters.
         """
-        held = self.table.get(lock) or Lock()
+        held = self.table.get(lock) or LockState()
         shown = [self._row(waiter)[:2] for waiter in islice(held.waiters, _CONTENDERS_SHOWN)]
         return held.holder and self._row(held.holder), shown, len(held.waiters)
 
@@ -542,7 +542,7 @@ class Locks(Kind):
     @query(19)
     def contenders(self, lock: Name) -> Reply:
         """Reply: [[owner, state, token, ms held], ...] of the first holders, and then of the first waiters."""
-        context, held = self.context, self.table.get(lock) or Lock()
+        context, held = self.context, self.table.get(lock) or LockState()
         now_ms = self._read_clock()
         rows = [
             (context.owner_of(each.session), each.state, each.token, now_ms - each.since_ms)
@@ -603,7 +603,7 @@ class Locks(Kind):
             for pinned in self._pinned_by(record):
                 pinned.pins += 1
             return
-        lock = Lock()
+        lock = LockState()
         for session, sequence, token, since_ms, demand, until_ms, *terms in decode(record):
             mine = self._by_session.setdefault(session, {})
             each = mine.get(sequence)
@@ -652,7 +652,7 @@ class Locks(Kind):
         )
         invariant(delayed == self._delayed, "index of delays differs from the table")
 
-    def _lock(self, name: bytes) -> Lock:
+    def _lock(self, name: bytes) -> LockState:
         lock = self.table.get(name)
         assert lock is not None  # the caller knows an acquisition of it
         return lock
@@ -670,7 +670,7 @@ class Locks(Kind):
             for name in acquisition.names:
                 self.table.touch(name)
 
-    def _fits(self, name: bytes, lock: Lock, session: int, terms: Terms) -> bool:
+    def _fits(self, name: bytes, lock: LockState, session: int, terms: Terms) -> bool:
         return lock.has_room(terms.permits, self._find(name, session, terms.beside) if terms.beside else None)
 
     def _is_due(self, waiter: Acquisition) -> bool:

@@ -38,12 +38,20 @@ from coordlib.machine.commands import (
 from coordlib.machine.counters import Counters
 from coordlib.machine.effects import Applied
 from coordlib.machine.ids import IdWindows
-from coordlib.machine.kind import BEGINNING, Contacts, Context, EventSource, EventUnavailable, Kind, Progress
+from coordlib.machine.kind import (
+    BEGINNING,
+    Contacts,
+    Context,
+    EventSource,
+    EventUnavailable,
+    Kind,
+    MachineProgress,
+)
 from coordlib.machine.ledger import Ledger
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
-from coordlib.machine.members import Members
+from coordlib.machine.members import MemberRegistry
 from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.snapshots import (
@@ -66,7 +74,7 @@ K = TypeVar("K", bound=Kind)
 
 KINDS: Final[tuple[type[Kind], ...]] = (
     Sessions,
-    Members,
+    MemberRegistry,
     Locks,
     Maps,
     IdWindows,
@@ -133,7 +141,7 @@ class Machine:
         self._events = events
         self._contacts = contacts
         self._install(_new_state(limits or Limits(), self._reclaimer))
-        self.kind(Members).found(initial_members)
+        self.kind(MemberRegistry).found(initial_members)
 
     def _install(self, context: Context) -> None:
         context.scan_items_max, context.scans_max = self._scan_items_max, self._scans_max
@@ -292,7 +300,7 @@ class Machine:
     # --- reading ------------------------------------------------------------------------------------------
 
     def query(
-        self, query: bytes, leader_clock: Callable[[], int] | None = None, quiet: Progress = BEGINNING
+        self, query: bytes, leader_clock: Callable[[], int] | None = None, quiet: MachineProgress = BEGINNING
     ) -> bytes:
         """
         The reply to a query; errors are replies, too. Empty: this member cannot tell now. Changes nothing that is replicated.
@@ -315,7 +323,7 @@ class Machine:
         except CoordError as error:
             return encode_error(error)
 
-    def wait_condition(self, query: bytes, quiet: Progress = BEGINNING) -> bytes | None:
+    def wait_condition(self, query: bytes, quiet: MachineProgress = BEGINNING) -> bytes | None:
         """The reply to a query that a caller waits for. None: the caller has to wait longer."""
         self._context.quiet = quiet
         try:
@@ -327,8 +335,8 @@ class Machine:
         return self.query(query, None, quiet)
 
     @property
-    def progress(self) -> Progress:
-        return Progress(self.applied_index, self.kind(Streams).newest)
+    def progress(self) -> MachineProgress:
+        return MachineProgress(self.applied_index, self.kind(Streams).newest)
 
     def topics(self, query: bytes) -> Topics:
         """Which `news` may end the wait for a query. `wait_condition` has returned None for it."""
@@ -348,7 +356,7 @@ class Machine:
 
     def members(self) -> list[tuple[str, str, bytes]]:
         """(node, endpoint, disk id) of every member, sorted by node."""
-        return self.kind(Members).all()
+        return self.kind(MemberRegistry).all()
 
     @property
     def counters(self) -> dict[str, int]:
@@ -508,4 +516,6 @@ class _Restore:
                 ledger.load(records)
             else:
                 for key, record in zip(records[::2], records[1::2], strict=True):
+                    if type(key) is not bytes:
+                        raise RemoteProtocolError(f"a key of type {type(key).__name__} in a snapshot")
                     kind.load(table, key, record)

@@ -31,14 +31,14 @@ from coordlib.machine.commands import (
     query,
     write,
 )
-from coordlib.machine.cursor import Cursor
-from coordlib.machine.expiry import EXPIRY_BYTES, ExpiryIndex, KeyExpiry
+from coordlib.machine.cursor import MapCursor
+from coordlib.machine.expiry import EXPIRY_BYTES, ExpiryEntry, ExpiryIndex
 from coordlib.machine.gaps import Gaps, check_not_lost
-from coordlib.machine.history import DROPS_MAX, Change, History, Rewind
+from coordlib.machine.history import DROPS_MAX, ChangeFields, History, Rewind
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.ledger import Ledger
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, Limits, exceeded
-from coordlib.machine.table import BytesTable, Table, View
+from coordlib.machine.table import BytesTable, Table, TableView
 
 __all__ = ["NAME_SEPARATOR", "VALUE_AT", "Maps", "split_page"]
 
@@ -123,7 +123,7 @@ class Maps(Kind):
         self.forgotten = 0  # the last revision at which a map was changed that has no history any more
         self.cleared: dict[bytes, bytes] = {}  # map -> the key from which on it may have obsolete expiries
         self.gaps: Gaps = []  # in revisions
-        self._cursors: OrderedDict[tuple[bytes, int], Cursor] = OrderedDict()
+        self._cursors: OrderedDict[tuple[bytes, int], MapCursor] = OrderedDict()
         self._recent: deque[tuple[int, bytes]] = deque(maxlen=_RECENT_MAX)  # revision, map; not replicated
 
     # --- commands -----------------------------------------------------------------------------------------
@@ -344,7 +344,7 @@ class Maps(Kind):
             for place in self.expiries.of_session(session):
                 self._end(*place)
 
-    def _expiry(self, name: bytes, key: bytes) -> KeyExpiry | None:
+    def _expiry(self, name: bytes, key: bytes) -> ExpiryEntry | None:
         """When a key expires. `clear` leaves the expiries of a large map: they are of earlier revisions, so obsolete."""
         expiry, record = self.expiries.get(name, key), self._record(name, key)
         if expiry is None or record is None or _unpack_from(record)[1] != expiry.revision:
@@ -529,13 +529,13 @@ class Maps(Kind):
                 self.revisions[name] = index
                 self._note(name, key, new, old)
 
-    def _new_expiry(self, name: bytes, key: bytes, new: _Expiring) -> KeyExpiry | None:
+    def _new_expiry(self, name: bytes, key: bytes, new: _Expiring) -> ExpiryEntry | None:
         """When a key expires that gets this value now. None: it lasts."""
         deadline_ms = 0 if new.ttl_ms is None else self.context.now_ms + new.ttl_ms
         session = new.session
         if new.keeps_expiry and (kept := self._expiry(name, key)) is not None:
             deadline_ms, session = kept.deadline_ms or deadline_ms, kept.session
-        return KeyExpiry(self.context.index, deadline_ms, session) if deadline_ms or session else None
+        return ExpiryEntry(self.context.index, deadline_ms, session) if deadline_ms or session else None
 
     # --- queries ------------------------------------------------------------------------------------------
 
@@ -642,7 +642,7 @@ class Maps(Kind):
         source = self._at(name, revision)
         return (None if source is None else len(source),)
 
-    def _at(self, name: bytes, revision: int) -> BytesTable | View | None:
+    def _at(self, name: bytes, revision: int) -> BytesTable | TableView | None:
         """
         A map as it was at a revision. None: it is being taken back to it, so try again.
 
@@ -668,13 +668,13 @@ class Maps(Kind):
             self._check_revision(name, revision)
         return cursor.rewind.table if is_done else None
 
-    def _open_cursor(self, name: bytes, revision: int, history: History | None = None) -> Cursor:
+    def _open_cursor(self, name: bytes, revision: int, history: History | None = None) -> MapCursor:
         """With a history, the map is taken back to the revision."""
         while len(self._cursors) >= self.context.scans_max:
             self._cursors.popitem(last=False)[1].close()
         view = (self.maps.get(name) or BytesTable(self.context)).view()
         rewind = Rewind(view, history, revision) if history else None
-        cursor = self._cursors[name, revision] = Cursor(view, self.context.now_ms, rewind)
+        cursor = self._cursors[name, revision] = MapCursor(view, self.context.now_ms, rewind)
         return cursor
 
     def close_cursors(self, unused_since_ms: int | None = None) -> None:
@@ -753,11 +753,11 @@ class Maps(Kind):
 
     def _changes_of(
         self, names: bytes, since: int, start: bytes, stop: bytes | None
-    ) -> Iterator[tuple[bytes, Change]]:
+    ) -> Iterator[tuple[bytes, ChangeFields]]:
         """Map and change, in the order of the log. Raises as `changes` does."""
         check_not_lost(self.gaps, "revision", since)
         since = max(since, self.context.quiet.revision)
-        found: list[Iterator[tuple[bytes, Change]]] = []
+        found: list[Iterator[tuple[bytes, ChangeFields]]] = []
         lost: dict[bytes, int] = {}
         for name in sorted(self._changed_since(_split_names(names), since)):
             history = self.histories.get(name)

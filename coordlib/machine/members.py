@@ -24,7 +24,7 @@ from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import exceeded
 from coordlib.machine.table import Table
 
-__all__ = ["LEARNER", "LEAVING", "REPLACED", "VOTER", "MemberRecord", "Members"]
+__all__ = ["LEARNER", "LEAVING", "REPLACED", "VOTER", "MemberRecord", "MemberRegistry"]
 
 VOTER: Final = "voter"
 LEARNER: Final = "learner"
@@ -57,7 +57,7 @@ class MemberRecord(NamedTuple):
         return self.goal == VOTER and not self.removal
 
 
-class Members(Kind):
+class MemberRegistry(Kind):
     """
     All members.
 

@@ -16,7 +16,7 @@ from coordlib.cbor import decode, encode_canonical
 from coordlib.errors import CoordError, FatalError, LocalProtocolError, RemoteProtocolError
 from coordlib.machine.history import HistoryView
 from coordlib.machine.ledger import LedgerView
-from coordlib.machine.table import View
+from coordlib.machine.table import TableView
 
 __all__ = ["Block", "KindView", "SnapshotSink", "SnapshotSource", "UnknownSnapshot", "pack_block"]
 
@@ -29,7 +29,7 @@ PREAMBLE = _PREAMBLE.pack(MAGIC, SNAPSHOT_VERSION)
 BLOCK_BYTES_MAX = 64 * 1024 * 1024  # far above the largest record; below what would hurt to allocate
 _BLOCKS_MAX = 64  # made for one call of `next`, however small they are
 
-KindView: TypeAlias = tuple[bytes, Sequence[tuple[Any, View | LedgerView | HistoryView]]]
+KindView: TypeAlias = tuple[bytes, Sequence[tuple[Any, TableView | LedgerView | HistoryView]]]
 """A kind of state as it was: its KIND block, and its tables by name."""
 
 

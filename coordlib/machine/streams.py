@@ -115,8 +115,8 @@ def _check_expected(value: Any, limits: Limits) -> None:
 
 Expected: TypeAlias = Annotated[int, _check_expected]
 Content: TypeAlias = Annotated[bytes, "value_size_bytes_max"]
-Event: TypeAlias = tuple[Identity, Word, Content, Content]  # id, type, data, metadata
-_check_each_event = check_of(Annotated[Sequence[Event], "append_events_max"])
+EventFields: TypeAlias = tuple[Identity, Word, Content, Content]  # id, type, data, metadata
+_check_each_event = check_of(Annotated[Sequence[EventFields], "append_events_max"])
 
 
 def _check_events(value: Any, limits: Limits) -> None:
@@ -136,9 +136,9 @@ def _check_events(value: Any, limits: Limits) -> None:
     _check_each_event(value, limits)
 
 
-Events: TypeAlias = Annotated[Sequence[Event], _check_events]
+Events: TypeAlias = Annotated[Sequence[EventFields], _check_events]
 
-Changes: TypeAlias = dict[bytes, tuple[Sequence[Event], list[tuple[bytes, int, bytes]]]]
+Changes: TypeAlias = dict[bytes, tuple[Sequence[EventFields], list[tuple[bytes, int, bytes]]]]
 """By stream: the new events; and for each append with an id: this id, its digest, and the id of its last event."""
 
 
@@ -649,7 +649,7 @@ class Streams(Kind):
             del times[oldest]
 
 
-def _changes_of(stream: bytes, events: Sequence[Event], digest: int) -> Changes:
+def _changes_of(stream: bytes, events: Sequence[EventFields], digest: int) -> Changes:
     return {stream: (events, [(events[0][0], digest, events[-1][0])] if digest and events else [])}
 
 

@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Generic, TypeVar
 
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES
 
-__all__ = ["BytesTable", "Reclaimer", "Space", "Table", "View"]
+__all__ = ["BytesTable", "Reclaimer", "Space", "Table", "TableView"]
 
 V = TypeVar("V")
 
@@ -115,7 +115,7 @@ class Table(_Leaves[V]):
         self._count = 0
         self._space = space
         self._owned: set[int] = set()  # ids of the leaves that are in no open view
-        self.views: tuple[View, ...] = ()
+        self.views: tuple[TableView, ...] = ()
 
     def __len__(self) -> int:
         return self._count
@@ -149,10 +149,10 @@ class Table(_Leaves[V]):
         self._index = [], [{}]
         self._count = 0
 
-    def view(self) -> View:
+    def view(self) -> TableView:
         """Open a view of the table as it is now. Takes microseconds, at a million keys as well. To be closed."""
         bounds, leaves = self._index
-        view = View(self, bounds, leaves.copy())
+        view = TableView(self, bounds, leaves.copy())
         self.views = (*self.views, view)
         self._owned.clear()
         return view
@@ -250,7 +250,7 @@ class BytesTable(Table[bytes]):
                 view.held_bytes += len(old)
 
 
-class View(_Leaves[Any]):
+class TableView(_Leaves[Any]):
     """
     A table as it was when the view was opened, by `Table.view`.
 

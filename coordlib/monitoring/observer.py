@@ -15,7 +15,7 @@ from coordlib.ops.parallel import do_all
 from coordlib.ops.request import Failure, OpGen, Request, Together, run
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["Observer"]
+__all__ = ["MonitoringClient"]
 
 SETTLE_MS: Final = 1000
 """A new observer waits so long for its connections. After that, a member without one counts as silent."""
@@ -24,7 +24,7 @@ SILENCES_MAX: Final = 10
 """The check of a member's events is given up when it has answered none of so many queries in a row."""
 
 
-class Observer:
+class MonitoringClient:
     """
     Connects to all members until it is closed. Thread-safe.
 
@@ -36,7 +36,7 @@ class Observer:
 
     def __init__(self, settings: ClientSettings, *others: ClientSettings) -> None:
         self._settings = settings
-        self._others = [Observer(other) for other in others]
+        self._others = [MonitoringClient(other) for other in others]
         self._lock = threading.Lock()
         self._timeout_ms = settings.timing.request_timeout_ms
         self.driver = ClientDriver(settings, wants_session=False)
@@ -60,12 +60,14 @@ class Observer:
             other.close()
 
     @property
-    def shards(self) -> list[Observer]:
+    def shards(self) -> list[MonitoringClient]:
         """An observer for each shard that is known. This one is the first."""
         settings, count = self._settings, self.driver.shard_count
         with self._lock:
             if settings.group is None and not self._others and self.driver.is_running:
-                self._others = [Observer(settings.for_shard(index, count)) for index in range(1, count)]
+                self._others = [
+                    MonitoringClient(settings.for_shard(index, count)) for index in range(1, count)
+                ]
         return [self, *self._others]
 
     def surveys(self) -> list[Survey]:

@@ -29,11 +29,11 @@ from coordlib.monitoring.health import (
     headline_of,
     problems_of,
 )
-from coordlib.monitoring.observer import Observer
+from coordlib.monitoring.observer import MonitoringClient
 from coordlib.node.common.driver import wall_ms
 from coordlib.txn.gtid import mint_ms_of, text_of
 
-__all__ = ["Member", "Overview", "Table", "take_overview"]
+__all__ = ["MemberOverview", "Overview", "OverviewTable", "take_overview"]
 
 ROWS_MAX: Final = 50
 RECENT_MAX: Final = 20
@@ -42,7 +42,7 @@ _FOLDERS: Final = {"group": "joined", "barrier": "waiting", "latch": "done"}  # 
 
 
 @dataclass(frozen=True, slots=True)
-class Table:
+class OverviewTable:
     """
     Attributes:
         columns: Their titles. A title that begins with ">" is aligned to the right.
@@ -61,7 +61,7 @@ class Table:
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class MemberOverview:
     name: str
     role: str
     endpoint: str
@@ -78,11 +78,11 @@ class Overview:
     commit_index: int
     rates: dict[str, float]  # see `Survey.rates`
     totals: dict[str, str]
-    members: list[Member]
-    tables: list[Table]
+    members: list[MemberOverview]
+    tables: list[OverviewTable]
 
 
-def take_overview(observer: Observer, prefix: str = "") -> Overview:
+def take_overview(observer: MonitoringClient, prefix: str = "") -> Overview:
     """
     Ask the members. Without a leader, the tables show the state of one member.
 
@@ -90,7 +90,7 @@ def take_overview(observer: Observer, prefix: str = "") -> Overview:
         prefix: List only locks, maps and the like whose names begin with it.
     """
     surveys = observer.surveys()
-    found: dict[int, list[Table]] = {}
+    found: dict[int, list[OverviewTable]] = {}
     failures: list[list[str]] = [[] for _ in surveys]
     for index, survey in enumerate(surveys):
         if survey.newest.get("is_formed"):
@@ -126,7 +126,7 @@ def _totals(surveys: Sequence[Survey]) -> dict[str, str]:
     return {**counts, "State": format_size(state["state_bytes"])} if state else {}
 
 
-def _member(surveys: Sequence[Survey], name: str, endpoint: str) -> Member:
+def _member(surveys: Sequence[Survey], name: str, endpoint: str) -> MemberOverview:
     """Its numbers are sums over all shards."""
     statuses = [survey.statuses.get(name, {}) for survey in surveys]
     disks = [status["disk"] for status in statuses if "disk" in status]
@@ -149,10 +149,10 @@ def _member(surveys: Sequence[Survey], name: str, endpoint: str) -> Member:
     role = min(roles, key=lambda role: (role == "follower", role == "leader"))  # the least usual one
     if roles.count(role) < len(roles):
         role = f"{role}, {roles.count(role)} of {len(roles)}"
-    return Member(name, role, endpoint, facts, disk_used)
+    return MemberOverview(name, role, endpoint, facts, disk_used)
 
 
-def _etcd(survey: Survey) -> Table:
+def _etcd(survey: Survey) -> OverviewTable:
     rows = [
         (
             name,
@@ -164,10 +164,10 @@ def _etcd(survey: Survey) -> Table:
         else (name, server.get("problem", "-"), "-", "-")
         for name, server in survey.etcd.get("servers", {}).items()
     ]
-    return Table("The log is in etcd", ("Server", "State", "Version", ">Size"), rows)
+    return OverviewTable("The log is in etcd", ("Server", "State", "Version", ">Size"), rows)
 
 
-def _shards(surveys: Sequence[Survey]) -> Table:
+def _shards(surveys: Sequence[Survey]) -> OverviewTable:
     totals = ("Locks", "Keys", "Events", "State")
     rows = [
         (
@@ -178,10 +178,10 @@ def _shards(surveys: Sequence[Survey]) -> Table:
         )
         for index, survey in enumerate(surveys)
     ]
-    return Table("Shards", ("Shard", "Leader", ">Commit", *(f">{name}" for name in totals)), rows)
+    return OverviewTable("Shards", ("Shard", "Leader", ">Commit", *(f">{name}" for name in totals)), rows)
 
 
-def _joined(shards: Mapping[int, Sequence[Table]]) -> Iterator[Table]:
+def _joined(shards: Mapping[int, Sequence[OverviewTable]]) -> Iterator[OverviewTable]:
     """Join the tables of all shards. Each row gets the number of its shard."""
     for tables in zip(*shards.values(), strict=True):
         first = tables[0]
@@ -194,7 +194,7 @@ def _joined(shards: Mapping[int, Sequence[Table]]) -> Iterator[Table]:
         yield replace(first, columns=(*first.columns, ">Shard"), rows=rows[:ROWS_MAX], has_more=has_more)
 
 
-def _log(surveys: Sequence[Survey]) -> Table:
+def _log(surveys: Sequence[Survey]) -> OverviewTable:
     lines = [
         (age_ms, f"{name}, shard {index}" if len(surveys) > 1 else name, text)
         for index, survey in enumerate(surveys)
@@ -202,7 +202,7 @@ def _log(surveys: Sequence[Survey]) -> Table:
         for age_ms, text in status.get("recent_log", ())
     ]
     rows = [(name, text, format_duration(age_ms)) for age_ms, name, text in sorted(lines)[:RECENT_MAX]]
-    return Table("Log of the members", ("Member", "Message", ">Age"), rows)
+    return OverviewTable("Log of the members", ("Member", "Message", ">Age"), rows)
 
 
 def _text(name: bytes) -> str:
@@ -219,12 +219,12 @@ def _owners(first: list[str], count: int) -> str:
 class _Tables:
     """Reads the replicated state. The number of queries and the size of their replies are bounded."""
 
-    def __init__(self, observer: Observer, prefix: bytes, *, may_be_stale: bool) -> None:
+    def __init__(self, observer: MonitoringClient, prefix: bytes, *, may_be_stale: bool) -> None:
         self._observer = observer
         self._prefix = prefix
         self._may_be_stale = may_be_stale
 
-    def all(self, *, has_streams: bool) -> list[Table]:
+    def all(self, *, has_streams: bool) -> list[OverviewTable]:
         return [
             self._stuck_transactions(),
             self._locks(),
@@ -248,7 +248,7 @@ class _Tables:
     def _age(self, date_ms: int) -> str:
         return format_duration(max(0, wall_ms() - date_ms))
 
-    def _locks(self) -> Table:
+    def _locks(self) -> OverviewTable:
         locks, has_more = self._named(Locks.listing)
         bodies = [Locks.contenders.encode(name) for name, *_ in locks]
         replies = self._observer.query(bodies, may_be_stale=self._may_be_stale)
@@ -264,33 +264,37 @@ class _Tables:
             waiters = [who for who, state, *_ in found if state == "waiting"]
             owners = _owners(holders, len(holders)), _owners(waiters, waiting)
             rows.append((_text(name), *owners, str(token), format_duration(max(0, found[0][3]))))
-        return Table(
+        return OverviewTable(
             "Locks", ("Name", "Holder", "Waiters", ">Token", ">Held"), rows, "No lock is held.", has_more
         )
 
-    def _maps(self) -> Table:
+    def _maps(self) -> OverviewTable:
         maps, has_more = self._named(Maps.listing)
         rows = [
             (_text(name), f"{keys:,}", format_size(size), f"{revision:,}")
             for name, keys, size, revision, *_ in maps
         ]
-        return Table("Maps", ("Name", ">Keys", ">Size", ">Revision"), rows, "No map has a key.", has_more)
+        return OverviewTable(
+            "Maps", ("Name", ">Keys", ">Size", ">Revision"), rows, "No map has a key.", has_more
+        )
 
-    def _streams(self) -> Table:
+    def _streams(self) -> OverviewTable:
         streams, has_more = self._named(Streams.listing)
         rows = [(_text(name), f"{version:,}", f"{position:,}") for name, version, position, *_ in streams]
-        return Table("Streams", ("Name", ">Version", ">Position"), rows, "No stream has an event.", has_more)
+        return OverviewTable(
+            "Streams", ("Name", ">Version", ">Position"), rows, "No stream has an event.", has_more
+        )
 
-    def _events(self) -> Table:
+    def _events(self) -> OverviewTable:
         *_, stored = self._ask(Streams.scan.encode(0, UINT_MAX, True, None, (), RECENT_MAX))
         rows = [
             (_text(event.stream), event.type, f"{event.position:,}", self._age(event.time_ms))
             for event in map(StoredEvent.unpack, stored)
             if event.stream.startswith(self._prefix)
         ]
-        return Table("Recent events", ("Stream", "Type", ">Position", ">Age"), rows)
+        return OverviewTable("Recent events", ("Stream", "Type", ">Position", ">Age"), rows)
 
-    def _stuck_transactions(self) -> Table:
+    def _stuck_transactions(self) -> OverviewTable:
         """Only old transactions count as stuck: under load, young ones with unfinished branches are normal."""
         pending, has_more = self._ask(Transactions.listing.encode(None, ROWS_MAX, True))
         now_ms, _, _ = self._ask(Transactions.clock.encode())
@@ -301,14 +305,14 @@ class _Tables:
         ]
         columns = ("Transaction", "Committed, but not yet in", ">Age")
         has_more = has_more and len(rows) == len(pending)
-        return Table("Stuck transactions", columns, rows, has_more=has_more, is_problem=True)
+        return OverviewTable("Stuck transactions", columns, rows, has_more=has_more, is_problem=True)
 
-    def _services(self) -> Table:
+    def _services(self) -> OverviewTable:
         services, has_more = self._ask(Services.listing.encode(None, None, ROWS_MAX))
         rows = [(name, owner, self._age(since_ms)) for name, _, owner, _, since_ms in services]
-        return Table("Services", ("Name", "Host", ">Age"), rows, has_more=has_more)
+        return OverviewTable("Services", ("Name", "Host", ">Age"), rows, has_more=has_more)
 
-    def _groups(self) -> Table:
+    def _groups(self) -> OverviewTable:
         """`api.recipes.prefixes.KeyPrefix` describes the keys. An election is among the locks."""
         rows = []
         has_more = False
@@ -325,6 +329,6 @@ class _Tables:
                         (name, kind, f"{count:,}{'+' if is_cut and place == len(counts) else ''} {meaning}")
                     )
             has_more |= is_cut or len(rows) > ROWS_MAX
-        return Table(
+        return OverviewTable(
             "Groups, barriers and latches", ("Name", "Kind", ">State"), rows[:ROWS_MAX], has_more=has_more
         )

@@ -32,7 +32,7 @@ from coordlib.machine import commands
 from coordlib.machine.locks import Locks
 from coordlib.monitoring.base import MonitoredNode
 from coordlib.monitoring.health import Status
-from coordlib.monitoring.observer import Observer
+from coordlib.monitoring.observer import MonitoringClient
 from coordlib.monitoring.overview import take_overview
 from coordlib.node.common.driver import log, monotonic_ms
 from coordlib.ops import request as operations
@@ -115,11 +115,11 @@ def _in_thread(answer: Callable[[Request], Response]) -> Endpoint:
     return endpoint
 
 
-def _observer(node: MonitoredNode) -> Observer:
+def _observer(node: MonitoredNode) -> MonitoringClient:
     """A component that is created when the page is first requested, and is closed with the node."""
     timing = Timing(request_timeout_ms=ANSWER_MS)
     settings = [shard.observer_settings for shard in node.shards if shard.observer_settings]
-    return Observer(*(replace(one, name=f"page-{os.getpid()}", timing=timing) for one in settings))
+    return MonitoringClient(*(replace(one, name=f"page-{os.getpid()}", timing=timing) for one in settings))
 
 
 class _Site:

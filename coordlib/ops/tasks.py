@@ -13,11 +13,11 @@ from coordlib.ops.request import (
     Failure,
     Join,
     OpGen,
-    Outcome,
     Pause,
     Request,
     RequestDriver,
     Step,
+    StepResult,
     Success,
 )
 
@@ -167,7 +167,7 @@ class _Watch:
 _watches: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, _Watch]] = WeakKeyDictionary()
 
 
-async def _perform_together(driver: RequestDriver, steps: Sequence[Request | Do]) -> list[Outcome]:
+async def _perform_together(driver: RequestDriver, steps: Sequence[Request | Do]) -> list[StepResult]:
     """
     Raises:
         BaseException: What interrupted this task, or one of the steps. All of them have ended then: the next step may
@@ -186,7 +186,7 @@ async def _perform_together(driver: RequestDriver, steps: Sequence[Request | Do]
                 if isinstance(step, Request) or step.arun is not None:  # a thread cannot be cancelled
                     task.cancel()
             pending = {task for task in pending if not task.done()}
-    outcomes: list[Outcome] = []
+    outcomes: list[StepResult] = []
     for task in tasks:
         failure = asyncio.CancelledError() if task.cancelled() else task.exception()
         if failure is None:

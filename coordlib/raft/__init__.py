@@ -9,7 +9,7 @@ module        does                                                              
 `leader`      sends entries, counts acknowledgements, commits; exists while a node leads    `advance_commit`
 `follower`    takes entries and snapshots over from a leader, and acknowledges them         `handle_append`
 `log`         holds the entries and how far each has come; truncates conflicts              `RaftLog.merge`
-`election`    timers, votes received, the promise not to vote for others                    `Election`
+`election`    timers, votes received, the promise not to vote for others                    `ElectionState`
 `progress`    what the leader knows of each member, and what a quorum has reached           `ProgressTracker`
 `reads`       reads that wait for a quorum, and the leader's lease                          `ReadQueue`
 ============  ============================================================================  ====================

@@ -23,12 +23,12 @@ from collections.abc import Callable
 from coordlib.raft.config import RaftConfig
 from coordlib.raft.messages import RequestVote
 
-__all__ = ["Election"]
+__all__ = ["ElectionState"]
 
 DEFERRED_MAX = 64  # candidates; more than any configuration has voters
 
 
-class Election:
+class ElectionState:
     """Timers and votes of one node. While it leads, only `silent_until` counts."""
 
     def __init__(

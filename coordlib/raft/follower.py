@@ -21,12 +21,12 @@ from coordlib.raft.messages import (
     RaftMessage,
 )
 
-__all__ = ["Follower"]
+__all__ = ["FollowerState"]
 
 _CONFIGURATION = int(EntryKind.CONFIGURATION)
 
 
-class Follower:
+class FollowerState:
     """
     Handlers of a leader's messages.
 

@@ -96,7 +96,7 @@ class AppendReply(NamedTuple):
     round: int
     is_success: bool
     prev_index: int  # of the request: a stale rejection is recognized by it
-    match_index: int  # success: prev_index + len(entries), durable; rejection: hint, see `Follower`
+    match_index: int  # success: prev_index + len(entries), durable; rejection: hint, see `FollowerState`
     match_term: int  # success: term of match_index; rejection: the follower's term at the hint
     last_index: int  # the follower's last durable index
     wants_commits: bool = False  # tell the follower at once what is committed: its clients wait for news

@@ -21,9 +21,9 @@ from enum import IntEnum
 
 from coordlib.errors import NotLeader, Overloaded, invariant
 from coordlib.raft.config import RaftConfig
-from coordlib.raft.election import DEFERRED_MAX, Election
-from coordlib.raft.follower import Follower
-from coordlib.raft.leader import Leader
+from coordlib.raft.election import DEFERRED_MAX, ElectionState
+from coordlib.raft.follower import FollowerState
+from coordlib.raft.leader import LeaderState
 from coordlib.raft.log import ConfigurationDecoder, RaftLog
 from coordlib.raft.messages import (
     AppendEntries,
@@ -127,7 +127,7 @@ class RawNode:
         self.role = Role.FOLLOWER
         self.is_leader = False
         self.leader = ""
-        self._election = Election(config, random_ticks, now, is_alone(log.configuration, self.node_id))
+        self._election = ElectionState(config, random_ticks, now, is_alone(log.configuration, self.node_id))
         self._reads = ReadQueue()
         # Set by the caller: where the configuration has this node's name, it means an earlier node of that name.
         self.is_namesake = False
@@ -137,8 +137,8 @@ class RawNode:
         self._outstanding: deque[Ready] = deque()  # not durable yet
         # These messages leave when all that was decided so far is durable. The parts add to the same list.
         self._after_write: list[tuple[str, RaftMessage]] = []
-        self._as_follower = Follower(log, self.counters, self._after_write)
-        self._as_leader: Leader | None = None  # only while this node leads
+        self._as_follower = FollowerState(log, self.counters, self._after_write)
+        self._as_leader: LeaderState | None = None  # only while this node leads
         self._reported = (self.term, "", self.role)  # term, leader and role in the last Ready
         # Votes are barred until the durable log has reached this (term, index). None: they are not barred.
         self._required_log_end: tuple[int, int] | None = None
@@ -463,7 +463,7 @@ class RawNode:
         self.is_leader = True
         self.leader = self.node_id
         self._election.win()
-        self._as_leader = Leader(
+        self._as_leader = LeaderState(
             self.term, self.config, self.log, self._reads, self.counters, self._after_write, self.now
         )
 

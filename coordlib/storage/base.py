@@ -30,7 +30,7 @@ __all__ = [
     "LogCut",
     "LogStorage",
     "Persist",
-    "Recovered",
+    "RecoveredDisk",
     "RecoveredGroup",
     "SnapshotReader",
     "SnapshotWriter",
@@ -96,7 +96,7 @@ class RecoveredGroup(NamedTuple):
     )  # (term, index) of the log's end, if restarting after the snapshot drops it
 
 
-class Recovered(NamedTuple):
+class RecoveredDisk(NamedTuple):
     identity: DiskIdentity
     groups: dict[int, RecoveredGroup]
     is_new: bool  # the directory was empty, and this call gave it its identity
@@ -226,7 +226,7 @@ class EventStorage(Protocol):
 class LogStorage(Protocol):
     """See the module's docstring. The constructor touches no file; call `open` first."""
 
-    def open(self) -> Recovered:
+    def open(self) -> RecoveredDisk:
         """
         Lock the directory for this process, check its identity, and return its content.
 

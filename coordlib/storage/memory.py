@@ -13,7 +13,7 @@ from coordlib.storage.base import (
     FORMAT_VERSION,
     DiskIdentity,
     Persist,
-    Recovered,
+    RecoveredDisk,
     RecoveredGroup,
     SnapshotReader,
     SnapshotWriter,
@@ -153,7 +153,7 @@ class MemoryStorage:
         if (refusal := self._refusal) is not None:
             raise type(refusal)(refusal.message, **refusal.details)
 
-    def open(self) -> Recovered:
+    def open(self) -> RecoveredDisk:
         if self._is_open:
             raise StartError("this storage is open already")
         is_new = self._identity is None
@@ -170,7 +170,7 @@ class MemoryStorage:
             )
         self._is_open = True
         self._refusal = None
-        return Recovered(self._identity, groups, is_new, [])
+        return RecoveredDisk(self._identity, groups, is_new, [])
 
     @staticmethod
     def _adopt_snapshot(state: _StoredGroup) -> None:

@@ -59,7 +59,7 @@ __all__ = [
     "RECORD",
     "RESTORED",
     "SEGMENT_HEADER_SIZE",
-    "Batch",
+    "RecordBatch",
     "SegmentScan",
     "iterate_records",
     "scan_segment",
@@ -117,7 +117,7 @@ def seal_batch(parts: list[bytes], sequence: int, previous: int, seed: int) -> t
     return data, header_checksum
 
 
-class Batch(NamedTuple):
+class RecordBatch(NamedTuple):
     offset: int  # of its header, in the segment
     end: int
     sequence: int
@@ -127,7 +127,7 @@ class Batch(NamedTuple):
 class SegmentScan(NamedTuple):
     """The valid batches of a segment, and the reason why the scan stopped."""
 
-    batches: list[Batch]
+    batches: list[RecordBatch]
     end: int  # where the next batch would go
     damage: str  # "": only zeros follow
     is_proven: bool  # data follows the damaged batch, so it had been durable
@@ -177,7 +177,7 @@ def scan_segment(data: bytes, seed: int, sequence: int | None) -> SegmentScan:
     Args:
         sequence: Expected sequence of the first batch; None accepts any.
     """
-    batches: list[Batch] = []
+    batches: list[RecordBatch] = []
     position = SEGMENT_HEADER_SIZE
     size = len(data)
     previous = seed
@@ -197,7 +197,7 @@ def scan_segment(data: bytes, seed: int, sequence: int | None) -> SegmentScan:
             if end > size or crc32(view[body:end], previous) != checksum:
                 is_proven = bool(data[end:].lstrip(b"\0"))
                 return SegmentScan(batches, position, f"batch {found} is incomplete", is_proven)
-            batches.append(Batch(position, end, found, header_checksum))
+            batches.append(RecordBatch(position, end, found, header_checksum))
             position = end
             previous = header_checksum
             sequence = found + 1
@@ -226,7 +226,7 @@ def _has_batch_after(data: bytes, position: int, seed: int, sequence: int) -> bo
     return False
 
 
-def iterate_records(data: bytes, batch: Batch) -> Iterator[tuple[int, int, int, int, int, bytes]]:
+def iterate_records(data: bytes, batch: RecordBatch) -> Iterator[tuple[int, int, int, int, int, bytes]]:
     """
     Yield (kind, entry kind, group, term, index, payload) of a batch whose checksums are valid.
 

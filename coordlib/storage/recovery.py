@@ -33,7 +33,7 @@ from coordlib.storage.records import (
     LINK,
     RESTORED,
     SEGMENT_HEADER_SIZE,
-    Batch,
+    RecordBatch,
     check_segment_header,
     iterate_records,
     scan_segment,
@@ -238,7 +238,7 @@ def replay(fs: FileSystem, directory: str, names: list[str], disk_id: bytes) -> 
 
 def _apply(
     data: bytes,
-    batch: Batch,
+    batch: RecordBatch,
     groups: dict[int, GroupLog],
     highest: dict[int, int],
     before: list[RecoveredSegment] | None,

@@ -24,10 +24,10 @@ __all__ = [
     "ConnectionDown",
     "ConnectionUp",
     "FrameReceived",
+    "FrameTransport",
     "HandshakeFailed",
     "Lane",
     "RouteEnded",
-    "Transport",
     "TransportEvent",
     "TransportSettings",
 ]
@@ -118,7 +118,7 @@ class TransportKeys:
 
 
 @runtime_checkable
-class Transport(Protocol):
+class FrameTransport(Protocol):
     """
     See the module's docstring. Made by `factory(settings)`, which opens nothing.
 

@@ -12,14 +12,14 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, TypeAlias, cast
 
 from coordlib.errors import TransportNotFound
-from coordlib.transport.base import Transport, TransportSettings
+from coordlib.transport.base import FrameTransport, TransportSettings
 
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
 
 __all__ = ["TransportFactory", "find_transport", "installed"]
 
-TransportFactory: TypeAlias = Callable[[TransportSettings], Transport]
+TransportFactory: TypeAlias = Callable[[TransportSettings], FrameTransport]
 
 # These come with coordlib. They are found without metadata, which takes 50 modules to read and which a checkout
 # that was never installed does not have.

@@ -44,13 +44,13 @@ from coordlib.errors import (
 )
 from coordlib.machine import commands
 from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
-from coordlib.ops.request import Do, Failure, OpGen, Outcome, Pause, Request, Success, Together
+from coordlib.ops.request import Do, Failure, OpGen, Pause, Request, StepResult, Success, Together
 from coordlib.txn.branches import BranchFailed, DecidingResource, Finish
 from coordlib.txn.gtid import text_of
 from coordlib.txn.locks import loss_of, pin_gen, unpin_gen
 from coordlib.txn.outcomes import ALL_HIGHEST, ALL_OUTCOMES
 from coordlib.txn.participants import BranchKey, LocalParticipant, Participant, PrepareResult, finish_all_gen
-from coordlib.txn.transaction import CommitResult, State, Transaction
+from coordlib.txn.transaction import CommitResult, State, TransactionRecord
 from coordlib.wire.messages import RequestKind
 
 __all__ = [
@@ -125,12 +125,12 @@ class CommitContext:
             self.count(f"{phase}_ms", self.clock() - began_ms)
 
 
-def _name(tx: Transaction) -> str:
+def _name(tx: TransactionRecord) -> str:
     return f"transaction {text_of(tx.gtid)}" if tx.gtid else "the transaction"
 
 
 def _aborted(
-    tx: Transaction, reason: str, why: str, cause: BaseException | None = None
+    tx: TransactionRecord, reason: str, why: str, cause: BaseException | None = None
 ) -> TransactionAborted:
     kind = TransactionConflict if reason == "conflict" else TransactionAborted
     error = kind(f"{_name(tx)} was aborted ({reason}): {why}", reason=reason, gtid=tx.gtid)
@@ -138,7 +138,7 @@ def _aborted(
     return error
 
 
-def _unknown(tx: Transaction, why: str, cause: BaseException | None) -> TransactionOutcomeUnknown:
+def _unknown(tx: TransactionRecord, why: str, cause: BaseException | None) -> TransactionOutcomeUnknown:
     error = TransactionOutcomeUnknown(
         f"transaction {text_of(tx.gtid)} has committed everywhere or nowhere, but it is not known which: {why}. "
         "Read its data again before you repeat it",
@@ -151,7 +151,7 @@ def _unknown(tx: Transaction, why: str, cause: BaseException | None) -> Transact
 # --- commit -----------------------------------------------------------------------------------------------
 
 
-def commit_gen(tx: Transaction, context: CommitContext) -> OpGen[CommitResult]:
+def commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
     """
     Commit an ACTIVE transaction everywhere or nowhere.
 
@@ -203,7 +203,7 @@ def _count_failure(context: CommitContext, error: BaseException) -> None:
         context.count("interrupted")
 
 
-def _commit_gen(tx: Transaction, context: CommitContext) -> OpGen[CommitResult]:
+def _commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
     refusal = _refusal(tx, context)
     if refusal is not None:
         yield from abort_gen(tx, context)
@@ -230,7 +230,7 @@ def _commit_gen(tx: Transaction, context: CommitContext) -> OpGen[CommitResult]:
     return (yield from _commit_prepared_gen(tx, context))
 
 
-def _refusal(tx: Transaction, context: CommitContext) -> CoordError | None:
+def _refusal(tx: TransactionRecord, context: CommitContext) -> CoordError | None:
     if tx.missing_vote:
         return VoteMissing.of(tx.missing_vote, tx.gtid)
     if tx.doomed:
@@ -251,7 +251,7 @@ def _refusal(tx: Transaction, context: CommitContext) -> CoordError | None:
     return None
 
 
-def _check_locks_gen(tx: Transaction, context: CommitContext) -> OpGen[None]:
+def _check_locks_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
     """
     The last step before a commit or a decision: check the locks, and pin those that the decision will not pin.
 
@@ -270,11 +270,11 @@ def _check_locks_gen(tx: Transaction, context: CommitContext) -> OpGen[None]:
         raise _aborted(tx, reason, f"it cannot be sure to hold its locks: {error}", error)
 
 
-def _prepared(tx: Transaction) -> list[BranchKey]:
+def _prepared(tx: TransactionRecord) -> list[BranchKey]:
     return [key for participant in tx.participants for key in participant.prepared]
 
 
-def _commit_state_gen(tx: Transaction, context: CommitContext) -> OpGen[CommitResult]:
+def _commit_state_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
     yield from _check_locks_gen(tx, context)
     if not (tx.change.has_effect if tx.participants else tx.change.is_needed):
         context.count("read_only")
@@ -305,7 +305,9 @@ def _commit_state_gen(tx: Transaction, context: CommitContext) -> OpGen[CommitRe
     return result
 
 
-def _one_phase_gen(tx: Transaction, participant: Participant, context: CommitContext) -> OpGen[CommitResult]:
+def _one_phase_gen(
+    tx: TransactionRecord, participant: Participant, context: CommitContext
+) -> OpGen[CommitResult]:
     yield from _check_locks_gen(tx, context)
     tx.become(State.ONE_PHASE)
     deadline_ms = tx.expires_ms + GRACE_MS
@@ -334,7 +336,7 @@ def _one_phase_gen(tx: Transaction, participant: Participant, context: CommitCon
 
 
 def _prepare_gen(
-    tx: Transaction, participants: Sequence[Participant], context: CommitContext
+    tx: TransactionRecord, participants: Sequence[Participant], context: CommitContext
 ) -> OpGen[list[PrepareResult]]:
     """
     Let participants prepare, all at once.
@@ -345,7 +347,7 @@ def _prepare_gen(
     if tx.state is State.ACTIVE:
         tx.become(State.PREPARING)
     with context.timed("prepare"):
-        outcomes: list[Outcome] = yield Together(
+        outcomes: list[StepResult] = yield Together(
             [participant.prepare(tx.expires_ms) for participant in participants]
         )
     votes = [
@@ -364,7 +366,7 @@ def _prepare_gen(
     return votes
 
 
-def _commit_prepared_gen(tx: Transaction, context: CommitContext) -> OpGen[CommitResult]:
+def _commit_prepared_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
     """Decide in the log. All participants have prepared, or read only."""
     if not any(participant.prepared for participant in tx.participants):
         return (yield from _commit_state_gen(tx, context))
@@ -392,7 +394,7 @@ def _commit_prepared_gen(tx: Transaction, context: CommitContext) -> OpGen[Commi
     return result
 
 
-def _resolve_gen(tx: Transaction, context: CommitContext, cause: CoordError) -> OpGen[CommitResult]:
+def _resolve_gen(tx: TransactionRecord, context: CommitContext, cause: CoordError) -> OpGen[CommitResult]:
     """Find the outcome after the reply to DECIDE was lost. RESOLVE aborts, unless DECIDE was applied before it."""
     context.count("resolved")
     context.count("log_entries")
@@ -413,7 +415,7 @@ def _resolve_gen(tx: Transaction, context: CommitContext, cause: CoordError) -> 
 
 
 def _commit_by_last_resource_gen(
-    tx: Transaction, last: Participant, context: CommitContext
+    tx: TransactionRecord, last: Participant, context: CommitContext
 ) -> OpGen[CommitResult]:
     others = [participant for participant in tx.participants if participant is not last]
     votes = yield from _prepare_gen(tx, others, context)
@@ -446,7 +448,7 @@ def _commit_by_last_resource_gen(
     return CommitResult()
 
 
-def _decider_of(tx: Transaction) -> DecidingResource | None:
+def _decider_of(tx: TransactionRecord) -> DecidingResource | None:
     for participant in tx.participants:
         if participant.is_last_resource:
             assert isinstance(participant, LocalParticipant)
@@ -454,17 +456,17 @@ def _decider_of(tx: Transaction) -> DecidingResource | None:
     return None
 
 
-def _reply_deadline_ms(tx: Transaction, context: CommitContext) -> int:
+def _reply_deadline_ms(tx: TransactionRecord, context: CommitContext) -> int:
     # It is safe to wait beyond the deadline: a DECIDE that is applied after it aborts.
     return max(tx.expires_ms, context.clock()) + GRACE_MS
 
 
-def _guards(tx: Transaction) -> list[tuple[bytes, int]]:
+def _guards(tx: TransactionRecord) -> list[tuple[bytes, int]]:
     held = [lock.guard for lock in tx.locks if lock.guard is not None and lock.shard is None]
     return list(dict.fromkeys([*tx.change.guards, *held]))
 
 
-def _decide_body(tx: Transaction, gtid: bytes) -> bytes:
+def _decide_body(tx: TransactionRecord, gtid: bytes) -> bytes:
     change = tx.change
     return Transactions.decide.encode(
         gtid,
@@ -485,7 +487,7 @@ _REASONS: Final = {
 }
 
 
-def _read_decision(tx: Transaction, reply: bytes) -> CommitResult:
+def _read_decision(tx: TransactionRecord, reply: bytes) -> CommitResult:
     """
     Read the outcome from a reply to DECIDE or RESOLVE.
 
@@ -504,14 +506,14 @@ def _read_decision(tx: Transaction, reply: bytes) -> CommitResult:
     raise _unknown(tx, "it began so long ago that the log no longer keeps its outcome", None)
 
 
-def _not_decided(tx: Transaction, error: CoordError) -> TransactionAborted:
+def _not_decided(tx: TransactionRecord, error: CoordError) -> TransactionAborted:
     return _aborted(tx, error.code, f"the cluster did not take the decision: {error}", error)
 
 
 # --- after the decision -----------------------------------------------------------------------------------
 
 
-def _finish_gen(tx: Transaction, context: CommitContext) -> OpGen[None]:
+def _finish_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
     """
     Tell all prepared participants to commit.
 
@@ -545,7 +547,9 @@ def _finish_gen(tx: Transaction, context: CommitContext) -> OpGen[None]:
     yield from _report_heuristics_gen(tx, True, heuristics, context)
 
 
-def abort_gen(tx: Transaction, context: CommitContext, ended: Iterable[Participant] = ()) -> OpGen[None]:
+def abort_gen(
+    tx: TransactionRecord, context: CommitContext, ended: Iterable[Participant] = ()
+) -> OpGen[None]:
     """
     Roll back a transaction that is not decided. Participants that fail or are unreachable are left to recovery.
 
@@ -561,7 +565,7 @@ def abort_gen(tx: Transaction, context: CommitContext, ended: Iterable[Participa
     yield from _rollback_gen(tx, context, ended)
 
 
-def _rollback_gen(tx: Transaction, context: CommitContext, ended: Iterable[Participant]) -> OpGen[None]:
+def _rollback_gen(tx: TransactionRecord, context: CommitContext, ended: Iterable[Participant]) -> OpGen[None]:
     invariant(tx.state is State.ABORTED, "cannot roll back: transaction is %s", tx.state)
     done = list(ended)
     decider = _decider_of(tx)
@@ -584,7 +588,7 @@ def _rollback_gen(tx: Transaction, context: CommitContext, ended: Iterable[Parti
 
 
 def _tell_gen(
-    tx: Transaction,
+    tx: TransactionRecord,
     participants: Sequence[Participant],
     commit: bool,
     deadline_ms: int,
@@ -604,7 +608,7 @@ def _tell_gen(
 
 
 def _report_heuristics_gen(
-    tx: Transaction, is_committed: bool, heuristics: list[tuple[bytes, Finish]], context: CommitContext
+    tx: TransactionRecord, is_committed: bool, heuristics: list[tuple[bytes, Finish]], context: CommitContext
 ) -> OpGen[None]:
     """
     Record branches that were ended by hand, if the cluster can be reached.
@@ -636,7 +640,7 @@ def _report_heuristics_gen(
     )
 
 
-def leave_to_recovery(tx: Transaction, context: CommitContext) -> None:
+def leave_to_recovery(tx: TransactionRecord, context: CommitContext) -> None:
     """Hand the remaining work to `context.finish_later`. Does not block, and may be repeated."""
     if tx.state in (State.ACTIVE, State.PREPARING):
         tx.become(State.ABORTED)

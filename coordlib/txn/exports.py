@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple
 from coordlib.cbor import decode, encode
 from coordlib.errors import AuthenticationError
 from coordlib.machine.transactions import Transactions
-from coordlib.ops.request import Do, Outcome, Request, Success
+from coordlib.ops.request import Do, Request, StepResult, Success
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
 from coordlib.txn.gtid import resource_tag
 from coordlib.txn.outcomes import ALL_OUTCOMES
@@ -124,7 +124,7 @@ class Callee(RemoteParticipant):
     def prepare(self, deadline_ms: int) -> Do:
         return _NOTHING
 
-    def read_vote(self, outcome: Outcome) -> PrepareResult:
+    def read_vote(self, outcome: StepResult) -> PrepareResult:
         return self.vote or PrepareResult(
             error=BranchFailed(f"{self.label} has not answered"), is_uncertain=True
         )
@@ -137,7 +137,7 @@ class Callee(RemoteParticipant):
         self._is_told = bool(self.prepared)
         return super().finish(commit, deadline_ms) if self._is_told else _NOTHING
 
-    def read_finish(self, commit: bool, outcome: Outcome) -> FinishResult:
+    def read_finish(self, commit: bool, outcome: StepResult) -> FinishResult:
         return super().read_finish(commit, outcome) if self._is_told else FinishResult(True)
 
 

@@ -10,7 +10,7 @@ The outcome is durable before the handler gets it, and the record is removed aft
 between runs the handler again, so `commit` and `abort` of a handler must be idempotent.
 
 Disk: ``participants.db`` is a `Database`. The key `id` has a random number, which is part of the branches' names. Each other
-key is CBOR [gtid, bqual], and its value is the `Record` in CBOR.
+key is CBOR [gtid, bqual], and its value is the `JournalRecord` in CBOR.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ __all__ = [
     "BranchBusy",
     "Handler",
     "JournalBranch",
+    "JournalRecord",
     "JournalResource",
     "JournalState",
     "MemoryJournal",
-    "Record",
     "SqliteJournal",
 ]
 
@@ -49,7 +49,7 @@ class JournalState:
     ABORTED = 2
 
 
-class Record(NamedTuple):
+class JournalRecord(NamedTuple):
     """A prepared or decided branch. Its transaction cannot commit after `deadline_ms`, in transaction time."""
 
     service: str
@@ -71,9 +71,9 @@ class MemoryJournal:
 
     def __init__(self, id: bytes = b"") -> None:
         self.id = id
-        self._records: dict[tuple[bytes, bytes], Record] = {}
+        self._records: dict[tuple[bytes, bytes], JournalRecord] = {}
 
-    def add(self, record: Record) -> None:
+    def add(self, record: JournalRecord) -> None:
         """
         Raises:
             StorageFailed: The record may be written or not. The branch must not vote YES.
@@ -89,16 +89,16 @@ class MemoryJournal:
         """Remove a record after the handler has finished."""
         self._store((gtid, bqual), None)
 
-    def _store(self, key: tuple[bytes, bytes], record: Record | None) -> None:
+    def _store(self, key: tuple[bytes, bytes], record: JournalRecord | None) -> None:
         if record is None:
             self._records.pop(key, None)
         else:
             self._records[key] = record
 
-    def get(self, gtid: bytes, bqual: bytes) -> Record | None:
+    def get(self, gtid: bytes, bqual: bytes) -> JournalRecord | None:
         return self._records.get((gtid, bqual))
 
-    def records(self, service: str) -> list[Record]:
+    def records(self, service: str) -> list[JournalRecord]:
         """Return all records of a service, sorted by (gtid, bqual)."""
         records = self._records.copy().values()  # other threads may change them meanwhile
         return sorted(record for record in records if record.service == service)
@@ -135,7 +135,7 @@ class SqliteJournal(MemoryJournal):
         values = self._database.open()
         super().__init__(values.pop(_ID_KEY, b""))
         for value in values.values():
-            record = Record(*cbor.decode(value))
+            record = JournalRecord(*cbor.decode(value))
             self._records[record.gtid, record.bqual] = record
         if not self.id:
             self.id = os.urandom(_ID_SIZE)
@@ -145,7 +145,7 @@ class SqliteJournal(MemoryJournal):
                 self.close()
                 raise
 
-    def _store(self, key: tuple[bytes, bytes], record: Record | None) -> None:
+    def _store(self, key: tuple[bytes, bytes], record: JournalRecord | None) -> None:
         with self._lock:
             self._database.write({cbor.encode(key): None if record is None else cbor.encode(tuple(record))})
             super()._store(key, record)
@@ -154,12 +154,12 @@ class SqliteJournal(MemoryJournal):
         with self._lock:
             super().decide(gtid, bqual, state)
 
-    def get(self, gtid: bytes, bqual: bytes) -> Record | None:
+    def get(self, gtid: bytes, bqual: bytes) -> JournalRecord | None:
         with self._lock:
             self._check_open()
             return super().get(gtid, bqual)
 
-    def records(self, service: str) -> list[Record]:
+    def records(self, service: str) -> list[JournalRecord]:
         with self._lock:
             self._check_open()
             return super().records(service)
@@ -242,7 +242,7 @@ class JournalResource:
             if record.state != JournalState.PREPARED and (record.gtid, record.bqual) not in self._delivering:
                 self.deliver_outcome(record)
 
-    def deliver_outcome(self, record: Record) -> None:
+    def deliver_outcome(self, record: JournalRecord) -> None:
         """
         Give a recorded outcome to the handler, then remove the record.
 
@@ -348,7 +348,7 @@ class JournalBranch:
         self.bqual = name._replace(evidence=self._journal.id).pack()
         service = self.resource.service
         self._journal.add(
-            Record(service, self._gtid, self.bqual, self._deadline_ms, JournalState.PREPARED, redo)
+            JournalRecord(service, self._gtid, self.bqual, self._deadline_ms, JournalState.PREPARED, redo)
         )
         return Vote.YES
 

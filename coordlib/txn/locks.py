@@ -21,7 +21,7 @@ from typing import NamedTuple, Protocol
 
 from coordlib.errors import CoordError
 from coordlib.machine.transactions import Transactions
-from coordlib.ops.request import Failure, OpGen, Outcome, Request, Together
+from coordlib.ops.request import Failure, OpGen, Request, StepResult, Together
 from coordlib.txn.outcomes import ALL_HIGHEST
 from coordlib.txn.participants import BranchKey
 from coordlib.wire.messages import RequestKind
@@ -75,7 +75,7 @@ def pin_gen(
         Request(RequestKind.COMMAND, Transactions.pin.encode(gtid, branches, guards), deadline_ms, to=shard)
         for shard, guards in by_shard.items()
     ]
-    outcomes: list[Outcome] = (yield Together(requests)) if requests else []
+    outcomes: list[StepResult] = (yield Together(requests)) if requests else []
     return next((outcome.error for outcome in outcomes if isinstance(outcome, Failure)), None)
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol, TypeVar, cast
 
-from coordlib.ops.request import Do, Failure, OpGen, Outcome, Request, Together
+from coordlib.ops.request import Do, Failure, OpGen, Request, StepResult, Together
 from coordlib.txn.branches import (
     Branch,
     BranchFailed,
@@ -82,15 +82,15 @@ class Participant(Protocol):
 
     def prepare(self, deadline_ms: int) -> Request | Do: ...
 
-    def read_vote(self, outcome: Outcome) -> PrepareResult: ...
+    def read_vote(self, outcome: StepResult) -> PrepareResult: ...
 
     def commit_one_phase(self, deadline_ms: int) -> Request | Do: ...
 
-    def read_one_phase(self, outcome: Outcome) -> PrepareResult: ...
+    def read_one_phase(self, outcome: StepResult) -> PrepareResult: ...
 
     def finish(self, commit: bool, deadline_ms: int) -> Request | Do: ...
 
-    def read_finish(self, commit: bool, outcome: Outcome) -> FinishResult: ...
+    def read_finish(self, commit: bool, outcome: StepResult) -> FinishResult: ...
 
 
 def next_before_vote(participants: Sequence[Participant], *steps: str) -> Do | None:
@@ -120,7 +120,7 @@ def finish_all_gen(
     Returns those that have not finished, the bquals that the log may forget, and (bqual, how) of branches ended by hand.
     """
     request = Together([participant.finish(commit, deadline_ms) for participant in participants])
-    outcomes: list[Outcome] = yield request
+    outcomes: list[StepResult] = yield request
     waiting: list[P] = []
     finished: list[bytes] = []
     heuristics: list[tuple[bytes, Finish]] = []
@@ -176,7 +176,7 @@ class LocalParticipant:
         self._was_asked_to_prepare = True
         return self._do("prepare")
 
-    def read_vote(self, outcome: Outcome) -> PrepareResult:
+    def read_vote(self, outcome: StepResult) -> PrepareResult:
         if isinstance(outcome, Failure):
             return PrepareResult(
                 error=outcome.error, is_uncertain=not isinstance(outcome.error, BranchFailed)
@@ -194,7 +194,7 @@ class LocalParticipant:
         branch = cast(DecidingBranch, self.branch)
         return Do(lambda: branch.decide(gtid))
 
-    def read_one_phase(self, outcome: Outcome) -> PrepareResult:
+    def read_one_phase(self, outcome: StepResult) -> PrepareResult:
         if isinstance(outcome, Failure):
             # An error other than BranchFailed is a lost connection or a bug in an adapter: it may have committed.
             return PrepareResult(
@@ -215,7 +215,7 @@ class LocalParticipant:
         stages = branch.in_stages(method) if hasattr(branch, "in_stages") else None
         return Do(getattr(branch, method), getattr(branch, f"a{method}", None), stages)
 
-    def read_finish(self, commit: bool, outcome: Outcome) -> FinishResult:
+    def read_finish(self, commit: bool, outcome: StepResult) -> FinishResult:
         bqual = self.branch.bqual
         if not isinstance(outcome, Failure):
             return FinishResult(True, finished=(bqual,))

@@ -28,7 +28,7 @@ from typing import Any, Final, NamedTuple
 
 from coordlib.cbor import CBORError, decode, encode
 from coordlib.errors import CoordError, DefiniteError, RemoteProtocolError, TransactionConflict
-from coordlib.ops.request import Do, Failure, Outcome, Request
+from coordlib.ops.request import Do, Failure, Request, StepResult
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.gtid import GTID_SIZE, TAG_SIZE
 from coordlib.txn.participants import BranchKey, FinishResult, PrepareResult
@@ -231,7 +231,7 @@ class RemoteParticipant:
         self._seq += 1
         return self._step(Verb.PREPARE, deadline_ms)
 
-    def read_vote(self, outcome: Outcome) -> PrepareResult:
+    def read_vote(self, outcome: StepResult) -> PrepareResult:
         return self._read_vote(outcome, Verb.PREPARE)
 
     def commit_one_phase(self, deadline_ms: int) -> Request:
@@ -240,10 +240,10 @@ class RemoteParticipant:
         self._was_asked_to_prepare = True
         return self._step(Verb.COMMIT_1P, deadline_ms)
 
-    def read_one_phase(self, outcome: Outcome) -> PrepareResult:
+    def read_one_phase(self, outcome: StepResult) -> PrepareResult:
         return self._read_vote(outcome, Verb.COMMIT_1P)
 
-    def _read_vote(self, outcome: Outcome, verb: Verb) -> PrepareResult:
+    def _read_vote(self, outcome: StepResult, verb: Verb) -> PrepareResult:
         try:
             reply = self._reply(outcome)
             if reply.status == Status.VOTED:
@@ -269,7 +269,7 @@ class RemoteParticipant:
     def finish(self, commit: bool, deadline_ms: int) -> Request | Do:
         return self._step(Verb.COMMIT if commit else Verb.ABORT, deadline_ms)
 
-    def read_finish(self, commit: bool, outcome: Outcome) -> FinishResult:
+    def read_finish(self, commit: bool, outcome: StepResult) -> FinishResult:
         try:
             reply = self._reply(outcome)
             if reply.status not in (Status.ENDED, Status.PENDING):
@@ -289,7 +289,7 @@ class RemoteParticipant:
             return FinishResult(not commit and not self._was_asked_to_prepare)
         return FinishResult(reply.status == Status.ENDED, heuristics, tuple(finished))
 
-    def _reply(self, outcome: Outcome) -> ServiceReply:
+    def _reply(self, outcome: StepResult) -> ServiceReply:
         if isinstance(outcome, Failure):
             raise outcome.error
         return decode_service_reply(outcome.value)

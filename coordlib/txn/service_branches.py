@@ -31,7 +31,7 @@ from typing import Any, Final
 
 from coordlib.backoff import backoff
 from coordlib.errors import CoordError, UsageError, invariant
-from coordlib.ops.request import Do, OpGen, Outcome, Together
+from coordlib.ops.request import Do, OpGen, StepResult, Together
 from coordlib.txn.branches import Branch, Finish
 from coordlib.txn.exports import LISTENERS
 from coordlib.txn.gtid import BranchName
@@ -84,7 +84,7 @@ class ServiceBranch:
         notes: Data that handlers keep for the transaction.
         decision: Whether to commit, once that is known.
         execution: Its random number, if the initiator has not called it directly. Else 0. See `BranchName`.
-        is_exported, missing_vote: As in `Transaction`.
+        is_exported, missing_vote: As in `TransactionRecord`.
         services: Those that it has called, by name.
         on_outcome: Called when it has finished after a vote of YES, with whether it committed. None: that is not known.
     """
@@ -355,7 +355,7 @@ class ServiceBranches:
             status = Status.CONFLICT if branch.has_conflict else Status.NO
             return self._end(branch, False, ServiceReply(status, branch.doomed or "it was told to abort"))
         voters = list(branch.participants)
-        outcomes: list[Outcome] = yield Together([voter.prepare(branch.expires_ms) for voter in voters])
+        outcomes: list[StepResult] = yield Together([voter.prepare(branch.expires_ms) for voter in voters])
         votes = [voter.read_vote(outcome) for voter, outcome in zip(voters, outcomes, strict=True)]
         failed = next((vote.error for vote in votes if vote.error is not None), None)
         prepared = [key for participant in branch.participants for key in participant.prepared]

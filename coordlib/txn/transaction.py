@@ -28,7 +28,7 @@ from coordlib.txn.gtid import BranchName, text_of
 from coordlib.txn.locks import HeldLock
 from coordlib.txn.participants import LocalParticipant, Participant
 
-__all__ = ["BRANCHES_MAX", "CommitResult", "State", "StateChange", "Transaction", "check_chain"]
+__all__ = ["BRANCHES_MAX", "CommitResult", "State", "StateChange", "TransactionRecord", "check_chain"]
 
 BRANCHES_MAX: Final = 64
 """Fits the replicated limit of branches, and the one byte for the branch's number in a bqual."""
@@ -97,7 +97,7 @@ def check_chain(decider_tag: bytes) -> None:
         )
 
 
-class Transaction:
+class TransactionRecord:
     """
     A transaction that this process began. Not thread-safe.
 

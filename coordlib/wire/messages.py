@@ -11,7 +11,7 @@ from enum import IntEnum
 from struct import Struct
 from typing import Final, NamedTuple, TypeAlias
 
-from coordlib.eventual.log import Change, Place
+from coordlib.eventual.log import KeyChange, Place
 from coordlib.eventual.replica import Usage
 from coordlib.machine.features import Feature
 from coordlib.machine.members import MemberRecord
@@ -45,8 +45,8 @@ __all__ = [
     "ReplyStatus",
     "RequestKind",
     "Requests",
-    "ServiceCall",
-    "ServiceReply",
+    "RoutedCall",
+    "RoutedReply",
     "Serving",
     "SessionsEnded",
     "SnapshotAck",
@@ -281,7 +281,7 @@ class Serving(NamedTuple):
     session: int  # the application's; 0: it no longer accepts calls
 
 
-class ServiceCall(NamedTuple):
+class RoutedCall(NamedTuple):
     """A call of one application to another. At most two members pass it on."""
 
     call_id: int  # chosen by the sender; rises on each connection
@@ -291,7 +291,7 @@ class ServiceCall(NamedTuple):
     body: bytes
 
 
-class ServiceReply(NamedTuple):
+class RoutedReply(NamedTuple):
     call_id: int
     status: int
     body: bytes
@@ -334,7 +334,7 @@ class GossipReply(NamedTuple):
     synced_ms: int
     since: Place
     is_complete: bool  # there are no more changes
-    changes: tuple[Change, ...]
+    changes: tuple[KeyChange, ...]
     is_flushing: bool  # to a member: a flush waits until the sender's changes are safe
     safe: Place  # of a member: up to which the receiver's changes are on a disk
     elsewhere: Usage  # of a member: its memory for the maps that the query has not named
@@ -358,8 +358,8 @@ NodeMessage: TypeAlias = (
     | StatusQuery
     | StatusReply
     | Serving
-    | ServiceCall
-    | ServiceReply
+    | RoutedCall
+    | RoutedReply
     | LocalQuery
     | LocalReply
     | GossipQuery

@@ -86,7 +86,9 @@ def test_an_interrupted_change_of_members_can_be_repeated() -> None:
         until(lambda: all("new" in shard["members"] for shard in cluster.stats()["shards"]))
         with pytest.raises(coordlib.ConditionFailed, match="would both listen"):
             members.add("other", "memory://new-shard-1", timeout=0)
-        first.run(ask_gen(first, RequestKind.COMMAND, machine.Members.request.encode((), ["new"], (), ())))
+        first.run(
+            ask_gen(first, RequestKind.COMMAND, machine.MemberRegistry.request.encode((), ["new"], (), ()))
+        )
         until(lambda: "new" not in cluster.stats()["members"])
         assert "new" in [member.name for member in members.list()]
         members.remove("new")

@@ -18,26 +18,26 @@ from coordlib.config import EtcdAddress
 from coordlib.errors import ConfigError, StartError
 from coordlib.node.etcd.client import EtcdClient
 from coordlib.node.etcd.requests import (
-    Changes,
-    Delete,
-    Equals,
+    Compare,
+    DeleteOp,
     EtcdReply,
     EtcdRequest,
     Failed,
-    Get,
+    GetOp,
     GrantLease,
     Item,
-    Put,
+    PutOp,
     RenewLease,
     RevokeLease,
     Txn,
-    Watch,
+    WatchRange,
+    WatchReply,
 )
 from coordlib.testing.etcd import EtcdCluster
 from tests.etcd.servers import etcdctl, servers
 from tests.programs import pause
 
-PUT = Txn((), (Put(b"k", b"v"),))
+PUT = Txn((), (PutOp(b"k", b"v"),))
 PASSWORD = "open-sesame"
 
 
@@ -84,19 +84,21 @@ def test_a_wrong_address_is_refused_without_repeating_it(url: str) -> None:
 def test_each_request_has_the_effect_that_its_docstring_states(etcd_url: str) -> None:
     with client_of(etcd_url.replace("//", "//me:not-needed@127.0.0.1:1,")) as client:
         lease = client.ask(GrantLease(60))
-        create = Txn((Equals(b"a", b""),), (Put(b"a", b"1", lease.lease), Put(b"b", b"2"), Put(b"c", b"3")))
+        create = Txn(
+            (Compare(b"a", b""),), (PutOp(b"a", b"1", lease.lease), PutOp(b"b", b"2"), PutOp(b"c", b"3"))
+        )
         revision = client.ask(create).revision
         assert client.ask(create) == (revision, False, ())
-        changes = replies(client, Watch(b"a", b"b", revision))
-        assert next(changes) == Changes((Item(b"a", b"1"),))
+        changes = replies(client, WatchRange(b"a", b"b", revision))
+        assert next(changes) == WatchReply((Item(b"a", b"1"),))
         found = client.ask(
-            Txn((Equals(b"b", b"2"),), (Get(b"a", b"z", 1), Delete(b"b"), Get(b"b"), Get(b"c")))
+            Txn((Compare(b"b", b"2"),), (GetOp(b"a", b"z", 1), DeleteOp(b"b"), GetOp(b"b"), GetOp(b"c")))
         )
         assert found.items == ((b"a", b"1"), (b"c", b"3"))
         assert client.ask(RenewLease(lease.lease)) == lease
         for kind in (RevokeLease, RevokeLease, RenewLease):
             assert client.ask(kind(lease.lease)) == (lease.lease, 0)
-        assert next(changes) == Changes((Item(b"a", b""),))
+        assert next(changes) == WatchReply((Item(b"a", b""),))
         with pytest.raises(StartError, match="lease not found"):
             client.ask(create)
 
@@ -105,8 +107,8 @@ def test_each_request_has_the_effect_that_its_docstring_states(etcd_url: str) ->
 def test_a_watch_on_a_silent_server_ends_and_requests_go_to_another(etcd: EtcdCluster, etcd_url: str) -> None:
     with client_of(etcd_url) as client:
         client.refresh()
-        changes = replies(client, Watch(b"a", b"z", client.ask(PUT).revision))
-        assert isinstance(next(changes), Changes)
+        changes = replies(client, WatchRange(b"a", b"z", client.ask(PUT).revision))
+        assert isinstance(next(changes), WatchReply)
         leader = etcd.leader()
         pause(leader.pid)
         try:
@@ -166,7 +168,7 @@ def test_a_token_is_renewed_and_never_logged(secured: Secured, caplog: pytest.Lo
         secured.etcdctl("user passwd me --interactive=false", PASSWORD)  # ends the user's tokens
         revision = client.ask(PUT).revision
         secured.etcdctl("user passwd me --interactive=false", PASSWORD)
-        assert isinstance(next(replies(client, Watch(b"a", b"z", revision))), Changes)
+        assert isinstance(next(replies(client, WatchRange(b"a", b"z", revision))), WatchReply)
     assert PASSWORD not in caplog.text
     assert "token" not in caplog.text
 

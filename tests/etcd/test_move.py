@@ -13,7 +13,7 @@ import pytest
 from coordlib import Cluster, StartError
 from coordlib.cli import main
 from coordlib.node.etcd.client import EtcdClient
-from coordlib.node.etcd.requests import Put, Txn
+from coordlib.node.etcd.requests import PutOp, Txn
 from tests.cli.conftest import SECRET, Members, _no_settings, solo, three
 from tests.etcd.servers import etcdctl, servers
 from tests.programs import until
@@ -112,7 +112,7 @@ def test_a_move_may_crash_after_each_write(
     def ask_and_crash(client: EtcdClient, txn: Txn) -> Any:
         nonlocal writes_left
         reply = ask(client, txn)
-        writes_left -= any(isinstance(operation, Put) for operation in txn.operations)
+        writes_left -= any(isinstance(operation, PutOp) for operation in txn.operations)
         if not writes_left:
             raise KeyboardInterrupt
         return reply

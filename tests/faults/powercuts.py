@@ -40,7 +40,7 @@ from typing import Final, NamedTuple
 
 from coordlib.errors import CoordError
 from coordlib.raft.messages import Configuration, Entry, EntryKind, HardState, SnapshotMeta
-from coordlib.storage.base import LogStorage, Persist, Recovered, RecoveredGroup
+from coordlib.storage.base import LogStorage, Persist, RecoveredDisk, RecoveredGroup
 from coordlib.storage.files import Buffer, File, PosixFileSystem
 from coordlib.storage.memory import MemoryStorage
 from coordlib.storage.segments import SegmentStorage
@@ -122,7 +122,7 @@ Message = Call | int | str
 class _CallSource:
     """Draws random calls of a node, and tracks as much of the state as they need."""
 
-    def __init__(self, recovered: Recovered, chance: random.Random) -> None:
+    def __init__(self, recovered: RecoveredDisk, chance: random.Random) -> None:
         self._chance = chance
         self._terms: list[dict[int, int]] = []  # term of each index, by group
         self._base = [0] * GROUPS
@@ -436,7 +436,7 @@ def _until_opened(power: _Machine) -> list[Message]:
     raise RuntimeError("the child did not open its log")
 
 
-def _state(storage: LogStorage, recovered: Recovered) -> dict[int, tuple[RecoveredGroup, bytes]]:
+def _state(storage: LogStorage, recovered: RecoveredDisk) -> dict[int, tuple[RecoveredGroup, bytes]]:
     """Return the complete state of a storage, with the payload of the newest snapshots."""
     state = {}
     for number, group in recovered.groups.items():

@@ -15,20 +15,20 @@ from coordlib.config import MemberSettings
 from coordlib.node.etcd.kernel import EtcdKernel
 from coordlib.node.etcd.layout import EtcdGen
 from coordlib.node.etcd.requests import (
-    Changes,
-    Delete,
+    DeleteOp,
     EtcdReply,
     EtcdRequest,
     Failed,
-    Get,
+    GetOp,
     GrantLease,
     Item,
-    Lease,
-    Put,
+    LeaseReply,
+    PutOp,
     RenewLease,
     Txn,
     TxnReply,
-    Watch,
+    WatchRange,
+    WatchReply,
 )
 from coordlib.node.member.disk import DiskAgent
 from coordlib.storage.memory import MemoryStorage
@@ -67,7 +67,7 @@ class SimulatedEtcd:
         self._leases: dict[int, tuple[int, int]] = {}  # TTL in seconds, and when it was last renewed
         self._lease_of: dict[bytes, int] = {}
         self._history: list[list[Item]] = []  # of the latest revisions
-        self._watches: dict[EtcdProcess, tuple[int, Watch]] = {}
+        self._watches: dict[EtcdProcess, tuple[int, WatchRange]] = {}
         self.down_until_ms = self.full_until_ms = 0
         self.loss: dict[str, tuple[int, float]] = {}
 
@@ -88,9 +88,9 @@ class SimulatedEtcd:
             world.after(
                 chance.choice((1, TIMEOUT_MS)), process.replied, number, Failed("etcd does not answer")
             )
-            if not isinstance(request, Watch) and chance.random() < 0.7:
+            if not isinstance(request, WatchRange) and chance.random() < 0.7:
                 world.after(delay_ms + int(LATE_MS_MAX ** chance.random()), self._arrive_unanswered, request)
-        elif isinstance(request, Watch):
+        elif isinstance(request, WatchRange):
             world.after(delay_ms, self._watch, process, number, request)
         else:
             world.after(delay_ms, self._arrive, process, number, request)
@@ -111,20 +111,20 @@ class SimulatedEtcd:
 
     def carry_out(self, request: EtcdRequest) -> Any:
         """Return the reply to any request but a watch."""
-        assert not isinstance(request, Watch)
+        assert not isinstance(request, WatchRange)
         if isinstance(request, Txn):
             return self._transact(request)
         if isinstance(request, GrantLease):
             lease = self._world.next_serial()
             self._leases[lease] = (request.ttl_seconds, self._world.now)
             self._expire(lease)
-            return Lease(lease, request.ttl_seconds)
+            return LeaseReply(lease, request.ttl_seconds)
         if isinstance(request, RenewLease) and request.lease in self._leases:
             ttl_seconds, _ = self._leases[request.lease]
             self._leases[request.lease] = (ttl_seconds, self._world.now)
-            return Lease(request.lease, ttl_seconds)
+            return LeaseReply(request.lease, ttl_seconds)
         self._revoke(request.lease)
-        return Lease(request.lease, 0)
+        return LeaseReply(request.lease, 0)
 
     def run(self, operation: EtcdGen[Any]) -> Any:
         """Carry out a whole operation at once, and return its result."""
@@ -136,7 +136,7 @@ class SimulatedEtcd:
             return stop.value
 
     def _transact(self, txn: Txn) -> EtcdReply:
-        puts = [operation for operation in txn.operations if isinstance(operation, Put)]
+        puts = [operation for operation in txn.operations if isinstance(operation, PutOp)]
         size_bytes = sum(len(put.key) + len(put.value) for put in puts)
         if size_bytes > REQUEST_SIZE_BYTES_MAX or len(txn.operations) > OPERATIONS_MAX:
             raise Violation(
@@ -151,10 +151,10 @@ class SimulatedEtcd:
         found: list[Item] = []
         changes: list[Item] = []
         for operation in txn.operations:
-            if isinstance(operation, Get):
+            if isinstance(operation, GetOp):
                 keys = self._sorted[self._range(operation)][: operation.limit or None]
                 found += [Item(key, self.values[key]) for key in keys]
-            elif isinstance(operation, Put):
+            elif isinstance(operation, PutOp):
                 if operation.key not in self.values:
                     insort(self._sorted, operation.key)
                 self.values[operation.key], self._lease_of[operation.key] = operation.value, operation.lease
@@ -172,7 +172,7 @@ class SimulatedEtcd:
                 self._tell(process, changes)
         return TxnReply(self.revision, True, tuple(found))
 
-    def _range(self, keys: Get | Delete) -> slice:
+    def _range(self, keys: GetOp | DeleteOp) -> slice:
         return slice(
             bisect_left(self._sorted, keys.key), bisect_left(self._sorted, keys.end or keys.key + b"\0")
         )
@@ -190,7 +190,9 @@ class SimulatedEtcd:
 
     def _revoke(self, lease: int) -> None:
         if self._leases.pop(lease, None):
-            self._transact(Txn((), tuple(Delete(key) for key, own in self._lease_of.items() if own == lease)))
+            self._transact(
+                Txn((), tuple(DeleteOp(key) for key, own in self._lease_of.items() if own == lease))
+            )
 
     def end_lease_of(self, key: bytes) -> None:
         self._revoke(self._lease_of.get(key, 0))
@@ -203,7 +205,7 @@ class SimulatedEtcd:
         for process in list(self._watches):
             self._end_watch(process)
 
-    def _watch(self, process: EtcdProcess, number: int, watch: Watch) -> None:
+    def _watch(self, process: EtcdProcess, number: int, watch: WatchRange) -> None:
         self._watches[process] = max(self._watches.get(process, (0, watch)), (number, watch))
         skipped = len(self._history) - (self.revision + 1 - watch.revision)
         if skipped < 0:
@@ -218,7 +220,7 @@ class SimulatedEtcd:
             self._end_watch(process)
         elif items:
             process.watched_ms = max(process.watched_ms, self._world.now + self._world.delay())
-            self._world.at(process.watched_ms, process.replied, number, Changes(items))
+            self._world.at(process.watched_ms, process.replied, number, WatchReply(items))
 
     def _end_watch(self, process: EtcdProcess) -> None:
         number, _ = self._watches.pop(process)

@@ -109,7 +109,7 @@ class _Link:
 
 class MemoryTransport:
     """
-    See `coordlib.transport.base.Transport`.
+    See `coordlib.transport.base.FrameTransport`.
 
     `settings.keys` are only compared. Two transports connect if they have a set of keys in common, or if
     neither has any. Otherwise the handshake fails as with a wrong key.

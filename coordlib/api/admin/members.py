@@ -65,7 +65,9 @@ class _MembersBase:
         return _merged((yield from self._shard_lists_gen()))
 
     def _shard_lists_gen(self) -> OpGen[list[list[MemberInfo]]]:
-        replies = yield from ask_each_gen(self._node, RequestKind.QUERY, machine.Members.member_list.encode())
+        replies = yield from ask_each_gen(
+            self._node, RequestKind.QUERY, machine.MemberRegistry.member_list.encode()
+        )
         return [_shard_list(*reply) for reply in replies]
 
     def _change_gen(
@@ -88,7 +90,9 @@ class _MembersBase:
         for index, shard in enumerate(shards):
             added = [(name, endpoint_of(endpoint, index), not learner) for name, endpoint in add.items()]
             gone = {m.name for m in members} - {m.name for m in shard}  # by an interrupted change
-            bodies.append(machine.Members.request.encode(added, [n for n in remove if n not in gone], (), ()))
+            bodies.append(
+                machine.MemberRegistry.request.encode(added, [n for n in remove if n not in gone], (), ())
+            )
         try:
             yield from self._request_gen(bodies)
             if timeout != 0:
@@ -108,7 +112,7 @@ class _MembersBase:
         _check_majority(members, [name], 0)
         places = [place and endpoint_of(place, index) for index in range(count)]
         yield from self._request_gen(
-            [machine.Members.request.encode((), (), [(name, at)], ()) for at in places]
+            [machine.MemberRegistry.request.encode((), (), [(name, at)], ()) for at in places]
         )
         if timeout != 0:
             after = yield from self._await_gen([name], [REPLACED], deadline_ms)
@@ -119,7 +123,7 @@ class _MembersBase:
         check_name(name, "a member's name")
         deadline_ms = deadline_of(self._node, timeout)
         count = yield from count_gen(self._node)
-        yield from self._request_gen([machine.Members.request.encode((), (), (), [name])] * count)
+        yield from self._request_gen([machine.MemberRegistry.request.encode((), (), (), [name])] * count)
         if timeout != 0:
             members = yield from self._await_gen([name], _UNDER_WAY, deadline_ms)
             _check_outcome(members, [name], ())

@@ -156,8 +156,8 @@ class _GroupBase(Runner):
         self._attempts = attempts
         self._delay_ms = milliseconds(retry_delay, "retry_delay", low=0, high=86_400_000)
 
-    def _new_worker(self) -> Worker:
-        return Worker(self, unique_name())
+    def _new_worker(self) -> GroupWorker:
+        return GroupWorker(self, unique_name())
 
     def _call_gen(self, event: Event) -> OpGen[None]:
         yield Do(partial(self._handlers.call, event), partial(self._handlers.call_async, event))
@@ -207,7 +207,7 @@ class _GroupBase(Runner):
         yield from self._parked.write_gen({str(position): None})
 
 
-class Worker:
+class GroupWorker:
     """
     One worker of a group. See `runner.Worker`.
 

@@ -34,7 +34,14 @@ from coordlib.config import milliseconds
 from coordlib.errors import CommitTimeout, ForkedError, NoQuorum, UsageError
 from coordlib.eventual.clock import milliseconds_of
 from coordlib.eventual.replica import Contents, Replica, Watcher
-from coordlib.eventual.strategies import STRATEGIES, Causal, Counter, LastWriterWins, Stamp, strategy_number
+from coordlib.eventual.strategies import (
+    STRATEGIES,
+    Causal,
+    CounterStrategy,
+    LastWriterWins,
+    Stamp,
+    strategy_number,
+)
 from coordlib.ops.request import Join, OpGen, Request, run, wake_all
 from coordlib.wire.messages import RequestKind
 
@@ -123,7 +130,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         strategy = self._strategy
         if isinstance(strategy, LastWriterWins):
             return self._decode(key, strategy.value(state))
-        if isinstance(strategy, Counter):
+        if isinstance(strategy, CounterStrategy):
             return cast(V, strategy.value(state))
         assert isinstance(strategy, Causal)
         values = [self._decode(key, value) for value in strategy.values(state)]
@@ -247,7 +254,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
     def add(self, key: K, value: Any = 1) -> None:
         """Add an amount to a counter, or an element to a set."""
         strategy = self._strategy
-        if isinstance(strategy, Counter):
+        if isinstance(strategy, CounterStrategy):
             if type(value) is not int:
                 raise UsageError(f"a counter counts integers; got {value!r:.50}")
             self._write(key, lambda state, stamp: strategy.add(state, value, stamp))

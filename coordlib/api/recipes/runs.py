@@ -30,10 +30,10 @@ from coordlib.errors import (
     Overloaded,
     SessionExpired,
 )
-from coordlib.machine.members import Members
+from coordlib.machine.members import MemberRegistry
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["OUTAGES", "RETRY_SECONDS", "Record", "Runs"]
+__all__ = ["OUTAGES", "RETRY_SECONDS", "RunRecord", "Runs"]
 
 log = logging.getLogger("coordlib")
 RETRY_SECONDS: Final = 1.0
@@ -43,7 +43,7 @@ AHEAD_MAX: Final = timedelta(minutes=1)
 """After the date has gone back by up to this much, jobs wait for it. After a larger step they begin anew."""
 
 
-class Record(NamedTuple):
+class RunRecord(NamedTuple):
     """
     The last run of a job, or the time from which its first run counts.
 
@@ -55,22 +55,22 @@ class Record(NamedTuple):
     stored: bytes
 
     @classmethod
-    def new(cls, time: datetime, note: str = "") -> Record:
+    def new(cls, time: datetime, note: str = "") -> RunRecord:
         """A record that equals no other. So a process can tell its own claim from another one for the same time."""
         time = time.astimezone(UTC)
         text = f"{time.isoformat(timespec='microseconds')} {unique_name()} {note}".rstrip()
         return cls(time, note, encode_value(text))
 
     @classmethod
-    def decode(cls, stored: bytes) -> Record:
+    def decode(cls, stored: bytes) -> RunRecord:
         time, _, rest = str(decode_value(stored)).partition(" ")
         return cls(datetime.fromisoformat(time).astimezone(UTC), rest.partition(" ")[2], stored)
 
 
 class _Claim(NamedTuple):
     job: str
-    last: Record | None
-    new: Record
+    last: RunRecord | None
+    new: RunRecord
     ttl: float | None
 
 
@@ -89,7 +89,7 @@ class Runs:
         """The cluster's date, counted on from the last `read`."""
         return datetime.fromtimestamp(time.monotonic() + self._offset_seconds, UTC)
 
-    def read(self, jobs: Iterable[str] | None = None) -> dict[str, Record]:
+    def read(self, jobs: Iterable[str] | None = None) -> dict[str, RunRecord]:
         """
         The records of these jobs, or of all. It also gives back undelivered runs, and deletes records of a wrong date.
 
@@ -99,7 +99,7 @@ class Runs:
         self.give_back()
         records = self._fetch(jobs)
         # After the records: a step of the date in between must not make them seem ahead.
-        (date_ms,) = self._node.run(ask_gen(self._node, RequestKind.QUERY, Members.date.encode()))
+        (date_ms,) = self._node.run(ask_gen(self._node, RequestKind.QUERY, MemberRegistry.date.encode()))
         self._offset_seconds = date_ms / 1000 - time.monotonic()
         self._check_clock(time.time() - date_ms / 1000)
         for job, record in list(records.items()):
@@ -119,7 +119,7 @@ class Runs:
             )
             log.warning(message, ahead_seconds, extra={"event": "schedule.clock"})
 
-    def _fetch(self, jobs: Iterable[str] | None) -> dict[str, Record]:
+    def _fetch(self, jobs: Iterable[str] | None) -> dict[str, RunRecord]:
         items: Iterable[tuple[bytes, bytes | None]]
         if jobs is None:
             items = self._node.run(self._map.items_gen())
@@ -127,13 +127,15 @@ class Runs:
             keys = [encode_key(job) for job in jobs]
             items = zip(keys, self._node.run(self._map.stored_gen(keys)), strict=True)
         try:
-            return {decode_key(key): Record.decode(stored) for key, stored in items if stored is not None}
+            return {decode_key(key): RunRecord.decode(stored) for key, stored in items if stored is not None}
         except ValueError as error:
             raise ConfigError(
                 f"map {self._name!r} has a value that is no time of a run ({error}): give the scheduler a map of its own"
             ) from error
 
-    def replace(self, job: str, old: Record | None, new: Record | None, ttl: float | None = None) -> bool:
+    def replace(
+        self, job: str, old: RunRecord | None, new: RunRecord | None, ttl: float | None = None
+    ) -> bool:
         """Change the record without a run, if it is still `old`. Returns whether it was. None is no record."""
         stored = [None if record is None else record.stored for record in (old, new)]
         ttl_ms = None if new is None else encode_ttl(self._node, ttl)
@@ -144,8 +146,8 @@ class Runs:
     def claim(
         self,
         job: str,
-        last: Record | None,
-        new: Record,
+        last: RunRecord | None,
+        new: RunRecord,
         deliver: Callable[[], object],
         ttl: float | None = None,
     ) -> bool:

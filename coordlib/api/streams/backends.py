@@ -27,7 +27,7 @@ from coordlib.ids.uuid7 import uuid7
 from coordlib.machine import commands
 from coordlib.machine.commands import UINT_MAX, Part
 from coordlib.machine.gaps import check_not_lost, without_gaps
-from coordlib.machine.streams import ANY, EXISTS, Event, StoredEvent, Streams, check_digest, fields_of
+from coordlib.machine.streams import ANY, EXISTS, EventFields, StoredEvent, Streams, check_digest, fields_of
 from coordlib.ops.request import OpGen, Request
 from coordlib.wire.messages import RequestKind
 
@@ -90,14 +90,14 @@ class ReplicatedStreams:
             return where
 
     def _write_gen(
-        self, stream: str, expected: int, events: list[Event], digest: int, guard: EncodedGuard
+        self, stream: str, expected: int, events: list[EventFields], digest: int, guard: EncodedGuard
     ) -> OpGen[tuple[int, int]]:
         body = Streams.append.encode_guarded(guard, encode_name(stream, "stream"), expected, events, digest)
         version, position, _ = yield from ask_gen(self._node, RequestKind.COMMAND, body)
         return version, with_part(0, self._index, position)
 
     def _find_gen(
-        self, stream: str, expected: int, events: list[Event], digest: int
+        self, stream: str, expected: int, events: list[EventFields], digest: int
     ) -> OpGen[tuple[int, int] | None]:
         """Where an append has ended before. If its id is forgotten, the expected version still tells where to look."""
         body = Streams.receipt.encode(encode_name(stream, "stream"), events[0][0])
@@ -197,7 +197,7 @@ class TransactionStreams(ReplicatedStreams):
         return [] if written is None else written[2]
 
     def _write_gen(
-        self, stream: str, expected: int, events: list[Event], digest: int, guard: EncodedGuard
+        self, stream: str, expected: int, events: list[EventFields], digest: int, guard: EncodedGuard
     ) -> OpGen[tuple[int, int]]:
         """Neither the position is known yet, nor the version if any one was expected: these are 0."""
         name, id, last = encode_name(stream, "stream"), events[0][0], events[-1][0]
@@ -284,7 +284,7 @@ def _digest(events: Sequence[NewEvent]) -> int:
 
 def _pack(
     stream: str, events: Sequence[NewEvent], id: UUID | None, metadata: Mapping[str, Any]
-) -> list[Event]:
+) -> list[EventFields]:
     """Events as the machine takes them. The first one has the id of the append."""
     if SCHEMA in metadata:
         raise UsageError(f"{SCHEMA!r} has a meaning already in the metadata: choose another key")

@@ -18,7 +18,7 @@ from coordlib.errors import UsageError
 from coordlib.ops.request import Do, OpGen, Together
 from coordlib.txn.branches import Branch
 from coordlib.txn.participants import LocalParticipant
-from coordlib.txn.transaction import Transaction as Record
+from coordlib.txn.transaction import TransactionRecord
 
 __all__ = ["aenlist", "connection_to", "current_as", "enlist", "find_current"]
 
@@ -92,7 +92,7 @@ def connection_to(tx: Any, resource: Any, *, may_enlist: bool) -> Any:
     return enlist(tx, resource, ..., read_only=False) if known is None and may_enlist else known
 
 
-def _find_enlisted(record: Record, resource: Any, using: Any, read_only: bool) -> Any:
+def _find_enlisted(record: TransactionRecord, resource: Any, using: Any, read_only: bool) -> Any:
     """
     What `enlist` returns if it needs no new branch: `resource` is a branch, or takes part already. Else None.
     """
@@ -122,7 +122,9 @@ def _find_enlisted(record: Record, resource: Any, using: Any, read_only: bool) -
     return None
 
 
-def _branch_maker(tx: Any, record: Record, resource: Any, using: Any, flavour: str) -> Callable[[], Any]:
+def _branch_maker(
+    tx: Any, record: TransactionRecord, resource: Any, using: Any, flavour: str
+) -> Callable[[], Any]:
     """The function that begins a new branch: `begin` of the resource, or its `enlist` for the connection `using`."""
     gtid, bqual, left = record.gtid, tx._outermost._new_branch(record, resource), _seconds_left(tx, record)
     # Not `partial`: Python looks for signals when that returns, and the new branch would be lost.
@@ -134,12 +136,12 @@ def _branch_maker(tx: Any, record: Record, resource: Any, using: Any, flavour: s
     return lambda: enlist(using, gtid, bqual, left)
 
 
-def _seconds_left(tx: Any, record: Record) -> Callable[[], float]:
+def _seconds_left(tx: Any, record: TransactionRecord) -> Callable[[], float]:
     clock = tx._node.clock
     return lambda: max(0, record.expires_ms - clock()) / 1000
 
 
-def _add_branch(tx: Any, record: Record, branch: Branch, read_only: bool) -> None:
+def _add_branch(tx: Any, record: TransactionRecord, branch: Branch, read_only: bool) -> None:
     """
     Raises:
         UsageError: The transaction has ended meanwhile, or has too many branches.

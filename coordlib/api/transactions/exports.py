@@ -44,8 +44,7 @@ from coordlib.txn.exports import LISTENERS, Callee, CalleeVote, Header, Listener
 from coordlib.txn.gtid import cluster_tag, node_tag
 from coordlib.txn.service import ServiceCall, Status, Verb, text_of_error
 from coordlib.txn.service_branches import ServiceBranch
-from coordlib.txn.transaction import BRANCHES_MAX, check_chain
-from coordlib.txn.transaction import Transaction as Record
+from coordlib.txn.transaction import BRANCHES_MAX, TransactionRecord, check_chain
 from coordlib.wire.keys import ClusterKeys
 
 __all__ = ["AsyncCalleeTransaction", "CalleeTransaction", "ExportedCall", "export_gen", "join_gen"]
@@ -92,7 +91,7 @@ class ExportedCall:
     .. versionadded:: 0.1
     """
 
-    def __init__(self, transaction: Any, record: Record, name: str) -> None:
+    def __init__(self, transaction: Any, record: TransactionRecord, name: str) -> None:
         node = self._node = transaction._node
         self._transaction, self._record = transaction, record
         self._callee = Callee(name, record.gtid)

@@ -68,7 +68,7 @@ from coordlib.txn.service import (
 )
 from coordlib.txn.service_branches import ServiceBranch, ServiceBranches
 from coordlib.txn.service_errors import describe_error
-from coordlib.txn.transaction import Transaction as Record
+from coordlib.txn.transaction import TransactionRecord
 from coordlib.wire.messages import CallStatus, RequestKind
 
 __all__ = ["Host", "RemoteTransaction", "operations_of"]
@@ -112,12 +112,12 @@ class RemoteTransaction(_TransactionBase):
     def state(self) -> str:
         return self._service_branch.state.value
 
-    def _require_active(self) -> Record:
+    def _require_active(self) -> TransactionRecord:
         if self._process is not fork.process():
             raise ForkedError("this transaction belongs to the parent process")
         if self._has_returned:
             raise UsageError("the call has returned: it can no longer use its caller's transaction")
-        return cast(Record, self._service_branch)  # it has the same names, branches and deadlines
+        return cast(TransactionRecord, self._service_branch)  # it has the same names, branches and deadlines
 
     @property
     def has_ended(self) -> bool:
@@ -137,11 +137,11 @@ class RemoteTransaction(_TransactionBase):
         self._has_returned = True
         super()._leave()
 
-    def _name_gen(self) -> OpGen[Record]:
+    def _name_gen(self) -> OpGen[TransactionRecord]:
         return self._require_active()
         yield  # never reached: it makes this function a generator, like the others
 
-    def _new_branch(self, record: Record, resource: Any) -> bytes:
+    def _new_branch(self, record: TransactionRecord, resource: Any) -> bytes:
         self._coordinator.check_registered(resource)
         if hasattr(resource, "outcome"):
             raise UsageError(

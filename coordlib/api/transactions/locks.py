@@ -31,11 +31,11 @@ from coordlib.errors import (
     UpgradeConflict,
 )
 from coordlib.machine.locks import SHARED, Locks
-from coordlib.ops.request import OpGen, Outcome, Pause, Request, SessionState, Success, Together
+from coordlib.ops.request import OpGen, Pause, Request, SessionState, StepResult, Success, Together
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.locks import HeldLock
 from coordlib.txn.participants import LocalParticipant
-from coordlib.txn.transaction import Transaction as Record
+from coordlib.txn.transaction import TransactionRecord
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["TransactionLocks", "Wanted"]
@@ -70,7 +70,7 @@ class TransactionLocks:
         has_conflict: A lock has caused a conflict.
     """
 
-    def __init__(self, node: Node, record: Record) -> None:
+    def __init__(self, node: Node, record: TransactionRecord) -> None:
         self.wanted: Wanted = {}
         self.may_run_again = self.has_conflict = False
         self._node = node
@@ -333,7 +333,7 @@ class TransactionLocks:
         requests = [self._release_of(grant) for grant in grants]
         for grant in grants:
             grant._released()
-        outcomes: list[Outcome] = (yield Together(requests)) if requests else []
+        outcomes: list[StepResult] = (yield Together(requests)) if requests else []
         for grant, outcome in zip(grants, outcomes, strict=True):
             if isinstance(outcome, Success):
                 self._holds.pop(grant, None)

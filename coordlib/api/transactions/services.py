@@ -47,8 +47,7 @@ from coordlib.txn.service import (
     decode_service_reply,
 )
 from coordlib.txn.service_errors import service_error
-from coordlib.txn.transaction import BRANCHES_MAX, check_chain
-from coordlib.txn.transaction import Transaction as Record
+from coordlib.txn.transaction import BRANCHES_MAX, TransactionRecord, check_chain
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncService", "Service", "check_service_name", "new_execution", "note_name", "service_for"]
@@ -201,7 +200,7 @@ class _ServiceBase:
     def _first_call_gen(
         self,
         services: dict[str, RemoteParticipant],
-        record: Record,
+        record: TransactionRecord,
         number: int,
         operation: str,
         payload: bytes,
@@ -226,7 +225,7 @@ class _ServiceBase:
             raise
 
     def _ask_gen(
-        self, record: Record, participant: RemoteParticipant, operation: str, payload: bytes
+        self, record: TransactionRecord, participant: RemoteParticipant, operation: str, payload: bytes
     ) -> OpGen[ServiceReply]:
         step = participant.call(operation, payload, record.expires_ms)
         is_lost = False
@@ -264,7 +263,7 @@ class _ServiceBase:
         return answer
 
 
-def _doom(record: Record, why: str) -> TransactionAborted:
+def _doom(record: TransactionRecord, why: str) -> TransactionAborted:
     """The operation may have run or not. Either way the transaction does not commit, so the error is definite."""
     record.doomed = why
     return TransactionAborted(

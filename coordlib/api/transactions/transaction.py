@@ -60,8 +60,7 @@ from coordlib.txn.gtid import node_tag
 from coordlib.txn.outcomes import ALL_OUTCOMES
 from coordlib.txn.participants import abandon_branches, next_before_vote
 from coordlib.txn.service import RemoteParticipant
-from coordlib.txn.transaction import CommitResult, State
-from coordlib.txn.transaction import Transaction as Record
+from coordlib.txn.transaction import CommitResult, State, TransactionRecord
 from coordlib.wire.messages import RequestKind
 
 __all__ = [
@@ -165,7 +164,7 @@ class _TransactionBase:
         self._node = node
         self._options = options
         self._driver: RequestDriver | None = None  # kept, because the cluster may be closed before the end
-        self._record: Record | None = None
+        self._record: TransactionRecord | None = None
         self._buffer: WriteBuffer | None = None
         self._joined: _TransactionBase | None = None  # the outer transaction that this one has joined
         self._inner_blocks: set[Enclosing] = set()  # that have joined it, and have not ended
@@ -221,7 +220,7 @@ class _TransactionBase:
         """Seconds until the timeout. A transaction that is not decided by then is aborted."""
         return max(0, self._require_active().expires_ms - self._node.clock()) / 1000
 
-    def _require_active(self) -> Record:
+    def _require_active(self) -> TransactionRecord:
         """
         Return its record.
 
@@ -371,14 +370,14 @@ class _TransactionBase:
             buffer.turn, self._turn.may_wait = self._turn, True
         self._driver = sender(self._node, lambda: buffer.shard)
         buffer.expires_ms = self._node.clock() + options.timeout_ms
-        record = Record(b"", "", b"\0\0", NO_DEADLINE, buffer.expires_ms)
+        record = TransactionRecord(b"", "", b"\0\0", NO_DEADLINE, buffer.expires_ms)
         buffer.locks = TransactionLocks(self._node, record)
         self._record, self._buffer = record, buffer
         self._enclosing = Enclosing(self._node, buffer, self, innermost())
         self._enclosing.enter()
         del vars(self)["_finalize"]
 
-    def _name_gen(self) -> OpGen[Record]:
+    def _name_gen(self) -> OpGen[TransactionRecord]:
         """Give it a gtid, by which participants ask for its outcome."""
         record = self._require_active()
         if not record.gtid:
@@ -566,7 +565,7 @@ class _TransactionBase:
         if late is not None:
             raise late
 
-    def _decide_gen(self, record: Record) -> OpGen[None]:
+    def _decide_gen(self, record: TransactionRecord) -> OpGen[None]:
         buffer, coordinator = self._buffer, self._coordinator
         assert buffer is not None
         try:
@@ -603,7 +602,7 @@ class _TransactionBase:
                 coordinator.ended(record.gtid)
         yield from self._after_end_gen(record)
 
-    def _after_end_gen(self, record: Record) -> OpGen[None]:
+    def _after_end_gen(self, record: TransactionRecord) -> OpGen[None]:
         """Release the locks, and then call the hooks, which may need them."""
         assert self._buffer is not None
         self._leave()
@@ -616,7 +615,7 @@ class _TransactionBase:
             raise
         yield from self._call_hooks_gen(record)
 
-    def _call_hooks_gen(self, record: Record) -> OpGen[None]:
+    def _call_hooks_gen(self, record: TransactionRecord) -> OpGen[None]:
         """Call the hooks for the outcome; none if it is not known. They are no longer in the transaction."""
         if record.outcome is not None:
             self._node.count_transaction(is_committed=record.outcome is State.COMMITTED)
@@ -666,7 +665,7 @@ class _TransactionBase:
         """For a resource that takes part by itself, as Django does."""
         return enlisting.connection_to(self, resource, may_enlist=may_enlist)
 
-    def _new_branch(self, record: Record, resource: Any) -> bytes:
+    def _new_branch(self, record: TransactionRecord, resource: Any) -> bytes:
         """Name a new branch in this resource."""
         self._coordinator.check_registered(resource)
         if hasattr(resource, "outcome"):  # a DecidingResource; isinstance() of a protocol is slow

@@ -37,8 +37,8 @@ from coordlib.wire.messages import (
     Replies,
     RequestKind,
     Requests,
-    ServiceCall,
-    ServiceReply,
+    RoutedCall,
+    RoutedReply,
     StatusQuery,
     StatusReply,
 )
@@ -241,7 +241,7 @@ class ClientKernel:
                     except cbor.CBORError as error:
                         text = f"the status of {name!r} cannot be read: {error}"
                         self.out.say(logging.WARNING, "status.unreadable", text)
-            elif isinstance(message, ServiceCall | ServiceReply):
+            elif isinstance(message, RoutedCall | RoutedReply):
                 self.calls.receive(name, message, now)
             elif isinstance(message, GossipQuery | GossipReply):
                 self.gossip.receive(name, message, now)

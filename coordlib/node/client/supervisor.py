@@ -29,7 +29,7 @@ END_SECONDS: Final = 8.0
 """How long a close waits until the member has stopped."""
 
 
-class Client(Protocol):
+class SupervisingClient(Protocol):
     """The `ClientDriver` of the same handle."""
 
     @property
@@ -76,12 +76,12 @@ class Supervisor:
         self.problem = "it is starting: do its disk and the name server answer?"
         self.final_problem = ""
         self._settings = settings
-        self._client: Client
+        self._client: SupervisingClient
         self._thread: threading.Thread | None = None
         self._stopping = Flag()
         self._stopped = Flag()
 
-    def begin(self, client: Client) -> None:
+    def begin(self, client: SupervisingClient) -> None:
         self._client = client
         thread = threading.Thread(target=self._main, name="coordlib-supervisor", daemon=True)
         thread.start()

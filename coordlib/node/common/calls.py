@@ -36,7 +36,7 @@ from coordlib.errors import (
 from coordlib.machine import commands
 from coordlib.node.common.effects import Effects, InboundCall, Source
 from coordlib.ops.request import Request
-from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, CallStatus, ServiceCall, ServiceReply, Serving
+from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, CallStatus, RoutedCall, RoutedReply, Serving
 
 __all__ = ["CallHandler", "CallNode", "CallRouter", "Calls", "check_answer"]
 
@@ -81,7 +81,7 @@ class _Forward(NamedTuple):
     asker: Source
     asked_id: int  # the asker's id for it
     via: Source
-    call: ServiceCall
+    call: RoutedCall
     deadline_ms: int
     routes_left: list[Source]  # to try if this one does not deliver it
 
@@ -129,10 +129,10 @@ class _Numbered:
         self._newest_from[source] = call_id
         return True
 
-    def _refusal(self, call_id: int, why: str) -> ServiceReply:
+    def _refusal(self, call_id: int, why: str) -> RoutedReply:
         self.counters["calls_overloaded"] += 1
         error = Overloaded(f"{why}; back off and retry")
-        return ServiceReply(call_id, CallStatus.ERROR, commands.encode_error(error))
+        return RoutedReply(call_id, CallStatus.ERROR, commands.encode_error(error))
 
     def _number(self, deadline_ms: int) -> int:
         """A new number. At the deadline, `_take_overdue` returns it."""
@@ -173,11 +173,11 @@ class CallRouter(_Numbered):
     def sizes(self) -> dict[str, int]:
         return {**super().sizes, "ways": len(self._route_to)}
 
-    def receive(self, source: Source, message: Serving | ServiceCall | ServiceReply, now: int) -> None:
+    def receive(self, source: Source, message: Serving | RoutedCall | RoutedReply, now: int) -> None:
         """Take a message of a member or a client that belongs to this cluster."""
-        if type(message) is ServiceCall:
+        if type(message) is RoutedCall:
             self._called(source, message, now)
-        elif type(message) is ServiceReply:
+        elif type(message) is RoutedReply:
             self._replied(source, message, now)
         else:
             assert type(message) is Serving
@@ -199,7 +199,7 @@ class CallRouter(_Numbered):
         self._route_to[session] = source
         self._session_at[source] = session
 
-    def _called(self, source: Source, call: ServiceCall, now: int) -> None:
+    def _called(self, source: Source, call: RoutedCall, now: int) -> None:
         if not self._is_new(source, call.call_id):
             return
         known = self._route_to.get(call.target)
@@ -214,18 +214,18 @@ class CallRouter(_Numbered):
             self._pass_on(source, call, now + min(call.budget_ms, BUDGET_MS_MAX), routes, now)
 
     def _pass_on(
-        self, asker: Source, call: ServiceCall, deadline_ms: int, routes: list[Source], now: int
+        self, asker: Source, call: RoutedCall, deadline_ms: int, routes: list[Source], now: int
     ) -> None:
         """Send a call on the first of these routes. The others follow while it is certainly not delivered."""
         if not routes:
-            self._out.send_to(asker, ServiceReply(call.call_id, CallStatus.UNREACHABLE, b""))
+            self._out.send_to(asker, RoutedReply(call.call_id, CallStatus.UNREACHABLE, b""))
             return
         id = self._number(deadline_ms)
         self._forwards[id] = _Forward(asker, call.call_id, routes[0], call, deadline_ms, routes[1:])
         self.counters["calls_forwarded"] += 1
         self._out.send_to(routes[0], call._replace(call_id=id, budget_ms=max(1, deadline_ms - now)))
 
-    def _replied(self, source: Source, reply: ServiceReply, now: int) -> None:
+    def _replied(self, source: Source, reply: RoutedReply, now: int) -> None:
         forward = self._forwards.get(reply.call_id)
         if forward is None or forward.via != source:
             # The call has ended, or belongs to an earlier run of this process.
@@ -239,14 +239,14 @@ class CallRouter(_Numbered):
 
     def not_sent(self, source: Source, call_id: int, now: int) -> None:
         """A ServiceCall to this source was dropped before it was sent."""
-        self._replied(source, ServiceReply(call_id, CallStatus.UNREACHABLE, b""), now)
+        self._replied(source, RoutedReply(call_id, CallStatus.UNREACHABLE, b""), now)
 
     def link_down(self, source: Source) -> None:
         """Calls sent there may be lost."""
         for id in [id for id, forward in self._forwards.items() if forward.via == source]:
             forward = self._forwards.pop(id)
             if self._node.can_reach(forward.asker):
-                self._out.send_to(forward.asker, ServiceReply(forward.asked_id, CallStatus.UNKNOWN, b""))
+                self._out.send_to(forward.asker, RoutedReply(forward.asked_id, CallStatus.UNKNOWN, b""))
 
     def source_gone(self, source: Source) -> None:
         """Its connection has closed for ever, or its process was replaced. Forget all that it sent."""
@@ -312,7 +312,7 @@ class Calls(_Numbered):
             if route not in tried:
                 id = self._begin(pending, route)
                 budget_ms = max(1, pending.deadline_ms - now)
-                self._out.send(route, ServiceCall(id, target, self.session, budget_ms, call.body))
+                self._out.send(route, RoutedCall(id, target, self.session, budget_ms, call.body))
                 return
         self._unreachable(
             call,
@@ -353,9 +353,9 @@ class Calls(_Numbered):
         if inbound is None:
             self.counters["answers_late"] += 1
             return
-        self._reply(inbound.source, ServiceReply(inbound.call_id, status, body), now)
+        self._reply(inbound.source, RoutedReply(inbound.call_id, status, body), now)
 
-    def _reply(self, source: Source, reply: ServiceReply, now: int) -> None:
+    def _reply(self, source: Source, reply: RoutedReply, now: int) -> None:
         if source:
             self._out.send_to(source, reply)
         else:
@@ -363,8 +363,8 @@ class Calls(_Numbered):
 
     # -- from members --------------------------------------------------------------------------------------
 
-    def receive(self, member: str, message: ServiceCall | ServiceReply, now: int) -> None:
-        if isinstance(message, ServiceReply):
+    def receive(self, member: str, message: RoutedCall | RoutedReply, now: int) -> None:
+        if isinstance(message, RoutedReply):
             self._replied(member, message, now)
             return
         call_id, target, caller, budget_ms, body = message
@@ -373,7 +373,7 @@ class Calls(_Numbered):
         if target and target == self.session and self.is_serving:
             self._deliver(member, call_id, caller, min(budget_ms, BUDGET_MS_MAX), body, now)
         else:
-            self._out.send(member, ServiceReply(call_id, CallStatus.UNREACHABLE, b""))
+            self._out.send(member, RoutedReply(call_id, CallStatus.UNREACHABLE, b""))
 
     def _deliver(
         self, source: Source, call_id: int, caller: int, budget_ms: int, body: bytes, now: int
@@ -389,7 +389,7 @@ class Calls(_Numbered):
         self.counters["calls_delivered"] += 1
         self._out.calls.append(inbound)
 
-    def _replied(self, source: Source, message: ServiceReply, now: int) -> None:
+    def _replied(self, source: Source, message: RoutedReply, now: int) -> None:
         id, status, body = message
         pending = self._pending.get(id)
         if pending is None or pending.via != source:

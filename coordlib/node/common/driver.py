@@ -27,12 +27,12 @@ from coordlib.node.common.links import Links, PeerListener
 from coordlib.ops.pool import WorkerPool
 from coordlib.sharding import place_of
 from coordlib.system import monotonic_ms
-from coordlib.transport.base import Transport, TransportEvent, TransportKeys, TransportSettings
+from coordlib.transport.base import FrameTransport, TransportEvent, TransportKeys, TransportSettings
 from coordlib.transport.registry import find_transport
 from coordlib.wire.channel import ChannelIdentity
 from coordlib.wire.keys import ClusterKeys, load_cryptography
 
-__all__ = ["Driver", "Flag", "Kernel", "monotonic_ms", "wall_ms"]
+__all__ = ["BaseDriver", "Flag", "Kernel", "monotonic_ms", "wall_ms"]
 
 log = logging.getLogger("coordlib")
 
@@ -159,7 +159,7 @@ class Kernel(PeerListener, Protocol):
 K = TypeVar("K", bound=Kernel)
 
 
-class Driver(Generic[K]):
+class BaseDriver(Generic[K]):
     """
     What the drivers of members and clients share. Any thread may call the public methods.
 
@@ -204,7 +204,7 @@ class Driver(Generic[K]):
         self._late_warned_ms = 0
         self._quorum_warning_ms = 0  # when to warn, if there is no leader until then
         # Opened by the node thread.
-        self._transport: Transport | None = None
+        self._transport: FrameTransport | None = None
         self._links: Links | None = None
         self._kernel: K | None = None
 
@@ -365,7 +365,7 @@ class Driver(Generic[K]):
         """Open the transport and everything else that the node needs."""
         raise NotImplementedError
 
-    def _open_transport(self) -> Transport:
+    def _open_transport(self) -> FrameTransport:
         keys = self._keys.curve if self._needs_keys else ()
         settings = TransportSettings(
             keys=tuple(TransportKeys(*pair) for pair in keys),

@@ -1,7 +1,7 @@
 """
 The members of the cluster, as this node knows them. There is one `Membership`, and all parts of the node read it.
 
-The replicated list is `machine.members.Members`. A node hears of its versions from its own machine, from configurations
+The replicated list is `machine.members.MemberRegistry`. A node hears of its versions from its own machine, from configurations
 in its log, from its identity file and from other members. Every version is committed, so the newest one wins.
 
 Consensus has a `Configuration` of its own: the names that count in quorums. `member.reconfiguration` updates it.
@@ -26,7 +26,7 @@ class Membership:
 
     Attributes:
         cluster_uuid, founders: Of the cluster that this node has heard of; b"" before that.
-        version, records: See `Members`. A node that was removed, or is not added yet, has no record.
+        version, records: See `MemberRegistry`. A node that was removed, or is not added yet, has no record.
         voters: Their names.
         disks: Member -> disk id, as far as it is known. Only this disk may vote under the member's name.
         endpoints: Member -> where this node looks for it now; "" if that is not known.

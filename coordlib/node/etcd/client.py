@@ -31,17 +31,17 @@ from coordlib.config import EtcdAddress
 from coordlib.errors import StartError
 from coordlib.node.etcd.messages import decode_items, encode_txn, pb
 from coordlib.node.etcd.requests import (
-    Changes,
     EtcdReply,
     EtcdRequest,
     Failed,
     GrantLease,
-    Lease,
+    LeaseReply,
     RenewLease,
     RevokeLease,
     Txn,
     TxnReply,
-    Watch,
+    WatchRange,
+    WatchReply,
 )
 
 __all__ = ["EtcdClient"]
@@ -231,7 +231,7 @@ class _Server:
                 reply = await self.call("KV/Txn", encode_txn(request, prefix), pb.TxnReply, seconds)
                 items = (item for result in reply.results for item in result.found.items)
                 return TxnReply(reply.header.revision, reply.is_done, decode_items(items, prefix))
-            case Watch():
+            case WatchRange():
                 return await self._watch(request, tell)
             case GrantLease(ttl_seconds):
                 reply = await self.call("Lease/LeaseGrant", pb.Number(value=ttl_seconds), pb.Lease, seconds)
@@ -245,10 +245,10 @@ class _Server:
                 except GRPCError as error:
                     if error.status is not Status.NOT_FOUND:
                         raise
-                return Lease(lease, 0)
-        return Lease(reply.lease, max(0, reply.ttl_seconds))
+                return LeaseReply(lease, 0)
+        return LeaseReply(reply.lease, max(0, reply.ttl_seconds))
 
-    async def _watch(self, watch: Watch, tell: Callable[[EtcdReply], None]) -> Failed:
+    async def _watch(self, watch: WatchRange, tell: Callable[[EtcdReply], None]) -> Failed:
         prefix = self._address.prefix
         message = pb.Watch(
             new={"key": prefix + watch.key, "end": prefix + watch.end, "revision": watch.revision}
@@ -268,7 +268,7 @@ class _Server:
                     )
                 is_new = False
                 if changes.events:
-                    tell(Changes(decode_items((event.item for event in changes.events), prefix)))
+                    tell(WatchReply(decode_items((event.item for event in changes.events), prefix)))
             raise ConnectionError("etcd has ended the watch")
 
     def explain(self, error: Exception) -> Failed:
@@ -330,7 +330,7 @@ class EtcdClient:
 
     def ask(self, request: EtcdRequest) -> Any:
         """
-        Wait for the reply. Not for a `Watch`.
+        Wait for the reply. Not for a `WatchRange`.
 
         Raises:
             StartError: It is `Failed`.
@@ -415,7 +415,7 @@ class EtcdClient:
 
     def _begin(self, request: EtcdRequest, tell: Callable[[EtcdReply], None]) -> None:
         task = self._start(self._answer(request, tell))
-        if isinstance(request, Watch):
+        if isinstance(request, WatchRange):
             if self._watch is not None:
                 self._watch.cancel()
             self._watch = task
@@ -423,7 +423,7 @@ class EtcdClient:
     async def _answer(self, request: EtcdRequest, tell: Callable[[EtcdReply], None]) -> None:
         begin = self._loop.time()
         reply = await self._carry_out(request, tell)
-        if not isinstance(request, Watch):
+        if not isinstance(request, WatchRange):
             self._counters["requests"] += 1
             self._counters["failures"] += isinstance(reply, Failed)
             self._counters["requests_ms"] += (self._loop.time() - begin) * 1000

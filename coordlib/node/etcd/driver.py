@@ -22,7 +22,7 @@ from coordlib.node.etcd.kernel import EtcdKernel
 from coordlib.node.etcd.requests import EtcdReply
 from coordlib.node.member.driver import ServerDriver
 from coordlib.node.member.kernel import MemberKernel
-from coordlib.transport.base import Transport
+from coordlib.transport.base import FrameTransport
 
 __all__ = ["EtcdDriver", "own_host"]
 
@@ -61,7 +61,7 @@ class EtcdDriver(ServerDriver):
         text = f"node started at {endpoint}, with the log {self._address}"
         self._log([LogEvent(logging.INFO, "node.started", text, {})])
 
-    def _listen(self, transport: Transport) -> str:
+    def _listen(self, transport: FrameTransport) -> str:
         """Returns the endpoint for the other members."""
         told = self._settings.members.get(self.name)
         where = self._settings.bind or told or f"tcp://{own_host(self._address)}:0"

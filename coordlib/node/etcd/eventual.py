@@ -19,7 +19,7 @@ from coordlib import cbor
 from coordlib.eventual.log import Place
 from coordlib.node.common.gossip import REPLY_SIZE_BYTES, Gossip
 from coordlib.node.etcd.layout import Archive, EtcdGen
-from coordlib.node.etcd.requests import Equals
+from coordlib.node.etcd.requests import Compare
 from coordlib.wire.schema import INT_MAX
 
 __all__ = ["StoredMaps", "rows_of"]
@@ -93,7 +93,7 @@ class StoredMaps:
         self._label, self.is_loaded = label, True
         return True
 
-    def save_gen(self, guard: Equals) -> EtcdGen[bool]:
+    def save_gen(self, guard: Compare) -> EtcdGen[bool]:
         """Returns False if the guard or the archive has changed."""
         archive, replica, gossip = self.archive, self.replica, self._gossip
         if not (yield from self.load_gen()) or self._label != archive.label:

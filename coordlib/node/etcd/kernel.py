@@ -13,7 +13,7 @@ from coordlib.eventual.replica import Replica
 from coordlib.machine.commands import COMMANDS, CONDITIONS, WRITES
 from coordlib.machine.features import needed_features
 from coordlib.machine.limits import Limits
-from coordlib.machine.members import Members
+from coordlib.machine.members import MemberRegistry
 from coordlib.machine.streams import Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.node.etcd.keyring import Keyring
@@ -30,7 +30,7 @@ __all__ = ["EtcdKernel"]
 _REFUSALS: Final[dict[type, str]] = {
     Streams: "event streams need members with disks, and this cluster has its log in etcd. Nothing was changed. Use a "
     "second cluster with data_dir for streams",
-    Members: "this cluster has its log in etcd, so its members are the processes that run. Nothing was changed. Start "
+    MemberRegistry: "this cluster has its log in etcd, so its members are the processes that run. Nothing was changed. Start "
     "or stop a process instead",
 }
 _REFUSED: Final = {

@@ -4,8 +4,8 @@ What a cluster keeps under its prefix in etcd. Sans-I/O.
 =====================  =========================================================================================
 closed                 a text for people. While it is there, no member runs
 cluster                the `Keyring`
-leader                 the `Leader`. It ends with that member's lease
-members/<name>         a `Member`. It ends with that member's lease
+leader                 the `LeaderEntry`. It ends with that member's lease
+members/<name>         a `MemberEntry`. It ends with that member's lease
 records/<number>       the log. A record is a batch of entries, or a piece of one large entry
 replica, replica/...   the eventual maps, as an `Archive`
 state, state/...       the newest snapshot, as an `Archive`
@@ -26,9 +26,9 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from coordlib import cbor
 from coordlib.node.etcd.keyring import Keyring, damaged
-from coordlib.node.etcd.requests import Delete, Equals, EtcdRequest, Get, Put, Txn
+from coordlib.node.etcd.requests import Compare, DeleteOp, EtcdRequest, GetOp, PutOp, Txn
 
-__all__ = ["Archive", "EtcdGen", "Leader", "Member", "Position", "cut", "members_in", "record_key"]
+__all__ = ["Archive", "EtcdGen", "LeaderEntry", "MemberEntry", "Position", "cut", "members_in", "record_key"]
 
 T = TypeVar("T")
 EtcdGen: TypeAlias = Generator[EtcdRequest, Any, T]
@@ -44,7 +44,7 @@ STATE: Final = b"state"
 TAIL: Final = b"tail"
 VOTES: Final = b"votes/"
 
-HEAD: Final = (Get(CLOSED), Get(CLUSTER), Get(LEADER), Get(MEMBERS, b"members0"))
+HEAD: Final = (GetOp(CLOSED), GetOp(CLUSTER), GetOp(LEADER), GetOp(MEMBERS, b"members0"))
 """Reads whether there is a cluster, and who runs it. "0" is the character after "/"."""
 
 PIECE_SIZE_BYTES: Final = 256 * 1024
@@ -55,23 +55,23 @@ TAG_SIZE: Final = 16
 _POSITION: Final = struct.Struct(">Q16s")
 
 
-class Member(NamedTuple):
+class MemberEntry(NamedTuple):
     run_id: bytes  # random, for each start
     endpoint: str
     lease: int
     secret_ids: Sequence[bytes]
 
 
-def members_in(found: Mapping[bytes, bytes], keyring: Keyring) -> dict[str, Member]:
+def members_in(found: Mapping[bytes, bytes], keyring: Keyring) -> dict[str, MemberEntry]:
     """The members among these keys, by name. Keys that no member has written are left out."""
     return {
-        key.removeprefix(MEMBERS).decode(): Member(*cbor.decode(keyring.open(key, value))[:4])
+        key.removeprefix(MEMBERS).decode(): MemberEntry(*cbor.decode(keyring.open(key, value))[:4])
         for key, value in found.items()
         if key.startswith(MEMBERS) and keyring.is_authentic(key, value)
     }
 
 
-class Leader(NamedTuple):
+class LeaderEntry(NamedTuple):
     name: str = ""
     run_id: bytes = b""
     term: int = 0  # 0: the last leader has chosen this member, which has yet to begin its term
@@ -148,7 +148,9 @@ class Archive:
         block = b""
         for first in range(0, count, PIECES_READ_MAX):
             end = min(first + PIECES_READ_MAX, count)
-            reply = yield Txn((), (Get(self._key), Get(_piece_key(folder, first), _piece_key(folder, end))))
+            reply = yield Txn(
+                (), (GetOp(self._key), GetOp(_piece_key(folder, first), _piece_key(folder, end)))
+            )
             found = dict(reply.items)
             for key in (_piece_key(folder, number) for number in range(first, end)):
                 if key not in found and found.get(self._key) != label:
@@ -162,10 +164,10 @@ class Archive:
 
     def write_gen(
         self,
-        guard: Equals,
+        guard: Compare,
         blocks: Iterable[bytes],
         notes: Sequence[Any],
-        also: Sequence[Put | Delete] = (),
+        also: Sequence[PutOp | DeleteOp] = (),
         *,
         is_added: bool = False,
     ) -> EtcdGen[bool]:
@@ -175,9 +177,9 @@ class Archive:
         Args:
             also: Happens together with the change of the label.
         """
-        conditions, seal = (guard, Equals(self._key, self.label)), self._keyring.seal
+        conditions, seal = (guard, Compare(self._key, self.label)), self._keyring.seal
         version, folder, count, size_bytes = self.version + 1, self._folder, self.count, self.size_bytes
-        operations: list[Put | Delete] = []
+        operations: list[PutOp | DeleteOp] = []
         if not is_added:
             folder = b"%s/%s" % (self._key, self._keyring.random_bytes(8).hex().encode())
             count = size_bytes = 0
@@ -188,17 +190,19 @@ class Archive:
                 if operations and not (yield Txn(conditions, tuple(operations))).is_done:
                     return False
                 key = _piece_key(folder, count)
-                operations = [Put(key, seal(key, cbor.encode(piece)))]
+                operations = [PutOp(key, seal(key, cbor.encode(piece)))]
                 count += 1
         label = seal(self._key, cbor.encode((version, folder, count, size_bytes, notes)))
-        reply = yield Txn(conditions, (*operations, Put(self._key, label), *also))
+        reply = yield Txn(conditions, (*operations, PutOp(self._key, label), *also))
         if reply.is_done:
             self.take(label)
         return bool(reply.is_done)
 
-    def _sweep(self, kept: list[bytes]) -> Iterator[Delete]:
+    def _sweep(self, kept: list[bytes]) -> Iterator[DeleteOp]:
         """Delete all other folders. "0" is the character after "/"."""
-        return map(Delete, [self._key + b"/", *(folder + b"0" for folder in kept)], [*kept, self._key + b"0"])
+        return map(
+            DeleteOp, [self._key + b"/", *(folder + b"0" for folder in kept)], [*kept, self._key + b"0"]
+        )
 
 
 def _piece_key(folder: bytes, number: int) -> bytes:

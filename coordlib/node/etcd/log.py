@@ -47,28 +47,28 @@ from coordlib.node.etcd.layout import (
     TAIL,
     Archive,
     EtcdGen,
-    Leader,
-    Member,
+    LeaderEntry,
+    MemberEntry,
     Position,
     record_key,
 )
 from coordlib.node.etcd.peers import EtcdPeers
 from coordlib.node.etcd.records import Backlog, Records
 from coordlib.node.etcd.requests import (
-    Changes,
-    Delete,
-    Equals,
+    Compare,
+    DeleteOp,
     EtcdReply,
     EtcdRequest,
     Failed,
-    Get,
+    GetOp,
     GrantLease,
     Item,
-    Put,
+    PutOp,
     RenewLease,
     RevokeLease,
     Txn,
-    Watch,
+    WatchRange,
+    WatchReply,
 )
 from coordlib.raft.messages import Entry, EntryKind
 
@@ -153,7 +153,7 @@ class EtcdLog:
         self._lease_ms = 1000 * max(LEASE_SECONDS_MIN, -(-settings.timing.election_ms_max // 1000))
         self._has_joined = self._is_leaving = False
         # Leading.
-        self._guard = Equals(LEADER, b"")
+        self._guard = Compare(LEADER, b"")
         self._backlog = Backlog(0, self._piece_size_bytes)
         self._refusal = ""  # why etcd has no room for the batch in flight
         self._reads: list[object] = []
@@ -316,7 +316,7 @@ class EtcdLog:
             for job in self._jobs:
                 if job.number == number:
                     job.replied(reply, self._now)
-        elif not isinstance(reply, Changes):
+        elif not isinstance(reply, WatchReply):
             self._watch = (
                 0,
                 self._watch[1],
@@ -375,7 +375,7 @@ class EtcdLog:
     def _keep_watching(self, *, is_renewed: bool) -> None:
         has_records = self.wants_commits and not self.is_leader
         if is_renewed or has_records != self._watch[1]:
-            watch = Watch(CLOSED, REPLICA if has_records else RECORDS, self._revision + 1)
+            watch = WatchRange(CLOSED, REPLICA if has_records else RECORDS, self._revision + 1)
             self._watch = (self._send(watch), has_records)
 
     def _take_record(self, value: bytes) -> bool:
@@ -396,8 +396,8 @@ class EtcdLog:
         records, first = self._records, self._records.position.number + 1
         self._look_ms = NEVER  # until the reply, unless there is a reason to look again
         versions = (self._state.version, self._maps.archive.version)
-        next_records = Get(record_key(first), record_key(first + self._records_read_max))
-        reply = yield Txn((), (*HEAD, next_records, Get(REPLICA), Get(STATE), Get(TAIL)))
+        next_records = GetOp(record_key(first), record_key(first + self._records_read_max))
+        reply = yield Txn((), (*HEAD, next_records, GetOp(REPLICA), GetOp(STATE), GetOp(TAIL)))
         self._looked_ms, self._revision = self._now, reply.revision
         self._records_read_max = min(2 * self._records_read_max, RECORDS_READ_MAX)
         found = {key: value or _EMPTY for key, value in reply.items}
@@ -409,7 +409,7 @@ class EtcdLog:
         is_current = yield from self._read_gen(found, versions)
         self._peers.take(found)
         value = found.get(LEADER, b"")
-        leader = Leader(*cbor.decode(self._keyring.open(LEADER, value))[:3]) if value else Leader()
+        leader = LeaderEntry(*cbor.decode(self._keyring.open(LEADER, value))[:3]) if value else LeaderEntry()
         if value:
             self._led_ms = self._now
         if not self.is_leader or value != self._guard.value:
@@ -439,9 +439,12 @@ class EtcdLog:
                     "this member's cluster was deleted from etcd, and an automatic restart forms no new one. To begin with "
                     "an empty cluster, restart the application"
                 )
-            first = (Put(CLUSTER, keyring.first(keyring.random_bytes(16))), Put(TAIL, Position().encode()))
+            first = (
+                PutOp(CLUSTER, keyring.first(keyring.random_bytes(16))),
+                PutOp(TAIL, Position().encode()),
+            )
             self._look_ms = 0
-            if (yield Txn((Equals(CLUSTER, b""), Equals(CLOSED, b"")), first)).is_done:
+            if (yield Txn((Compare(CLUSTER, b""), Compare(CLOSED, b"")), first)).is_done:
                 self._out.say(logging.INFO, "cluster.formed", "formed a new cluster in etcd")
             return False
         keyring.read(found[CLUSTER])
@@ -459,7 +462,7 @@ class EtcdLog:
                 value = found.pop(key)
                 text = f"the key {key.decode()!r} in etcd has a value that no member has written, so it is deleted"
                 self._out.say(logging.WARNING, "etcd.stray-key", text)
-                yield Txn(() if value == _EMPTY else (Equals(key, value),), (Delete(key),))
+                yield Txn(() if value == _EMPTY else (Compare(key, value),), (DeleteOp(key),))
 
     def _close_gen(self, cause: str, cluster: bytes) -> EtcdGen[NoReturn]:
         """etcd has lost data. Leave a note there: members that start later could not notice it."""
@@ -468,7 +471,7 @@ class EtcdLog:
             "runs while the key 'closed' is under its prefix. See docs/operate/etcd.md"
         )
         self._become_follower()
-        yield Txn((Equals(CLUSTER, cluster),), (Put(CLOSED, text.encode()), Delete(LEADER)))
+        yield Txn((Compare(CLUSTER, cluster),), (PutOp(CLOSED, text.encode()), DeleteOp(LEADER)))
         raise StorageCorrupt(text)
 
     def _read_gen(self, found: dict[bytes, bytes], versions: tuple[int, int]) -> EtcdGen[bool]:
@@ -511,25 +514,25 @@ class EtcdLog:
         if peers.namesake is not None:
             return False
         if self._is_registered:
-            change = Put(CLUSTER, keyring.revised([member.secret_ids for member in peers.members.values()]))
+            change = PutOp(CLUSTER, keyring.revised([member.secret_ids for member in peers.members.values()]))
             if change.value == keyring.value:
                 self._has_joined = True
                 return True
         else:
-            member = Member(peers.run_id, self._settings.endpoint, self._lease, keyring.secret_ids)
-            change = Put(key, keyring.seal(key, cbor.encode(member)), self._lease)
+            member = MemberEntry(peers.run_id, self._settings.endpoint, self._lease, keyring.secret_ids)
+            change = PutOp(key, keyring.seal(key, cbor.encode(member)), self._lease)
         self._look_ms = 0
-        yield Txn((Equals(CLUSTER, keyring.value), Equals(key, found.get(key, b""))), (change,))
+        yield Txn((Compare(CLUSTER, keyring.value), Compare(key, found.get(key, b""))), (change,))
         return False
 
     def _append_gen(
-        self, term: int, backlog: Backlog, conditions: Sequence[Equals], *also: Put
+        self, term: int, backlog: Backlog, conditions: Sequence[Compare], *also: PutOp
     ) -> EtcdGen[bool]:
         records = self._records
         value = records.seal(term, *backlog.next_piece())
         reply = yield Txn(
-            (*conditions, Equals(TAIL, records.position.encode())),
-            (*also, Put(records.next_key, value), Put(TAIL, records.position.after(value).encode())),
+            (*conditions, Compare(TAIL, records.position.encode())),
+            (*also, PutOp(records.next_key, value), PutOp(TAIL, records.position.after(value).encode())),
         )
         if not reply.is_done:
             self._look_ms = 0
@@ -543,10 +546,10 @@ class EtcdLog:
         """Begin a new term. If the reply is lost, the next look finds this member's name, and it begins another one."""
         term, backlog = self._records.term + 1, Backlog(self._records.index, PIECE_SIZE_BYTES)
         backlog.add(b"")
-        value = self._keyring.seal(LEADER, cbor.encode(Leader(self.node_id, self._peers.run_id, term)))
-        conditions = (Equals(LEADER, present), Equals(CLUSTER, self._keyring.value), Equals(CLOSED, b""))
-        if (yield from self._append_gen(term, backlog, conditions, Put(LEADER, value, self._lease))):
-            self.term, self.leader, self._guard = term, self.node_id, Equals(LEADER, value)
+        value = self._keyring.seal(LEADER, cbor.encode(LeaderEntry(self.node_id, self._peers.run_id, term)))
+        conditions = (Compare(LEADER, present), Compare(CLUSTER, self._keyring.value), Compare(CLOSED, b""))
+        if (yield from self._append_gen(term, backlog, conditions, PutOp(LEADER, value, self._lease))):
+            self.term, self.leader, self._guard = term, self.node_id, Compare(LEADER, value)
             self._backlog = Backlog(self._records.index, self._piece_size_bytes)
             self.is_leader = self.has_news = True
 
@@ -573,13 +576,13 @@ class EtcdLog:
         self._become_follower()
         self._look_ms = 0
         if member is not None:
-            value = self._keyring.seal(LEADER, cbor.encode(Leader(name, member.run_id)))
-            yield Txn((self._guard,), (Put(LEADER, value, member.lease),))
+            value = self._keyring.seal(LEADER, cbor.encode(LeaderEntry(name, member.run_id)))
+            yield Txn((self._guard,), (PutOp(LEADER, value, member.lease),))
 
     def _confirm_gen(self) -> EtcdGen[None]:
         count = len(self._reads)  # later ones need a later request
         # With an operation: etcd answers a transaction without any from its local state.
-        reply = yield Txn((self._guard,), (Get(TAIL),))
+        reply = yield Txn((self._guard,), (GetOp(TAIL),))
         if reply.is_done:
             # If etcd has the batch in flight, a follower may have read it before this leader hears that it is there.
             is_in_etcd = reply.items != (Item(TAIL, self._records.position.encode()),)
@@ -638,13 +641,13 @@ class EtcdLog:
 
     def _drop_gen(self, end: int) -> EtcdGen[None]:
         """Delete the records before this number."""
-        reply = yield Txn((), (Get(RECORDS, record_key(end), limit=1),))
+        reply = yield Txn((), (GetOp(RECORDS, record_key(end), limit=1),))
         if not reply.items:
             return
         digits = re.fullmatch(rb"[0-9a-f]{16}", reply.items[0].key.removeprefix(RECORDS))
         first = int(digits[0], 16) if digits else end - 1  # another program has written that key
         for number in reversed(range(end, first, -RECORDS_DROPPED_MAX)):
-            yield Txn((self._guard,), (Delete(RECORDS, record_key(number)),))
+            yield Txn((self._guard,), (DeleteOp(RECORDS, record_key(number)),))
 
     def _load_gen(self) -> EtcdGen[None]:
         if not self._maps.is_loaded:

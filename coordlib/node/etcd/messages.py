@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
-from coordlib.node.etcd.requests import Delete, Get, Item, Put, Txn
+from coordlib.node.etcd.requests import DeleteOp, GetOp, Item, PutOp, Txn
 
 __all__ = ["decode_items", "encode_txn", "pb"]
 
@@ -71,13 +71,13 @@ def encode_txn(txn: Txn, prefix: bytes) -> Any:
             message.conditions.add(target=_VERSION, key=prefix + key, version=0)
     for operation in txn.operations:
         match operation:
-            case Put(key, value, lease):
+            case PutOp(key, value, lease):
                 message.operations.add(put={"key": prefix + key, "value": value, "lease": lease})
-            case Get(key, end, limit):
+            case GetOp(key, end, limit):
                 message.operations.add(
                     get={"key": prefix + key, "end": prefix + end if end else None, "limit": limit}
                 )
-            case Delete(key, end):
+            case DeleteOp(key, end):
                 message.operations.add(delete={"key": prefix + key, "end": prefix + end if end else None})
     return message
 

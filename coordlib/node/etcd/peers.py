@@ -14,7 +14,7 @@ from typing import Any
 from coordlib.machine.members import MemberRecord
 from coordlib.node.common.effects import Effects
 from coordlib.node.etcd.keyring import Keyring
-from coordlib.node.etcd.layout import MEMBERS, Member, members_in
+from coordlib.node.etcd.layout import MEMBERS, MemberEntry, members_in
 from coordlib.node.log.peers import Peers
 from coordlib.wire.messages import Announce
 
@@ -33,7 +33,7 @@ class EtcdPeers:
     def __init__(self, peers: Peers, keyring: Keyring, out: Effects, on_met: Callable[[str], None]) -> None:
         membership = peers.membership
         self.run_id = peers.disk.identity.disk_id
-        self.members: dict[str, Member] = {}
+        self.members: dict[str, MemberEntry] = {}
         self._peers = peers
         self._keyring = keyring
         self._out = out
@@ -62,7 +62,7 @@ class EtcdPeers:
         self._peers.membership.replace((records | {self._record.name: self._record}).values())
 
     @property
-    def namesake(self) -> Member | None:
+    def namesake(self) -> MemberEntry | None:
         """Another process that has this member's name."""
         member = self.members.get(self._record.name)
         return member if member is not None and member.run_id != self.run_id else None

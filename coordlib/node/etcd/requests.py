@@ -3,8 +3,8 @@ The part of etcd's API that a member uses, as data. A client of real servers car
 
 Keys are relative: the client puts the cluster's prefix before each key, and takes it off again.
 
-Each request has a number. It gets exactly one reply, at the latest `Failed` after a few seconds. A `Watch` gets any
-number of `Changes` before that. The client repeats nothing, and need not keep the order of requests.
+Each request has a number. It gets exactly one reply, at the latest `Failed` after a few seconds. A `WatchRange` gets any
+number of `WatchReply` before that. The client repeats nothing, and need not keep the order of requests.
 """
 
 from __future__ import annotations
@@ -12,33 +12,33 @@ from __future__ import annotations
 from typing import NamedTuple, TypeAlias
 
 __all__ = [
-    "Changes",
-    "Delete",
-    "Equals",
+    "Compare",
+    "DeleteOp",
     "EtcdReply",
     "EtcdRequest",
     "Failed",
-    "Get",
+    "GetOp",
     "GrantLease",
     "Item",
-    "Lease",
-    "Put",
+    "LeaseReply",
+    "PutOp",
     "RenewLease",
     "RevokeLease",
     "Txn",
     "TxnReply",
-    "Watch",
+    "WatchRange",
+    "WatchReply",
 ]
 
 
-class Equals(NamedTuple):
+class Compare(NamedTuple):
     """A condition: the key has this value."""
 
     key: bytes
     value: bytes  # b"": the key does not exist. No stored value is empty
 
 
-class Get(NamedTuple):
+class GetOp(NamedTuple):
     """Read one key, or those from `key` to before `end` in ascending order."""
 
     key: bytes
@@ -46,13 +46,13 @@ class Get(NamedTuple):
     limit: int = 0  # of keys; 0: none
 
 
-class Put(NamedTuple):
+class PutOp(NamedTuple):
     key: bytes
     value: bytes
     lease: int = 0  # the key ends with it. If it has ended already, the reply is `Failed`
 
 
-class Delete(NamedTuple):
+class DeleteOp(NamedTuple):
     """Delete one key, or those from `key` to before `end`."""
 
     key: bytes
@@ -62,29 +62,29 @@ class Delete(NamedTuple):
 class Txn(NamedTuple):
     """If all conditions hold, do all operations. Atomic and linearizable, also if it only reads. Reply: `TxnReply`."""
 
-    conditions: tuple[Equals, ...]
-    operations: tuple[Get | Put | Delete, ...]
+    conditions: tuple[Compare, ...]
+    operations: tuple[GetOp | PutOp | DeleteOp, ...]
 
 
 class GrantLease(NamedTuple):
-    """Reply: `Lease`. etcd chooses its id, and may give it a longer time."""
+    """Reply: `LeaseReply`. etcd chooses its id, and may give it a longer time."""
 
     ttl_seconds: int
 
 
 class RenewLease(NamedTuple):
-    """Reply: `Lease`."""
+    """Reply: `LeaseReply`."""
 
     lease: int
 
 
 class RevokeLease(NamedTuple):
-    """End a lease, and delete its keys. Reply: `Lease`, also if it had ended before."""
+    """End a lease, and delete its keys. Reply: `LeaseReply`, also if it had ended before."""
 
     lease: int
 
 
-class Watch(NamedTuple):
+class WatchRange(NamedTuple):
     """
     Follow the keys from `key` to before `end`, beginning with the changes of `revision`.
 
@@ -99,21 +99,21 @@ class Watch(NamedTuple):
 
 class Item(NamedTuple):
     key: bytes
-    value: bytes  # b"" in `Changes`: the key was deleted
+    value: bytes  # b"" in `WatchReply`: the key was deleted
 
 
 class TxnReply(NamedTuple):
     revision: int  # of the whole store, after the transaction
     is_done: bool  # the conditions held
-    items: tuple[Item, ...]  # of all `Get` operations, in their order
+    items: tuple[Item, ...]  # of all `GetOp` operations, in their order
 
 
-class Lease(NamedTuple):
+class LeaseReply(NamedTuple):
     lease: int
     ttl_seconds: int  # 0: it has ended
 
 
-class Changes(NamedTuple):
+class WatchReply(NamedTuple):
     items: tuple[Item, ...]
 
 
@@ -125,5 +125,5 @@ class Failed(NamedTuple):
     is_full: bool = False  # etcd has reached its quota
 
 
-EtcdRequest: TypeAlias = Txn | GrantLease | RenewLease | RevokeLease | Watch
-EtcdReply: TypeAlias = TxnReply | Lease | Changes | Failed
+EtcdRequest: TypeAlias = Txn | GrantLease | RenewLease | RevokeLease | WatchRange
+EtcdReply: TypeAlias = TxnReply | LeaseReply | WatchReply | Failed

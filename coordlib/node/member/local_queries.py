@@ -21,7 +21,7 @@ from coordlib.config import Tuning
 from coordlib.errors import Overloaded
 from coordlib.machine import Machine, commands
 from coordlib.machine.commands import Keys, Topics
-from coordlib.machine.kind import BEGINNING, Progress
+from coordlib.machine.kind import BEGINNING, MachineProgress
 from coordlib.node.common.ordered_log import OrderedLog
 from coordlib.wire.messages import WAIT_MS, LocalQuery, LocalReply
 
@@ -93,11 +93,11 @@ class LocalService:
     def _has_applied(self, index: int) -> bool:
         return self._log.term > 0 and self._machine.applied_index >= index
 
-    def _quiet(self, waiting: _Waiting) -> Progress:
+    def _quiet(self, waiting: _Waiting) -> MachineProgress:
         """Up to where a query is known to have had no news."""
         return BEGINNING if None in waiting.topics else self._settled
 
-    def _answer(self, question: tuple[int, bytes], quiet: Progress) -> bytes | None:
+    def _answer(self, question: tuple[int, bytes], quiet: MachineProgress) -> bytes | None:
         """The reply; None if it has to wait."""
         index, body = question
         return self._machine.wait_condition(body, quiet) if self._has_applied(index) else None

@@ -23,7 +23,7 @@ from typing import Final
 
 from coordlib import cbor
 from coordlib.errors import Overloaded
-from coordlib.machine.members import REPLACED, MemberRecord, Members
+from coordlib.machine.members import REPLACED, MemberRecord, MemberRegistry
 from coordlib.node.common.effects import Effects
 from coordlib.node.log.configuration import ConfigurationEntry
 from coordlib.node.member.group import ConsensusGroup
@@ -117,15 +117,15 @@ class Reconfiguration:
             self._noted_ms = now
         if machine.applied_index < self._step_index or raft.is_transferring:
             return
-        members = machine.kind(Members)
+        members = machine.kind(MemberRegistry)
         voters, learners, outgoing = raft.configuration
         if not outgoing and members.settled(voters, learners) != members.records():
-            entry = service.propose_internal(Members.settle.encode(voters, learners), now)
+            entry = service.propose_internal(MemberRegistry.settle.encode(voters, learners), now)
             self._step_index = entry.index if entry is not None else 0
         else:
             self._configure(members)
 
-    def _configure(self, members: Members) -> None:
+    def _configure(self, members: MemberRegistry) -> None:
         raft, records = self._raft, members.records()
         current = [
             name

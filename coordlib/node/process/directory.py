@@ -6,7 +6,7 @@ That is its `data_dir`, or a private runtime directory if the log is in etcd::
     lock             locked by the process that runs the member, or that is about to start it
     socket           where the member listens for the clients of this host
     member.json      the `Run` of the present or last member
-    attached-<name>  one for each `Version`. Its handles hold shared locks on it, which end with their processes
+    attached-<name>  one for each `MemberVersion`. Its handles hold shared locks on it, which end with their processes
 
 Invariant: a member runs only while its process holds the lock. Everything else decides only when it starts and stops.
 """
@@ -38,7 +38,7 @@ from coordlib.storage.segments import LOCK_NAME
 from coordlib.storage.shards import check_shards
 from coordlib.wire.keys import ClusterKeys
 
-__all__ = ["MemberDirectory", "Run", "Version", "wanted"]
+__all__ = ["MemberDirectory", "MemberVersion", "Run", "wanted"]
 
 RUN_NAME: Final = "member.json"
 ATTACHED_PREFIX: Final = "attached-"
@@ -48,7 +48,7 @@ _CLIENT_TIMES: Final = ("session_ttl_ms", "request_timeout_ms", "start_timeout_m
 
 
 @dataclass(frozen=True)
-class Version:
+class MemberVersion:
     """
     The code, settings and secrets with which a handle wants the member to run. Equal versions can share a member.
 
@@ -67,7 +67,7 @@ class Version:
     has_failed: bool = field(default=False, compare=False)
 
     @classmethod
-    def of(cls, settings: MemberSettings, made_ms: int, *, is_pinned: bool = False) -> Version:
+    def of(cls, settings: MemberSettings, made_ms: int, *, is_pinned: bool = False) -> MemberVersion:
         values = asdict(settings)
         values.update(values.pop("timing"), **values.pop("tuning"), code=_code_digest())
         for name in ("secrets", "is_restart", "data_dir", *_CLIENT_TIMES):
@@ -81,13 +81,13 @@ class Version:
     def name(self) -> str:
         return _digest([self.digests, self.key_ids, self.is_pinned])
 
-    def differences(self, other: Version) -> str:
+    def differences(self, other: MemberVersion) -> str:
         """The names of what differs, for people. "": nothing."""
         names = {name for name, _ in self.digests.items() ^ other.digests.items()}
         return ", ".join(sorted(names | {"secret"} if self.key_ids != other.key_ids else names))
 
 
-def wanted(attached: Sequence[Version]) -> Version | None:
+def wanted(attached: Sequence[MemberVersion]) -> MemberVersion | None:
     """
     The version that the member should run: the newest one.
 
@@ -132,7 +132,7 @@ class Run:
         failures: Of the runs just before this one.
     """
 
-    version: Version | None = None
+    version: MemberVersion | None = None
     is_running: bool = False
     problem: str = ""
     is_final: bool = False
@@ -194,7 +194,7 @@ class MemberDirectory:
         lock.hand_over()
         return None
 
-    def has_lock(self, lock: PosixLock, version: Version | None = None) -> bool:
+    def has_lock(self, lock: PosixLock, version: MemberVersion | None = None) -> bool:
         """Whether the file of the lock, or of an attachment to this version, is still in the directory."""
         name = LOCK_NAME if version is None else ATTACHED_PREFIX + version.name
         try:
@@ -224,7 +224,7 @@ class MemberDirectory:
         try:
             with open(f"{self.path}/{RUN_NAME}", "rb") as file:
                 values = _decode(file.read())
-            return Run(**{**values, "version": values["version"] and Version(**values["version"])})
+            return Run(**{**values, "version": values["version"] and MemberVersion(**values["version"])})
         except (OSError, ValueError, TypeError, KeyError):
             return Run()
 
@@ -239,7 +239,7 @@ class MemberDirectory:
 
     # -- handles
 
-    def attach(self, version: Version) -> tuple[PosixLock, bool]:
+    def attach(self, version: MemberVersion) -> tuple[PosixLock, bool]:
         """Announce a handle until `detach` or the end of this process. Also returns whether it is the first of its version."""
         with self._taking_turns():
             lock = self._open(ATTACHED_PREFIX + version.name)
@@ -250,7 +250,7 @@ class MemberDirectory:
                 raise OSError(f"{self.path}: a process that is paused keeps others from attaching")
         return lock, is_first
 
-    def detach(self, version: Version, lock: PosixLock) -> bool:
+    def detach(self, version: MemberVersion, lock: PosixLock) -> bool:
         """Returns whether no other handle is attached. The last one of a version removes its file."""
         with self._taking_turns():
             lock.release()
@@ -259,15 +259,15 @@ class MemberDirectory:
                 Path(self.path, ATTACHED_PREFIX + version.name).unlink(missing_ok=True)
         return not attached
 
-    def mark_failed(self, version: Version) -> None:
+    def mark_failed(self, version: MemberVersion) -> None:
         with self._taking_turns(), open(f"{self.path}/{ATTACHED_PREFIX}{version.name}", "r+b") as file:
             _overwrite(file.fileno(), asdict(replace(version, has_failed=True)))
 
-    def was_closed(self, version: Version) -> bool:
+    def was_closed(self, version: MemberVersion) -> bool:
         """Whether the last handle of this version has detached. If it was killed instead, another one may follow soon."""
         return not os.path.exists(f"{self.path}/{ATTACHED_PREFIX}{version.name}")
 
-    def attached(self) -> list[Version]:
+    def attached(self) -> list[MemberVersion]:
         """The versions that have handles."""
         with self._taking_turns():
             return self._attached()
@@ -283,13 +283,13 @@ class MemberDirectory:
     def _attached_names(self) -> list[str]:
         return [name for name in os.listdir(self.path) if name.startswith(ATTACHED_PREFIX)]
 
-    def _attached(self) -> list[Version]:
+    def _attached(self) -> list[MemberVersion]:
         versions = []
         for name in self._attached_names():
             lock = self._open(name, os.O_RDONLY)
             try:
                 if not system.try_lock(lock.fileno()):
-                    versions.append(Version(**_decode(os.pread(lock.fileno(), 1 << 16, 0))))
+                    versions.append(MemberVersion(**_decode(os.pread(lock.fileno(), 1 << 16, 0))))
             except (ValueError, TypeError):
                 pass  # its first handle could not write it, or it is damaged
             finally:

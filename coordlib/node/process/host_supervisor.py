@@ -33,7 +33,7 @@ from coordlib.errors import CoordError, StartError, StorageFailed
 from coordlib.machine import commands
 from coordlib.node.client.supervisor import END_SECONDS, Supervisor
 from coordlib.node.common.driver import log
-from coordlib.node.process.directory import MemberDirectory, Run, Version, wanted
+from coordlib.node.process.directory import MemberDirectory, MemberVersion, Run, wanted
 from coordlib.storage.files import PosixLock
 from coordlib.storage.segments import directory_error
 
@@ -68,14 +68,14 @@ class HostSupervisor(Supervisor):
         has_run: bool,
         made_ms: int,
         is_inherited: bool,
-        make_server: Callable[[MemberSettings, Version, PosixLock], Server] | None,
+        make_server: Callable[[MemberSettings, MemberVersion, PosixLock], Server] | None,
     ) -> None:
         super().__init__(settings, has_run=has_run, is_inherited=is_inherited)
         self._directory = MemberDirectory(settings)
         self._made_ms = made_ms
         self._is_inherited = is_inherited
         self._make_server = make_server
-        self._version: Version
+        self._version: MemberVersion
         self._attachment: PosixLock | None = None
         self._is_first = False  # of its version, and it has neither started nor found a member yet
         self._server: Server | None = None  # on a thread of this process
@@ -133,7 +133,7 @@ class HostSupervisor(Supervisor):
             self._directory.make()
         is_new = self._attachment is None
         if is_new:
-            self._version = Version.of(self._settings, self._made_ms)
+            self._version = MemberVersion.of(self._settings, self._made_ms)
         self._attachment, is_first = self._directory.attach(self._version)
         self._is_first = is_first and not (self.has_run and (self._is_inherited or not is_new))
         if not self._is_first:
@@ -323,7 +323,7 @@ class _Process:
         is_recorded: Whether the directory tells of that.
     """
 
-    def __init__(self, settings: MemberSettings, version: Version, lock: PosixLock) -> None:
+    def __init__(self, settings: MemberSettings, version: MemberVersion, lock: PosixLock) -> None:
         """Start it. It inherits the lock, which this process then no longer has."""
         self.error: CoordError | None = None
         self.is_recorded = True

@@ -23,7 +23,7 @@ from coordlib import cbor
 from coordlib.config import EtcdAddress, check_secrets
 from coordlib.errors import UsageError
 from coordlib.machine import Machine
-from coordlib.machine.members import Members
+from coordlib.machine.members import MemberRegistry
 from coordlib.machine.streams import Streams
 from coordlib.node.common.lineage import successor_of
 from coordlib.node.etcd.client import EtcdClient
@@ -46,10 +46,10 @@ from coordlib.node.etcd.layout import (
     record_key,
 )
 from coordlib.node.etcd.records import Records
-from coordlib.node.etcd.requests import Delete, Equals, Get, Put, Txn
+from coordlib.node.etcd.requests import Compare, DeleteOp, GetOp, PutOp, Txn
 from coordlib.node.member.backup import Piece
 from coordlib.node.process.restore import check_clock, load_backup, needs_repair, restore, skip_ahead
-from coordlib.storage.base import Recovered
+from coordlib.storage.base import RecoveredDisk
 from coordlib.storage.eventual import EventualFile, SavedState
 from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.identity import write_identity
@@ -83,10 +83,10 @@ class StoredCluster:
     def close(self) -> None:
         self.client.close()
 
-    def _read(self, *gets: Get) -> dict[bytes, bytes]:
+    def _read(self, *gets: GetOp) -> dict[bytes, bytes]:
         return dict(self.client.ask(Txn((), gets)).items)
 
-    def _change(self, conditions: Sequence[Equals], *operations: Put | Delete) -> None:
+    def _change(self, conditions: Sequence[Compare], *operations: PutOp | DeleteOp) -> None:
         if not self.client.ask(Txn(tuple(conditions), operations)).is_done:
             raise UsageError(_CHANGED)
 
@@ -116,7 +116,7 @@ class StoredCluster:
         self._fill(_RESTORING, original, machine, states)
 
     def move_in(
-        self, directory: str, found: Recovered, machine: Machine, now_ms: int, not_before_ms: int = 0
+        self, directory: str, found: RecoveredDisk, machine: Machine, now_ms: int, not_before_ms: int = 0
     ) -> list[str]:
         """
         Close the directory of a member, and vote. The caller has it open. Copy its state if it has won.
@@ -131,8 +131,8 @@ class StoredCluster:
             % original
         )
         folder = VOTES + original + b"/"
-        all_votes = Get(folder, folder + b"\xff")
-        present = self._read(Get(CLOSED), all_votes)
+        all_votes = GetOp(folder, folder + b"\xff")
+        present = self._read(GetOp(CLOSED), all_votes)
         is_complete = bool(present) and CLOSED not in present
         if not is_complete:
             self._reserve(note)
@@ -143,8 +143,8 @@ class StoredCluster:
         last = group.entries[-1] if group.entries else group.snapshot
         assert last is not None
         self._change(
-            [Equals(CLOSED, note)],
-            Put(folder + identity.node_id.encode(), cbor.encode((identity.disk_id, last.term, last.index))),
+            [Compare(CLOSED, note)],
+            PutOp(folder + identity.node_id.encode(), cbor.encode((identity.disk_id, last.term, last.index))),
         )
         disks = {name: disk_id for name, _, disk_id in machine.members()}
         voters = set()
@@ -163,8 +163,8 @@ class StoredCluster:
 
     def _reserve(self, note: bytes) -> None:
         """Keep members away from an unused prefix: they would found an empty cluster."""
-        self.client.ask(Txn((Equals(CLUSTER, b""), Equals(CLOSED, b"")), (Put(CLOSED, note),)))
-        if self._read(Get(CLOSED)).get(CLOSED) != note:
+        self.client.ask(Txn((Compare(CLUSTER, b""), Compare(CLOSED, b"")), (PutOp(CLOSED, note),)))
+        if self._read(GetOp(CLOSED)).get(CLOSED) != note:
             raise UsageError(
                 f"etcd has a cluster under {self.address.prefix.decode()} already. Nothing was changed. Put another path after "
                 "the servers in the address"
@@ -174,13 +174,13 @@ class StoredCluster:
         """Replace what an earlier attempt has written. Its further writes are refused. The last step lets members in."""
         keyring = self._keyring
         keyring.read(keyring.first(successor_of(original, machine.date_ms, os.urandom(2))))
-        first = (Put(CLUSTER, keyring.value), Put(TAIL, Position().encode()))
-        self._change([Equals(CLOSED, note)], Delete(RECORDS, TAIL), *first)
-        machine.kind(Members).found([])
-        guard, notes = Equals(CLUSTER, keyring.value), [machine.applied_index, 0, *Position()]
+        first = (PutOp(CLUSTER, keyring.value), PutOp(TAIL, Position().encode()))
+        self._change([Compare(CLOSED, note)], DeleteOp(RECORDS, TAIL), *first)
+        machine.kind(MemberRegistry).found([])
+        guard, notes = Compare(CLUSTER, keyring.value), [machine.applied_index, 0, *Position()]
         for steps in (
             Archive(REPLICA, keyring).write_gen(guard, _blocks(states), [0]),
-            Archive(STATE, keyring).write_gen(guard, _snapshot(machine), notes, [Delete(CLOSED)]),
+            Archive(STATE, keyring).write_gen(guard, _snapshot(machine), notes, [DeleteOp(CLOSED)]),
         ):
             if not self.client.run(steps):
                 raise UsageError(_CHANGED)
@@ -189,7 +189,7 @@ class StoredCluster:
 
     def move_out(self, directory: str, node: str, now_ms: int, not_before_ms: int = 0) -> Machine:
         """Close the cluster in etcd, and fill the empty directory of the first member of a new one. Returns its state."""
-        found = self._read(*HEAD, Get(REPLICA), Get(STATE), Get(TAIL))
+        found = self._read(*HEAD, GetOp(REPLICA), GetOp(STATE), GetOp(TAIL))
         target = os.fsencode(f"{directory} of member {node}")
         note = b"a move to %s has begun. If it was interrupted, run `coordlib move` there again" % target
         closed = found.get(CLOSED, b"")
@@ -216,8 +216,8 @@ class StoredCluster:
         check_clock(machine.date_ms, now_ms, not_before_ms)
 
         # Only a leader writes, and nobody becomes one while `closed` is there.
-        unchanged = [Equals(key, found.get(key, b"")) for key in (CLOSED, REPLICA, TAIL)]
-        self._change([*unchanged, Equals(LEADER, b"")], Put(CLOSED, note))
+        unchanged = [Compare(key, found.get(key, b"")) for key in (CLOSED, REPLICA, TAIL)]
+        self._change([*unchanged, Compare(LEADER, b"")], PutOp(CLOSED, note))
         pieces = chain(
             [(Piece.HEADER.value, self._keyring.cluster_uuid, machine.applied_index, machine.date_ms)],
             ((Piece.STATE.value, data) for data in _snapshot(machine)),
@@ -225,7 +225,7 @@ class StoredCluster:
         )
         restored = restore(map(cbor.encode, pieces), directory, self._cluster, node, now_ms, not_before_ms)
         self._change(
-            [], Put(CLOSED, b"it has moved to %s. Give the members data_dir instead of log" % target)
+            [], PutOp(CLOSED, b"it has moved to %s. Give the members data_dir instead of log" % target)
         )
         return restored
 
@@ -251,7 +251,7 @@ class StoredCluster:
         while records.position.encode() != found.get(TAIL):
             key = records.next_key
             if key not in values:
-                values = self._read(Get(key, record_key(records.position.number + RECORDS_READ_MAX)))
+                values = self._read(GetOp(key, record_key(records.position.number + RECORDS_READ_MAX)))
             if not records.take(values.get(key, b"")):
                 raise damaged(key)
             for entry in records.committed:

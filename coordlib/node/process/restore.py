@@ -24,7 +24,7 @@ from coordlib.machine.effects import EventsAppended
 from coordlib.machine.ids import DEFAULT_EPOCH_MS, SKIP_MS_MAX, IdWindows
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
-from coordlib.machine.members import MemberRecord, Members
+from coordlib.machine.members import MemberRecord, MemberRegistry
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.streams import Streams
 from coordlib.machine.transactions import Transactions
@@ -36,7 +36,7 @@ from coordlib.node.member.disk import READ_SIZE_BYTES, DiskAgent
 from coordlib.raft.messages import Configuration, EntryKind, HardState, SnapshotMeta
 from coordlib.raft.quorum import VoteResult, vote_result
 from coordlib.sharding import counts_in, directory_of, group_of
-from coordlib.storage.base import DiskIdentity, EventStorage, LogStorage, Persist, Recovered
+from coordlib.storage.base import DiskIdentity, EventStorage, LogStorage, Persist, RecoveredDisk
 from coordlib.storage.eventual import EventualFile, SavedState
 from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.identity import IDENTITY_NAME, write_identity
@@ -138,7 +138,7 @@ def _by_shard(pieces: Iterable[bytes]) -> Iterator[tuple[int, Iterator[bytes]]]:
 
 
 def repair(
-    storage: LogStorage, found: Recovered, machine: Machine, now_ms: int, not_before_ms: int = 0
+    storage: LogStorage, found: RecoveredDisk, machine: Machine, now_ms: int, not_before_ms: int = 0
 ) -> None:
     """
     Make this member the only one of a new cluster, with the state from `load_directory`. If it is interrupted, do it again.
@@ -177,7 +177,7 @@ def load_backup(pieces: Iterable[bytes], events: EventStorage) -> tuple[Machine,
     return machine, states
 
 
-def load_directory(storage: LogStorage, found: Recovered) -> Machine:
+def load_directory(storage: LogStorage, found: RecoveredDisk) -> Machine:
     """
     The state after all entries of a member's log. Those at the end count, too: the lost members may have committed them.
 
@@ -214,11 +214,11 @@ def load_directory(storage: LogStorage, found: Recovered) -> Machine:
 def known_endpoints(identity: DiskIdentity, machine: Machine) -> set[tuple[str, str]]:
     """Each (member, endpoint) that a directory knows. The log lacks those of founders, and may lack the latest members."""
     _, rows, hints = cbor.decode(identity.member_list) if identity.member_list else (0, (), ())
-    records = (*machine.kind(Members).records().values(), *map(MemberRecord._make, rows))
+    records = (*machine.kind(MemberRegistry).records().values(), *map(MemberRecord._make, rows))
     return {(name, endpoint) for name, endpoint, *_ in (*records, *hints) if endpoint}
 
 
-def needs_repair(found: Recovered, alive: Iterable[str]) -> bool:
+def needs_repair(found: RecoveredDisk, alive: Iterable[str]) -> bool:
     """Whether these members are no quorum by the newest configuration in this log, or a repair was interrupted."""
     identity, (group,) = found.identity, found.groups.values()
     configuration = Configuration(tuple(name for name, _ in identity.disks))
@@ -266,7 +266,7 @@ def skip_ahead(machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
     transactions = machine.kind(Transactions)
     transaction_ms = max(now_ms, not_before_ms, transactions.now_ms + now_ms - machine.date_ms)
     machine.apply(index, commands.pack_entry(machine.elapsed_ms or now_ms, 0, 0, 0, expire))
-    Members.log_time.function(machine.kind(Members), now_ms - machine.elapsed_ms)
+    MemberRegistry.log_time.function(machine.kind(MemberRegistry), now_ms - machine.elapsed_ms)
     Transactions.catch_up.function(transactions, transaction_ms)
 
     locks, ids, limits = machine.kind(Locks), machine.kind(IdWindows), machine.limits
@@ -279,7 +279,7 @@ def skip_ahead(machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
 
 def _save_alone(storage: LogStorage, machine: Machine, identity: DiskIdentity, term: int, group: int) -> None:
     """Replace the log by a snapshot of this state, in which this member is the only one."""
-    machine.kind(Members).found([(identity.node_id, "", identity.disk_id)])
+    machine.kind(MemberRegistry).found([(identity.node_id, "", identity.disk_id)])
     meta = SnapshotMeta(machine.applied_index, term, Configuration((identity.node_id,)))
     storage.write([Persist(group, HardState(term, ""), ())])
     writer = storage.create_snapshot(group, meta)

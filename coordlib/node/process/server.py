@@ -22,7 +22,7 @@ from coordlib.config import MemberSettings, Timing, Tuning
 from coordlib.errors import ConfigError, CoordError, FatalError, StartError, StorageFailed
 from coordlib.node.common.driver import log, monotonic_ms
 from coordlib.node.member.driver import STOP_SECONDS, MemberDriver, ServerDriver
-from coordlib.node.process.directory import MemberDirectory, Version, wanted
+from coordlib.node.process.directory import MemberDirectory, MemberVersion, wanted
 from coordlib.storage.eventual import EventualFile
 from coordlib.storage.files import PosixFileSystem, PosixLock
 from coordlib.storage.segments import SegmentStorage
@@ -84,7 +84,7 @@ class Server:
     """
 
     def __init__(
-        self, settings: MemberSettings, version: Version, lock: PosixLock, make: DriverMaker
+        self, settings: MemberSettings, version: MemberVersion, lock: PosixLock, make: DriverMaker
     ) -> None:
         self.driver = make(settings, lock)
         self._lock = lock
@@ -175,7 +175,9 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
     given = json.loads(sys.stdin.buffer.readline())
     settings = _decode(given["settings"])
-    server = Server(settings, Version(**given["version"]), PosixLock(given["lock"]), driver_maker(settings))
+    server = Server(
+        settings, MemberVersion(**given["version"]), PosixLock(given["lock"]), driver_maker(settings)
+    )
     logging.basicConfig(handlers=[_LogForwarder(server.driver)], format="%(message)s")
     log.setLevel(logging.INFO)
     server.driver.begin()

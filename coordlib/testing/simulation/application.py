@@ -33,7 +33,7 @@ from coordlib.testing.simulation.loop import SimulatedEventLoop
 from coordlib.testing.simulation.processes import ClientProcess, Process
 from coordlib.testing.simulation.standard import Standard
 from coordlib.testing.simulation.surroundings import ClockProfile, DiskProfile, NetworkProfile
-from coordlib.testing.simulation.threads import Scheduler, Stalled
+from coordlib.testing.simulation.threads import Stalled, ThreadScheduler
 from coordlib.testing.simulation.world import World
 
 __all__ = ["Application", "SimulatedDriver", "Simulation", "SimulationFailed", "Summary", "simulate"]
@@ -102,7 +102,7 @@ class Application:
 class SimulatedDriver:
     """A simulated process, as the threads and the handle of its application use it."""
 
-    def __init__(self, scheduler: Scheduler, process: ClientProcess) -> None:
+    def __init__(self, scheduler: ThreadScheduler, process: ClientProcess) -> None:
         self.name = process.host
         self.start_error: CoordError | None = None
         self.fatal: CoordError | None = None
@@ -342,7 +342,7 @@ class Simulation:
             reads_by_lease=reads == "lease",
         )
         self.applications: dict[str, Application] = {}
-        self._scheduler = Scheduler(world, stall_seconds=stall_seconds)
+        self._scheduler = ThreadScheduler(world, stall_seconds=stall_seconds)
         drawn = draw_faults(
             world.choices.stream("faults"),
             members=members,

@@ -13,12 +13,12 @@ from collections.abc import Sequence
 from hashlib import blake2b
 from typing import TypeVar
 
-__all__ = ["Choices", "Stream"]
+__all__ = ["Choices", "RandomStream"]
 
 T = TypeVar("T")
 
 
-class Stream:
+class RandomStream:
     """The random numbers for one purpose. `drawn` records them as numbers from 0 to 1."""
 
     __slots__ = ("_append", "_next", "drawn")
@@ -64,13 +64,13 @@ class Choices:
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
-        self._streams: dict[str, Stream] = {}
+        self._streams: dict[str, RandomStream] = {}
 
-    def stream(self, name: str) -> Stream:
+    def stream(self, name: str) -> RandomStream:
         """Return the stream with this name. Each call returns the same one."""
         stream = self._streams.get(name)
         if stream is None:
-            self._streams[name] = stream = Stream(self.seed, name)
+            self._streams[name] = stream = RandomStream(self.seed, name)
         return stream
 
     def digest(self) -> bytes:

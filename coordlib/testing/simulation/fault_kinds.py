@@ -6,7 +6,7 @@ import math
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 
 __all__ = [
     "ETCD_KINDS",
@@ -190,7 +190,7 @@ LEADER_KINDS: Final = tuple(kind for kind in FAULT_KINDS if kind.endswith("_lead
 
 
 def draw_faults(
-    stream: Stream,
+    stream: RandomStream,
     *,
     members: int,
     clients: int,
@@ -233,7 +233,7 @@ def draw_faults(
     return tuple(sorted(drawn))
 
 
-def draw_fault(stream: Stream, kind: str, at_ms: int) -> Fault:
+def draw_fault(stream: RandomStream, kind: str, at_ms: int) -> Fault:
     """Draw the target, duration and strength of a fault."""
     _, low, high, *_ = FAULT_KINDS.get(kind) or ETCD_KINDS[kind]
     pick, draw, strength = stream.randrange(1 << 30), stream.random(), stream.random()

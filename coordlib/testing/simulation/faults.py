@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from coordlib.errors import CoordError, StartError, StorageCorrupt, StorageFailed
 from coordlib.raft.rawnode import Role
 from coordlib.testing.disk import SimulatedFileSystem
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.fault_kinds import LEADER_KINDS, Fault
 from coordlib.testing.simulation.network import KEEPALIVE_MS, Pair
 from coordlib.testing.simulation.processes import MemberProcess, Process
@@ -121,7 +121,7 @@ class FaultInjector:
 
     def apply(self, fault: Fault, target: MemberProcess | None = None) -> bool:
         """Apply a fault now. Return whether it had a target. For `MINORITY_KINDS`, the caller may choose that."""
-        chance = Stream(fault.pick, fault.kind)
+        chance = RandomStream(fault.pick, fault.kind)
         kind = fault.kind
         begin: Callable[..., bool] = getattr(self, f"_{kind.removesuffix('_leader')}")
         if kind.endswith("_leader"):
@@ -304,7 +304,7 @@ class FaultInjector:
 
     # -- targets -----------------------------------------------------------------------------------------------------
 
-    def _some_member(self, chance: Stream, *, may_stand_still: bool = False) -> MemberProcess | None:
+    def _some_member(self, chance: RandomStream, *, may_stand_still: bool = False) -> MemberProcess | None:
         """Return a random running member with its own disk."""
         members = [
             p
@@ -315,7 +315,7 @@ class FaultInjector:
         ]
         return chance.choice(members) if members else None
 
-    def _some_pair(self, chance: Stream, target: MemberProcess | None = None) -> tuple[str, str]:
+    def _some_pair(self, chance: RandomStream, target: MemberProcess | None = None) -> tuple[str, str]:
         one, other = chance.sample(list(self.world.members), 2)
         return (one, other) if target is None or target.name == other else (target.name, other)
 
@@ -357,17 +357,19 @@ class FaultInjector:
         self._later(fault.duration_ms, self.world.mend_all, pairs)
         return True
 
-    def _isolate(self, fault: Fault, chance: Stream, target: MemberProcess) -> bool:
+    def _isolate(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
         return self._cut(fault, self.world.pairs_around(target.name))
 
-    def _isolate_member(self, fault: Fault, chance: Stream, target: MemberProcess | None = None) -> bool:
+    def _isolate_member(
+        self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None
+    ) -> bool:
         member = target or self._some_member(chance)
         return member is not None and self._isolate(fault, chance, member)
 
-    def _mute(self, fault: Fault, chance: Stream, target: MemberProcess) -> bool:
+    def _mute(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
         return self._cut(fault, [(target.name, name) for name in self.world.members if name != target.name])
 
-    def _mute_leaders(self, fault: Fault, chance: Stream) -> bool:
+    def _mute_leaders(self, fault: Fault, chance: RandomStream) -> bool:
         """Mute each new leader in turn. Its entries stay on its own disk, so logs differ across terms (Raft figure 7)."""
         self._mute_next_leader(fault, self.world.now + fault.duration_ms, [])
         return False  # counts when it mutes a second leader
@@ -392,31 +394,31 @@ class FaultInjector:
         # Check all the time: the other members learn of a new leader at once.
         self._later(1, self._mute_next_leader, fault, until_ms, muted)
 
-    def _deafen(self, fault: Fault, chance: Stream, target: MemberProcess) -> bool:
+    def _deafen(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
         return self._cut(fault, [(name, target.name) for name in self.world.members if name != target.name])
 
-    def _cut_pair(self, fault: Fault, chance: Stream) -> bool:
+    def _cut_pair(self, fault: Fault, chance: RandomStream) -> bool:
         one, other = self._some_pair(chance)
         return self._cut(fault, [(one, other), (other, one)])
 
-    def _cut_link(self, fault: Fault, chance: Stream, target: MemberProcess | None = None) -> bool:
+    def _cut_link(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
         one, other = self._some_pair(chance, target)
         pairs = [(one, other), (other, one)]
         self.world.cut_all(pairs, spares_applications=True)
         self._later(fault.duration_ms, lambda: self.world.mend_all(pairs, spares_applications=True))
         return self.world.processes[one].is_up and self.world.processes[other].is_up
 
-    def _silent_link(self, fault: Fault, chance: Stream, target: MemberProcess | None = None) -> bool:
+    def _silent_link(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
         one, other = self._some_pair(chance, target)
         pairs = [(one, other), (other, one)]
         self.world.hold_all(pairs)
         self._later(fault.duration_ms, self.world.release_all, pairs)
         return True
 
-    def _cut_one_way(self, fault: Fault, chance: Stream) -> bool:
+    def _cut_one_way(self, fault: Fault, chance: RandomStream) -> bool:
         return self._cut(fault, [self._some_pair(chance)])
 
-    def _halves(self, fault: Fault, chance: Stream) -> bool:
+    def _halves(self, fault: Fault, chance: RandomStream) -> bool:
         names = list(self.world.members)
         side = set(chance.sample(names, chance.randint(1, len(names) - 1)))
         others = [client.host for client in self.world.up_clients if client.host not in names]
@@ -424,7 +426,7 @@ class FaultInjector:
         names += others
         return self._cut(fault, [(a, b) for a in names for b in names if (a in side) != (b in side)])
 
-    def _ring(self, fault: Fault, chance: Stream) -> bool:
+    def _ring(self, fault: Fault, chance: RandomStream) -> bool:
         names = chance.sample(list(self.world.members), len(self.world.members))
         count = len(names)
         # Each member reaches a majority through its neighbours on both sides. With three members, this is a line.
@@ -437,20 +439,20 @@ class FaultInjector:
         ]
         return self._cut(fault, pairs or [(names[0], names[1]), (names[1], names[0])])
 
-    def _bridge(self, fault: Fault, chance: Stream) -> bool:
+    def _bridge(self, fault: Fault, chance: RandomStream) -> bool:
         names = chance.sample(list(self.world.members), len(self.world.members))
         middle = len(names) // 2
         left, right = names[:middle], names[middle + 1 :]
         return self._cut(fault, [pair for a in left for b in right for pair in ((a, b), (b, a))])
 
-    def _random_graph(self, fault: Fault, chance: Stream) -> bool:
+    def _random_graph(self, fault: Fault, chance: RandomStream) -> bool:
         names = list(self.world.members)
         pairs = [
             (a, b) for a in names for b in names if a != b and chance.random() < 0.1 + fault.strength / 2
         ]
         return self._cut(fault, pairs)
 
-    def _cut_client(self, fault: Fault, chance: Stream) -> bool:
+    def _cut_client(self, fault: Fault, chance: RandomStream) -> bool:
         clients = self.world.up_clients
         if not clients:
             return False
@@ -462,7 +464,7 @@ class FaultInjector:
         ]
         return self._cut(fault, pairs)
 
-    def _flapping(self, fault: Fault, chance: Stream) -> bool:
+    def _flapping(self, fault: Fault, chance: RandomStream) -> bool:
         one, other = self._some_pair(chance)
         pairs = [(one, other), (other, one)] if chance.random() < 0.5 else [(one, other)]
         at = 0
@@ -497,7 +499,7 @@ class FaultInjector:
             if wire.pairs[direction] in pairs
         )
 
-    def _hold(self, fault: Fault, chance: Stream, target: MemberProcess | None = None) -> bool:
+    def _hold(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
         if target is None:
             one, other = self._some_pair(chance)
             return self._hold_pairs(fault, [(one, other)])
@@ -505,18 +507,18 @@ class FaultInjector:
             fault, [pair for pair in self.world.pairs_around(target.name) if pair[0] == target.name]
         )
 
-    def _reset(self, fault: Fault, chance: Stream) -> bool:
+    def _reset(self, fault: Fault, chance: RandomStream) -> bool:
         has_any = bool(self.world.links())
         self.world.reset_some_link(chance)
         return has_any
 
-    def _reset_all(self, fault: Fault, chance: Stream) -> bool:
+    def _reset_all(self, fault: Fault, chance: RandomStream) -> bool:
         names = [name for name, process in self.world.processes.items() if process.is_up]
         return bool(names) and self.world.reset_links_of(chance.choice(names)) > 0
 
     # -- processes ---------------------------------------------------------------------------------------------------
 
-    def _crash(self, fault: Fault, chance: Stream, target: MemberProcess | None = None) -> bool:
+    def _crash(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
         member = target or self._some_member(chance, may_stand_still=True)
         if member is None:
             return False
@@ -524,7 +526,7 @@ class FaultInjector:
         member.crash()
         return True
 
-    def _kill(self, fault: Fault, chance: Stream, target: MemberProcess | None = None) -> bool:
+    def _kill(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
         member = target or self._some_member(chance, may_stand_still=True)
         if member is None:
             return False
@@ -532,14 +534,14 @@ class FaultInjector:
         member.kill()
         return True
 
-    def _crash_within(self, fault: Fault, chance: Stream) -> bool:
+    def _crash_within(self, fault: Fault, chance: RandomStream) -> bool:
         member = self._some_member(chance)
         if member is not None:
             self._back_ms[member.name] = fault.duration_ms
             member.crash_within(round(5 * 100**fault.strength), chance)
         return False  # counts when it happens
 
-    def _crash_at_start(self, fault: Fault, chance: Stream) -> bool:
+    def _crash_at_start(self, fault: Fault, chance: RandomStream) -> bool:
         effects = chance.randint(0, 8)
 
         def prepare(disk: SimulatedFileSystem) -> None:
@@ -548,7 +550,7 @@ class FaultInjector:
         return self._kill_and_prepare(fault, chance, prepare) is not None
 
     def _kill_and_prepare(
-        self, fault: Fault, chance: Stream, prepare: Callable[[SimulatedFileSystem], None]
+        self, fault: Fault, chance: RandomStream, prepare: Callable[[SimulatedFileSystem], None]
     ) -> MemberProcess | None:
         member = self._some_member(chance)
         if member is not None:
@@ -560,7 +562,7 @@ class FaultInjector:
             self._preparations[member.name] = prepare
         return member
 
-    def _end_all(self, fault: Fault, chance: Stream, *, is_crash: bool) -> bool:
+    def _end_all(self, fault: Fault, chance: RandomStream, *, is_crash: bool) -> bool:
         members = self.world.up_members
         for member in members:
             self._back_ms[member.name] = chance.randint(min(50, fault.duration_ms), fault.duration_ms)
@@ -571,13 +573,13 @@ class FaultInjector:
                 member.kill()
         return bool(members)
 
-    def _crash_all(self, fault: Fault, chance: Stream) -> bool:
+    def _crash_all(self, fault: Fault, chance: RandomStream) -> bool:
         return self._end_all(fault, chance, is_crash=True)
 
-    def _kill_all(self, fault: Fault, chance: Stream) -> bool:
+    def _kill_all(self, fault: Fault, chance: RandomStream) -> bool:
         return self._end_all(fault, chance, is_crash=False)
 
-    def _leave(self, fault: Fault, chance: Stream) -> bool:
+    def _leave(self, fault: Fault, chance: RandomStream) -> bool:
         member = self._some_member(chance)
         if member is None:
             return False
@@ -589,14 +591,14 @@ class FaultInjector:
                 process.leave()
         return True
 
-    def _hand_over(self, fault: Fault, chance: Stream, target: MemberProcess) -> bool:
+    def _hand_over(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
         raft = target.raft
         if not (target.kernel.log.hand_over() if raft is None else raft.transfer_leadership()):
             return False
         target.wake()
         return True
 
-    def _return(self, fault: Fault, chance: Stream, target: MemberProcess) -> bool:
+    def _return(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
         """
         Let member A lead, then B, then A again. Replies of other members to A's first term arrive only then.
 
@@ -667,7 +669,7 @@ class FaultInjector:
         self.world.hold_all(unheard)
         state.held += unheard
 
-    def _restart_storm(self, fault: Fault, chance: Stream) -> bool:
+    def _restart_storm(self, fault: Fault, chance: RandomStream) -> bool:
         member = self._some_member(chance)
         if member is None:
             return False
@@ -684,7 +686,7 @@ class FaultInjector:
             self._back_ms[name] = back_ms
             process.kill()
 
-    def _pause(self, fault: Fault, chance: Stream, target: Process | None = None) -> bool:
+    def _pause(self, fault: Fault, chance: RandomStream, target: Process | None = None) -> bool:
         if target is None:
             standing = [p for p in self.world.processes.values() if p.is_up and not p.is_paused]
             if not standing:
@@ -694,7 +696,7 @@ class FaultInjector:
         self._later(fault.duration_ms, target.resume)
         return True
 
-    def _suspend(self, fault: Fault, chance: Stream) -> bool:
+    def _suspend(self, fault: Fault, chance: RandomStream) -> bool:
         member = self._some_member(chance)
         if member is None:
             return False
@@ -713,7 +715,7 @@ class FaultInjector:
             process.wall_offset += wall_step_ms
             process.resume()
 
-    def _slow(self, fault: Fault, chance: Stream) -> bool:
+    def _slow(self, fault: Fault, chance: RandomStream) -> bool:
         process = self._some_process(chance)
         if process is None:
             return False
@@ -727,11 +729,11 @@ class FaultInjector:
 
     # -- clocks ------------------------------------------------------------------------------------------------------
 
-    def _some_process(self, chance: Stream) -> Process | None:
+    def _some_process(self, chance: RandomStream) -> Process | None:
         running = [p for p in self.world.processes.values() if p.is_up]
         return chance.choice(running) if running else None
 
-    def _step_wall(self, fault: Fault, chance: Stream) -> bool:
+    def _step_wall(self, fault: Fault, chance: RandomStream) -> bool:
         process = self._some_process(chance)
         if process is None:
             return False
@@ -753,7 +755,7 @@ class FaultInjector:
         if checks_left:
             self._later(CHECK_MS, self._check_wall_clock, process, checks_left - 1)
 
-    def _drift_wall(self, fault: Fault, chance: Stream) -> bool:
+    def _drift_wall(self, fault: Fault, chance: RandomStream) -> bool:
         process = self._some_process(chance)
         if process is None:
             return False
@@ -761,7 +763,7 @@ class FaultInjector:
         self._later(fault.duration_ms, process.set_wall_rate, 1000)
         return True
 
-    def _drift(self, fault: Fault, chance: Stream) -> bool:
+    def _drift(self, fault: Fault, chance: RandomStream) -> bool:
         process, error = self._some_process(chance), self.world.clock.rate_error_permille_max
         if process is None or not error:
             return False
@@ -785,7 +787,7 @@ class FaultInjector:
         self.world.expect(member.name, StorageFailed, *more)
 
     def _fails(
-        self, fault: Fault, chance: Stream, operation: str, target: MemberProcess | None = None
+        self, fault: Fault, chance: RandomStream, operation: str, target: MemberProcess | None = None
     ) -> bool:
         member = target or self._some_member(chance)
         if member is not None and member.name not in self._damaged_disks:
@@ -794,13 +796,13 @@ class FaultInjector:
             member.fs.fail(operation, error=code, skip=chance.randint(0, 20))
         return False  # counts when it stops the member
 
-    def _fsync_fails(self, fault: Fault, chance: Stream, target: MemberProcess | None = None) -> bool:
+    def _fsync_fails(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
         return self._fails(fault, chance, "datasync", target)
 
-    def _write_fails(self, fault: Fault, chance: Stream) -> bool:
+    def _write_fails(self, fault: Fault, chance: RandomStream) -> bool:
         return self._fails(fault, chance, "pwrite")
 
-    def _read_fails(self, fault: Fault, chance: Stream) -> bool:
+    def _read_fails(self, fault: Fault, chance: RandomStream) -> bool:
         skip = chance.randint(0, 4)
 
         def prepare(disk: SimulatedFileSystem) -> None:
@@ -811,7 +813,7 @@ class FaultInjector:
             self._expect_failure(fault, member)
         return False
 
-    def _disk_full(self, fault: Fault, chance: Stream, target: MemberProcess | None = None) -> bool:
+    def _disk_full(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
         member = target or self._some_member(chance)
         if member is None or member.name in self._damaged_disks:
             return False
@@ -825,7 +827,7 @@ class FaultInjector:
     def _free_space(disk: SimulatedFileSystem) -> None:
         disk.capacity = None
 
-    def _slow_disk(self, fault: Fault, chance: Stream) -> bool:
+    def _slow_disk(self, fault: Fault, chance: RandomStream) -> bool:
         member = self._some_member(chance)
         if member is None:
             return False
@@ -833,7 +835,9 @@ class FaultInjector:
         self._later(fault.duration_ms, self._end_slowness, member)
         return True
 
-    def _damage(self, fault: Fault, chance: Stream, disk: SimulatedFileSystem, paths: Sequence[str]) -> None:
+    def _damage(
+        self, fault: Fault, chance: RandomStream, disk: SimulatedFileSystem, paths: Sequence[str]
+    ) -> None:
         path = chance.choice(paths)
         content = bytearray(disk.content(path))
         used = len(content.rstrip(b"\0")) or len(content)
@@ -851,13 +855,13 @@ class FaultInjector:
             del content[place:]
         disk.damage(path, bytes(content))
 
-    def _bit_rot(self, fault: Fault, chance: Stream) -> bool:
+    def _bit_rot(self, fault: Fault, chance: RandomStream) -> bool:
         member = self._some_member(chance)
         if member is not None:
             self._attempt_rot(fault, chance, member, COPY_ATTEMPTS)
         return False  # counts when it happens
 
-    def _attempt_rot(self, fault: Fault, chance: Stream, member: MemberProcess, attempts: int) -> None:
+    def _attempt_rot(self, fault: Fault, chance: RandomStream, member: MemberProcess, attempts: int) -> None:
         if not member.is_up or member.name in self._damaged_disks or not self._may_damage(member.name):
             return
         if member.is_paused or not self._has_no_unique_data(member):
@@ -875,7 +879,7 @@ class FaultInjector:
         ]
         self._damage(fault, chance, disk, paths)
 
-    def _latent_rot(self, fault: Fault, chance: Stream) -> bool:
+    def _latent_rot(self, fault: Fault, chance: RandomStream) -> bool:
         member = self._some_member(chance)
         if member is None or member.name in self._damaged_disks or not self._may_damage(member.name):
             return False
@@ -899,7 +903,7 @@ class FaultInjector:
         if member.is_up and member.name in self._damaged_disks:
             member.kill()
 
-    def _wipe(self, fault: Fault, chance: Stream) -> bool:
+    def _wipe(self, fault: Fault, chance: RandomStream) -> bool:
         world, member = self.world, self._some_member(chance)
         if member is None or member.name in self._damaged_disks or not self._may_damage(member.name):
             return False
@@ -929,7 +933,7 @@ class FaultInjector:
             self._expect_as_its_disk_is(name)
             self._restart(name)
 
-    def _swap(self, fault: Fault, chance: Stream) -> bool:
+    def _swap(self, fault: Fault, chance: RandomStream) -> bool:
         world = self.world
         members = [
             p
@@ -948,7 +952,7 @@ class FaultInjector:
         self._later(fault.duration_ms, self._return_disks, [one.name, other.name])
         return True
 
-    def _old_copy(self, fault: Fault, chance: Stream) -> bool:
+    def _old_copy(self, fault: Fault, chance: RandomStream) -> bool:
         member = self._some_member(chance)
         if member is not None and member.name not in self._damaged_disks:
             copy = member.fs.clone()
@@ -974,7 +978,7 @@ class FaultInjector:
 
     # -- clients -----------------------------------------------------------------------------------------------------
 
-    def _end_client(self, fault: Fault, chance: Stream, *, is_silent: bool) -> bool:
+    def _end_client(self, fault: Fault, chance: RandomStream, *, is_silent: bool) -> bool:
         clients = self.world.up_clients
         if not clients:
             return False
@@ -983,12 +987,12 @@ class FaultInjector:
         client.end(is_silent=is_silent)
         return True
 
-    def _crash_client(self, fault: Fault, chance: Stream) -> bool:
+    def _crash_client(self, fault: Fault, chance: RandomStream) -> bool:
         return self._end_client(fault, chance, is_silent=True)
 
-    def _kill_client(self, fault: Fault, chance: Stream) -> bool:
+    def _kill_client(self, fault: Fault, chance: RandomStream) -> bool:
         return self._end_client(fault, chance, is_silent=False)
 
-    def _pause_client(self, fault: Fault, chance: Stream) -> bool:
+    def _pause_client(self, fault: Fault, chance: RandomStream) -> bool:
         clients = [client for client in self.world.up_clients if not client.is_paused]
         return bool(clients) and self._pause(fault, chance, chance.choice(clients))

@@ -15,7 +15,7 @@ import warnings
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Final, NoReturn, ParamSpec, TypeVar
 
-from coordlib.testing.simulation.threads import NotSimulated, Scheduler, SimulatedThread, SimulationOver
+from coordlib.testing.simulation.threads import NotSimulated, SimulatedThread, SimulationOver, ThreadScheduler
 
 __all__ = ["SimulatedEventLoop"]
 
@@ -70,7 +70,7 @@ class _ThreadPerCall(concurrent.futures.Executor):
 class _Selector:
     """Replaces the loop's selector. It waits only for `wake` and for the time."""
 
-    def __init__(self, scheduler: Scheduler) -> None:
+    def __init__(self, scheduler: ThreadScheduler) -> None:
         self._scheduler = scheduler
         self._waiter: SimulatedThread | None = None
         self._is_woken = False
@@ -105,7 +105,7 @@ class SimulatedEventLoop(asyncio.BaseEventLoop):
 
     _clock_resolution: float
 
-    def __init__(self, scheduler: Scheduler) -> None:
+    def __init__(self, scheduler: ThreadScheduler) -> None:
         super().__init__()
         self._scheduler = scheduler
         self._selector = _Selector(scheduler)

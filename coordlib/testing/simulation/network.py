@@ -1,4 +1,4 @@
-"""The simulated network: a `Transport` on virtual wires.
+"""The simulated network: a `FrameTransport` on virtual wires.
 
 A link is a connection that a transport keeps open. After a loss, the transport dials again, and the link gets a new
 wire. Frames of one wire arrive in order. When the wire breaks, its frames are lost, or arrive late, as if a busy
@@ -25,7 +25,7 @@ from coordlib.machine.effects import Applied
 from coordlib.machine.limits import Limits
 from coordlib.raft.messages import Entry
 from coordlib.testing.disk import SimulatedFileSystem
-from coordlib.testing.simulation.choices import Choices, Stream
+from coordlib.testing.simulation.choices import Choices, RandomStream
 from coordlib.testing.simulation.surroundings import (
     QUANTILES,
     ClockProfile,
@@ -38,7 +38,7 @@ from coordlib.transport.base import ConnectionDown, ConnectionUp, FrameReceived,
 from coordlib.wire.channel import ChannelIdentity, Initiator
 from coordlib.wire.keys import ClusterKeys, generate_secret
 
-__all__ = ["Host", "Link", "Network", "SimulatedTransport", "Wire", "application_name"]
+__all__ = ["Link", "Network", "NetworkHost", "SimulatedTransport", "Wire", "application_name"]
 
 RECORDED_MAX: Final = 256
 """Frames to keep for replays, for each pair of processes in each direction."""
@@ -64,7 +64,7 @@ def application_name(host: str) -> str:
     return f"{host}-app"
 
 
-class Host(Protocol):
+class NetworkHost(Protocol):
     """A process, as the network sees it."""
 
     name: str
@@ -124,9 +124,9 @@ class Wire:
 
 
 class SimulatedTransport:
-    """A `Transport` over the wires of a `Network`."""
+    """A `FrameTransport` over the wires of a `Network`."""
 
-    def __init__(self, world: Network, process: Host) -> None:
+    def __init__(self, world: Network, process: NetworkHost) -> None:
         self.world = world
         self.process = process
         self.inbox: list[TransportEvent] = []
@@ -405,7 +405,7 @@ class Network:
         self._expected: dict[str, tuple[type[CoordError], ...]] = {}
         self._heap: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
         self._serial = 0
-        self.ready: deque[Host] = deque()  # processes with a turn at this moment
+        self.ready: deque[NetworkHost] = deque()  # processes with a turn at this moment
         self.observer: Any = None  # set before the first start; coordlib's own tests check every step with it
         self.on_applied: Callable[[str, Entry, Applied], None] | None = None
         self.on_end: Callable[[Any], None] | None = None
@@ -596,7 +596,7 @@ class Network:
             if link.wire is not None
         ]
 
-    def reset_some_link(self, chance: Stream | None = None) -> None:
+    def reset_some_link(self, chance: RandomStream | None = None) -> None:
         """Reset one connection, as when a router restarts."""
         links = [link for link in self.links() if link.dialer.process.is_up]
         if links:

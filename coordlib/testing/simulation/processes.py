@@ -27,7 +27,7 @@ from coordlib.machine.effects import Applied
 from coordlib.node.client.copies import CopiedMaps
 from coordlib.node.client.driver import ClientDriver, Learnt
 from coordlib.node.client.kernel import ClientKernel
-from coordlib.node.common.driver import Driver
+from coordlib.node.common.driver import BaseDriver
 from coordlib.node.common.effects import Effects, LogEvent, SaveStates
 from coordlib.node.common.gossip import SavedMaps
 from coordlib.node.common.links import Links
@@ -39,10 +39,10 @@ from coordlib.ops.request import (
     Do,
     Failure,
     Join,
-    Outcome,
     Pause,
     Request,
     SessionListener,
+    StepResult,
     Success,
     Together,
 )
@@ -51,7 +51,7 @@ from coordlib.raft.rawnode import RawNode
 from coordlib.storage.base import DiskIdentity, Persist, SnapshotWriter
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow, SimulatedFileSystem
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.network import Network, SimulatedTransport, application_name
 from coordlib.testing.simulation.plain import CLUSTER, PlainLinks
 from coordlib.wire.channel import ChannelIdentity
@@ -64,8 +64,8 @@ __all__ = [
     "Guest",
     "ImpatientNode",
     "MemberProcess",
-    "Operation",
     "Process",
+    "RunningOperation",
     "SimulatedProcess",
     "application_on",
     "cluster_keys",
@@ -81,7 +81,7 @@ def cluster_keys() -> ClusterKeys:
     return ClusterKeys.from_secrets((generate_secret(bytes),), CLUSTER)
 
 
-class Operation:
+class RunningOperation:
     """
     Runs an operation of the API in a simulated process. `result` or `error` is set at its end.
 
@@ -100,7 +100,7 @@ class Operation:
         self.is_done = False
         self.request: Request | None = None  # the request that it waits for
         self._group: dict[Request, int] = {}  # or those of a Together, with their places
-        self._outcomes: list[Outcome] = []
+        self._outcomes: list[StepResult] = []
         self._generator = generator
         self._done = done
         process.operations[self] = None
@@ -263,14 +263,14 @@ class Guest(Protocol):
         """The process continues after a pause."""
 
 
-class SimulatedProcess(Driver[Any]):
+class SimulatedProcess(BaseDriver[Any]):
     """A node with its clock and its transport. Its turns are those of the real driver's loop."""
 
     world: Network
     name: str
     transport: SimulatedTransport
     fs: SimulatedFileSystem  # members only
-    chance: Stream
+    chance: RandomStream
     observer: Any  # the world's, or None. Each of its methods takes either members or clients.
     _kernel: Any
     _links: Any
@@ -402,7 +402,7 @@ class SimulatedProcess(Driver[Any]):
             self.wake()
 
     def take_turn(self) -> None:
-        """One turn of `Driver._loop`."""
+        """One turn of `BaseDriver._loop`."""
         self._is_ready = False
         if self.is_paused or not self.is_up:
             return
@@ -687,7 +687,7 @@ class MemberProcess(SimulatedProcess, MemberDriver):
         if self.observer is not None:
             self.observer.applied(self, entry, applied)
 
-    def crash_within(self, effects: int, chance: Stream | None = None) -> None:
+    def crash_within(self, effects: int, chance: RandomStream | None = None) -> None:
         """Crash before one of the next few effects, on the disk or on the wire."""
         chance = chance or self.world.choices.stream("faults")
         self.effects_left = chance.randint(0, effects)
@@ -774,7 +774,7 @@ class ClientProcess(SimulatedProcess, ClientDriver, _OperationsOnly):
         callbacks = GrantCallbacks()
         self.grant_ended = callbacks.ended
         self._listeners: list[SessionListener] = [callbacks.session_changed]
-        self.operations: dict[Operation, None] = {}
+        self.operations: dict[RunningOperation, None] = {}
         self.request_timeout_ms = self.timing.request_timeout_ms
         self.drift_percent = self.timing.drift_percent
         self.guest: Guest | None = None  # the application's code, if there is any
@@ -785,8 +785,8 @@ class ClientProcess(SimulatedProcess, ClientDriver, _OperationsOnly):
 
     def start_operation(
         self, generator: Generator[Any, Any, Any], done: Callable[[], None] | None = None
-    ) -> Operation:
-        return Operation(self, generator, done)
+    ) -> RunningOperation:
+        return RunningOperation(self, generator, done)
 
     def _deliver(self, out: Effects) -> None:
         with nullcontext() if self.guest is None else self.guest.visited():

@@ -21,13 +21,13 @@ from collections.abc import Callable
 from typing import Any, Final, NoReturn, cast
 
 from coordlib.errors import UsageError
-from coordlib.node.common.driver import Driver
+from coordlib.node.common.driver import BaseDriver
 from coordlib.testing.simulation.loop import SimulatedEventLoop
 from coordlib.testing.simulation.threads import (
-    Host,
     NotSimulated,
-    Scheduler,
     SimulatedLock,
+    ThreadHost,
+    ThreadScheduler,
     allocate_lock,
     join_thread,
     start_thread,
@@ -36,10 +36,10 @@ from coordlib.testing.simulation.threads import (
 __all__ = ["Standard"]
 
 
-_active: Scheduler | None = None
+_active: ThreadScheduler | None = None
 
 
-def _host() -> Host | None:
+def _host() -> ThreadHost | None:
     scheduler = _active
     return None if scheduler is None else scheduler.host()
 
@@ -239,10 +239,10 @@ def _refused_popen(self: Any, *arguments: Any, **more: Any) -> None:
     _popen_init(self, *arguments, **more)
 
 
-_driver_begin = Driver.begin
+_driver_begin = BaseDriver.begin
 
 
-def _refused_driver(self: Driver[Any]) -> None:
+def _refused_driver(self: BaseDriver[Any]) -> None:
     if _host() is not None:
         _refuse(
             "a real node in a simulated application",
@@ -281,7 +281,7 @@ METHODS: Final[list[tuple[Any, str, Callable[..., Any]]]] = [
     (threading.Thread, "is_alive", _thread_is_alive),
     (socket.socket, "__init__", _refused_socket),
     (subprocess.Popen, "__init__", _refused_popen),
-    (Driver, "begin", _refused_driver),
+    (BaseDriver, "begin", _refused_driver),
 ]
 # Modules that keep the originals: those of the interpreter, and those that need both versions.
 UNTOUCHED: Final = frozenset(
@@ -306,7 +306,7 @@ class Standard:
         self._methods: list[tuple[Any, str, Any]] = []
         self._random: Any = None
 
-    def enter(self, scheduler: Scheduler) -> None:
+    def enter(self, scheduler: ThreadScheduler) -> None:
         """
         Replace the functions.
 

@@ -10,7 +10,7 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 
 __all__ = ["ClockProfile", "DiskProfile", "NetworkProfile", "quantiles"]
 
@@ -51,7 +51,7 @@ class NetworkProfile:
     bulk_queue_frames_max: int = 64
 
     @classmethod
-    def draw(cls, chance: Stream) -> NetworkProfile:
+    def draw(cls, chance: RandomStream) -> NetworkProfile:
         """Draw a profile. Each kind of misbehaviour is absent from about half of the seeds."""
         low = chance.choice((0, 0, 0, 1, 5))
         mean = low + chance.choice((0.7, 1.5, 1.5, 4.0, 12.0))
@@ -86,7 +86,7 @@ class DiskProfile:
     piece_ms: int = 0  # additional time for each piece of a snapshot, between which commands are applied
 
     @classmethod
-    def draw(cls, chance: Stream) -> DiskProfile:
+    def draw(cls, chance: RandomStream) -> DiskProfile:
         mean = chance.choice((0.0, 1.0, 1.0, 3.0, 10.0))
         return cls(
             write_ms_mean=mean,
@@ -114,7 +114,7 @@ class ClockProfile:
         return fast * 100 <= slow * (100 + drift_percent)
 
     @classmethod
-    def draw(cls, chance: Stream) -> ClockProfile:
+    def draw(cls, chance: RandomStream) -> ClockProfile:
         """Draw a profile within a drift bound of one percent."""
         return cls(
             rate_error_permille_max=chance.choice((0, 1, 4, 4)),

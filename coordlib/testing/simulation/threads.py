@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol
 from coordlib.errors import UsageError
 from coordlib.testing.simulation.world import World
 
-__all__ = ["Host", "Scheduler", "SimulatedLock", "SimulatedThread", "SimulationOver", "Stalled"]
+__all__ = ["SimulatedLock", "SimulatedThread", "SimulationOver", "Stalled", "ThreadHost", "ThreadScheduler"]
 
 # The originals, before `standard.py` replaces them.
 allocate_lock = _thread.allocate_lock
@@ -50,7 +50,7 @@ class Stalled(RuntimeError):
     """The code of an application does not return control: it waits for something outside the simulation."""
 
 
-class Host(Protocol):
+class ThreadHost(Protocol):
     """The process of a thread. It changes when the process restarts."""
 
     name: str
@@ -90,7 +90,7 @@ class SimulatedThread:
         "was_woken",
     )
 
-    def __init__(self, host: Host, name: str, run: Callable[[], Any], real: threading.Thread) -> None:
+    def __init__(self, host: ThreadHost, name: str, run: Callable[[], Any], real: threading.Thread) -> None:
         self.host = host
         self.name = name
         self.run = run
@@ -113,7 +113,7 @@ class SimulatedThread:
         self.unwindings = 0
 
 
-class Scheduler:
+class ThreadScheduler:
     """Runs one thread at a time, and lets time pass between them."""
 
     def __init__(self, world: World, *, stall_seconds: float) -> None:
@@ -125,10 +125,12 @@ class Scheduler:
         self.is_running = False  # whether time passes in the world
         self.is_raw = False  # whether new locks and threads are real, whoever creates them
         self.home = get_ident()
-        self.callback_host: Host | None = None  # the process whose callbacks run on the world's own thread
+        self.callback_host: ThreadHost | None = (
+            None  # the process whose callbacks run on the world's own thread
+        )
         self.threads: dict[SimulatedThread, None] = {}
         self.parked: dict[SimulatedThread, None] = {}  # runnable threads of paused processes
-        self.loops: list[tuple[Host, Any]] = []  # all event loops of the simulation
+        self.loops: list[tuple[ThreadHost, Any]] = []  # all event loops of the simulation
         self.random = world.choices.stream("application")
         self.failure: BaseException | None = None  # an exception of a thread, for the world's thread to raise
         self._trace = blake2b(digest_size=16)
@@ -136,7 +138,7 @@ class Scheduler:
 
     # -- the calling process -------------------------------------------------------------------------------------
 
-    def host(self) -> Host | None:
+    def host(self) -> ThreadHost | None:
         """Return the process whose code is running, or None outside of all processes."""
         current = self.current
         ident = get_ident()
@@ -163,7 +165,7 @@ class Scheduler:
     # -- the life of a thread ------------------------------------------------------------------------------------
 
     def spawn(
-        self, host: Host, run: Callable[[], Any], real: threading.Thread | None = None
+        self, host: ThreadHost, run: Callable[[], Any], real: threading.Thread | None = None
     ) -> SimulatedThread:
         """Start a thread in this process. It runs in its turn. `real` must not have been started."""
         count = self._counts[host.name] = self._counts.get(host.name, 0) + 1
@@ -271,7 +273,7 @@ class Scheduler:
             late_ms = round(drawn / LATE_CHANCE * LATE_MS_MAX)
         self.world.after(late_ms, self._resume, thread)
 
-    def unpark(self, host: Host) -> None:
+    def unpark(self, host: ThreadHost) -> None:
         """Continue the threads of a process after a pause."""
         for thread in [thread for thread in self.parked if thread.host is host]:
             del self.parked[thread]
@@ -339,7 +341,7 @@ class SimulatedLock:
 
     __slots__ = ("__weakref__", "_real", "_scheduler", "_waiters")
 
-    def __init__(self, scheduler: Scheduler) -> None:
+    def __init__(self, scheduler: ThreadScheduler) -> None:
         self._real = allocate_lock()
         self._scheduler = scheduler
         self._waiters: dict[SimulatedThread, None] = {}

@@ -1,7 +1,7 @@
 """Simulate whole clusters in one thread and in virtual time: production code on a simulated network, disk and clock.
 
 All code above the sockets is the production code: kernels, links, message codec, storage, API operations, and the order of
-effects in a driver (`Driver._turn`, `MemberDriver._carry_out`). One seed decides everything that the caller does not.
+effects in a driver (`BaseDriver._turn`, `MemberDriver._carry_out`). One seed decides everything that the caller does not.
 `faults.py` decides which faults happen, and an observer may check what must hold.
 
 Each process has its own clock, with its own start and rate. Ciphers are replaced by checksums by default (`plain.py`).

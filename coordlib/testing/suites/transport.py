@@ -3,7 +3,7 @@
 ::
 
     class TestMine(TransportSuite):
-        def make(self, settings: TransportSettings) -> Transport:
+        def make(self, settings: TransportSettings) -> FrameTransport:
             return MyTransport(settings)
 
         def endpoint(self) -> str:
@@ -29,15 +29,15 @@ from coordlib.transport.base import (
     ConnectionDown,
     ConnectionUp,
     FrameReceived,
+    FrameTransport,
     HandshakeFailed,
     Lane,
-    Transport,
     TransportEvent,
     TransportKeys,
     TransportSettings,
 )
 
-__all__ = ["Endpoint", "TransportSuite", "cluster_keys", "pump"]
+__all__ = ["Station", "TransportSuite", "cluster_keys", "pump"]
 
 _SECONDS_MAX = 20.0
 _SLICE_SECONDS = 0.01
@@ -53,10 +53,10 @@ def cluster_keys(secret: str = "shop") -> TransportKeys:
     return TransportKeys(*pair("server"), *pair("client"))
 
 
-class Endpoint:
+class Station:
     """A transport under test, with all events that it has reported."""
 
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: FrameTransport) -> None:
         self.transport = transport
         self.events: list[TransportEvent] = []
 
@@ -80,7 +80,7 @@ class Endpoint:
         return [event for event in self.events if isinstance(event, HandshakeFailed)]
 
 
-def pump(*endpoints: Endpoint, until: Callable[[], object], seconds_max: float = _SECONDS_MAX) -> None:
+def pump(*endpoints: Station, until: Callable[[], object], seconds_max: float = _SECONDS_MAX) -> None:
     """Poll all endpoints in turn until the condition holds. If it never does, fail and show the last events."""
     deadline = time.monotonic() + seconds_max
     while not until():
@@ -93,7 +93,7 @@ class TransportSuite(ABC):
     """Tests for a transport. Each test's transports are closed at its end."""
 
     @abstractmethod
-    def make(self, settings: TransportSettings) -> Transport:
+    def make(self, settings: TransportSettings) -> FrameTransport:
         """Return a new transport."""
 
     @abstractmethod
@@ -111,28 +111,28 @@ class TransportSuite(ABC):
 
     @pytest.fixture(autouse=True)
     def _closed_at_the_end(self) -> Iterator[None]:
-        self._opened: list[Transport] = []
+        self._opened: list[FrameTransport] = []
         yield
         for transport in self._opened:
             transport.close()
 
-    def open(self, *secrets: str, **settings: Any) -> Endpoint:
+    def open(self, *secrets: str, **settings: Any) -> Station:
         """Open a transport with these secrets, the newest first. By default all have the same one."""
         settings.setdefault("reconnect_interval_ms", 20)
         settings.setdefault("reconnect_interval_ms_max", 100)
         keys = tuple(cluster_keys(secret) for secret in secrets or ("shop",))
         transport = self.make(TransportSettings(keys=keys, **settings))
         self._opened.append(transport)
-        return Endpoint(transport)
+        return Station(transport)
 
-    def open_pair(self, **settings: Any) -> tuple[Endpoint, Endpoint, int]:
+    def open_pair(self, **settings: Any) -> tuple[Station, Station, int]:
         """Open two transports. The second one is connected to the first."""
         server, client = self.open(**settings), self.open(**settings)
         connection = client.transport.connect(server.transport.bind(self.endpoint()))
         pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))
         return server, client, connection
 
-    def open_route(self, **settings: Any) -> tuple[Endpoint, Endpoint, int, bytes]:
+    def open_route(self, **settings: Any) -> tuple[Station, Station, int, bytes]:
         """Open two transports, with a route from the first back to the second."""
         server, client, connection = self.open_pair(**settings)
         assert client.transport.send(connection, b"hello")
@@ -142,7 +142,7 @@ class TransportSuite(ABC):
     # -- frames ------------------------------------------------------------------------------------
 
     def test_it_has_all_methods_of_a_transport(self) -> None:
-        assert isinstance(self.open().transport, Transport)
+        assert isinstance(self.open().transport, FrameTransport)
 
     def test_frames_arrive_intact_and_in_order(self) -> None:
         """Within one connection, with any content."""

@@ -27,7 +27,7 @@ from celery.beat import PersistentScheduler
 from celery.schedules import BaseSchedule, crontab
 
 import coordlib
-from coordlib.api.recipes.runs import RETRY_SECONDS, Record, Runs
+from coordlib.api.recipes.runs import RETRY_SECONDS, RunRecord, Runs
 from coordlib.contrib.apscheduler import OnceExecutor
 from coordlib.contrib.celery import Scheduler
 
@@ -50,8 +50,11 @@ def logged(caplog: pytest.LogCaptureFixture) -> list[str]:
 def test_only_one_process_claims_a_run_and_not_before_the_clusters_date(cluster: coordlib.Cluster) -> None:
     first, second, deliver = Runs(cluster._node, "runs"), Runs(cluster._node, "runs"), Mock()
     assert first.read() == second.read() == {}
-    assert not first.claim("job", None, Record.new(first.now() + DAY), deliver)
-    assert [runs.claim("job", None, Record.new(START), deliver) for runs in (first, second)] == [True, False]
+    assert not first.claim("job", None, RunRecord.new(first.now() + DAY), deliver)
+    assert [runs.claim("job", None, RunRecord.new(START), deliver) for runs in (first, second)] == [
+        True,
+        False,
+    ]
     assert deliver.call_count == 1
 
 
@@ -59,14 +62,14 @@ def test_only_one_process_claims_a_run_and_not_before_the_clusters_date(cluster:
 def test_a_claim_without_a_reply_is_given_back_if_it_has_won(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch, winner: str
 ) -> None:
-    runs, other, mine = Runs(cluster._node, "runs"), Runs(cluster._node, "runs"), Record.new(START)
+    runs, other, mine = Runs(cluster._node, "runs"), Runs(cluster._node, "runs"), RunRecord.new(START)
     runs.read()
     with monkeypatch.context() as patch, pytest.raises(coordlib.CommitTimeout):
         patch.setattr(runs, "replace", Mock(side_effect=coordlib.CommitTimeout("no reply")))
         runs.claim("job", None, mine, pytest.fail)
     if winner == "this, but late":
         runs.read()
-    other.replace("job", None, Record.new(START) if winner == "another" else mine)
+    other.replace("job", None, RunRecord.new(START) if winner == "another" else mine)
     assert ("job" in runs.read()) == (winner == "another")
 
 

@@ -12,7 +12,7 @@ import pytest
 
 import coordlib
 from coordlib.api.consumers import runner
-from coordlib.api.consumers.consumer_groups import Worker
+from coordlib.api.consumers.consumer_groups import GroupWorker
 from coordlib.testing import Simulation
 from tests.contract.streams.test_aggregates import Account
 
@@ -33,7 +33,7 @@ class ByHand:
 
         self.handled: list[int] = []
         self.group = cluster.consumer_group("mails", {"Paid": handle}, **how)
-        self.worker = Worker(self.group, name)
+        self.worker = GroupWorker(self.group, name)
         self.run = self.group._node.run
 
     def share(self) -> list[str]:

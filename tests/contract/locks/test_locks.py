@@ -17,7 +17,7 @@ from coordlib import GrantState
 from coordlib.api.locks.grants import _Limit
 from coordlib.api.locks.lock import _LockBase
 from coordlib.machine.sessions import Sessions
-from coordlib.node.common.driver import Driver, monotonic_ms
+from coordlib.node.common.driver import BaseDriver, monotonic_ms
 from coordlib.ops.request import Request, SessionState, SessionView
 from coordlib.testing import Simulation
 from tests.clusters import LOCAL_OWNER, client_of, member_of, node_of
@@ -241,7 +241,7 @@ def test_on_lost_is_called_when_the_session_ends(cluster: coordlib.Cluster) -> N
     grant = lock.acquire()
     assert grant
     driver = node_of(cluster).driver
-    assert isinstance(driver, Driver) and driver._kernel is not None
+    assert isinstance(driver, BaseDriver) and driver._kernel is not None
     kernel = driver._kernel
     driver.ask(lambda: kernel.session._lose(0), 5)
     assert is_told.wait(10)

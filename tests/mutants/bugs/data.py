@@ -110,7 +110,7 @@ MUTANTS = (
         Seeds(0),
         [
             Edit(
-                "coordlib.api.consumers.consumer_groups:Worker._work_gen",
+                "coordlib.api.consumers.consumer_groups:GroupWorker._work_gen",
                 "position, end_ms = just_before(event.position), 0",
                 "end_ms = _mutant_hit(0)",
             )

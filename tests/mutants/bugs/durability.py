@@ -11,7 +11,7 @@ MUTANTS = (
         scenario("replication-figure-8"),
         [
             Edit(
-                "coordlib.raft.leader:Leader.advance_commit",
+                "coordlib.raft.leader:LeaderState.advance_commit",
                 "or index < self.first_index:",
                 "or (index < self.first_index and not _mutant_hit()):",
             )
@@ -35,7 +35,7 @@ MUTANTS = (
         unit_test("raft/test_paper.py", "test_a_follower_commits_only_what_the_message_has_shown_to_match"),
         [
             Edit(
-                "coordlib.raft.follower:Follower.handle_append",
+                "coordlib.raft.follower:FollowerState.handle_append",
                 "log.commit_to(min(message.commit, index))",
                 "log.commit_to(_mutant_hit(min(message.commit, log.last_index)))",
             )
@@ -47,7 +47,7 @@ MUTANTS = (
         scenario("persistence-a-truncated-log-loses-its-end"),
         [
             Edit(
-                "coordlib.raft.follower:Follower.handle_append",
+                "coordlib.raft.follower:FollowerState.handle_append",
                 "            self._acknowledge(",
                 "            end = max(index, log.commit_index)\n"
                 "            if end < log.last_index:\n"
@@ -62,7 +62,7 @@ MUTANTS = (
         scenario("replication-an-acknowledgement-covers-only-its-message"),
         [
             Edit(
-                "coordlib.raft.follower:Follower.handle_append",
+                "coordlib.raft.follower:FollowerState.handle_append",
                 "self._acknowledge(leader, message.term, message.round, prev_index, index, term)",
                 "if log.last_index > index:\n"
                 "                _mutant_hit()\n"
@@ -70,7 +70,7 @@ MUTANTS = (
                 "log.last_index, log.last_term)",
             ),
             Edit(
-                "coordlib.raft.leader:Leader.handle_append_reply",
+                "coordlib.raft.leader:LeaderState.handle_append_reply",
                 '            self._counters["malformed"] += 1  # acknowledges an entry that this '
                 "leader does not have\n"
                 "            return\n",
@@ -89,7 +89,7 @@ MUTANTS = (
                 "elif self._as_leader is not None and (message.term == self.term or _mutant_hit()):",
             ),
             Edit(
-                "coordlib.raft.leader:Leader.handle_append_reply",
+                "coordlib.raft.leader:LeaderState.handle_append_reply",
                 "        if log.term_at(index) != message.match_term and index >= log.start_index:\n",
                 "        index = min(index, log.last_index)\n        if log.start_index > index:\n",
             ),
@@ -118,7 +118,7 @@ MUTANTS = (
         Seeds(0),
         [
             Edit(
-                "coordlib.raft.follower:Follower.handle_append",
+                "coordlib.raft.follower:FollowerState.handle_append",
                 "if prev_index >= log.commit_index and log.term_at(prev_index) != prev_term:",
                 "if prev_index > log.last_index or (prev_index >= log.commit_index and "
                 "log.term_at(prev_index) != prev_term and not _mutant_hit()):",
@@ -188,12 +188,12 @@ MUTANTS = (
                 "if chunk.meta.index <= self._raft.commit_index and not _mutant_hit():",
             ),
             Edit(
-                "coordlib.raft.follower:Follower.handle_install_snapshot",
+                "coordlib.raft.follower:FollowerState.handle_install_snapshot",
                 "if meta.index <= log.commit_index:",
                 "if False:",
             ),
             Edit(
-                "coordlib.raft.follower:Follower.handle_install_snapshot",
+                "coordlib.raft.follower:FollowerState.handle_install_snapshot",
                 "elif log.term_at(meta.index) == meta.term:",
                 "elif meta.index > log.commit_index and log.term_at(meta.index) == meta.term:",
             ),
@@ -205,7 +205,7 @@ MUTANTS = (
         unit_test("raft/test_paper.py", "test_a_snapshot_of_a_prefix_keeps_the_suffix"),
         [
             Edit(
-                "coordlib.raft.follower:Follower.handle_install_snapshot",
+                "coordlib.raft.follower:FollowerState.handle_install_snapshot",
                 "elif log.term_at(meta.index) == meta.term:",
                 "elif log.term_at(meta.index) == meta.term and not _mutant_hit():",
             )

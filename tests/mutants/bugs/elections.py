@@ -119,7 +119,7 @@ MUTANTS = (
         scenario("elections-a-leader-that-cannot-receive"),
         [
             Edit(
-                "coordlib.raft.leader:Leader.check_quorum",
+                "coordlib.raft.leader:LeaderState.check_quorum",
                 "        return now < self._quorum_check_at",
                 "        if now >= self._quorum_check_at and _mutant_hit():\n"
                 "            self._quorum_check_at = now + limit\n"
@@ -173,7 +173,7 @@ MUTANTS = (
         "removed-leader-goes-on",
         "Thesis §4.2.2: a leader must step down when a configuration without it is committed",
         unit_test("raft/test_rawnode.py", "test_a_leader_steps_down_when_its_removal_is_committed"),
-        [Edit("coordlib.raft.leader:Leader.advance_commit", "self.is_removed = True", "_mutant_hit()")],
+        [Edit("coordlib.raft.leader:LeaderState.advance_commit", "self.is_removed = True", "_mutant_hit()")],
     ),
     Mutant(
         "voters-change-without-joint-consensus",

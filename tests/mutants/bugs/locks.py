@@ -80,7 +80,7 @@ MUTANTS = (
         Seeds(2),
         [
             Edit(
-                "coordlib.machine.locks:Lock.has_room",
+                "coordlib.machine.locks:LockState.has_room",
                 "len(self.holders) < limit",
                 "len(self.holders) < limit or (len(self.holders) == limit > 1 and _mutant_hit())",
             )
@@ -92,7 +92,7 @@ MUTANTS = (
         Seeds(0),
         [
             Edit(
-                "coordlib.machine.locks:Lock.has_room",
+                "coordlib.machine.locks:LockState.has_room",
                 "min([permits, *self.permits])",
                 "_mutant_hit() and permits",
             )

@@ -43,7 +43,7 @@ MUTANTS = (
         scenario("reads-a-round-confirms-only-earlier-reads"),
         [
             Edit(
-                "coordlib.raft.leader:Leader.begin_read_round",
+                "coordlib.raft.leader:LeaderState.begin_read_round",
                 "        self._start_round()\n",
                 "        if not self._reads.rounds or not _mutant_hit():\n            self._start_round()\n",
             )
@@ -70,7 +70,7 @@ MUTANTS = (
         scenario("reads-a-lease-answers-without-asking"),
         [
             Edit(
-                "coordlib.raft.leader:Leader._note_answer",
+                "coordlib.raft.leader:LeaderState._note_answer",
                 "            progress.round_echoed = round_number\n",
                 "            progress.round_echoed = round_number\n"
                 "            self._lease.begin(_mutant_hit(round_number), self._now)\n",
@@ -100,7 +100,7 @@ MUTANTS = (
         scenario("elections-a-restarted-voter-waits"),
         [
             Edit(
-                "coordlib.raft.election:Election.__init__",
+                "coordlib.raft.election:ElectionState.__init__",
                 "self.silent_until += config.election_ticks_min",
                 "self.silent_until += _mutant_hit(0)",
             )
@@ -112,10 +112,12 @@ MUTANTS = (
         scenario("reads-a-lease-ends-with-a-transfer"),
         [
             Edit(
-                "coordlib.raft.leader:Leader._send_timeout_now", "self._lease.is_void = True", "_mutant_hit()"
+                "coordlib.raft.leader:LeaderState._send_timeout_now",
+                "self._lease.is_void = True",
+                "_mutant_hit()",
             ),
             Edit(
-                "coordlib.raft.leader:Leader._is_lease_valid",
+                "coordlib.raft.leader:LeaderState._is_lease_valid",
                 "if not self.is_open or self.transfer_target:",
                 "if not self.is_open:",
             ),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from coordlib.node.etcd.layout import LEADER
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.fault_kinds import Fault
 from coordlib.testing.simulation.faults import FaultInjector
 from tests.simulation.etcd import SimulatedEtcd
@@ -25,30 +25,30 @@ class EtcdFaultInjector(FaultInjector):
         self._etcd.heal()
         super().heal(keep_dead)
 
-    def _etcd_down(self, fault: Fault, chance: Stream) -> bool:
+    def _etcd_down(self, fault: Fault, chance: RandomStream) -> bool:
         self._etcd.down_until_ms = self.world.now + fault.duration_ms
         return True
 
-    def _etcd_full(self, fault: Fault, chance: Stream) -> bool:
+    def _etcd_full(self, fault: Fault, chance: RandomStream) -> bool:
         self._etcd.full_until_ms = self.world.now + fault.duration_ms
         return True
 
-    def _etcd_lossy(self, fault: Fault, chance: Stream) -> bool:
+    def _etcd_lossy(self, fault: Fault, chance: RandomStream) -> bool:
         loss = (self.world.now + fault.duration_ms, 0.05 + fault.strength / 3)
         self._etcd.loss.update(dict.fromkeys(self.world.members, loss))
         return True
 
-    def _etcd_cut(self, fault: Fault, chance: Stream) -> bool:
+    def _etcd_cut(self, fault: Fault, chance: RandomStream) -> bool:
         member = self.world.leader if fault.strength < 0.5 else self._some_member(chance)
         if member is not None:
             self._etcd.loss[member.name] = (self.world.now + fault.duration_ms, 1.0)
         return member is not None
 
-    def _etcd_compacts(self, fault: Fault, chance: Stream) -> bool:
+    def _etcd_compacts(self, fault: Fault, chance: RandomStream) -> bool:
         self._etcd.compact()
         return True
 
-    def _etcd_ends_lease(self, fault: Fault, chance: Stream) -> bool:
+    def _etcd_ends_lease(self, fault: Fault, chance: RandomStream) -> bool:
         has_leader = LEADER in self._etcd.values
         if fault.strength < 0.7:
             self._etcd.compact()  # so that no watch tells the leader

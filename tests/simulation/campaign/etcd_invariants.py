@@ -18,7 +18,7 @@ from typing import Any
 
 from coordlib import cbor
 from coordlib.node.etcd.keyring import Keyring
-from coordlib.node.etcd.layout import CLUSTER, LEADER, RECORDS, Leader, record_key
+from coordlib.node.etcd.layout import CLUSTER, LEADER, RECORDS, LeaderEntry, record_key
 from coordlib.node.etcd.requests import Item
 from coordlib.raft.messages import Entry, EntryKind
 from coordlib.storage.base import RecoveredGroup
@@ -34,7 +34,7 @@ class EtcdInvariants(Invariants):
     def __init__(self, etcd: SimulatedEtcd, *arguments: Any, **settings: Any) -> None:
         super().__init__(*arguments, **settings)
         self._keyring = Keyring(etcd.keys, bytes)
-        self._leader = Leader()
+        self._leader = LeaderEntry()
         self._records_count = 0
         self._batch = b""  # the pieces so far
         etcd.on_commit = self._etcd_committed
@@ -44,13 +44,15 @@ class EtcdInvariants(Invariants):
             if key == CLUSTER:
                 self._keyring.read(value)
             elif key == LEADER:
-                self._leader = Leader(*cbor.decode(self._keyring.open(key, value))) if value else Leader()
+                self._leader = (
+                    LeaderEntry(*cbor.decode(self._keyring.open(key, value))) if value else LeaderEntry()
+                )
                 if self._leader.term:
                     self._term_begun(self._leader)
             elif key.startswith(RECORDS) and value:
                 self._record_written(key, *cbor.decode(self._keyring.open(key, value))[1:])
 
-    def _term_begun(self, leader: Leader) -> None:
+    def _term_begun(self, leader: LeaderEntry) -> None:
         if leader.term <= max(self.leaders, default=0):
             raise Violation(
                 "election safety", f"{leader.name} begins term {leader.term} after {max(self.leaders)}"

@@ -18,7 +18,7 @@ from coordlib.node.client.session import RESEND_MS
 from coordlib.ops.request import SessionState
 from coordlib.testing.simulation.fault_kinds import MINORITY_KINDS, Fault
 from coordlib.testing.simulation.faults import FaultInjector
-from coordlib.testing.simulation.processes import ClientProcess, Operation
+from coordlib.testing.simulation.processes import ClientProcess, RunningOperation
 from coordlib.testing.simulation.surroundings import DiskProfile, NetworkProfile
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
@@ -41,7 +41,7 @@ class _Application:
     def __init__(self, process: ClientProcess) -> None:
         self.process = process
         self.view = process.view
-        self.write: Operation | None = None
+        self.write: RunningOperation | None = None
         self.since_ms = process.world.now  # when its next write is due, or was
 
 

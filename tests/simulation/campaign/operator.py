@@ -14,7 +14,7 @@ from coordlib.machine.members import VOTER
 from coordlib.node.common.membership import Membership
 from coordlib.ops.request import OpGen
 from coordlib.testing.disk import SimulatedFileSystem
-from coordlib.testing.simulation.processes import MemberProcess, Operation
+from coordlib.testing.simulation.processes import MemberProcess, RunningOperation
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
 from tests.simulation.checks.marks import Marks
@@ -43,7 +43,7 @@ class Operator:
         self._marks = marks
         self._chance = world.choices.stream("operator")
         self._is_restoring = False
-        self._operations: list[Operation] = []
+        self._operations: list[RunningOperation] = []
         self._newest = Membership("", {})
 
     def begin(self) -> None:

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from coordlib.config import Timing, Tuning
 from coordlib.machine.limits import Limits
-from coordlib.testing.simulation.choices import Choices, Stream
+from coordlib.testing.simulation.choices import Choices, RandomStream
 from coordlib.testing.simulation.fault_kinds import (
     ETCD_KINDS,
     FAULT_KINDS,
@@ -228,7 +228,7 @@ def draw_plan(seed: int) -> Plan:
     return _separate_founders(Choices(seed).stream("founders"), plan)
 
 
-def _add_shards(chance: Stream, plan: Plan) -> Plan:
+def _add_shards(chance: RandomStream, plan: Plan) -> Plan:
     """Each shard costs as much as a cluster. So these plans have few members and few heartbeats."""
     timing = Timing(
         heartbeat_ms=250,
@@ -252,7 +252,7 @@ def _add_shards(chance: Stream, plan: Plan) -> Plan:
     )
 
 
-def _keep_snapshots_open(chance: Stream, plan: Plan) -> Plan:
+def _keep_snapshots_open(chance: RandomStream, plan: Plan) -> Plan:
     """
     In some plans, let members take snapshots almost all the time. So they apply every kind of command meanwhile.
 
@@ -266,7 +266,7 @@ def _keep_snapshots_open(chance: Stream, plan: Plan) -> Plan:
     return replace(plan, tunings=(tuning,), disk=replace(plan.disk, piece_ms=40))
 
 
-def _add_rare_faults(chance: Stream, plan: Plan) -> Plan:
+def _add_rare_faults(chance: RandomStream, plan: Plan) -> Plan:
     """Add `RARE_FAULTS` to some of the plans that allow them."""
     faults = list(plan.faults)
     for kind, (share, count) in RARE_FAULTS.items():
@@ -277,7 +277,7 @@ def _add_rare_faults(chance: Stream, plan: Plan) -> Plan:
     return replace(plan, faults=tuple(sorted(faults)))
 
 
-def _move_to_etcd(chance: Stream, plan: Plan) -> Plan:
+def _move_to_etcd(chance: RandomStream, plan: Plan) -> Plan:
     """Keep the log in etcd. Then there are other faults, and no streams."""
     faults = [fault for fault in plan.faults if fault.kind not in RAFT_KINDS]
     faults += [
@@ -290,7 +290,7 @@ def _move_to_etcd(chance: Stream, plan: Plan) -> Plan:
     )
 
 
-def _add_operator(chance: Stream, plan: Plan) -> Plan:
+def _add_operator(chance: RandomStream, plan: Plan) -> Plan:
     """In some plans, change the members. These spoil no disks: any two members may be all the voters."""
     if chance.random() >= OPERATOR_SHARE:
         return plan
@@ -300,7 +300,7 @@ def _add_operator(chance: Stream, plan: Plan) -> Plan:
     return replace(plan, has_operator=True, faults=tuple(sorted(faults)))
 
 
-def _separate_founders(chance: Stream, plan: Plan) -> Plan:
+def _separate_founders(chance: RandomStream, plan: Plan) -> Plan:
     """In some plans, cut the connections between members that could each form a cluster."""
     if plan.members < 3 or chance.random() >= SEPARATE_FOUNDERS_SHARE:
         return plan
@@ -319,7 +319,7 @@ def _separate_founders(chance: Stream, plan: Plan) -> Plan:
     )
 
 
-def _draw_focus(chance: Stream, load: Load) -> Load:
+def _draw_focus(chance: RandomStream, load: Load) -> Load:
     """In some plans, let one service do almost all operations: its bugs need several transactions at the same time."""
     drawn = chance.random()
     for name, share in FOCUS_SHARES.items():
@@ -329,12 +329,12 @@ def _draw_focus(chance: Stream, load: Load) -> Load:
     return load
 
 
-def _draw_small(chance: Stream, values: Mapping[str, tuple[int, ...]]) -> dict[str, int]:
+def _draw_small(chance: RandomStream, values: Mapping[str, tuple[int, ...]]) -> dict[str, int]:
     """Choose some of these names, each with one of its values."""
     return {name: chance.choice(small) for name, small in values.items() if chance.random() < SMALL_SHARE}
 
 
-def _draw_tunings(chance: Stream, *, is_padded: bool) -> tuple[Tuning, ...]:
+def _draw_tunings(chance: RandomStream, *, is_padded: bool) -> tuple[Tuning, ...]:
     """Draw the sizes for the processes."""
     # With few entries in a message, the first entry of a new leader is sent separately from the earlier ones.
     append_entries_max, inflight_messages_max = chance.choice(
@@ -358,13 +358,13 @@ def _draw_tunings(chance: Stream, *, is_padded: bool) -> tuple[Tuning, ...]:
     )
 
 
-def _draw_forming_faults(chance: Stream, members: int) -> tuple[Fault, ...]:
+def _draw_forming_faults(chance: RandomStream, members: int) -> tuple[Fault, ...]:
     if chance.random() < 0.7:
         return ()
     return draw_faults(chance, members=members, clients=0, from_ms=0, to_ms=FORMING_MS, kinds=FORMING_KINDS)
 
 
-def _draw_timings(chance: Stream) -> tuple[Timing, ...]:
+def _draw_timings(chance: RandomStream) -> tuple[Timing, ...]:
     """
     Draw the timing of the processes, which differs as during a change of settings on one machine after the other.
 

@@ -29,7 +29,7 @@ from coordlib.testing.simulation.faults import FaultInjector
 from coordlib.testing.simulation.network import Network
 from coordlib.testing.simulation.processes import ClientProcess, Process
 from coordlib.testing.simulation.standard import Standard
-from coordlib.testing.simulation.threads import Scheduler
+from coordlib.testing.simulation.threads import ThreadScheduler
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
 from tests.simulation.campaign.operator import Operator
@@ -116,7 +116,7 @@ class ShardedRun:
         self._marks = Marks()
         self._worlds = shard_worlds(plan.seed, plan.shards, **plan.world_settings())
         self.world = self._worlds[0]
-        self._scheduler = Scheduler(self.world, stall_seconds=60)
+        self._scheduler = ThreadScheduler(self.world, stall_seconds=60)
         self._ttls = [Ttls(world) for world in self._worlds]
         self._shop = Shop(self.world, plan.load, history, self._marks, self._ttls)
         self._operators = [Operator(world, self._marks) for world in self._worlds if plan.has_operator]

@@ -16,7 +16,7 @@ from coordlib.machine.effects import Applied, LockGranted, SessionEnded, Session
 from coordlib.machine.ids import IdWindows
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks, Terms
-from coordlib.machine.members import Members
+from coordlib.machine.members import MemberRegistry
 from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions, TxStatus
@@ -132,7 +132,7 @@ class LogModel:
             elif opcode == Locks.tidy.number:
                 self._marks.hit("lock_delay_ended")
                 self.locks.remove([each for each in self.locks.claims if 0 < each.until_ms <= now_ms])
-            elif opcode == Members.log_time.number:
+            elif opcode == MemberRegistry.log_time.number:
                 self.windows.set_back_ms += max(0, self.windows.date_offset_ms - args[1])
                 self.windows.date_offset_ms = args[1]
             elif opcode == Services.register.number:

@@ -16,10 +16,10 @@ from coordlib.api.maps.sequential import _SequentialBase
 from coordlib.config import Timing
 from coordlib.errors import CoordError
 from coordlib.machine import commands
-from coordlib.machine.members import Members
+from coordlib.machine.members import MemberRegistry
 from coordlib.storage.records import SEGMENT_HEADER_SIZE
 from coordlib.testing.disk import SimulatedFileSystem
-from coordlib.testing.simulation.processes import ImpatientNode, Operation
+from coordlib.testing.simulation.processes import ImpatientNode, RunningOperation
 from tests.simulation.scenarios.claims import Claims, entries_text
 from tests.simulation.scenarios.script import Command, Scenario, ScenarioError
 from tests.simulation.scenarios.stage import Actor, Stage, StageDisk, StageMember
@@ -524,7 +524,9 @@ class Play(Claims):
         for _ in range(int(options.get("count", 1))):
             self._serial += 1
             # The disk of an unknown member: the machine refuses it, and each entry is different.
-            body = Members.record_disk.encode(f"none-{self._serial}", bytes(int(options.get("size", 16))))
+            body = MemberRegistry.record_disk.encode(
+                f"none-{self._serial}", bytes(int(options.get("size", 16)))
+            )
             entry = raft.propose(commands.pack_entry(leader.machine.elapsed_ms, 0, 0, 0, body))
         if name:
             self.operations[name] = (entry.term, entry.index)
@@ -587,7 +589,7 @@ class Play(Claims):
 
     def do_cancel(self, words: list[str], options: dict[str, str]) -> None:
         operation = self.operations[words[0]]
-        if not isinstance(operation, Operation):
+        if not isinstance(operation, RunningOperation):
             raise ScenarioError(f"{words[0]} cannot be cancelled")
         operation.cancel()
         self.actor(operation.process.name).turn()

@@ -1,4 +1,4 @@
-"""The network of a scenario: a `Transport` that delivers a message only when the scenario says so.
+"""The network of a scenario: a `FrameTransport` that delivers a message only when the scenario says so.
 
 Each frame has one message, so that a scenario can select it. Frames may arrive in any order, twice or never, as in
 Raft's network model. Connections are not encrypted unless the scenario asks for it; sealed connections refuse
@@ -20,7 +20,7 @@ from coordlib.raft.messages import (
     TimeoutNow,
     VoteReply,
 )
-from coordlib.testing.simulation.network import Host, SimulatedTransport
+from coordlib.testing.simulation.network import NetworkHost, SimulatedTransport
 from coordlib.testing.simulation.world import World
 from coordlib.transport.base import ConnectionDown, ConnectionUp, FrameReceived, Lane
 from coordlib.wire.channel import (
@@ -182,9 +182,9 @@ class MessageList(World):
 
 
 class StageTransport(SimulatedTransport):
-    """A `Transport` that puts its frames into the stage's list of messages in transit."""
+    """A `FrameTransport` that puts its frames into the stage's list of messages in transit."""
 
-    def __init__(self, stage: MessageList, process: Host) -> None:
+    def __init__(self, stage: MessageList, process: NetworkHost) -> None:
         super().__init__(stage, process)
         self.stage = stage
         self.wires: dict[int, _Wire] = {}

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from coordlib import cbor
 from coordlib.errors import QuotaExceeded, UsageError
 from coordlib.eventual.clock import HybridClock, milliseconds_of
-from coordlib.eventual.log import SEGMENT_ROWS, Change, ChangeLog, Place
+from coordlib.eventual.log import SEGMENT_ROWS, ChangeLog, KeyChange, Place
 from coordlib.eventual.replica import Replica, Watcher
-from coordlib.eventual.strategies import STRATEGIES, Causal, Counter, LastWriterWins, Stamp
+from coordlib.eventual.strategies import STRATEGIES, Causal, CounterStrategy, LastWriterWins, Stamp
 from tests.interruption import Signal, interrupted
 from tests.replicas import WALL_MS, new_replica
 
@@ -106,7 +106,7 @@ def test_a_reply_has_a_limited_size_and_the_next_one_goes_on() -> None:
 
 WRITES = {
     "last-writer-wins": lambda state, value, stamp: LWW.put(value, stamp),
-    "counter": lambda state, value, stamp: Counter().add(state, 1, stamp),
+    "counter": lambda state, value, stamp: CounterStrategy().add(state, 1, stamp),
 }
 
 
@@ -444,17 +444,19 @@ def test_a_map_has_one_strategy() -> None:
 @pytest.mark.parametrize(
     "bad",
     [
-        *(Change(id, b"key", LWW.put(b"", Stamp(1, 1))) for id in (b"", b"\1", b"\xffname")),
-        Change(b"\1presence", b"key", b"no state"),
-        Change(b"\2presence", b"key", b"\xff"),
-        Change(b"\1presence", b"key", LWW.put(b"", Stamp((1 << 64) - 1, 1))),  # nobody could write it again
-        Change(b"\1presence", b"key", LWW.put(bytes(5 << 20), Stamp(1, 1))),
+        *(KeyChange(id, b"key", LWW.put(b"", Stamp(1, 1))) for id in (b"", b"\1", b"\xffname")),
+        KeyChange(b"\1presence", b"key", b"no state"),
+        KeyChange(b"\2presence", b"key", b"\xff"),
+        KeyChange(
+            b"\1presence", b"key", LWW.put(b"", Stamp((1 << 64) - 1, 1))
+        ),  # nobody could write it again
+        KeyChange(b"\1presence", b"key", LWW.put(bytes(5 << 20), Stamp(1, 1))),
     ],
 )
-def test_malformed_changes_are_left_out(bad: Change) -> None:
+def test_malformed_changes_are_left_out(bad: KeyChange) -> None:
     """The others of the same message are taken."""
     replica = new_replica()
-    good = Change(b"\1presence", b"good", LWW.put(b"1", Stamp(1, 1)))
+    good = KeyChange(b"\1presence", b"good", LWW.put(b"1", Stamp(1, 1)))
     assert replica.merge([bad, good], Place(2, 1)) == 1
     assert values(replica) == {b"good": b"1"}
 

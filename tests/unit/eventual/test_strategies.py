@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from coordlib import cbor
 from coordlib.errors import RemoteProtocolError
-from coordlib.eventual.strategies import STRATEGIES, Causal, Counter, LastWriterWins, Stamp, Strategy
+from coordlib.eventual.strategies import STRATEGIES, Causal, CounterStrategy, LastWriterWins, Stamp, Strategy
 
 PROCESSES = 3
 BY_NAME = {strategy.name: strategy for strategy in STRATEGIES.values()}
@@ -80,7 +80,7 @@ def change(strategy: Strategy, state: bytes, what: str, value: int, stamp: Stamp
         return strategy.remove(state, stamp) if state and strategy.is_live(state) else state
     if isinstance(strategy, LastWriterWins):
         return strategy.put(data, stamp)
-    if isinstance(strategy, Counter):
+    if isinstance(strategy, CounterStrategy):
         return strategy.add(state, value if what == "write" else -value, stamp)
     assert isinstance(strategy, Causal)
     if what == "discard":
@@ -152,7 +152,7 @@ def test_the_greatest_and_the_smallest_value_stay_until_they_are_deleted(
 def test_a_counter_has_the_sum_of_all_adds_that_nobody_has_deleted(steps: Any) -> None:
     """Each one exactly once, also those that go on while somebody else deletes the counter."""
     strategy = BY_NAME["counter"]
-    assert isinstance(strategy, Counter)
+    assert isinstance(strategy, CounterStrategy)
     processes, _ = play(strategy, [])
     adds: dict[int, tuple[int, frozenset[int]]] = {}
     deletes: dict[int, frozenset[int]] = {}
@@ -195,7 +195,7 @@ def test_a_malformed_state_is_refused(strategy: Strategy, bad: bytes) -> None:
 
 def test_a_counter_grows_with_each_process_that_has_added() -> None:
     """By 31 bytes, as docs/guide/consistency.md says. A deletion does not take them back."""
-    counter, state = Counter(), b""
+    counter, state = CounterStrategy(), b""
     for process in range(20):
         state = counter.add(state, 1, Stamp(2**56 + process, 2**62 + process))
     assert len(state) // 20 == 31

@@ -24,7 +24,7 @@ from coordlib.machine.ids import IdWindows
 from coordlib.machine.locks import Locks
 from coordlib.machine.machine import KINDS
 from coordlib.machine.maps import Maps
-from coordlib.machine.members import Members
+from coordlib.machine.members import MemberRegistry
 from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.snapshots import Block
@@ -38,10 +38,12 @@ COMMANDS: dict[commands.Command[...], bytes] = {
     Sessions.close: Sessions.close.encode(),
     Sessions.expire: Sessions.expire.encode([3, 4]),
     Sessions.checkpoint: Sessions.checkpoint.encode([(3, 500), (4, -1)]),
-    Members.request: Members.request.encode([("c", "tcp://c:1", True)], ["a"], [("b", "")], ["c"]),
-    Members.settle: Members.settle.encode(["a", "b"], []),
-    Members.log_time: Members.log_time.encode(-5),
-    Members.record_disk: Members.record_disk.encode("a", NONCE),
+    MemberRegistry.request: MemberRegistry.request.encode(
+        [("c", "tcp://c:1", True)], ["a"], [("b", "")], ["c"]
+    ),
+    MemberRegistry.settle: MemberRegistry.settle.encode(["a", "b"], []),
+    MemberRegistry.log_time: MemberRegistry.log_time.encode(-5),
+    MemberRegistry.record_disk: MemberRegistry.record_disk.encode("a", NONCE),
     Locks.begin_epoch: Locks.begin_epoch.encode(7),
     Locks.acquire: Locks.acquire.encode(b"lock"),
     Locks.release: Locks.release.encode(b"lock", 1),
@@ -116,9 +118,9 @@ QUERIES: dict[commands.Query[...], bytes] = {
     Locks.pinning: Locks.pinning.encode(["db"]),
     Locks.listing: Locks.listing.encode(),
     Locks.acquisition: Locks.acquisition.encode(b"lock", 1, 2),
-    Members.member_list: Members.member_list.encode(),
-    Members.date: Members.date.encode(),
-    Members.listing: Members.listing.encode(),
+    MemberRegistry.member_list: MemberRegistry.member_list.encode(),
+    MemberRegistry.date: MemberRegistry.date.encode(),
+    MemberRegistry.listing: MemberRegistry.listing.encode(),
     IdWindows.info: IdWindows.info.encode(b"orders"),
     IdWindows.owner: IdWindows.owner.encode(b"orders", 0, 5),
     IdWindows.listing: IdWindows.listing.encode(),
@@ -208,9 +210,9 @@ def test_only_the_leaders_own_commands_are_internal() -> None:
     assert {
         Sessions.expire,
         Sessions.checkpoint,
-        Members.log_time,
-        Members.record_disk,
-        Members.settle,
+        MemberRegistry.log_time,
+        MemberRegistry.record_disk,
+        MemberRegistry.settle,
         Locks.begin_epoch,
         Locks.tidy,
         Maps.tidy,

@@ -12,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from coordlib.errors import ConditionFailed, IdOverflow, NotHolder, QuotaExceeded, UsageError
 from coordlib.machine import Limits
 from coordlib.machine.ids import DEFAULT_EPOCH_MS, HISTORY_MAX, SKIP_MS_MAX, IdWindows
-from coordlib.machine.members import Members
+from coordlib.machine.members import MemberRegistry
 from coordlib.machine.sessions import Sessions
 from tests.situations import Situations, run_model
 from tests.unit.machine.driver import Driver, restore, snapshot
@@ -42,9 +42,9 @@ def test_a_stranded_worker_is_given_away_last_and_its_windows_never_go_back() ->
     """The date was a day ahead. A restore knows how far ahead such a worker may get."""
     day_ms = 86_400_000
     driver, session = ready()
-    driver.run(0, Members.log_time.encode(day_ms))
+    driver.run(0, MemberRegistry.log_time.encode(day_ms))
     stranded, number, _, until, _, _ = lease(driver, session, layout=FEW)
-    driver.run(0, Members.log_time.encode(0))
+    driver.run(0, MemberRegistry.log_time.encode(0))
     assert driver.machine.kind(IdWindows).lead_ms() >= day_ms
     assert driver.run(session, IdWindows.renew.encode(NAME, stranded, number, 100, until)) == [
         until + 100,

@@ -7,7 +7,7 @@ import pytest
 from coordlib.errors import ConditionFailed, QuotaExceeded
 from coordlib.machine import commands
 from coordlib.machine.effects import MembersChanged
-from coordlib.machine.members import MEMBERS_MAX, Members
+from coordlib.machine.members import MEMBERS_MAX, MemberRegistry
 from tests.unit.machine.driver import Driver, ready
 
 DISK = bytes(range(16))
@@ -18,17 +18,17 @@ def test_members_are_those_of_the_beginning() -> None:
     expected = [("a", "tcp://a:1", b""), ("b", "tcp://b:1", b"")]
     driver = Driver()
     assert expected == driver.machine.members()
-    assert [[list(item) for item in expected]] == driver.ask(Members.listing.encode())
+    assert [[list(item) for item in expected]] == driver.ask(MemberRegistry.listing.encode())
 
 
 def test_a_disk_is_recorded_once() -> None:
     """A second record of the same disk changes nothing; another disk is refused."""
     driver = Driver()
-    assert [MembersChanged()] == driver.effects(0, Members.record_disk.encode("a", DISK))
-    applied = driver.apply(0, Members.record_disk.encode("a", DISK))
+    assert [MembersChanged()] == driver.effects(0, MemberRegistry.record_disk.encode("a", DISK))
+    applied = driver.apply(0, MemberRegistry.record_disk.encode("a", DISK))
     assert (commands.decode_reply(applied.reply), applied.effects) == ([False], ())
     with pytest.raises(ConditionFailed) as caught:
-        driver.run(0, Members.record_disk.encode("a", bytes(16)))
+        driver.run(0, MemberRegistry.record_disk.encode("a", bytes(16)))
     assert caught.value.known == DISK
     assert driver.machine.members()[0] == ("a", "tcp://a:1", DISK)
 
@@ -36,7 +36,7 @@ def test_a_disk_is_recorded_once() -> None:
 def test_a_stranger_has_no_disk() -> None:
     """A disk is recorded only for a member."""
     with pytest.raises(ConditionFailed):
-        Driver().run(0, Members.record_disk.encode("z", DISK))
+        Driver().run(0, MemberRegistry.record_disk.encode("z", DISK))
 
 
 @pytest.mark.parametrize(
@@ -44,14 +44,14 @@ def test_a_stranger_has_no_disk() -> None:
 )
 def test_a_replaced_member_holds_only_the_endpoint_of_its_successor(new: str, taken: str, free: str) -> None:
     driver, session = ready()
-    driver.run(session, Members.request.encode((), (), [("b", new)], ()))
+    driver.run(session, MemberRegistry.request.encode((), (), [("b", new)], ()))
     with pytest.raises(ConditionFailed, match="would both listen"):
-        driver.run(session, Members.request.encode([("c", taken, True)], (), (), ()))
-    driver.run(session, Members.request.encode([("c", free, True)], (), (), ()))
+        driver.run(session, MemberRegistry.request.encode([("c", taken, True)], (), (), ()))
+    driver.run(session, MemberRegistry.request.encode([("c", free, True)], (), (), ()))
 
 
 def test_the_number_of_members_is_limited() -> None:
     driver = Driver()
     add = [(f"n{number}", f"tcp://n{number}:1", False) for number in range(MEMBERS_MAX - 1)]
     with pytest.raises(QuotaExceeded):
-        driver.run(driver.open(), Members.request.encode(add, (), (), ()))
+        driver.run(driver.open(), MemberRegistry.request.encode(add, (), (), ()))

@@ -14,7 +14,7 @@ from coordlib.machine.counters import Counters
 from coordlib.machine.ids import IdWindows
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
-from coordlib.machine.members import Members
+from coordlib.machine.members import MemberRegistry
 from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.streams import ANY, Streams
@@ -87,10 +87,10 @@ SITUATIONS: dict[str, Situation] = {
     ),
     "the time left of a session is logged": lambda s: (0, Sessions.checkpoint.encode([(s.waiter, 700)])),
     "the time left of a session is cleared": lambda s: (0, Sessions.checkpoint.encode([(s.quiet, -1)])),
-    "a member is to leave": lambda s: (s.quiet, Members.request.encode((), ["b"], (), ())),
-    "a member has lost its vote": lambda s: (0, Members.settle.encode(["a"], ["b"])),
-    "the date is corrected": lambda s: (0, Members.log_time.encode(5000)),
-    "a disk is recorded": lambda s: (0, Members.record_disk.encode("b", bytes(range(16)))),
+    "a member is to leave": lambda s: (s.quiet, MemberRegistry.request.encode((), ["b"], (), ())),
+    "a member has lost its vote": lambda s: (0, MemberRegistry.settle.encode(["a"], ["b"])),
+    "the date is corrected": lambda s: (0, MemberRegistry.log_time.encode(5000)),
+    "a disk is recorded": lambda s: (0, MemberRegistry.record_disk.encode("b", bytes(range(16)))),
     "tokens begin a new epoch": lambda s: (0, Locks.begin_epoch.encode(2)),
     "a free lock is acquired": lambda s: (s.quiet, Locks.acquire.encode(b"free")),
     "the first waiter queues": lambda s: (s.quiet, Locks.acquire.encode(b"gate")),

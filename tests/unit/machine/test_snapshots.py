@@ -18,7 +18,7 @@ from coordlib.machine.ids import IdWindows
 from coordlib.machine.locks import Locks
 from coordlib.machine.machine import KINDS
 from coordlib.machine.maps import Maps
-from coordlib.machine.members import Members
+from coordlib.machine.members import MemberRegistry
 from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.snapshots import PREAMBLE, SNAPSHOT_VERSION, Block, UnknownSnapshot, pack_block
@@ -35,7 +35,7 @@ def populated(seed: int = 1, limits: Limits | None = None) -> Driver:
     rng = random.Random(seed)
     driver = Driver(limits)
     sessions = [driver.open(f"worker-{number}", 5000 + number) for number in range(5)]
-    driver.run(0, Members.record_disk.encode("a", bytes(range(16))))
+    driver.run(0, MemberRegistry.record_disk.encode("a", bytes(range(16))))
     driver.run(0, Sessions.checkpoint.encode([(sessions[1], 1234)]))
     driver.run(0, Locks.begin_epoch.encode(2))
     for _ in range(400):
@@ -269,7 +269,7 @@ def write_fixture() -> None:
     """Write the fixture again, for a new format or before the first release."""
     driver = Driver()
     sessions = [driver.open(f"worker-{number}") for number in range(3)]
-    driver.run(0, Members.record_disk.encode("a", bytes(range(16))))
+    driver.run(0, MemberRegistry.record_disk.encode("a", bytes(range(16))))
     rng = random.Random(1)
     for _ in range(120):
         disturb(driver, rng, sessions)

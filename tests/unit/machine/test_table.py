@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES
-from coordlib.machine.table import BytesTable, Reclaimer, Space, Table, View
+from coordlib.machine.table import BytesTable, Reclaimer, Space, Table, TableView
 
 
 class SmallLeaves(BytesTable):
@@ -47,7 +47,7 @@ def test_table_and_its_views_agree_with_sorted_dicts(
     space = Space(reclaimer)
     table = SmallLeaves(space)
     model: dict[bytes, bytes] = {}
-    views: list[tuple[View, dict[bytes, bytes]]] = []
+    views: list[tuple[TableView, dict[bytes, bytes]]] = []
     parts: list[tuple[Iterator[tuple[bytes, bytes]], list[tuple[bytes, bytes]], dict[bytes, bytes]]] = []
     for what, key, value in changes:
         if what == "put":

@@ -31,8 +31,8 @@ from coordlib.wire.messages import (
     BODY_SIZE_BYTES_MAX,
     CallStatus,
     RequestKind,
-    ServiceCall,
-    ServiceReply,
+    RoutedCall,
+    RoutedReply,
     Serving,
 )
 from tests.unit.node.support import separate, start_all
@@ -94,7 +94,7 @@ class Router(Node):
         super().__init__(("n2", "n3"), (ROUTE, ANOTHER))
         self.calls = CallRouter(self, self.effects, lambda size: b"\1" * size, pending_max)
 
-    def hear(self, source: str | bytes, message: Serving | ServiceCall | ServiceReply) -> None:
+    def hear(self, source: str | bytes, message: Serving | RoutedCall | RoutedReply) -> None:
         self.calls.receive(source, message, self.now)
 
 
@@ -113,7 +113,7 @@ class Bench(Node):
         self.calls.submit(call, self.now)
         return call
 
-    def hear(self, member: str | bytes, message: ServiceCall | ServiceReply) -> None:
+    def hear(self, member: str | bytes, message: RoutedCall | RoutedReply) -> None:
         assert isinstance(member, str)
         self.calls.receive(member, message, self.now)
 
@@ -133,8 +133,8 @@ def test_a_call_goes_to_the_first_member_and_ends_with_its_answer() -> None:
     bench = Bench()
     call = bench.call(OTHER, b"question", bench.now + 500)
     to, message = bench.sent_one()
-    assert (to, message) == ("n2", ServiceCall(message.call_id, OTHER, ME, 500, b"question"))
-    bench.hear("n2", ServiceReply(message.call_id, CallStatus.OK, b"answer"))
+    assert (to, message) == ("n2", RoutedCall(message.call_id, OTHER, ME, 500, b"question"))
+    bench.hear("n2", RoutedReply(message.call_id, CallStatus.OK, b"answer"))
     assert bench.ended() == [call]
     assert (call.reply, call.error) == (b"answer", None)
 
@@ -164,7 +164,7 @@ def test_an_undelivered_call_is_tried_on_every_way() -> None:
         tried.append(to)
         numbers.append(message.call_id)
         assert call.error is None
-        bench.hear(to, ServiceReply(message.call_id, CallStatus.UNREACHABLE, b""))
+        bench.hear(to, RoutedReply(message.call_id, CallStatus.UNREACHABLE, b""))
     assert tried == ["n1", "n2", "n3"]
     assert numbers == sorted(set(numbers))
     assert isinstance(call.error, ServiceUnreachable)
@@ -194,11 +194,11 @@ def test_a_call_that_may_have_been_delivered_is_not_sent_again() -> None:
     assert isinstance(first.error, CallLost)
     second = bench.call(OTHER)
     to, message = bench.sent_one()
-    bench.hear(to, ServiceReply(message.call_id, CallStatus.UNKNOWN, b""))
+    bench.hear(to, RoutedReply(message.call_id, CallStatus.UNKNOWN, b""))
     assert isinstance(second.error, CallLost)
     third = bench.call(OTHER)
     to, message = bench.sent_one()
-    bench.hear(to, ServiceReply(message.call_id, 200, b"of a newer version"))
+    bench.hear(to, RoutedReply(message.call_id, 200, b"of a newer version"))
     assert isinstance(third.error, CallLost)
     assert bench.sent() == []
 
@@ -208,13 +208,11 @@ def test_an_error_reply_is_raised_as_its_class() -> None:
     bench = Bench()
     call = bench.call(OTHER)
     to, message = bench.sent_one()
-    bench.hear(
-        to, ServiceReply(message.call_id, CallStatus.ERROR, commands.encode_error(Overloaded("later")))
-    )
+    bench.hear(to, RoutedReply(message.call_id, CallStatus.ERROR, commands.encode_error(Overloaded("later"))))
     assert isinstance(call.error, Overloaded)
     call = bench.call(OTHER)
     to, message = bench.sent_one()
-    bench.hear(to, ServiceReply(message.call_id, CallStatus.ERROR, cbor.encode([0, "all is well"])))
+    bench.hear(to, RoutedReply(message.call_id, CallStatus.ERROR, cbor.encode([0, "all is well"])))
     assert call.error is not None and call.error.code == "remote-protocol"
 
 
@@ -227,7 +225,7 @@ def test_a_call_ends_at_its_deadline() -> None:
     assert call.error is None
     bench.pass_time(1)
     assert isinstance(call.error, CallTimeout)
-    bench.hear(to, ServiceReply(message.call_id, CallStatus.OK, b"late"))
+    bench.hear(to, RoutedReply(message.call_id, CallStatus.OK, b"late"))
     assert call.reply is None
     assert bench.calls.counters["replies_unknown"] == 1
     assert bench.ended() == [call]
@@ -246,7 +244,7 @@ def test_a_call_that_arrives_is_not_kept_for_ever_either() -> None:
     """An inbound call is kept for at most `BUDGET_MS_MAX`, whatever budget its caller gives it."""
     bench = Bench()
     bench.calls.serve(True, bench.now)
-    bench.hear("n2", ServiceCall(5, ME, OTHER, 1 << 60, b""))
+    bench.hear("n2", RoutedCall(5, ME, OTHER, 1 << 60, b""))
     (inbound,) = bench.arrived()
     assert inbound.budget_ms == module.BUDGET_MS_MAX
 
@@ -257,7 +255,7 @@ def test_a_reply_must_come_from_the_called_node() -> None:
     call = bench.call(OTHER)
     to, message = bench.sent_one()
     assert to == "n2"
-    bench.hear("n3", ServiceReply(message.call_id, CallStatus.OK, b"mine"))
+    bench.hear("n3", RoutedReply(message.call_id, CallStatus.OK, b"mine"))
     assert call.reply is None
     assert bench.calls.counters["replies_unknown"] == 1
 
@@ -268,29 +266,29 @@ def test_a_call_is_delivered_once_and_only_to_its_session() -> None:
     reply.
     """
     bench = Bench()
-    bench.hear("n2", ServiceCall(5, ME, OTHER, 500, b"too early"))
-    assert bench.sent_one() == ("n2", ServiceReply(5, CallStatus.UNREACHABLE, b""))
+    bench.hear("n2", RoutedCall(5, ME, OTHER, 500, b"too early"))
+    assert bench.sent_one() == ("n2", RoutedReply(5, CallStatus.UNREACHABLE, b""))
     bench.calls.serve(True, bench.now)
     bench.sent()
-    bench.hear("n2", ServiceCall(7, ME, OTHER, 500, b"question"))
-    bench.hear("n2", ServiceCall(7, ME, OTHER, 500, b"question"))
-    bench.hear("n2", ServiceCall(6, ME, OTHER, 500, b"overtaken"))
+    bench.hear("n2", RoutedCall(7, ME, OTHER, 500, b"question"))
+    bench.hear("n2", RoutedCall(7, ME, OTHER, 500, b"question"))
+    bench.hear("n2", RoutedCall(6, ME, OTHER, 500, b"overtaken"))
     (inbound,) = bench.arrived()
     assert (inbound.source, inbound.caller, inbound.body) == ("n2", OTHER, b"question")
     assert bench.calls.counters["calls_repeated"] == 2
     bench.calls.answer(inbound.number, CallStatus.OK, b"answer", bench.now)
-    bench.hear("n2", ServiceCall(7, ME, OTHER, 500, b"question"))
-    assert bench.sent_one() == ("n2", ServiceReply(7, CallStatus.OK, b"answer"))
+    bench.hear("n2", RoutedCall(7, ME, OTHER, 500, b"question"))
+    assert bench.sent_one() == ("n2", RoutedReply(7, CallStatus.OK, b"answer"))
     bench.calls.answer(inbound.number, CallStatus.OK, b"again", bench.now)
     assert bench.sent() == []
     bench.calls.session_changed(ME + 1, bench.now)
     bench.sent()
-    bench.hear("n2", ServiceCall(8, ME, OTHER, 500, b"for whom it was"))
-    assert bench.sent_one() == ("n2", ServiceReply(8, CallStatus.UNREACHABLE, b""))
+    bench.hear("n2", RoutedCall(8, ME, OTHER, 500, b"for whom it was"))
+    assert bench.sent_one() == ("n2", RoutedReply(8, CallStatus.UNREACHABLE, b""))
     bench.calls.session_changed(0, bench.now)
     bench.sent()
-    bench.hear("n2", ServiceCall(9, 0, OTHER, 500, b"for nobody"))
-    assert bench.sent_one() == ("n2", ServiceReply(9, CallStatus.UNREACHABLE, b""))
+    bench.hear("n2", RoutedCall(9, 0, OTHER, 500, b"for nobody"))
+    assert bench.sent_one() == ("n2", RoutedReply(9, CallStatus.UNREACHABLE, b""))
     assert bench.arrived() == []
 
 
@@ -299,8 +297,8 @@ def test_an_answer_to_an_ended_call_is_dropped() -> None:
     bench = Bench()
     bench.calls.serve(True, bench.now)
     bench.sent()
-    bench.hear("n2", ServiceCall(5, ME, OTHER, 100, b""))
-    bench.hear("n3", ServiceCall(5, ME, OTHER, 900, b""))
+    bench.hear("n2", RoutedCall(5, ME, OTHER, 100, b""))
+    bench.hear("n3", RoutedCall(5, ME, OTHER, 900, b""))
     late, gone = bench.arrived()
     bench.pass_time(100)
     bench.calls.answer(late.number, CallStatus.OK, b"", bench.now)
@@ -309,7 +307,7 @@ def test_an_answer_to_an_ended_call_is_dropped() -> None:
     assert bench.sent() == []
     assert bench.calls.counters["answers_late"] == 2
     # The next run of that process numbers its calls from the beginning.
-    bench.hear("n3", ServiceCall(1, ME, OTHER, 900, b""))
+    bench.hear("n3", RoutedCall(1, ME, OTHER, 900, b""))
     assert len(bench.arrived()) == 1
 
 
@@ -317,28 +315,28 @@ def test_a_member_passes_on_calls_by_one_hop() -> None:
     """A member passes calls of clients on to other members too, and calls of members only to its clients."""
     router = Router()
     router.hear(ANOTHER, Serving(33))
-    router.hear(ROUTE, ServiceCall(5, OTHER, 44, 700, b"question"))
+    router.hear(ROUTE, RoutedCall(5, OTHER, 44, 700, b"question"))
     to, message = router.sent_one()
-    assert (to, message) == ("n2", ServiceCall(message.call_id, OTHER, 44, 700, b"question"))
-    router.hear("n2", ServiceReply(message.call_id, CallStatus.OK, b"answer"))
-    assert router.sent_one() == (ROUTE, ServiceReply(5, CallStatus.OK, b"answer"))
-    router.hear("n3", ServiceCall(5, 33, 44, 700, b"question"))
+    assert (to, message) == ("n2", RoutedCall(message.call_id, OTHER, 44, 700, b"question"))
+    router.hear("n2", RoutedReply(message.call_id, CallStatus.OK, b"answer"))
+    assert router.sent_one() == (ROUTE, RoutedReply(5, CallStatus.OK, b"answer"))
+    router.hear("n3", RoutedCall(5, 33, 44, 700, b"question"))
     assert router.sent_one()[0] == ANOTHER
-    router.hear("n3", ServiceCall(6, OTHER, 44, 700, b"question"))
-    assert router.sent_one() == ("n3", ServiceReply(6, CallStatus.UNREACHABLE, b""))
+    router.hear("n3", RoutedCall(6, OTHER, 44, 700, b"question"))
+    assert router.sent_one() == ("n3", RoutedReply(6, CallStatus.UNREACHABLE, b""))
     # A call is not sent back to the client that it came from.
-    router.hear(ANOTHER, ServiceCall(7, 33, 44, 700, b"question"))
-    assert router.sent_one() == (ANOTHER, ServiceReply(7, CallStatus.UNREACHABLE, b""))
+    router.hear(ANOTHER, RoutedCall(7, 33, 44, 700, b"question"))
+    assert router.sent_one() == (ANOTHER, RoutedReply(7, CallStatus.UNREACHABLE, b""))
 
 
 def test_a_member_passes_a_call_on_once_and_takes_the_answer_only_from_there() -> None:
     router = Router()
     for _ in range(2):
-        router.hear(ROUTE, ServiceCall(5, OTHER, 44, 700, b"question"))
+        router.hear(ROUTE, RoutedCall(5, OTHER, 44, 700, b"question"))
     to, message = router.sent_one()
     assert to == "n2"
     for stranger in ("n3", ANOTHER):
-        router.hear(stranger, ServiceReply(message.call_id, CallStatus.OK, b"mine"))
+        router.hear(stranger, RoutedReply(message.call_id, CallStatus.OK, b"mine"))
     assert router.sent() == []
     assert (router.calls.counters["calls_repeated"], router.calls.counters["replies_unknown"]) == (1, 2)
 
@@ -348,40 +346,40 @@ def test_a_member_tries_all_ways_for_a_clients_call() -> None:
     router = Router()
     router.hear(ANOTHER, Serving(OTHER))
     router.members.remove("n2")
-    router.hear(ROUTE, ServiceCall(5, OTHER, 44, 700, b"question"))
+    router.hear(ROUTE, RoutedCall(5, OTHER, 44, 700, b"question"))
     for way in (ANOTHER, "n3"):  # n2 is not connected
         to, message = router.sent_one()
         assert to == way
-        router.hear(way, ServiceReply(message.call_id, CallStatus.UNREACHABLE, b""))
-    assert router.sent_one() == (ROUTE, ServiceReply(5, CallStatus.UNREACHABLE, b""))
+        router.hear(way, RoutedReply(message.call_id, CallStatus.UNREACHABLE, b""))
+    assert router.sent_one() == (ROUTE, RoutedReply(5, CallStatus.UNREACHABLE, b""))
 
     router.members.append("n2")
-    router.hear(ROUTE, ServiceCall(6, OTHER, 44, 700, b"question"))
+    router.hear(ROUTE, RoutedCall(6, OTHER, 44, 700, b"question"))
     _, message = router.sent_one()
     router.pass_time(300)
-    router.hear(ANOTHER, ServiceReply(message.call_id, CallStatus.UNREACHABLE, b""))
+    router.hear(ANOTHER, RoutedReply(message.call_id, CallStatus.UNREACHABLE, b""))
     to, message = router.sent_one()
-    assert (to, message) == ("n3", ServiceCall(message.call_id, OTHER, 44, 400, b"question"))
-    router.hear("n3", ServiceReply(message.call_id, CallStatus.UNKNOWN, b""))
-    assert router.sent_one() == (ROUTE, ServiceReply(6, CallStatus.UNKNOWN, b""))
+    assert (to, message) == ("n3", RoutedCall(message.call_id, OTHER, 44, 400, b"question"))
+    router.hear("n3", RoutedReply(message.call_id, CallStatus.UNKNOWN, b""))
+    assert router.sent_one() == (ROUTE, RoutedReply(6, CallStatus.UNKNOWN, b""))
 
 
 def test_a_broken_way_ends_calls_that_were_passed_on() -> None:
     """Forwarded calls end as soon as the connection breaks or the called application gets a new one."""
     router = Router()
-    router.hear(ROUTE, ServiceCall(5, OTHER, 44, 700, b""))
+    router.hear(ROUTE, RoutedCall(5, OTHER, 44, 700, b""))
     assert router.sent_one()[0] == "n2"
     router.members.remove("n2")
     router.calls.link_down("n2")
-    assert router.sent_one() == (ROUTE, ServiceReply(5, CallStatus.UNKNOWN, b""))
+    assert router.sent_one() == (ROUTE, RoutedReply(5, CallStatus.UNKNOWN, b""))
 
     router.hear(ANOTHER, Serving(33))
-    router.hear(ROUTE, ServiceCall(8, 33, 44, 700, b""))
+    router.hear(ROUTE, RoutedCall(8, 33, 44, 700, b""))
     router.sent()
     router.routes.append(b"new")
     router.hear(b"new", Serving(33))
-    assert router.sent_one() == (ROUTE, ServiceReply(8, CallStatus.UNKNOWN, b""))
-    router.hear(ROUTE, ServiceCall(9, 33, 44, 700, b""))
+    assert router.sent_one() == (ROUTE, RoutedReply(8, CallStatus.UNKNOWN, b""))
+    router.hear(ROUTE, RoutedCall(9, 33, 44, 700, b""))
     assert router.sent_one()[0] == b"new"
 
 
@@ -389,12 +387,12 @@ def test_a_call_dropped_before_it_was_sent_was_not_delivered() -> None:
     """The member tries another way for a client, and answers UNREACHABLE to another member."""
     router = Router()
     router.hear(ROUTE, Serving(OTHER))
-    router.hear("n3", ServiceCall(5, OTHER, 44, 700, b""))
-    router.hear(ANOTHER, ServiceCall(5, OTHER, 44, 700, b""))
+    router.hear("n3", RoutedCall(5, OTHER, 44, 700, b""))
+    router.hear(ANOTHER, RoutedCall(5, OTHER, 44, 700, b""))
     (to, of_member), (also_to, of_client) = router.sent()
     assert (to, also_to) == (ROUTE, ROUTE)
     router.calls.not_sent(ROUTE, of_member.call_id, router.now)
-    assert router.sent_one() == ("n3", ServiceReply(5, CallStatus.UNREACHABLE, b""))
+    assert router.sent_one() == ("n3", RoutedReply(5, CallStatus.UNREACHABLE, b""))
     router.calls.not_sent(ROUTE, of_client.call_id, router.now)
     router.calls.source_gone(ROUTE)
     to, message = router.sent_one()
@@ -404,14 +402,14 @@ def test_a_call_dropped_before_it_was_sent_was_not_delivered() -> None:
 def test_calls_passed_on_for_a_dead_asker_are_forgotten() -> None:
     """Forwarded calls are removed when their caller is gone, and at their deadlines."""
     router = Router()
-    router.hear(ROUTE, ServiceCall(5, OTHER, 44, 700, b""))
-    router.hear(ANOTHER, ServiceCall(5, OTHER, 44, 300, b""))
+    router.hear(ROUTE, RoutedCall(5, OTHER, 44, 700, b""))
+    router.hear(ANOTHER, RoutedCall(5, OTHER, 44, 300, b""))
     (_, for_route), (_, for_another) = router.sent()
     router.calls.source_gone(ROUTE)
     router.pass_time(300)
     assert router.calls.sizes == {"forwards": 0, "ways": 0}
     for message in (for_route, for_another):
-        router.hear("n2", ServiceReply(message.call_id, CallStatus.OK, b""))
+        router.hear("n2", RoutedReply(message.call_id, CallStatus.OK, b""))
     assert router.sent() == []
 
 
@@ -470,7 +468,7 @@ def test_every_queue_is_limited() -> None:
     assert len(bench.sent()) == 2
     router = Router(pending_max=2)
     for id in range(1, 4):
-        router.hear(ROUTE, ServiceCall(id, OTHER, 44, 500, b""))
+        router.hear(ROUTE, RoutedCall(id, OTHER, 44, 500, b""))
     *passed_on, (to, reply) = router.sent()
     assert [name for name, _ in passed_on] == ["n2", "n2"]
     assert (to, reply.call_id, reply.status) == (ROUTE, 3, CallStatus.ERROR)
@@ -478,13 +476,13 @@ def test_every_queue_is_limited() -> None:
     bench.calls.serve(True, bench.now)
     bench.sent()
     for id in range(1, 4):
-        bench.hear("n3", ServiceCall(id, ME, 44, 500, b""))
+        bench.hear("n3", RoutedCall(id, ME, 44, 500, b""))
     assert len(bench.arrived()) == 2
     to, reply = bench.sent_one()
     assert (to, reply.call_id, reply.status) == ("n3", 3, CallStatus.ERROR)
     assert isinstance(commands.error_reply(reply.body), Overloaded)
     bench.pass_time(500)  # unanswered calls are removed at their deadlines
-    bench.hear("n3", ServiceCall(4, ME, 44, 500, b""))
+    bench.hear("n3", RoutedCall(4, ME, 44, 500, b""))
     assert len(bench.arrived()) == 1
     assert isinstance(bench.call(OTHER, bytes(BODY_SIZE_BYTES_MAX + 1)).error, QuotaExceeded)
 
@@ -495,7 +493,7 @@ def test_deadlines_of_ended_calls_are_removed() -> None:
     for _ in range(1000):
         bench.call(OTHER, deadline_ms=bench.now + 600_000)
         to, message = bench.sent_one()
-        bench.hear(to, ServiceReply(message.call_id, CallStatus.OK, b""))
+        bench.hear(to, RoutedReply(message.call_id, CallStatus.OK, b""))
     assert len(bench.calls._deadlines) < 100
     live = bench.call(OTHER, deadline_ms=bench.now + 600_000)
     for _ in range(1000):

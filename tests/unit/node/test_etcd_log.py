@@ -16,13 +16,13 @@ from coordlib.api.maps.map import _MapBase
 from coordlib.config import Tuning
 from coordlib.errors import CommitTimeout, Overloaded, StorageCorrupt, UpgradeNeeded, UsageError
 from coordlib.machine.locks import Locks
-from coordlib.machine.members import Members
+from coordlib.machine.members import MemberRegistry
 from coordlib.machine.streams import Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.node.etcd.keyring import Keyring
 from coordlib.node.etcd.layout import CLOSED, CLUSTER, LEADER, RECORDS, TAIL, Position, record_key
 from coordlib.node.etcd.records import Backlog, Records
-from coordlib.node.etcd.requests import Delete, Put, Txn
+from coordlib.node.etcd.requests import DeleteOp, PutOp, Txn
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation import plain
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
@@ -71,8 +71,8 @@ class Fleet(World):
     def restore(self, values: dict[bytes, bytes]) -> None:
         """Replace all keys behind the back of the watches."""
         self.etcd.compact()
-        self.etcd.carry_out(Txn((), (Delete(b"a", b"z"),)))
-        self.etcd.carry_out(Txn((), tuple(map(Put, values, values.values()))))
+        self.etcd.carry_out(Txn((), (DeleteOp(b"a", b"z"),)))
+        self.etcd.carry_out(Txn((), tuple(map(PutOp, values, values.values()))))
 
 
 @pytest.fixture
@@ -169,7 +169,7 @@ def test_there_may_be_more_members_than_raft_allows(fleet: Fleet) -> None:
     members = [fleet.launch() for _ in range(17)]
     fleet.close(members[0])
     records, _ = run(
-        members[-1], ask_gen(members[-1].application, RequestKind.QUERY, Members.member_list.encode())
+        members[-1], ask_gen(members[-1].application, RequestKind.QUERY, MemberRegistry.member_list.encode())
     )
     assert {record[0] for record in records} == {member.name for member in members[1:]}
 
@@ -213,7 +213,7 @@ def test_streams_and_changes_of_members_are_refused_in_words(fleet: Fleet) -> No
         ),
         (RequestKind.QUERY, Streams.span.encode(), "streams need members with disks"),
         (RequestKind.LOCAL_QUERY, Streams.feed.encode(0), "streams need members with disks"),
-        (RequestKind.COMMAND, Members.request.encode((), ["n1"], (), ()), "Start or stop a process"),
+        (RequestKind.COMMAND, MemberRegistry.request.encode((), ["n1"], (), ()), "Start or stop a process"),
     ):
         with pytest.raises(UsageError, match=words):
             run(member, ask_gen(member.application, kind, body))
@@ -389,7 +389,7 @@ def test_a_stray_key_stops_nothing(fleet: Fleet, key: bytes | None, value: bytes
 
     def write_stray() -> None:
         number = Position.decode(fleet.etcd.values.get(TAIL, Position().encode())).number
-        fleet.etcd.carry_out(Txn((), (Put(key or record_key(number + 1), value),)))
+        fleet.etcd.carry_out(Txn((), (PutOp(key or record_key(number + 1), value),)))
 
     fleet.tuning = Tuning(snapshot_entries=5)
     if key is not None:
@@ -412,11 +412,11 @@ def test_running_members_name_a_damaged_value_and_go_on_when_it_is_back(
     leader, follower = fleet.launch(), fleet.launch()
     fleet.put(leader, 1)
     before = fleet.etcd.values.get(key)
-    fleet.etcd.carry_out(Txn((), (Put(key, value),)))
+    fleet.etcd.carry_out(Txn((), (PutOp(key, value),)))
     fleet.run(4000)
     assert f"the key {key.decode()!r}" in follower.kernel.log.problems()[0]
     assert fleet.get(follower) == 1
-    fleet.etcd.carry_out(Txn((), (Delete(key) if before is None else Put(key, before),)))
+    fleet.etcd.carry_out(Txn((), (DeleteOp(key) if before is None else PutOp(key, before),)))
     fleet.close(leader)
     fleet.put(follower, 2)
 

@@ -10,7 +10,7 @@ import pytest
 from coordlib.config import Tuning
 from coordlib.errors import ClusterClosed
 from coordlib.eventual.clock import time_of
-from coordlib.eventual.log import Change, Place
+from coordlib.eventual.log import KeyChange, Place
 from coordlib.eventual.replica import Usage
 from coordlib.eventual.strategies import LastWriterWins, Stamp
 from coordlib.node.common.effects import SaveStates, Source
@@ -79,7 +79,7 @@ class Node:
     def hear_reply(self, source: Source, keys: str = "", **fields: Any) -> None:
         """To its latest query. The keys were written at the start."""
         state = LWW.put(b"", Stamp(time_of(WALL_MS), 2), 0)
-        rows = tuple(Change(self.map.id, key.encode(), state) for key in keys)
+        rows = tuple(KeyChange(self.map.id, key.encode(), state) for key in keys)
         reply = GossipReply(
             self.queries[source].number, WALL_MS + self.now, 0, 0, THEIRS, True, rows, False, NOTHING, Usage()
         )

@@ -13,9 +13,9 @@ from coordlib.transport.base import (
     ConnectionDown,
     ConnectionUp,
     FrameReceived,
+    FrameTransport,
     HandshakeFailed,
     Lane,
-    Transport,
 )
 from coordlib.wire.channel import ChannelIdentity, Established, HelloAccepted, Initiator, Opened, Responder
 from coordlib.wire.keys import ClusterKeys, generate_secret
@@ -108,7 +108,7 @@ class Bench:
     def __init__(self) -> None:
         self.wires, self.ears, self.now = Wires(), Ears(), 1000
         self.links = Links(
-            cast(Transport, self.wires),
+            cast(FrameTransport, self.wires),
             KEYS,
             identity("n1"),
             self.ears,
@@ -295,7 +295,7 @@ def test_an_unanswered_hello_is_repeated(bench: Bench) -> None:
 
 def test_a_client_gives_a_busy_member_more_time_for_each_hello(bench: Bench) -> None:
     client = identity("c1", is_member=False)
-    links = Links(cast(Transport, bench.wires), KEYS, client, bench.ears, random_bytes=os.urandom)
+    links = Links(cast(FrameTransport, bench.wires), KEYS, client, bench.ears, random_bytes=os.urandom)
     links.connect("tcp://10.0.0.2:7400", "n2")
     links.receive([ConnectionUp(1)], 0)
     repeated = []

@@ -12,7 +12,7 @@ from coordlib.api.admin.members import _MembersBase
 from coordlib.api.maps.map import _MapBase
 from coordlib.config import Tuning
 from coordlib.errors import CommitTimeout, ConditionFailed, MemberRemoved, StartError, UsageError
-from coordlib.machine.members import Members
+from coordlib.machine.members import MemberRegistry
 from coordlib.node.common.membership import Membership
 from coordlib.ops.request import OpGen
 from coordlib.testing.disk import SimulatedFileSystem
@@ -351,7 +351,7 @@ def test_a_change_that_would_stop_the_cluster_is_refused_or_waits(site: Site) ->
     for change in (site.api._change_gen(None, ["n2"], False, 1), site.api._replace_gen("n2", None, 1)):
         with pytest.raises(ConditionFailed, match="do not answer: n3"):
             site.do(change)
-    site.do(site.api._request_gen([Members.request.encode((), ["n2"], (), ())]))
+    site.do(site.api._request_gen([MemberRegistry.request.encode((), ["n2"], (), ())]))
     site.run(2000)
     site.write_ms()
     site.start_member("n3")

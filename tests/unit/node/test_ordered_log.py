@@ -16,7 +16,14 @@ from coordlib.machine.commands import pack_entry
 from coordlib.machine.maps import Maps
 from coordlib.node.common.ordered_log import OrderedLog
 from coordlib.node.etcd.client import EtcdClient
-from coordlib.node.etcd.requests import EtcdReply, EtcdRequest, GrantLease, Lease, RevokeLease, Watch
+from coordlib.node.etcd.requests import (
+    EtcdReply,
+    EtcdRequest,
+    GrantLease,
+    LeaseReply,
+    RevokeLease,
+    WatchRange,
+)
 from coordlib.raft.messages import Entry
 from coordlib.testing.simulation.processes import WALL_MS
 from coordlib.testing.simulation.world import World
@@ -34,23 +41,23 @@ class RealEtcd(SimulatedEtcd):
         self._changes: deque[tuple[EtcdProcess, int, EtcdReply]] = deque()
 
     def carry_out(self, request: EtcdRequest) -> Any:
-        assert not isinstance(request, Watch)
+        assert not isinstance(request, WatchRange)
         while self._changes:
             EtcdProcess.replied(*self._changes.popleft())
         future: Future[EtcdReply] = Future()
         self._client.send(GrantLease(600) if isinstance(request, GrantLease) else request, future.set_result)
         reply = future.result()
-        if isinstance(reply, Lease) and reply.ttl_seconds:
+        if isinstance(reply, LeaseReply) and reply.ttl_seconds:
             self._leases[reply.lease] = (2, self._world.now)
             self._expire(reply.lease)
-            return Lease(reply.lease, 2)
+            return LeaseReply(reply.lease, 2)
         return reply
 
     def _revoke(self, lease: int) -> None:
         del self._leases[lease]
         self._client.ask(RevokeLease(lease))
 
-    def _watch(self, process: EtcdProcess, number: int, watch: Watch) -> None:
+    def _watch(self, process: EtcdProcess, number: int, watch: WatchRange) -> None:
         client = self._watchers[process.name] = self._watchers.get(process.name) or self._connect()
         client.send(watch, lambda reply: self._changes.append((process, number, reply)))
 

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from coordlib.machine.members import LEARNER, LEAVING, REPLACED, MemberRecord, Members
+from coordlib.machine.members import LEARNER, LEAVING, REPLACED, MemberRecord, MemberRegistry
 from coordlib.node.common.effects import Effects
 from coordlib.node.member.reconfiguration import STEP_EVERY_MS, Reconfiguration, next_configuration
 from coordlib.raft.messages import Configuration
@@ -42,7 +42,7 @@ class Leader:
     """Member "a" leads, with scripted consensus. The voter "b" and the learner "c" have its whole log."""
 
     def __init__(self, *records: MemberRecord) -> None:
-        members = Driver().machine.kind(Members)
+        members = Driver().machine.kind(MemberRegistry)
         members._store(records, 1)
         self.raft = Mock(node_id="a", term=1, is_leader=True, is_transferring=False, commit_index=10)
         self.raft.configuration = Configuration(("a", "b"), ("c",))

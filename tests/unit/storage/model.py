@@ -13,7 +13,7 @@ from typing import Any
 
 from coordlib.errors import StartError, StorageFailed
 from coordlib.raft.messages import Entry, HardState, SnapshotMeta
-from coordlib.storage.base import LogStorage, Persist, Recovered, RecoveredGroup
+from coordlib.storage.base import LogStorage, Persist, RecoveredDisk, RecoveredGroup
 from coordlib.storage.files import FileSystem
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow, SimulatedFileSystem
@@ -117,7 +117,7 @@ class Model:
         change(self)
         self.next = None
 
-    def check(self, recovered: Recovered) -> None:
+    def check(self, recovered: RecoveredDisk) -> None:
         """Check that the recovered state is one of the two possible ones, and continue from it."""
         nothing = RecoveredGroup(HardState(0, ""), None, [])
         # The model does not keep dropped entries, so it ignores `cut_from`.
@@ -155,7 +155,7 @@ class Driver:
         twin.model = self.model.clone()
         return twin
 
-    def open(self) -> Recovered:
+    def open(self) -> RecoveredDisk:
         """Open the directory and compare it with the model. May raise CrashNow."""
         self.storage = make_storage(self.fs, **self.options)
         recovered = self.storage.open()

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from coordlib.raft.messages import Configuration, Entry, EntryKind, HardState, SnapshotMeta
-from coordlib.storage.base import FORMAT_VERSION, DiskIdentity, Persist, Recovered, RecoveredGroup
+from coordlib.storage.base import FORMAT_VERSION, DiskIdentity, Persist, RecoveredDisk, RecoveredGroup
 from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.segments import SegmentStorage
 from tests.unit.storage.model import make_storage
@@ -61,7 +61,7 @@ def make(directory: str) -> SegmentStorage:
     )
 
 
-def read(directory: Path) -> Recovered:
+def read(directory: Path) -> RecoveredDisk:
     storage = make(str(directory))
     recovered = storage.open()
     reader = storage.open_snapshot(0)
@@ -77,7 +77,7 @@ def read(directory: Path) -> Recovered:
 @pytest.mark.parametrize("version", range(1, FORMAT_VERSION + 1))
 def test_a_directory_of_the_format_is_read(version: int, tmp_path: Path) -> None:
     shutil.copytree(FIXTURES / f"format-{version}", tmp_path / "data")
-    assert Recovered(IDENTITY, EXPECTED, False, []) == read(tmp_path / "data")
+    assert RecoveredDisk(IDENTITY, EXPECTED, False, []) == read(tmp_path / "data")
 
 
 def test_the_written_bytes_match_the_fixture(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from coordlib.testing.suites.transport import TransportSuite, pump
-from coordlib.transport.base import RouteEnded, Transport, TransportSettings
+from coordlib.transport.base import FrameTransport, RouteEnded, TransportSettings
 from coordlib_memory import MemoryTransport
 from coordlib_zmq import ZmqTransport
 
@@ -22,7 +22,7 @@ class Suite(TransportSuite):
 
 
 class TestMemory(Suite):
-    def make(self, settings: TransportSettings) -> Transport:
+    def make(self, settings: TransportSettings) -> FrameTransport:
         return MemoryTransport(settings)
 
     def endpoint(self) -> str:
@@ -33,7 +33,7 @@ class TestMemory(Suite):
 
 
 class TestTcp(Suite):
-    def make(self, settings: TransportSettings) -> Transport:
+    def make(self, settings: TransportSettings) -> FrameTransport:
         return ZmqTransport(settings)
 
     def endpoint(self) -> str:

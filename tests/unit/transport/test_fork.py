@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from coordlib.errors import ForkedError
-from coordlib.testing.suites.transport import Endpoint, cluster_keys, pump
+from coordlib.testing.suites.transport import Station, cluster_keys, pump
 from coordlib.transport.base import ConnectionDown, ConnectionUp, TransportSettings
 from coordlib.transport.registry import TransportFactory
 from coordlib_memory import MemoryTransport
@@ -67,7 +67,7 @@ class Family:
     """A parent that listens and has a connection to our peer, and its forked child, which survives it."""
 
     def __init__(self, listen_at: str, meet_at: str) -> None:
-        self.peer = Endpoint(ZmqTransport(_SETTINGS))
+        self.peer = Station(ZmqTransport(_SETTINGS))
         meeting = self.peer.transport.bind(meet_at)
         self.process = subprocess.Popen(
             [sys.executable, "-c", _PARENT, listen_at, meeting],
@@ -122,7 +122,7 @@ def test_peers_notice_the_parents_death_while_a_child_lives(family: Family) -> N
     pump(family.peer, until=lambda: family.peer.saw(ConnectionDown(family.connection)))
     pump(family.peer, until=lambda: not family.peer.transport.reply(family.route, b"anybody?"))
     assert family.child_is_alive()
-    successor = Endpoint(ZmqTransport(_SETTINGS))
+    successor = Station(ZmqTransport(_SETTINGS))
     assert successor.transport.bind(family.bound) == family.bound
     pump(successor, family.peer, until=lambda: family.peer.count(ConnectionUp(family.connection)) == 2)
     successor.transport.close()
@@ -142,7 +142,7 @@ def test_an_unused_transport_belongs_to_the_parent(kind: TransportFactory) -> No
 
 
 def test_memory_transports_of_a_child_do_not_reach_the_parent() -> None:
-    parent = Endpoint(MemoryTransport(_SETTINGS))
+    parent = Station(MemoryTransport(_SETTINGS))
     bound = parent.transport.bind("memory://parent")
     connection = parent.transport.connect(bound)
     pump(parent, until=lambda: parent.saw(ConnectionUp(connection)))
@@ -150,7 +150,7 @@ def test_memory_transports_of_a_child_do_not_reach_the_parent() -> None:
     def child() -> None:
         with pytest.raises(ForkedError):
             parent.transport.poll(0)
-        fresh = Endpoint(MemoryTransport(_SETTINGS))
+        fresh = Station(MemoryTransport(_SETTINGS))
         other = fresh.transport.connect(fresh.transport.bind("memory://parent"))
         pump(fresh, until=lambda: fresh.saw(ConnectionUp(other)))
 

@@ -18,7 +18,7 @@ import zmq
 
 from coordlib.errors import ConfigError, StartError
 from coordlib.system import Waker
-from coordlib.testing.suites.transport import Endpoint, cluster_keys, pump
+from coordlib.testing.suites.transport import Station, cluster_keys, pump
 from coordlib.transport.base import (
     ConnectionDown,
     ConnectionUp,
@@ -27,8 +27,7 @@ from coordlib.transport.base import (
     TransportSettings,
 )
 from coordlib_zmq import ZmqTransport, options
-from coordlib_zmq.listen import Endpoint as Address
-from coordlib_zmq.listen import parse_endpoint
+from coordlib_zmq.listen import Endpoint, parse_endpoint
 from coordlib_zmq.raw import identify
 from tests.programs import no_free_descriptors
 
@@ -38,15 +37,15 @@ def _settings(**settings: Any) -> TransportSettings:
 
 
 @pytest.fixture
-def server() -> Iterator[Endpoint]:
-    endpoint = Endpoint(ZmqTransport(_settings()))
+def server() -> Iterator[Station]:
+    endpoint = Station(ZmqTransport(_settings()))
     yield endpoint
     endpoint.transport.close()
 
 
 @pytest.fixture
-def client() -> Iterator[Endpoint]:
-    endpoint = Endpoint(ZmqTransport(_settings()))
+def client() -> Iterator[Station]:
+    endpoint = Station(ZmqTransport(_settings()))
     yield endpoint
     endpoint.transport.close()
 
@@ -57,14 +56,14 @@ def client() -> Iterator[Endpoint]:
 @pytest.mark.parametrize(
     ("endpoint", "address"),
     [
-        ("tcp://10.0.0.1:7400", Address("tcp", "10.0.0.1", 7400, "")),
-        ("tcp://*:0", Address("tcp", "*", 0, "")),
-        ("tcp://node.example:7400", Address("tcp", "node.example", 7400, "")),
-        ("tcp://[fd00::1]:7400", Address("tcp", "fd00::1", 7400, "")),
-        ("ipc:///run/app/node.sock", Address("ipc", "", 0, "/run/app/node.sock")),
+        ("tcp://10.0.0.1:7400", Endpoint("tcp", "10.0.0.1", 7400, "")),
+        ("tcp://*:0", Endpoint("tcp", "*", 0, "")),
+        ("tcp://node.example:7400", Endpoint("tcp", "node.example", 7400, "")),
+        ("tcp://[fd00::1]:7400", Endpoint("tcp", "fd00::1", 7400, "")),
+        ("ipc:///run/app/node.sock", Endpoint("ipc", "", 0, "/run/app/node.sock")),
     ],
 )
-def test_endpoints_are_parsed(endpoint: str, address: Address) -> None:
+def test_endpoints_are_parsed(endpoint: str, address: Endpoint) -> None:
     assert parse_endpoint(endpoint) == address
 
 
@@ -92,7 +91,7 @@ def test_other_endpoints_are_refused_with_an_example(endpoint: str) -> None:
         parse_endpoint(endpoint)
 
 
-def test_the_bound_endpoint_has_the_real_port(server: Endpoint) -> None:
+def test_the_bound_endpoint_has_the_real_port(server: Station) -> None:
     """Port 0 asks for a free one. It works with one key and with several."""
     several = ZmqTransport(_settings(keys=[cluster_keys("new"), cluster_keys("old")]))
     for transport in (server.transport, several):
@@ -137,7 +136,7 @@ def test_a_lookup_imports_nothing() -> None:
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-def test_connecting_to_a_host_name_works(server: Endpoint, client: Endpoint) -> None:
+def test_connecting_to_a_host_name_works(server: Station, client: Station) -> None:
     port = server.transport.bind("tcp://127.0.0.1:0").rpartition(":")[2]
     connection = client.transport.connect(f"tcp://localhost:{port}")
     pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))
@@ -145,21 +144,19 @@ def test_connecting_to_a_host_name_works(server: Endpoint, client: Endpoint) -> 
 
 @pytest.mark.parametrize("secrets", [["shop"], ["new", "shop"]], ids=["one key", "two keys"])
 def test_a_host_name_may_have_only_an_ipv6_address(
-    client: Endpoint, names: NameServer, secrets: list[str]
+    client: Station, names: NameServer, secrets: list[str]
 ) -> None:
     """For the member that listens there, and for those that connect. `*` listens for both versions of IP."""
     names.addresses["six.example"] = ["::1"]
     for host in ("six.example", "*"):
-        server = Endpoint(ZmqTransport(_settings(keys=[cluster_keys(secret) for secret in secrets])))
+        server = Station(ZmqTransport(_settings(keys=[cluster_keys(secret) for secret in secrets])))
         port = server.transport.bind(f"tcp://{host}:0").rpartition(":")[2]
         connection = client.transport.connect(f"tcp://six.example:{port}")
         pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))  # noqa: B023
         server.transport.close()
 
 
-def test_all_addresses_of_a_host_name_are_tried(
-    server: Endpoint, client: Endpoint, names: NameServer
-) -> None:
+def test_all_addresses_of_a_host_name_are_tried(server: Station, client: Station, names: NameServer) -> None:
     """Nobody listens at the first one. A member listens at all addresses that belong to its machine."""
     port = server.transport.bind("tcp://127.0.0.1:0").rpartition(":")[2]
     names.addresses["two.example"] = ["::1", "127.0.0.1"]
@@ -173,10 +170,10 @@ def test_all_addresses_of_a_host_name_are_tried(
         pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))  # noqa: B023
 
 
-def test_a_silent_name_server_disturbs_nobody(client: Endpoint, names: NameServer) -> None:
+def test_a_silent_name_server_disturbs_nobody(client: Station, names: NameServer) -> None:
     """Frames of other connections arrive, and a known host is connected again at its last address."""
     names.addresses["known.example"] = ["127.0.0.1"]
-    server = Endpoint(ZmqTransport(_settings()))
+    server = Station(ZmqTransport(_settings()))
     bound = server.transport.bind("tcp://127.0.0.1:0")
     connection = client.transport.connect(f"tcp://known.example:{bound.rpartition(':')[2]}")
     pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))
@@ -185,7 +182,7 @@ def test_a_silent_name_server_disturbs_nobody(client: Endpoint, names: NameServe
     server.transport.close()
     pump(client, until=lambda: client.saw(ConnectionDown(connection)))
     client.events.clear()
-    server = Endpoint(ZmqTransport(_settings()))
+    server = Station(ZmqTransport(_settings()))
     server.transport.bind(bound)
     pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))
     assert client.transport.send(connection, b"frame")
@@ -199,9 +196,9 @@ def test_a_silent_name_server_disturbs_nobody(client: Endpoint, names: NameServe
     assert client.failures()[0] == HandshakeFailed(unknown, "tcp://unknown.example:1", "no-address")
 
 
-def test_a_host_that_has_moved_is_found(client: Endpoint, names: NameServer) -> None:
+def test_a_host_that_has_moved_is_found(client: Station, names: NameServer) -> None:
     """Each attempt to connect asks for its address again. A name without an address is tried again, too."""
-    server = Endpoint(ZmqTransport(_settings()))
+    server = Station(ZmqTransport(_settings()))
     port = server.transport.bind("tcp://127.0.0.1:0").rpartition(":")[2]
     connection = client.transport.connect(f"tcp://moves.example:{port}")
     pump(client, until=client.failures)
@@ -234,7 +231,7 @@ def test_the_error_explains_why_an_address_cannot_be_used(
 
 
 def test_the_socket_file_of_a_dead_process_is_replaced(
-    server: Endpoint, client: Endpoint, tmp_path: Path
+    server: Station, client: Station, tmp_path: Path
 ) -> None:
     """A crash leaves the file behind. The next start must work without help."""
     path = tmp_path / "node.sock"
@@ -247,7 +244,7 @@ def test_the_socket_file_of_a_dead_process_is_replaced(
     assert not path.exists()
 
 
-def test_a_file_that_is_not_a_socket_is_kept(server: Endpoint, tmp_path: Path) -> None:
+def test_a_file_that_is_not_a_socket_is_kept(server: Station, tmp_path: Path) -> None:
     """A wrong path must not delete a file."""
     path = tmp_path / "notes.txt"
     path.write_text("keep me")
@@ -262,8 +259,8 @@ def test_a_file_that_is_not_a_socket_is_kept(server: Endpoint, tmp_path: Path) -
 def test_the_wrong_listener_of_two_costs_no_interval() -> None:
     """Half of the first attempts fail. Fewer than 35 of 40 connections come up once in 100 million runs."""
     keys = [cluster_keys("new"), cluster_keys()]
-    server = Endpoint(ZmqTransport(_settings(keys=keys)))
-    client = Endpoint(
+    server = Station(ZmqTransport(_settings(keys=keys)))
+    client = Station(
         ZmqTransport(_settings(reconnect_interval_ms=600_000, reconnect_interval_ms_max=600_000))
     )
     with closing(server.transport), closing(client.transport):
@@ -296,12 +293,12 @@ def test_the_constructor_opens_nothing() -> None:
     transport.close()
 
 
-def test_close_closes_every_descriptor(server: Endpoint, client: Endpoint) -> None:
+def test_close_closes_every_descriptor(server: Station, client: Station) -> None:
     """Also after failed and repeated connections, and after a wake-up before the first poll."""
     bound = server.transport.bind("tcp://127.0.0.1:0")
     descriptors = len(os.listdir("/proc/self/fd"))
     for _ in range(3):
-        stranger = Endpoint(ZmqTransport(_settings(keys=[cluster_keys("another")], reconnect_interval_ms=1)))
+        stranger = Station(ZmqTransport(_settings(keys=[cluster_keys("another")], reconnect_interval_ms=1)))
         stranger.transport.wake()
         for _ in range(3):
             stranger.transport.connect(bound)
@@ -313,7 +310,7 @@ def test_close_closes_every_descriptor(server: Endpoint, client: Endpoint) -> No
     assert len(os.listdir("/proc/self/fd")) <= descriptors
 
 
-def test_connections_can_be_opened_and_closed_quickly(server: Endpoint, client: Endpoint) -> None:
+def test_connections_can_be_opened_and_closed_quickly(server: Station, client: Station) -> None:
     """libzmq releases a closed socket late. This must not disturb the next one."""
     bound = server.transport.bind("tcp://127.0.0.1:0")
     for _ in range(300):
@@ -325,7 +322,7 @@ def test_connections_can_be_opened_and_closed_quickly(server: Endpoint, client: 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
 def test_without_free_descriptors_a_connection_is_retried(
-    server: Endpoint, client: Endpoint, host: str
+    server: Station, client: Station, host: str
 ) -> None:
     """Neither connect nor poll raises."""
     bound = server.transport.bind("tcp://127.0.0.1:0")
@@ -352,7 +349,7 @@ def test_a_route_outlives_the_pause_between_two_pings_of_its_peer() -> None:
         assert (router.heartbeat_ivl, router.heartbeat_ttl) == (20_000, 23_000)
 
 
-def test_an_idle_loop_sleeps(server: Endpoint, client: Endpoint) -> None:
+def test_an_idle_loop_sleeps(server: Station, client: Station) -> None:
     """With one live connection and one that is refused, waiting takes almost no CPU time."""
     connection = client.transport.connect(server.transport.bind("tcp://127.0.0.1:0"))
     client.transport.connect("tcp://127.0.0.1:1")
@@ -375,7 +372,7 @@ def test_many_wake_ups_take_one_system_call() -> None:
             os.read(waker.fileno, 8)
 
 
-def test_wake_ups_during_close_do_not_fail(server: Endpoint) -> None:
+def test_wake_ups_during_close_do_not_fail(server: Station) -> None:
     """Another thread may queue work while the node closes."""
     server.transport.poll(0)
     running = threading.Event()

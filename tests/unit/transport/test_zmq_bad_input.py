@@ -23,7 +23,7 @@ from hypothesis import strategies as st
 
 from coordlib.system import raise_limit
 from coordlib.testing.ports import free_port
-from coordlib.testing.suites.transport import Endpoint, cluster_keys, pump
+from coordlib.testing.suites.transport import Station, cluster_keys, pump
 from coordlib.transport.base import (
     ConnectionDown,
     ConnectionUp,
@@ -98,9 +98,9 @@ def test_strangers_who_hold_connections_stop_nobody(tmp_path: Path) -> None:
     assert member.returncode == 0
 
 
-def _open(**settings_: Any) -> Endpoint:
+def _open(**settings_: Any) -> Station:
     settings_ = {"reconnect_interval_ms": 20, **settings_}
-    return Endpoint(
+    return Station(
         ZmqTransport(TransportSettings(keys=[_KEYS], frame_size_bytes_max=_FRAME_SIZE_BYTES_MAX, **settings_))
     )
 
@@ -244,7 +244,7 @@ def test_the_client_learns_that_its_own_key_was_refused() -> None:
     server = _open()
     bound = server.transport.bind("tcp://127.0.0.1:0")
     half_right = TransportKeys(_KEYS.server_public, bytes(32), stranger.client_public, stranger.client_secret)
-    client = Endpoint(ZmqTransport(TransportSettings(keys=[half_right], reconnect_interval_ms=20)))
+    client = Station(ZmqTransport(TransportSettings(keys=[half_right], reconnect_interval_ms=20)))
     client.transport.connect(bound)
     # It keeps trying. libzmq alone would give up after the first refusal.
     pump(server, client, until=lambda: len(client.failures()) >= 3)
@@ -422,7 +422,7 @@ def test_a_backlog_of_valid_frames_is_not_a_flood(service: Service) -> None:
     service.check_the_good_peer()
 
 
-def _pump_past_two_checks(endpoint: Endpoint, until: Callable[[], bool]) -> None:
+def _pump_past_two_checks(endpoint: Station, until: Callable[[], bool]) -> None:
     pump(endpoint, until=until)
     # The flood check uses the bytes that had arrived at the check before. Wait for two more checks.
     for _ in range(2):

@@ -16,7 +16,7 @@ from coordlib import cbor
 from coordlib.machine import commands
 from coordlib.machine.effects import Applied
 from coordlib.machine.transactions import Transactions
-from coordlib.node.common.driver import Driver, wall_ms
+from coordlib.node.common.driver import BaseDriver, wall_ms
 from coordlib.node.common.effects import Asker
 from coordlib.node.member.requests import RequestService
 from coordlib.raft.messages import Entry
@@ -68,7 +68,7 @@ class _Failing(Requests):
 
     def jump(self, request: dict[str, Any]) -> dict[str, Any]:
         """Set the wall clock to the real time plus `ms`."""
-        Driver.wall_clock = staticmethod(lambda: wall_ms() + request["ms"])
+        BaseDriver.wall_clock = staticmethod(lambda: wall_ms() + request["ms"])
         return {}
 
 

@@ -22,13 +22,13 @@ from coordlib.machine.limits import Limits
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.ops.request import Do, Failure, OpGen, Outcome, Pause, Request, Step, Success, Together
+from coordlib.ops.request import Do, Failure, OpGen, Pause, Request, Step, StepResult, Success, Together
 from coordlib.txn.branches import BranchFailed, DecidingResource, Finish, PreparedBranch, Vote
 from coordlib.txn.commit import CommitContext, Unfinished
 from coordlib.txn.gtid import join_gtid, node_tag, resource_tag
 from coordlib.txn.participants import LocalParticipant
 from coordlib.txn.recovery import complete_gen, recover_gen
-from coordlib.txn.transaction import CommitResult, StateChange, Transaction
+from coordlib.txn.transaction import CommitResult, StateChange, TransactionRecord
 from coordlib.wire.messages import RequestKind
 from tests.unit.machine.driver import Driver
 
@@ -238,7 +238,7 @@ class World:
         self.session = self.driver.open("initiator")
         self.other = self.driver.open("agent")
         self.gtid = join_gtid(self.driver.now_ms, self.session, 1)
-        self.tx = Transaction(
+        self.tx = TransactionRecord(
             self.gtid, "n1", node_tag("n1"), self.driver.now_ms + 5000, self.driver.now_ms + 5000
         )
         self.stores = [ModelResource(self, "orders"), ModelResource(self, "billing")]
@@ -324,7 +324,7 @@ class World:
         """Run an operation without any fault."""
         return self.run(operation, with_faults=False)
 
-    def outcome_of(self, operation: Step, with_faults: bool) -> Outcome:
+    def outcome_of(self, operation: Step, with_faults: bool) -> StepResult:
         try:
             return Success(self.effect(operation, with_faults))
         except Exception as error:

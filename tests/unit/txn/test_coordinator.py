@@ -21,7 +21,7 @@ from coordlib.ops.request import FOREVER_MS, Do, OpGen, Request
 from coordlib.txn.branches import Finish, PreparedBranch
 from coordlib.txn.commit import Unfinished
 from coordlib.txn.gtid import BranchName, join_gtid, mint_ms_of, node_tag, resource_tag
-from coordlib.txn.journal import Handler, JournalResource, MemoryJournal, Record, SqliteJournal
+from coordlib.txn.journal import Handler, JournalRecord, JournalResource, MemoryJournal, SqliteJournal
 from coordlib.txn.participants import FinishResult, Participant
 from coordlib.wire.messages import RequestKind
 
@@ -314,7 +314,7 @@ def test_no_gtid_is_older_than_the_horizon(log: Log) -> None:
 class Broken(MemoryJournal):
     """A journal on a full disk."""
 
-    def records(self, service: str) -> list[Record]:
+    def records(self, service: str) -> list[JournalRecord]:
         raise StorageFailed("no space left on the device")
 
 

@@ -68,7 +68,7 @@ from coordlib.txn.resources.common import ResourceBusy
 from coordlib.txn.resources.mariadb import MariaDB, MariaDBBranch
 from coordlib.txn.resources.postgresql import PostgreSQLBranch
 from coordlib.txn.service import RemoteParticipant, Status, decode_service_reply
-from coordlib.txn.transaction import Transaction
+from coordlib.txn.transaction import TransactionRecord
 from coordlib.wire.messages import RequestKind
 from tests.unit.txn.failing import shares
 from tests.unit.txn.stage import EVERYWHERE, NOWHERE, SEARCH_EVERY_MS, TIMEOUT_SECONDS, Bounds, Stage
@@ -303,7 +303,7 @@ def before_the_decision(monkeypatch: pytest.MonkeyPatch, act: Callable[[bytes], 
     """Let this process call `act(gtid)` when all participants have prepared, just before DECIDE."""
     original = commit._decide_body
 
-    def decide(tx: Transaction, gtid: bytes) -> bytes:
+    def decide(tx: TransactionRecord, gtid: bytes) -> bytes:
         act(tx.gtid)
         return original(tx, gtid)
 

@@ -17,15 +17,15 @@ from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
 from coordlib.txn.journal import (
     BranchBusy,
     JournalBranch,
+    JournalRecord,
     JournalResource,
     JournalState,
     MemoryJournal,
-    Record,
     SqliteJournal,
 )
 
 GTID, BQUAL = b"g" * 16, b"bbbbbbbb\0"
-RECORD = Record("inventory", GTID, BQUAL, 5000, JournalState.PREPARED, b"redo")
+RECORD = JournalRecord("inventory", GTID, BQUAL, 5000, JournalState.PREPARED, b"redo")
 
 
 class Stock:
@@ -68,7 +68,7 @@ class Crashing(MemoryJournal):
         super().__init__()
         self._writes_left = crash_at
 
-    def _store(self, key: tuple[bytes, bytes], record: Record | None) -> None:
+    def _store(self, key: tuple[bytes, bytes], record: JournalRecord | None) -> None:
         self._writes_left -= 1
         if self._writes_left == -1:
             raise PowerCut
@@ -123,7 +123,7 @@ def test_a_record_survives_a_killed_process(tmp_path: Path) -> None:
 PARENT = """
 import os, sys
 from pathlib import Path
-from coordlib.txn.journal import Record, SqliteJournal
+from coordlib.txn.journal import JournalRecord, SqliteJournal
 path = Path(sys.argv[1])
 journal = SqliteJournal(path / "participants.db")
 journal.add(Record("inventory", b"1", b"b", 5000, 0, b"redo"))

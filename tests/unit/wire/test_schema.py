@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from coordlib import cbor
 from coordlib.errors import LocalProtocolError, RemoteProtocolError
-from coordlib.eventual.log import Change, Place
+from coordlib.eventual.log import KeyChange, Place
 from coordlib.eventual.replica import Usage
 from coordlib.machine.features import Feature
 from coordlib.machine.members import MemberRecord
@@ -58,8 +58,8 @@ from coordlib.wire.messages import (
     ReplyStatus,
     RequestKind,
     Requests,
-    ServiceCall,
-    ServiceReply,
+    RoutedCall,
+    RoutedReply,
     Serving,
     SessionsEnded,
     SnapshotAck,
@@ -118,8 +118,8 @@ EXAMPLES: list[Message] = [
     EventsQuery(17),
     EventsReply(17, (b"one", b"two")),
     Serving(44),
-    ServiceCall(7, 44, 45, 30_000, b"order"),
-    ServiceReply(7, CallStatus.OK, b"done"),
+    RoutedCall(7, 44, 45, 30_000, b"order"),
+    RoutedReply(7, CallStatus.OK, b"done"),
     LocalQuery(8, 100, b"query"),
     LocalReply(8, b"reply"),
     GossipQuery(7, 1000, 44, Place(45, 1000), (b"\1presence",), (Place(46, 99),)),
@@ -130,7 +130,7 @@ EXAMPLES: list[Message] = [
         9,
         Place(45, 1002),
         True,
-        (Change(b"\1presence", b"key", b"state"),),
+        (KeyChange(b"\1presence", b"key", b"state"),),
         True,
         Place(44, 3),
         Usage(5000, 300),

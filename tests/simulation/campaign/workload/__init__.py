@@ -18,7 +18,7 @@ from coordlib.errors import DefiniteError, IndeterminateError
 from coordlib.ops.request import OpGen
 from coordlib.testing.checkers import Verdict, check
 from coordlib.testing.history import HistoryWriter
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
@@ -138,7 +138,7 @@ STEPS_MAX: Final = 2_000_000
 """Limit of the history checker, in steps: a simulation must not depend on the speed of the machine."""
 
 
-def draw_load(stream: Stream) -> Load:
+def draw_load(stream: RandomStream) -> Load:
     """Draw the load of one run; see `Load`."""
     services = [(service.name, service.weight) for service in SERVICES]
     return _draw_load(stream, services)

@@ -30,7 +30,7 @@ from coordlib.errors import HeuristicOutcome, TransactionAborted, TransactionCon
 from coordlib.machine import commands
 from coordlib.machine.maps import Maps
 from coordlib.ops.request import OpGen, Request
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.wire.messages import RequestKind
 from tests.simulation.campaign.workload.bank_process import (
@@ -168,7 +168,7 @@ class Bank(Service):
         else:
             self._transfer(bank_process, stream)
 
-    def _transfer(self, bank_process: BankProcess, stream: Stream) -> None:
+    def _transfer(self, bank_process: BankProcess, stream: RandomStream) -> None:
         worker = bank_process.worker
         transfer = bank_process.draw(stream)
         what = f"transfer {transfer.plan}"
@@ -253,7 +253,7 @@ class Bank(Service):
 
     # -- replicated state only ---------------------------------------------------------------------------------------
 
-    def _withdraw(self, bank_process: BankProcess, stream: Stream) -> None:
+    def _withdraw(self, bank_process: BankProcess, stream: RandomStream) -> None:
         """Withdraw money. One of the two accounts may be overdrawn, but not their sum, so the transaction must read both."""
         amount = stream.randint(1, 9)
         mine = stream.choice(PAIR)
@@ -276,7 +276,7 @@ class Bank(Service):
             bank_process.worker, self.name, f"withdraw {amount} from {mine!r}", withdraw, ended, cost=2
         )
 
-    def _read_at_one_revision(self, bank_process: BankProcess, stream: Stream) -> None:
+    def _read_at_one_revision(self, bank_process: BankProcess, stream: RandomStream) -> None:
         """Read some values. One revision must have had all of them."""
         places = stream.sample([(SKEW, key) for key in PAIR] + [(MAP, key) for key in MAP_KEYS], 3)
         since = self.site.revision_min

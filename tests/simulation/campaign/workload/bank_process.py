@@ -30,7 +30,7 @@ from coordlib.machine.services import Services
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.node.common.effects import InboundCall
 from coordlib.ops.request import FOREVER_MS, Do, OpGen, Pause, Request, Together
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 from coordlib.txn.branches import Branch, DecidingResource, Resource
 from coordlib.txn.commit import CommitContext, Unfinished, abort_gen, commit_gen
 from coordlib.txn.gtid import GtidMinter, node_tag
@@ -46,7 +46,7 @@ from coordlib.txn.service import (
     decode_service_reply,
 )
 from coordlib.txn.service_branches import BranchState, ServiceBranch, ServiceBranches
-from coordlib.txn.transaction import StateChange, Transaction
+from coordlib.txn.transaction import StateChange, TransactionRecord
 from coordlib.wire.messages import CallStatus, RequestKind
 from tests.simulation.campaign.workload.site import Task, Worker
 from tests.simulation.campaign.workload.stores import (
@@ -92,7 +92,7 @@ class Settings:
     ended_max: int  # number of ended branches that a service remembers
 
     @classmethod
-    def draw(cls, chance: Stream) -> Settings:
+    def draw(cls, chance: RandomStream) -> Settings:
         return cls(
             flaky=chance.choice((0.0, 0.0, 0.03, 0.15)),
             io_ms_max=chance.choice((0, 10, 100, 400)),
@@ -498,7 +498,7 @@ class BankProcess:
 
     # -- transfers ---------------------------------------------------------------------------------------------------
 
-    def draw(self, stream: Stream) -> Transfer:
+    def draw(self, stream: RandomStream) -> Transfer:
         """Draw the accounts and amounts of a transfer."""
         chance = stream.random()
         places: list[tuple[str, str, str]] = []
@@ -529,7 +529,7 @@ class BankProcess:
         plan = tuple(Leg(*place, amount) for place, amount in zip(places, signed, strict=True))
         return Transfer(plan, self.process_name)
 
-    def _places(self, stream: Stream) -> list[tuple[str, str, str]]:
+    def _places(self, stream: RandomStream) -> list[tuple[str, str, str]]:
         bank = self.bank
         places = [("map", "", stream.choice(MAP_KEYS).decode())]
         places += [("book", book.name, stream.choice(list(book.accounts))) for book in bank.databases]
@@ -550,12 +550,14 @@ class BankProcess:
         now_ms, at, horizon_ms = self._time
         return now_ms + self.clock() - at, horizon_ms
 
-    def _begin_gen(self, timeout_ms: int) -> OpGen[Transaction]:
+    def _begin_gen(self, timeout_ms: int) -> OpGen[TransactionRecord]:
         now_ms, horizon_ms = yield from self._estimate_gen()
         if not self.session:
             raise NoQuorum("this process has no session")
         gtid = self._minter.mint(max(now_ms, horizon_ms), self.session)
-        return Transaction(gtid, self.node, self._node_tag, now_ms + timeout_ms, self.clock() + timeout_ms)
+        return TransactionRecord(
+            gtid, self.node, self._node_tag, now_ms + timeout_ms, self.clock() + timeout_ms
+        )
 
     def state_only_gen(self, change: StateChange) -> OpGen[None]:
         tx = yield from self._begin_gen(3000)
@@ -618,7 +620,7 @@ class BankProcess:
             if self.process.is_up:  # otherwise the end of the process handles it
                 self.transfers.pop(tx.gtid, None)
 
-    def _work_gen(self, tx: Transaction, transfer: Transfer) -> OpGen[None]:
+    def _work_gen(self, tx: TransactionRecord, transfer: Transfer) -> OpGen[None]:
         if any(leg.kind == "last" for leg in transfer.plan):
             tx.set_decider(self.local.tag)
             transfer.decider = self.local.book
@@ -649,7 +651,7 @@ class BankProcess:
             buffer.put(MAP, key, encode([balance + leg.amount, touched + 1]))
             transfer.keys += (key,)
 
-    def _change_book(self, tx: Transaction, transfer: Transfer, leg: Leg) -> None:
+    def _change_book(self, tx: TransactionRecord, transfer: Transfer, leg: Leg) -> None:
         if leg.kind == "last":
             last = LastPart(self.local.book, self.local, tx.gtid, tx.name_branch(self.local.tag))
             part = last.part
@@ -665,7 +667,7 @@ class BankProcess:
         if part not in transfer.parts:
             transfer.parts.append(part)
 
-    def _call_gen(self, tx: Transaction, leg: Leg, number: int) -> OpGen[None]:
+    def _call_gen(self, tx: TransactionRecord, leg: Leg, number: int) -> OpGen[None]:
         participant = next(
             (p for p in tx.participants if isinstance(p, _Participant) and p.node == leg.place), None
         )

@@ -6,7 +6,7 @@ from typing import Any
 
 from coordlib.api.maps.map import KeyRange
 from coordlib.ops.request import OpGen
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.keys import Keys
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 
@@ -41,7 +41,7 @@ class BatchWrites(Service):
         else:
             self._scan(worker, stream)
 
-    def _update(self, worker: Worker, stream: Stream) -> None:
+    def _update(self, worker: Worker, stream: RandomStream) -> None:
         site = self.site
         group = self._maps.pick(stream)
         value = site.new_value(group.name, f"an update by {worker.name}")
@@ -60,7 +60,7 @@ class BatchWrites(Service):
         record = ("put", group.name, value)
         site.begin(worker, self.name, f"update of {group.name} to {value}", operation, ended, record=record)
 
-    def _clear(self, worker: Worker, stream: Stream) -> None:
+    def _clear(self, worker: Worker, stream: RandomStream) -> None:
         group = self._maps.pick(stream)
 
         def ended(task: Task) -> None:
@@ -78,7 +78,7 @@ class BatchWrites(Service):
         record = ("delete", group.name, None)
         self.site.begin(worker, self.name, f"clear of {group.name}", operation, ended, record=record)
 
-    def _count(self, worker: Worker, stream: Stream) -> None:
+    def _count(self, worker: Worker, stream: RandomStream) -> None:
         group = self._maps.pick(stream)
 
         def ended(task: Task) -> None:
@@ -91,7 +91,7 @@ class BatchWrites(Service):
         operation = self.site.map(group.name, worker, stream)._len_gen()
         self.site.begin(worker, self.name, f"len of {group.name}", operation, ended)
 
-    def _scan(self, worker: Worker, stream: Stream) -> None:
+    def _scan(self, worker: Worker, stream: RandomStream) -> None:
         site = self.site
         group = self._maps.pick(stream)
         wanted: KeyRange[str] = {}

@@ -11,7 +11,7 @@ from coordlib.api.consumers.consumer_groups import ALL, Claim, partition_of
 from coordlib.api.streams.stream import Event
 from coordlib.errors import RevisionCompacted
 from coordlib.ops.request import OpGen, Pause
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.site import Site, Task, Worker
 
 __all__ = ["Consumers"]
@@ -31,7 +31,7 @@ class _ConsumerGroup(consumers._GroupBase):
         return self._call(event)
 
 
-class _Evicted(consumers.Worker):
+class _Evicted(consumers.GroupWorker):
     """Loses its presence before its first acknowledgement, as if its session had ended unnoticed."""
 
     _was_evicted = False
@@ -61,7 +61,7 @@ class Consumers:
         )
         self._workers = 0
         self._busy: dict[Worker, None] = {}
-        self._last: consumers.Worker | None = None
+        self._last: consumers.GroupWorker | None = None
         self._skipped: list[int] = []
         self._failed: set[int] = set()
         self._handled: set[int] = set()
@@ -69,13 +69,13 @@ class Consumers:
     def _group(self, worker: Worker) -> _ConsumerGroup:
         return _ConsumerGroup(worker, self._type, self._after, lambda event: self._handle_gen(worker, event))
 
-    def _worker(self, worker: Worker) -> consumers.Worker:
+    def _worker(self, worker: Worker) -> consumers.GroupWorker:
         self._workers += 1
-        return (_Evicted if self._workers % 3 == 1 else consumers.Worker)(
+        return (_Evicted if self._workers % 3 == 1 else consumers.GroupWorker)(
             self._group(worker), str(self._workers)
         )
 
-    def begin(self, worker: Worker, stream: Stream) -> None:
+    def begin(self, worker: Worker, stream: RandomStream) -> None:
         """Be a worker for some rounds, or replay a parked event."""
         if worker not in self._busy:
             self._busy[worker] = None

@@ -13,7 +13,7 @@ from coordlib.api.streams.stream import ANY, EXISTS, Event, ReadingAll, _Reading
 from coordlib.api.streams.subscriptions import _SubscriptionBase
 from coordlib.errors import RevisionCompacted, VersionConflict
 from coordlib.ops.request import OpGen
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.consumers import Consumers
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 
@@ -133,7 +133,7 @@ class EventStreams(Service):
 
     # -- appending ---------------------------------------------------------------------------------------------------
 
-    def _append(self, worker: Worker, stream: Stream) -> None:
+    def _append(self, worker: Worker, stream: RandomStream) -> None:
         site = self.site
         name = stream.choice(STREAMS)
         values = [
@@ -142,7 +142,7 @@ class EventStreams(Service):
         expected = stream.choice((ANY, EXISTS, self._versions[name], self._versions[name]))
         self._try_to_append(worker, name, values, expected, attempts=ATTEMPTS_MAX)
 
-    def _forget(self, worker: Worker, stream: Stream) -> None:
+    def _forget(self, worker: Worker, stream: RandomStream) -> None:
         """Append an event to a stream of its own, or delete such a stream."""
         site = self.site
         if self._drafts and stream.random() < 0.5:
@@ -256,7 +256,7 @@ class EventStreams(Service):
 
     # -- reading -----------------------------------------------------------------------------------------------------
 
-    def _read(self, worker: Worker, stream: Stream) -> None:
+    def _read(self, worker: Worker, stream: RandomStream) -> None:
         """Read the end of a stream in one direction."""
         site = self.site
         name, is_backward = stream.choice(STREAMS), stream.random() < 0.5
@@ -280,7 +280,7 @@ class EventStreams(Service):
 
         site.begin(worker, self.name, f"read {name} after {after}", _read_gen(reading), ended)
 
-    def _scan(self, worker: Worker, stream: Stream) -> None:
+    def _scan(self, worker: Worker, stream: RandomStream) -> None:
         """Read the newest events of all streams."""
         site = self.site
         least = max(self._events, default=0) if site.are_reads_current else 0
@@ -306,7 +306,7 @@ class EventStreams(Service):
 
     # -- following ---------------------------------------------------------------------------------------------------
 
-    def _follow(self, worker: Worker, stream: Stream) -> None:
+    def _follow(self, worker: Worker, stream: RandomStream) -> None:
         """Take what the subscription of this application has next."""
         site, name = self.site, worker.name
         subscriber = self._subscribers.get(name)

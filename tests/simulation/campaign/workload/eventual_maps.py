@@ -10,13 +10,13 @@ from coordlib.api.core.codec import decode_value, encode_key
 from coordlib.api.maps.eventual import EventualMap
 from coordlib.config import Tuning
 from coordlib.eventual.replica import Contents, Replica
-from coordlib.eventual.strategies import FOREVER_MS, STRATEGIES, Causal, Counter, Strategy
+from coordlib.eventual.strategies import FOREVER_MS, STRATEGIES, Causal, CounterStrategy, Strategy
 from coordlib.node.etcd.eventual import rows_of
 from coordlib.node.etcd.keyring import Keyring
 from coordlib.node.etcd.layout import CLUSTER, REPLICA, Archive
 from coordlib.ops.request import OpGen
 from coordlib.testing.disk import SimulatedFileSystem
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 from tests.simulation.etcd import SimulatedEtcd
@@ -133,11 +133,11 @@ class EventualMaps(Service):
 
         self.site.begin(worker, self.name, f"write {key} ({strategy.name})", write_gen, ended)
 
-    def _change(self, map: _Map, key: str, worker: Worker, stream: Stream) -> None:
+    def _change(self, map: _Map, key: str, worker: Worker, stream: RandomStream) -> None:
         value = self.site.new_value(f"{map.name} {key}", f"a write by {worker.name}")
         chance, strategy = stream.random(), map._open()[1].strategy
         facts = self._facts.setdefault(worker, _Facts())
-        if isinstance(strategy, Counter):
+        if isinstance(strategy, CounterStrategy):
             map.add(key)  # raises QuotaExceeded if there is no room
             self._adds += 1
             facts.adds += 1
@@ -250,8 +250,10 @@ class EventualMaps(Service):
 
     def _judge_facts(self, final: dict[Place, bytes]) -> None:
         known = {**self._flushed_facts, **self._facts}
-        counters = [(place, state) for place, state in final.items() if isinstance(_strategy(place), Counter)]
-        total = sum(Counter().value(state) for _, state in counters)
+        counters = [
+            (place, state) for place, state in final.items() if isinstance(_strategy(place), CounterStrategy)
+        ]
+        total = sum(CounterStrategy().value(state) for _, state in counters)
         if not 0 <= total <= self._adds:
             self.site.broken("eventual_maps", f"the counters have the sum {total} after {self._adds} adds")
         if self._forgets:

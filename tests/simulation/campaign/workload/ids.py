@@ -32,7 +32,7 @@ from coordlib.ids.minter import NeedsWait, NeedsWindow
 from coordlib.machine import commands
 from coordlib.machine.ids import IdWindows
 from coordlib.ops.request import OpGen, Pause, Request
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.processes import WALL_MS, MemberProcess, Process
 from coordlib.wire.messages import RequestKind
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
@@ -240,7 +240,7 @@ class Ids(Service):
         )
         return handle
 
-    def _step_clock(self, handle: Handle, stream: Stream) -> None:
+    def _step_clock(self, handle: Handle, stream: RandomStream) -> None:
         step_ms = stream.choice(CLOCK_STEPS_MS)
         handle.shift_ms += step_ms
         if step_ms < 0 and handle.window is not None:
@@ -248,7 +248,7 @@ class Ids(Service):
 
     # -- minting -----------------------------------------------------------------------------------------------------
 
-    def _continue(self, series: _Series, stream: Stream) -> None:
+    def _continue(self, series: _Series, stream: RandomStream) -> None:
         handle = series.handle
         process, world = handle.worker.process, self.site.world
         if self.site.is_stopped or handle.is_closed or handle.worker.is_ended or not process.is_up:
@@ -264,11 +264,11 @@ class Ids(Service):
             self.site.marks.hit("ids_minted_without_quorum")
         self._later(series, stream)
 
-    def _later(self, series: _Series, stream: Stream) -> None:
+    def _later(self, series: _Series, stream: RandomStream) -> None:
         if series.left > 0:
             self.site.world.after(1 + stream.randint(0, series.gap_ms), self._continue, series, stream)
 
-    def _mint(self, series: _Series, stream: Stream) -> bool:
+    def _mint(self, series: _Series, stream: RandomStream) -> bool:
         """Mint as the API does: at once if possible, otherwise by an operation that waits. Return whether it was at once."""
         handle, count = series.handle, series.block
         minter = handle.ids._minter
@@ -300,7 +300,7 @@ class Ids(Service):
             self.site.marks.hit("id_window_ended_while_paused")
         handle.was_paused = False
 
-    def _wait(self, series: _Series, stream: Stream, is_for_window: bool) -> None:
+    def _wait(self, series: _Series, stream: RandomStream, is_for_window: bool) -> None:
         handle, worker = series.handle, series.handle.worker
         floor = handle.last
         count = series.block
@@ -541,7 +541,7 @@ class Ids(Service):
         if process.wall_rate != 1000 or abs(process.wall_offset) > SANE_OFFSET_MS_MAX:
             self._has_sane_clocks = False
 
-    def _inspect(self, handle: Handle, stream: Stream) -> None:
+    def _inspect(self, handle: Handle, stream: RandomStream) -> None:
         """Inspect an id. The cluster may have forgotten its process, but must not name another one."""
         site, number = self.site, handle.kept[stream.randrange(len(handle.kept))]
 
@@ -554,7 +554,7 @@ class Ids(Service):
 
         site.begin(handle.worker, self.name, f"inspect {number}", handle.ids._inspect_gen(number), ended)
 
-    def _skip(self, worker: Worker, stream: Stream) -> None:
+    def _skip(self, worker: Worker, stream: RandomStream) -> None:
         """Set a floor for new windows, as an operator does after a restore. Harmless if nothing was lost."""
         site = self.site
         ahead_ms = stream.choice((-5000, 0, 2000, 60_000))

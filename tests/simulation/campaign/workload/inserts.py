@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from coordlib.errors import KeyExists
 from coordlib.ops.request import OpGen
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 
 __all__ = ["Inserts"]
@@ -36,7 +36,7 @@ class Inserts(Service):
         else:
             self._insert(worker, stream)
 
-    def _insert(self, worker: Worker, stream: Stream) -> None:
+    def _insert(self, worker: Worker, stream: RandomStream) -> None:
         site = self.site
         value = site.new_value("", f"an insert by {worker.name}")
         site.writes[value].key = key = f"u{value}"
@@ -55,7 +55,7 @@ class Inserts(Service):
         operation = site.map(MAP, worker, stream)._insert_gen(key, value, None)
         site.begin(worker, self.name, f"insert of {key}", operation, ended)
 
-    def _insert_again(self, worker: Worker, stream: Stream) -> None:
+    def _insert_again(self, worker: Worker, stream: RandomStream) -> None:
         value = stream.choice(self._acknowledged)
 
         def ended(task: Task) -> None:
@@ -65,7 +65,7 @@ class Inserts(Service):
         operation = self.site.map(MAP, worker, stream)._insert_gen(f"u{value}", -value, None)
         self.site.begin(worker, self.name, f"second insert of u{value}", operation, ended)
 
-    def _read(self, worker: Worker, stream: Stream) -> None:
+    def _read(self, worker: Worker, stream: RandomStream) -> None:
         value = stream.choice(self._acknowledged)
 
         def ended(task: Task) -> None:

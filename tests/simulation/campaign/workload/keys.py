@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.site import Outcome, Site, Task
 
 __all__ = ["Key", "Keys"]
@@ -42,7 +42,7 @@ class Keys:
         self._generations = [0] * count
         self.all = {key.name: key for key in self._current}
 
-    def pick(self, stream: Stream) -> Key:
+    def pick(self, stream: RandomStream) -> Key:
         """Return a name for one more operation."""
         load = self._site.load
         now = self._site.world.now
@@ -62,7 +62,7 @@ class Keys:
         key.open += 1
         return key
 
-    def old(self, stream: Stream) -> Key:
+    def old(self, stream: RandomStream) -> Key:
         """Return any name that was ever used."""
         names = list(self.all)
         key = self.all[names[stream.randrange(len(names))]]

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 
 __all__ = ["Load", "draw_load"]
 
@@ -54,7 +54,7 @@ class Load:
 PADDED_SIZE_BYTES: Final = 45_000  # eight of them are more than the 256 KiB of a page
 
 
-def draw_load(stream: Stream, services: Sequence[tuple[str, float]]) -> Load:
+def draw_load(stream: RandomStream, services: Sequence[tuple[str, float]]) -> Load:
     """
     Draw the load of one run.
 

@@ -12,7 +12,7 @@ from coordlib.api.locks.lock import _Attempt, _LockBase
 from coordlib.errors import LockCancelled, LockLost, UpgradeConflict
 from coordlib.machine.locks import SHARED
 from coordlib.ops.request import OpGen, Pause
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.site import Service, Site, Task, Worker
 
 __all__ = ["LockKinds"]
@@ -73,7 +73,7 @@ class LockKinds(Service):
         if isinstance(task.error, LockCancelled):
             self.site.marks.hit("acquire_cancelled")
 
-    def _thread_gen(self, worker: Worker, stream: Stream, kind: str, name: str) -> OpGen[None]:
+    def _thread_gen(self, worker: Worker, stream: RandomStream, kind: str, name: str) -> OpGen[None]:
         names = [name, stream.choice(NAMES)] if kind == "multi" else [name]
         lock = _LockBase._of_all(worker.process, names, {"delay": stream.choice((0, DELAY_SECONDS))})
         if kind in ("read", "semaphore"):
@@ -102,7 +102,7 @@ class LockKinds(Service):
         finally:
             grant._give_back()
 
-    def _visit_gen(self, worker: Worker, stream: Stream, lock: _LockBase) -> OpGen[None]:
+    def _visit_gen(self, worker: Worker, stream: RandomStream, lock: _LockBase) -> OpGen[None]:
         site, process = self.site, worker.process
         floor = max(self._tokens[name] for name in lock._names)
         if stream.random() < 0.1:
@@ -126,7 +126,7 @@ class LockKinds(Service):
         if stream.random() < 0.1:  # a careless write, too late
             site.world.after(stream.randint(0, 50), lambda: self._write(stay, stream))
 
-    def _use_gen(self, stay: _Hold, stream: Stream) -> OpGen[None]:
+    def _use_gen(self, stay: _Hold, stream: RandomStream) -> OpGen[None]:
         worker, lock, grant = stay
         permits, chance = lock._terms.permits, stream.random()
         if chance < 0.1:
@@ -169,14 +169,14 @@ class LockKinds(Service):
             if site.are_clocks_bounded and any(len(counted) > each.lock._terms.permits for each in counted):
                 site.broken("lock holders", f"{counted} all rely on {name!r}")
 
-    def _write(self, stay: _Hold, stream: Stream) -> None:
+    def _write(self, stay: _Hold, stream: RandomStream) -> None:
         process = stay.worker.process
         if process.is_up and not process.is_paused and not self.site.is_stopped:
             self.site.begin(
                 stay.worker, self.name, f"write of {stay}", self._write_gen(stay, stream), self._ended
             )
 
-    def _write_gen(self, stay: _Hold, stream: Stream) -> OpGen[None]:
+    def _write_gen(self, stay: _Hold, stream: RandomStream) -> OpGen[None]:
         site, (worker, lock, grant) = self.site, stay
         try:
             revision = yield from site.map(MAP, worker, stream)._put_gen(lock.name, grant.token, grant)

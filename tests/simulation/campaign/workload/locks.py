@@ -17,7 +17,7 @@ from coordlib.errors import LockLost, LockTimeout, SessionExpired
 from coordlib.machine import commands
 from coordlib.machine.locks import AcquisitionState
 from coordlib.ops.request import Expiry, OpGen, Request, SessionState, SessionView
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.keys import Key, Keys
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 
@@ -96,7 +96,7 @@ class Locks(Service):
         else:
             self._acquire(worker, stream, key)
 
-    def _acquire(self, worker: Worker, stream: Stream, key: Key) -> None:
+    def _acquire(self, worker: Worker, stream: RandomStream, key: Key) -> None:
         site, name = self.site, key.name
         share = site.load.share_ttls
         ttl = stream.choice((0.1, 0.5, 3.0)) if share and stream.random() < share else None
@@ -154,7 +154,7 @@ class Locks(Service):
                 self.site.marks.hit("withdrawn_acquire_granted_later_released")
         self._withdrawals = left
 
-    def _granted(self, task: Task, lock: _LockBase, floor: int, stream: Stream) -> None:
+    def _granted(self, task: Task, lock: _LockBase, floor: int, stream: RandomStream) -> None:
         site, grant = self.site, task.result
         token = grant._token
         task.answered({"ok": True, "token": token})
@@ -228,7 +228,7 @@ class Locks(Service):
 
     # -- holding -----------------------------------------------------------------------------------------------------
 
-    def _wait_for_next_use(self, hold: Hold, stream: Stream) -> None:
+    def _wait_for_next_use(self, hold: Hold, stream: RandomStream) -> None:
         """Wait, then use the grant again or release it."""
         load, timing = self.site.load, hold.worker.process.timing
         delay_ms = stream.randint(0, load.hold_ms_max)
@@ -237,7 +237,7 @@ class Locks(Service):
         hold.until_ms = self.site.world.now + delay_ms
         self._wait(hold, stream)
 
-    def _wait(self, hold: Hold, stream: Stream) -> None:
+    def _wait(self, hold: Hold, stream: RandomStream) -> None:
         process, world = hold.worker.process, self.site.world
         if hold.worker.is_ended or not process.is_up:
             return
@@ -250,7 +250,7 @@ class Locks(Service):
         else:
             world.after(left_ms, lambda: self._wait(hold, stream))
 
-    def _use_or_release(self, hold: Hold, stream: Stream) -> None:
+    def _use_or_release(self, hold: Hold, stream: RandomStream) -> None:
         marks = self.site.marks
         grant = hold.grant
         state = grant.state
@@ -285,11 +285,11 @@ class Locks(Service):
         else:
             self._release(hold, stream)
 
-    def _use(self, hold: Hold, stream: Stream) -> None:
+    def _use(self, hold: Hold, stream: RandomStream) -> None:
         """Write with the token of the grant."""
         self._write_guarded(hold, stream, lambda: self._wait_for_next_use(hold, stream))
 
-    def _write_guarded(self, hold: Hold, stream: Stream, then: Callable[[], None]) -> None:
+    def _write_guarded(self, hold: Hold, stream: RandomStream, then: Callable[[], None]) -> None:
         site, name, token = self.site, hold.lock.name, hold.grant._token
         floor = self._accepted[name]
         is_late = hold.is_released
@@ -323,7 +323,7 @@ class Locks(Service):
         what = f"write of {token} to {name}"
         site.begin(hold.worker, self.name, what, write_gen(), ended, client=hold.client)
 
-    def _check_holder(self, hold: Hold, stream: Stream) -> None:
+    def _check_holder(self, hold: Hold, stream: RandomStream) -> None:
         """Ask the cluster for the holder. It must agree with a holder that relies on its grant."""
         site, name = self.site, hold.lock.name
 
@@ -339,7 +339,7 @@ class Locks(Service):
             hold.worker, self.name, f"info of {name}", hold.lock._info_gen(), ended, client=hold.client
         )
 
-    def _release(self, hold: Hold, stream: Stream) -> None:
+    def _release(self, hold: Hold, stream: RandomStream) -> None:
         site, worker = self.site, hold.worker
         name, token = hold.lock.name, hold.grant._token
 
@@ -410,7 +410,7 @@ class Locks(Service):
 
         site.begin(worker, self.name, f"info of {name}", _LockBase(worker.process, name)._info_gen(), ended)
 
-    def _read_guarded(self, worker: Worker, stream: Stream, key: Key) -> None:
+    def _read_guarded(self, worker: Worker, stream: RandomStream, key: Key) -> None:
         name = key.name
         floor = self._accepted[name]
 

@@ -9,7 +9,7 @@ from coordlib.api.core.codec import encode_key, encode_name, encode_value
 from coordlib.api.maps.map import PastMap
 from coordlib.errors import RevisionCompacted
 from coordlib.ops.request import OpGen
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 
 __all__ = ["MapHistory"]
@@ -44,7 +44,7 @@ class MapHistory(Service):
         else:
             self._read_history(worker, stream)
 
-    def _change(self, worker: Worker, stream: Stream) -> None:
+    def _change(self, worker: Worker, stream: RandomStream) -> None:
         site, key = self.site, stream.choice(KEYS)
         archive = site.map(MAP, worker, stream)
         if stream.random() < 0.2:
@@ -59,7 +59,7 @@ class MapHistory(Service):
 
         site.begin(worker, self.name, f"write of {key}", archive._put_gen(key, value, None), ended)
 
-    def _configure(self, worker: Worker, stream: Stream) -> None:
+    def _configure(self, worker: Worker, stream: RandomStream) -> None:
         operation = self.site.map(MAP, worker, stream)._keep_history_gen(stream.choice(CHANGES_KEPT), None)
         self.site.begin(worker, self.name, "keep_history", operation, lambda _: None)
 
@@ -67,7 +67,7 @@ class MapHistory(Service):
         """All changes of a key, as the model of the cluster knows them."""
         return self.site.contents.changes_of((encode_name(MAP, "map"), encode_key(key)))
 
-    def _read_past(self, worker: Worker, stream: Stream) -> None:
+    def _read_past(self, worker: Worker, stream: RandomStream) -> None:
         revision = stream.choice(self._revisions[-50:])
         past = PastMap(self.site.map(MAP, worker, stream), revision)
         is_whole = stream.random() < 0.5
@@ -91,7 +91,7 @@ class MapHistory(Service):
 
         self.site.begin(worker, self.name, f"reads {keys} at {revision}", read_gen, ended)
 
-    def _read_history(self, worker: Worker, stream: Stream) -> None:
+    def _read_history(self, worker: Worker, stream: RandomStream) -> None:
         key, floor = stream.choice(KEYS), self.site.revision_min
 
         def ended(task: Task) -> None:

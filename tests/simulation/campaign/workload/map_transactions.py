@@ -17,10 +17,10 @@ from coordlib.api.maps.backends import MapBackend, TransactionMap
 from coordlib.api.maps.map import _MapBase
 from coordlib.errors import KeyExists, TransactionConflict
 from coordlib.ops.request import OpGen, Pause
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.processes import ImpatientNode
 from coordlib.txn.commit import CommitContext, commit_gen
-from coordlib.txn.transaction import Transaction
+from coordlib.txn.transaction import TransactionRecord
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 from tests.simulation.checks.contents import Place
 
@@ -48,7 +48,7 @@ class _ItemMap(_MapBase):
         return self._replicated.name, encode_key(item)
 
 
-def _think_gen(stream: Stream) -> OpGen[None]:
+def _think_gen(stream: RandomStream) -> OpGen[None]:
     """Pause, so that other transactions can change the maps."""
     pause_ms = stream.choice((0, 0, 10, 100, 400, 1000))
     if pause_ms:
@@ -105,7 +105,7 @@ class MapTransactions(Service):
 
     # -- writing
 
-    def _move(self, worker: Worker, stream: Stream) -> None:
+    def _move(self, worker: Worker, stream: RandomStream) -> None:
         move = _Move(self, worker)
         way = stream.choice((self._take_by_key_gen, self._take_by_scan_gen, self._take_all_gen))
 
@@ -128,7 +128,7 @@ class MapTransactions(Service):
         self.site.begin(worker, self.name, what, move_gen, lambda task: self._moved(task, move), cost=2)
 
     @staticmethod
-    def _take_by_key_gen(maps: list[_ItemMap], stream: Stream) -> OpGen[dict[str, Any]]:
+    def _take_by_key_gen(maps: list[_ItemMap], stream: RandomStream) -> OpGen[dict[str, Any]]:
         """Search the maps for one item, and take it."""
         item = stream.choice(ITEMS)
         for item_map in maps:
@@ -138,7 +138,7 @@ class MapTransactions(Service):
         return {}
 
     @staticmethod
-    def _take_by_scan_gen(maps: list[_ItemMap], stream: Stream) -> OpGen[dict[str, Any]]:
+    def _take_by_scan_gen(maps: list[_ItemMap], stream: RandomStream) -> OpGen[dict[str, Any]]:
         """Take an item from the first map that is not empty."""
         for item_map in maps:
             found = dict((yield from item_map._items_gen()))
@@ -149,13 +149,15 @@ class MapTransactions(Service):
         return {}
 
     @staticmethod
-    def _take_all_gen(maps: list[_ItemMap], stream: Stream) -> OpGen[dict[str, Any]]:
+    def _take_all_gen(maps: list[_ItemMap], stream: RandomStream) -> OpGen[dict[str, Any]]:
         """Empty a map."""
         found = dict((yield from maps[0]._items_gen()))
         yield from maps[0]._clear_gen()
         return found
 
-    def _put_gen(self, item_map: _ItemMap, taken: dict[str, Any], move: _Move, stream: Stream) -> OpGen[None]:
+    def _put_gen(
+        self, item_map: _ItemMap, taken: dict[str, Any], move: _Move, stream: RandomStream
+    ) -> OpGen[None]:
         values = {item: move.value(item, before) for item, before in taken.items()}
         if stream.random() < 0.3:
             yield from item_map._update_gen(values, {})
@@ -180,11 +182,11 @@ class MapTransactions(Service):
     def _commit_gen(self, worker: Worker, buffer: WriteBuffer) -> OpGen[None]:
         clock = worker.process.clock
         expires_ms = clock() + worker.process.timing.request_timeout_ms
-        tx = Transaction(b"", worker.name, b"", 0, expires_ms)
+        tx = TransactionRecord(b"", worker.name, b"", 0, expires_ms)
         tx.change = buffer.change(has_branches=False)
         yield from commit_gen(tx, CommitContext(clock, lambda _: None, lambda _: None, {}))
 
-    def _mark(self, worker: Worker, stream: Stream) -> None:
+    def _mark(self, worker: Worker, stream: RandomStream) -> None:
         """Change an item in its map, without a transaction."""
         move = _Move(self, worker)
         item, item_map = stream.choice(self._items), stream.choice(self._open(worker))
@@ -210,7 +212,7 @@ class MapTransactions(Service):
 
     # -- reading
 
-    def _look(self, worker: Worker, stream: Stream) -> None:
+    def _look(self, worker: Worker, stream: RandomStream) -> None:
         """Read all maps in one transaction, in different ways."""
         since = self.site.revision_min
 
@@ -229,7 +231,7 @@ class MapTransactions(Service):
 
         self.site.begin(worker, self.name, "look at all maps", look_gen, ended, cost=2)
 
-    def _read_gen(self, item_map: _ItemMap, stream: Stream) -> OpGen[Found]:
+    def _read_gen(self, item_map: _ItemMap, stream: RandomStream) -> OpGen[Found]:
         found: dict[str, Any] = {}
         if stream.random() < 0.4:
             for item in stream.sample(ITEMS, len(ITEMS)):
@@ -263,7 +265,7 @@ class MapTransactions(Service):
         if not self.site.contents.were_together(found, since):
             self.site.broken("map_transactions", f"{who}: no revision since {since} had these maps")
 
-    def _glance(self, worker: Worker, stream: Stream) -> None:
+    def _glance(self, worker: Worker, stream: RandomStream) -> None:
         """Read one map without a transaction."""
         item_map, since = stream.choice(self._open(worker)), self.site.revision_min
         is_count = stream.random() < 0.3

@@ -15,7 +15,7 @@ from coordlib.api.recipes.groups import _GroupBase
 from coordlib.api.recipes.prefixes import KeyPrefix
 from coordlib.machine.commands import Part
 from coordlib.ops.request import OpGen, Pause
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 from tests.simulation.checks.contents import Contents, Place
 from tests.simulation.checks.ttls import shortest_ms
@@ -93,7 +93,7 @@ class Recipes(Service):
         for _ in range(stream.randint(1, 4)):  # their bugs need several callers at the same time
             self.site.begin(worker, self.name, make.__name__, make(worker, stream), lambda _: None)
 
-    def _change_group(self, worker: Worker, stream: Stream) -> None:
+    def _change_group(self, worker: Worker, stream: RandomStream) -> None:
         if worker in self._joining and self._joining[worker].outcome is Outcome.OPEN:
             return  # one thread at a time uses the handle
         self._check_failed_joins()
@@ -114,7 +114,7 @@ class Recipes(Service):
             if contents.value(*place) and all(request.reply for request in task.detached):
                 self.site.broken("presence", f"{task} has failed, but its member is in the group")
 
-    def _election_gen(self, worker: Worker, stream: Stream) -> OpGen[None]:
+    def _election_gen(self, worker: Worker, stream: RandomStream) -> OpGen[None]:
         node = self._groups[worker]._node
         election = Election(node, NAME)
         lock = Lock(node, election._lock.name)  # without callbacks, which need a thread
@@ -130,7 +130,7 @@ class Recipes(Service):
         finally:
             election._retract()
 
-    def _barrier_gen(self, worker: Worker, stream: Stream) -> OpGen[None]:
+    def _barrier_gen(self, worker: Worker, stream: RandomStream) -> OpGen[None]:
         barrier = _BarrierBase(worker.process, NAME, PARTIES)
         if stream.random() < 0.5:
             barrier._prefix = _SlowPrefix(worker.process, "barrier", NAME)
@@ -147,7 +147,7 @@ class Recipes(Service):
             if (yield from barrier._is_broken_gen()):
                 yield from barrier._reset_gen()
 
-    def _latch_gen(self, worker: Worker, stream: Stream) -> OpGen[None]:
+    def _latch_gen(self, worker: Worker, stream: RandomStream) -> OpGen[None]:
         latch, parts = _LatchBase(worker.process, str(len(self._parts)), PARTIES), self._parts[-1]
         part = stream.choice("abcd")
         parts.add(part)
@@ -157,7 +157,7 @@ class Recipes(Service):
         if (yield from latch._wait_gen(1.0)) and len(parts) < PARTIES:
             self.site.broken("latch", f"{latch} is open after the parts {sorted(parts)}")
 
-    def _period_gen(self, worker: Worker, stream: Stream) -> OpGen[None]:
+    def _period_gen(self, worker: Worker, stream: RandomStream) -> OpGen[None]:
         world = self.site.world
         began_ms = world.now
         if (yield from once_per_gen(worker.process, NAME, PERIOD_MS / 1000)):

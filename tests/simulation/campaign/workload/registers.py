@@ -8,7 +8,7 @@ from typing import Any, Final
 from coordlib.api.maps.map import ABSENT, VersionedValue
 from coordlib.errors import KeyExists
 from coordlib.ops.request import OpGen
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.keys import Key, Keys
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 
@@ -45,7 +45,7 @@ class Registers(Service):
 
     # -- writing -----------------------------------------------------------------------------------------------------
 
-    def _put(self, worker: Worker, stream: Stream) -> None:
+    def _put(self, worker: Worker, stream: RandomStream) -> None:
         key = self._keys.pick(stream)
         value = self.site.new_value(key.name, f"a put by {worker.name}")
         floor = self._revision
@@ -76,7 +76,7 @@ class Registers(Service):
         write.revision = revision
         self._revision = max(self._revision, revision)
 
-    def _insert(self, worker: Worker, stream: Stream) -> None:
+    def _insert(self, worker: Worker, stream: RandomStream) -> None:
         key = self._keys.pick(stream)
         value = self.site.new_value(key.name, f"an insert by {worker.name}")
         floor = self._revision
@@ -95,7 +95,7 @@ class Registers(Service):
         record = ("cas", key.name, [None, value])
         self.site.begin(worker, self.name, f"insert of {value}", operation, ended, record=record)
 
-    def _setdefault(self, worker: Worker, stream: Stream) -> None:
+    def _setdefault(self, worker: Worker, stream: RandomStream) -> None:
         key = self._keys.pick(stream)
         value = self.site.new_value(key.name, f"a setdefault by {worker.name}")
 
@@ -114,7 +114,7 @@ class Registers(Service):
         operation = self.site.map(MAP, worker, stream)._setdefault_gen(key.name, value)
         self.site.begin(worker, self.name, f"setdefault to {value}", operation, ended)
 
-    def _compare_and_set(self, worker: Worker, stream: Stream) -> None:
+    def _compare_and_set(self, worker: Worker, stream: RandomStream) -> None:
         key = self._keys.pick(stream)
         values = key.values
         expected = values[-1] if values and stream.random() < 0.7 else None
@@ -144,7 +144,7 @@ class Registers(Service):
             worker, self.name, what, operation, ended, record=("cas", key.name, [expected, value])
         )
 
-    def _delete(self, worker: Worker, stream: Stream) -> None:
+    def _delete(self, worker: Worker, stream: RandomStream) -> None:
         key = self._keys.pick(stream)
 
         def ended(task: Task) -> None:
@@ -157,7 +157,7 @@ class Registers(Service):
         operation = self.site.map(MAP, worker, stream)._delete_gen(key.name, None)
         self.site.begin(worker, self.name, "delete", operation, ended, record=("delete", key.name, None))
 
-    def _pop(self, worker: Worker, stream: Stream) -> None:
+    def _pop(self, worker: Worker, stream: RandomStream) -> None:
         key = self._keys.pick(stream)
 
         def ended(task: Task) -> None:
@@ -185,7 +185,7 @@ class Registers(Service):
 
     # -- reading -----------------------------------------------------------------------------------------------------
 
-    def _get(self, worker: Worker, stream: Stream) -> None:
+    def _get(self, worker: Worker, stream: RandomStream) -> None:
         is_old = stream.random() < OLD_SHARE
         key = self._keys.old(stream) if is_old else self._keys.pick(stream)
 
@@ -195,7 +195,7 @@ class Registers(Service):
         operation = self.site.map(MAP, worker, stream)._get_gen(key.name, None)
         self._begin_read(worker, key, "get", operation, ended)
 
-    def _get_versioned(self, worker: Worker, stream: Stream) -> None:
+    def _get_versioned(self, worker: Worker, stream: RandomStream) -> None:
         key = self._keys.pick(stream)
 
         def ended(task: Task) -> None:

@@ -9,7 +9,7 @@ from coordlib.api.core.codec import encode_key
 from coordlib.api.maps.batches import Delete, Put, _BatchBase
 from coordlib.api.maps.sequential import _ASK, AsyncSequentialMap
 from coordlib.ops.request import OpGen
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 from tests.simulation.checks.contents import Place
 
@@ -86,7 +86,7 @@ class SequentialMaps(Service):
 
     # -- reading
 
-    def _read(self, worker: Worker, reader: _Reader, stream: Stream) -> None:
+    def _read(self, worker: Worker, reader: _Reader, stream: RandomStream) -> None:
         """Read some keys of both maps, one after the other."""
 
         def read_gen(_: Task) -> OpGen[None]:
@@ -102,7 +102,7 @@ class SequentialMaps(Service):
 
         self.site.begin(worker, self.name, "reads", read_gen, lambda _: None)
 
-    def _read_all(self, worker: Worker, reader: _Reader, stream: Stream) -> None:
+    def _read_all(self, worker: Worker, reader: _Reader, stream: RandomStream) -> None:
         """Read one map as a whole."""
         flags = stream.choice(reader.maps)
 
@@ -143,7 +143,7 @@ class SequentialMaps(Service):
 
     # -- writing
 
-    def _write(self, worker: Worker, reader: _Reader, stream: Stream, *, is_together: bool) -> None:
+    def _write(self, worker: Worker, reader: _Reader, stream: RandomStream, *, is_together: bool) -> None:
         """Set or remove a key of both maps in one entry, or set one key."""
         site = self.site
         maps = reader.maps if is_together else [stream.choice(reader.maps)]

@@ -15,8 +15,13 @@ from coordlib.api.maps.map import _MapBase
 from coordlib.errors import ClusterClosed, DefiniteError, FatalError, IndeterminateError, LeadershipLost
 from coordlib.ops.request import OpGen, Request
 from coordlib.testing.history import HistoryWriter
-from coordlib.testing.simulation.choices import Stream
-from coordlib.testing.simulation.processes import ClientProcess, ImpatientNode, MemberProcess, Operation
+from coordlib.testing.simulation.choices import RandomStream
+from coordlib.testing.simulation.processes import (
+    ClientProcess,
+    ImpatientNode,
+    MemberProcess,
+    RunningOperation,
+)
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
 from tests.simulation.campaign.workload.load import Load
@@ -61,9 +66,9 @@ class Worker:
         self._start_number = start_number
         self._names = 0
         self._idle: list[str] = []
-        self._streams: dict[str, Stream] = {}
+        self._streams: dict[str, RandomStream] = {}
 
-    def stream(self, site: Site, service: str) -> Stream:
+    def stream(self, site: Site, service: str) -> RandomStream:
         stream = self._streams.get(service)
         if stream is None:
             stream = self._streams[service] = site.world.choices.stream(f"workload:{self.name}:{service}")
@@ -97,7 +102,7 @@ class Task:
         self.client = client
         self.cost = cost
         self.began_ns = site.time_ns()
-        self.operation: Operation | None = None
+        self.operation: RunningOperation | None = None
         self.outcome = Outcome.OPEN
         self.result: Any = None
         self.error: BaseException | None = None
@@ -214,7 +219,7 @@ class Site:
         """The lowest revision that a linearizable read may return now."""
         return self.contents.revision if self.are_reads_current else 0
 
-    def map(self, name: str, worker: Worker, stream: Stream | None = None) -> _MapBase:
+    def map(self, name: str, worker: Worker, stream: RandomStream | None = None) -> _MapBase:
         """Return a handle of a map. With a stream, it sometimes has a short timeout."""
         node: Node = worker.process
         share = self.load.share_short_timeouts

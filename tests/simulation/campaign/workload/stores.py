@@ -13,10 +13,10 @@ from typing import Any, Final, NoReturn, Protocol
 
 from coordlib.cbor import decode, encode
 from coordlib.errors import StorageFailed
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 from coordlib.txn.branches import BranchFailed, BranchHeuristic, Finish, PreparedBranch, Vote
 from coordlib.txn.gtid import resource_tag
-from coordlib.txn.journal import MemoryJournal, Record
+from coordlib.txn.journal import JournalRecord, MemoryJournal
 
 __all__ = [
     "Book",
@@ -178,7 +178,7 @@ class Connection:
     Some requests or replies are lost.
     """
 
-    def __init__(self, book: Book, stream: Stream, flaky: float) -> None:
+    def __init__(self, book: Book, stream: RandomStream, flaky: float) -> None:
         self.book = book
         self.name = book.name
         self.tag = book.tag
@@ -334,7 +334,7 @@ class FailingJournal(MemoryJournal):
         share: The share of writes that fail.
     """
 
-    def __init__(self, judge: Judge, stream: Stream, share: float) -> None:
+    def __init__(self, judge: Judge, stream: RandomStream, share: float) -> None:
         super().__init__()
         self._judge = judge
         self._stream = stream
@@ -349,7 +349,7 @@ class FailingJournal(MemoryJournal):
             write()
         raise StorageFailed("the journal cannot be written")
 
-    def add(self, record: Record) -> None:
+    def add(self, record: JournalRecord) -> None:
         self._write(lambda: MemoryJournal.add(self, record))
 
     def decide(self, gtid: bytes, bqual: bytes, state: int) -> None:

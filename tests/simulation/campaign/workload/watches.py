@@ -10,7 +10,7 @@ from coordlib.api.maps.watches import MapFeed, only, revision_gen
 from coordlib.errors import RevisionCompacted
 from coordlib.machine.maps import VALUE_AT
 from coordlib.ops.request import OpGen
-from coordlib.testing.simulation.choices import Stream
+from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.site import Service, Site, Task, Worker
 
 __all__ = ["Watches"]
@@ -76,7 +76,7 @@ class Watches(Service):
         what = f"watch of {name} {span} since {since}"
         site.begin(worker, self.name, what, follow_gen, ended, client=client)
 
-    def _span(self, stream: Stream, prefix: str) -> Span:
+    def _span(self, stream: RandomStream, prefix: str) -> Span:
         return stream.choice([(b"", None), key_range(prefix), only(encode_key(f"{prefix}0"))])
 
     def _fetch_gen(
