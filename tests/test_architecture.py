@@ -48,7 +48,7 @@ ARROWS: dict[str, set[str]] = {
     | {"config", "machine", "eventual", "wire", "storage", "transport", "node", "ids", "txn"},
     "cli": BASE
     | {"monitoring", "settings", "ops"}
-    | {"config", "machine", "wire", "storage", "transport", "node", "txn", "api", "ids", "testing", "<top>"},
+    | {"config", "machine", "wire", "storage", "transport", "node", "txn", "api", "ids", "<top>"},
     "testing": BASE
     | {
         "config",
@@ -323,6 +323,16 @@ def test_kinds_of_state_do_not_import_each_other() -> None:
     for path in _sources(PACKAGE / "machine"):
         if path.stem != "machine":
             assert not set(_imports(path)) & kinds, path
+
+
+def test_no_two_public_classes_share_a_name() -> None:
+    """A name in a traceback, a search or a docstring should lead to exactly one class."""
+    places: dict[str, list[str]] = {}
+    for path in [*_sources(PACKAGE), *_sources(ROOT / "transports")]:
+        for node in nodes(path):
+            if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
+                places.setdefault(node.name, []).append(str(path.relative_to(ROOT)))
+    assert {name: paths for name, paths in places.items() if len(paths) > 1} == {}
 
 
 def test_every_file_fits_into_the_head() -> None:

@@ -37,7 +37,6 @@ _GROUPS: Final = {
     "data": ("locks", "map", "tx", "stream", "ids"),
     "members": ("members", "transfer", "move"),
     "backup and recovery": ("backup", "restore", "repair"),
-    "testing": ("check",),
 }
 """The commands, as `--help` lists them."""
 
@@ -150,26 +149,6 @@ def _parser() -> argparse.ArgumentParser:
         "--events",
         action="store_true",
         help="let all members read all their events now, and repair damaged files; waits for that",
-    )
-
-    check = command(
-        "check",
-        "check whether a recorded history of registers and locks is linearizable",
-        epilog="Exit codes: 0: linearizable. 1: not linearizable, with an explanation. 2: undecided within the limits, "
-        "or an error. `python -m pydoc coordlib.testing.history` describes the files.",
-    )
-    check.add_argument(
-        "files", nargs="+", metavar="FILE", help="a file of JSON lines; several files are one history"
-    )
-    check.add_argument(
-        "--time-limit", metavar="SECONDS", type=float, default=60.0, help="for the whole check; default: 60"
-    )
-    check.add_argument(
-        "--steps",
-        metavar="N",
-        type=int,
-        default=500_000,
-        help="most steps of the search for each key; default: 500000",
     )
 
     # argparse cannot group commands.

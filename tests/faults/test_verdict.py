@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from coordlib.testing.history import HistoryWriter, Operation, load
+from tests.checkers.history import HistoryWriter, Operation, load
 from tests.faults.rig.faults import ring
 from tests.faults.rig.workloads.registers_checks import (
     Contents,

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from coordlib.testing.checkers import check
-from coordlib.testing.history import load
 from coordlib.testing.simulation.fault_kinds import ETCD_KINDS, FAULT_KINDS
 from coordlib.testing.simulation.violation import Violation
+from tests.checkers import check
+from tests.checkers.history import load
 from tests.simulation.campaign import campaign
 from tests.simulation.campaign.campaign import MARKS_FROM_SEEDS, Outcome, main
 from tests.simulation.campaign.plan import Plan, draw_plan

@@ -27,9 +27,9 @@ from time import monotonic, process_time
 from typing import NamedTuple
 from unittest.mock import patch
 
-from coordlib.testing.history import HistoryWriter
 from coordlib.testing.simulation.fault_kinds import ETCD_KINDS, FAULT_KINDS
 from coordlib.testing.simulation.violation import Violation
+from tests.checkers.history import HistoryWriter
 from tests.simulation.campaign.plan import Plan, Reduction, draw_plan
 from tests.simulation.campaign.run import MARKS, Report, simulate
 from tests.simulation.campaign.shrink import shrink
@@ -321,9 +321,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         help="use mild values for some of settings,forming,network,disk,clock",
     )
     parser.add_argument("--without", type=_names, default=(), help="leave out these services")
-    parser.add_argument(
-        "--history", help="write the history of all operations to this file (for `coordlib check`)"
-    )
+    parser.add_argument("--history", help="write the history of all operations to this file")
     parser.add_argument("--clients", type=int, help="number of clients, instead of the plan's")
     options = parser.parse_args(arguments)
     return _campaign(options) if options.seed is None else _single(options)

@@ -25,13 +25,13 @@ from coordlib.api.locks.lock import _LockBase
 from coordlib.api.maps.map import _MapBase
 from coordlib.errors import InvariantViolation, QuotaExceeded, StorageCorrupt
 from coordlib.ops.request import Request
-from coordlib.testing.history import HistoryWriter
 from coordlib.testing.simulation.choices import Choices
 from coordlib.testing.simulation.fault_kinds import SPOILING_KINDS, Fault
 from coordlib.testing.simulation.faults import FaultInjector
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
+from tests.checkers.history import HistoryWriter
 from tests.simulation.campaign import workload
 from tests.simulation.campaign.etcd_faults import EtcdFaultInjector
 from tests.simulation.campaign.etcd_invariants import EtcdInvariants

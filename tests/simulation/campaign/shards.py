@@ -22,7 +22,6 @@ from coordlib.node.common.effects import Effects
 from coordlib.node.common.links import Links
 from coordlib.node.member.leadership import RETRY_MS, STALLS_MS
 from coordlib.sharding import SHARDS_MAX, group_of
-from coordlib.testing.history import HistoryWriter
 from coordlib.testing.simulation.application import SimulatedDriver
 from coordlib.testing.simulation.fault_kinds import SPOILING_KINDS, Fault
 from coordlib.testing.simulation.faults import FaultInjector
@@ -32,6 +31,7 @@ from coordlib.testing.simulation.standard import Standard
 from coordlib.testing.simulation.threads import ThreadScheduler
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
+from tests.checkers.history import HistoryWriter
 from tests.simulation.campaign.operator import Operator
 from tests.simulation.campaign.plan import FORMING_MS, Plan
 from tests.simulation.campaign.report import FAULTS_MIN, OPERATIONS_MIN, Report

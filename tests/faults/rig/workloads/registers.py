@@ -28,7 +28,7 @@ from typing import Any, Final, TypeVar
 
 import coordlib
 from coordlib.errors import ClusterClosed, DefiniteError, FatalError, NoQuorum, UsageError
-from coordlib.testing.history import HistoryWriter
+from tests.checkers.history import HistoryWriter
 from tests.faults.rig.workloads import base
 from tests.faults.rig.workloads.base import ERROR_PAUSE_SECONDS
 

@@ -14,9 +14,9 @@ from typing import Any, Final, TypeAlias
 from coordlib.api.core.codec import decode_key, decode_value
 from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.node.process.restore import load_directory, open_directory
-from coordlib.testing.checkers import check
-from coordlib.testing.history import HistoryWriter, Operation, load
 from examples.demo.hosts import locked_directories
+from tests.checkers import check
+from tests.checkers.history import HistoryWriter, Operation, load
 from tests.faults.rig.fleet import CLUSTER, Fleet, LivenessError
 from tests.faults.rig.workloads.base import UnderFaults, Verdict, read_notes
 from tests.faults.rig.workloads.registers import MAPS, OWN, UNIQUE

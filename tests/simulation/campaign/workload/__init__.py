@@ -16,12 +16,12 @@ from typing import Final
 
 from coordlib.errors import DefiniteError, IndeterminateError
 from coordlib.ops.request import OpGen
-from coordlib.testing.checkers import Verdict, check
-from coordlib.testing.history import HistoryWriter
 from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
+from tests.checkers import Verdict, check
+from tests.checkers.history import HistoryWriter
 from tests.simulation.campaign.workload.bank import Bank
 from tests.simulation.campaign.workload.batch_writes import BatchWrites
 from tests.simulation.campaign.workload.counters import Counters

@@ -28,11 +28,11 @@ from coordlib.api.streams.events import event as declare
 from coordlib.api.streams.stream import Event
 from coordlib.errors import DefiniteError, IndeterminateError, LockLost, NoQuorum, UsageError
 from coordlib.sharding import shard_of, tag_of
-from coordlib.testing.checkers import Verdict, check
-from coordlib.testing.history import HistoryWriter
 from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.testing.simulation.world import World
 from coordlib.txn.branches import Vote
+from tests.checkers import Verdict, check
+from tests.checkers.history import HistoryWriter
 from tests.simulation.campaign.workload import STEPS_MAX
 from tests.simulation.campaign.workload.expiring_keys import TTLS_MS
 from tests.simulation.campaign.workload.load import Load

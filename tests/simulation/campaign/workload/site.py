@@ -14,7 +14,6 @@ from coordlib.api.core.base import Node
 from coordlib.api.maps.map import _MapBase
 from coordlib.errors import ClusterClosed, DefiniteError, FatalError, IndeterminateError, LeadershipLost
 from coordlib.ops.request import OpGen, Request
-from coordlib.testing.history import HistoryWriter
 from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.processes import (
     ClientProcess,
@@ -24,6 +23,7 @@ from coordlib.testing.simulation.processes import (
 )
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
+from tests.checkers.history import HistoryWriter
 from tests.simulation.campaign.workload.load import Load
 from tests.simulation.checks.contents import Contents
 from tests.simulation.checks.marks import Marks

@@ -35,7 +35,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
-from coordlib.testing.history import Operation
+from tests.checkers.history import Operation
 
 __all__ = ["IMPOSSIBLE", "LockModel", "Model", "RegisterModel", "Step", "as_json", "duration", "frozen"]
 

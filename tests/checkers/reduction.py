@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from coordlib.testing.checkers.models import Model, frozen
-from coordlib.testing.checkers.search import find_order
-from coordlib.testing.history import LOCK_OPS, Operation
+from tests.checkers.history import LOCK_OPS, Operation
+from tests.checkers.models import Model, frozen
+from tests.checkers.search import find_order
 
 __all__ = ["is_relevant", "reduced"]
 

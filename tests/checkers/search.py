@@ -20,7 +20,7 @@ import itertools
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Literal, NamedTuple
 
-from coordlib.testing.checkers.models import IMPOSSIBLE, Model, Step
+from tests.checkers.models import IMPOSSIBLE, Model, Step
 
 __all__ = ["Found", "find_order"]
 

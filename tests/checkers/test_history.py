@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from coordlib.testing.history import HistoryError, HistoryWriter, Operation, load
+from tests.checkers.history import HistoryError, HistoryWriter, Operation, load
 
 PUT = {"client": "a", "op": "put", "key": "x", "input": 1, "call_ns": 5}
 

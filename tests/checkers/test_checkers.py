@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordlib.testing.checkers import Verdict, check
-from coordlib.testing.history import Operation
-from tests.unit.testing.naive import is_lock_legal, is_register_legal
+from tests.checkers import Verdict, check
+from tests.checkers.history import Operation
+from tests.checkers.naive import is_lock_legal, is_register_legal
 
 
 def _o(text: str, client: str = "", key: str = "x") -> Operation:
@@ -409,7 +409,7 @@ def test_locks_get_the_same_verdict_as_from_the_naive_checker(operations: list[O
 
 def test_the_document_shows_a_real_explanation() -> None:
     """The example in docs/internals/simulation.md is the checker's own output."""
-    document = (Path(__file__).resolve().parents[3] / "docs/internals/simulation.md").read_text(
+    document = (Path(__file__).resolve().parents[2] / "docs/internals/simulation.md").read_text(
         encoding="utf-8"
     )
     shown = document.split("## Histories")[1].split("```text")[1].split("```")[0].strip()

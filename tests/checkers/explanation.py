@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from coordlib.testing.checkers.models import Model, Step, as_json, duration, frozen
-from coordlib.testing.checkers.reduction import reduced
-from coordlib.testing.checkers.search import find_order
-from coordlib.testing.history import Operation
+from tests.checkers.history import Operation
+from tests.checkers.models import Model, Step, as_json, duration, frozen
+from tests.checkers.reduction import reduced
+from tests.checkers.search import find_order
 
 __all__ = ["explain"]
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from coordlib.testing.history import Operation
+from tests.checkers.history import Operation
 
 MISSING = "missing"
 

@@ -1,4 +1,4 @@
-"""Histories: records of the operations of all clients. Tests write them, `coordlib.testing.checkers` checks them.
+"""Histories: records of the operations of all clients. Tests write them, `tests.checkers` checks them.
 
 A history is a file with one JSON object for each operation, from simulated or real processes::
 
@@ -27,7 +27,7 @@ operations that it began.
 
 All times of a history are from one clock, in nanoseconds. A client runs one operation at a time.
 
-What must not live here: the legal behaviour (see `coordlib.testing.checkers`).
+What must not live here: the legal behaviour (see `tests.checkers`).
 """
 
 from __future__ import annotations

@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from coordlib.testing.checkers.explanation import explain
-from coordlib.testing.checkers.models import LockModel, Model, RegisterModel
-from coordlib.testing.checkers.reduction import is_relevant
-from coordlib.testing.checkers.search import find_order
-from coordlib.testing.history import LOCK_OPS, Operation
+from tests.checkers.explanation import explain
+from tests.checkers.history import LOCK_OPS, Operation
+from tests.checkers.models import LockModel, Model, RegisterModel
+from tests.checkers.reduction import is_relevant
+from tests.checkers.search import find_order
 
 __all__ = ["STEPS_MAX", "Verdict", "check"]
 
