@@ -22,7 +22,6 @@ USES = {
     "apscheduler": "from coordlib.contrib.apscheduler import OnceExecutor; OnceExecutor(cluster)",
     "celery": "import coordlib.contrib.celery",
     "django": "from coordlib.contrib.django import TransactionMiddleware",
-    "dogpile": "from coordlib.contrib.dogpile import Backend; Backend({'cluster': cluster})",
     "etcd": "coordlib.Cluster('shop', log='etcd://host', secret=generate_secret(bytes))",
     "eventsourcing": "import coordlib.contrib.eventsourcing",
     "http": "import coordlib.cli.http; cluster.asgi()",
