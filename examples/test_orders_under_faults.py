@@ -93,8 +93,8 @@ def open_shop(sim: Simulation, shop: Callable[[coordlib.Cluster, str, Warehouse]
 
 
 @pytest.mark.coordlib(seeds=SEEDS, faults=FAULTS, fault_seconds=30, session_ttl=2)
-def test_the_stock_of_the_careful_shop_is_right(sim: Simulation) -> None:
-    open_shop(sim, careful_shop)
+def test_the_stock_of_the_careful_shop_is_right(coordlib_sim: Simulation) -> None:
+    open_shop(coordlib_sim, careful_shop)
 
 
 def test_the_careless_shop_fails() -> None:

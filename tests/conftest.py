@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
+import coordlib
 from coordlib.testing.etcd import EtcdCluster
 from tests.clusters import Trio
 from tests.etcd.servers import servers
@@ -49,6 +50,11 @@ def interrupts() -> Iterator[None]:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)
+
+
+@pytest.fixture
+def cluster(coordlib_cluster: coordlib.Cluster) -> coordlib.Cluster:
+    return coordlib_cluster
 
 
 @pytest.fixture(scope="session")

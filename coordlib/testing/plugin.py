@@ -1,7 +1,7 @@
-"""The pytest plugin: the fixtures `cluster` and `sim`, the marker `coordlib`, the options `--coordlib-*`.
+"""The pytest plugin: the fixtures `coordlib_cluster` and `coordlib_sim`, the `coordlib` marker and the `--coordlib-*` options.
 
-pytest imports this module at each start, in every project that has coordlib installed. So it must be cheap, and do nothing
-until a test uses a fixture.
+pytest loads this module in every project that has coordlib installed. It must therefore be cheap to import, do nothing
+until a test uses a fixture, and prefix every name that it adds.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from coordlib.testing import Simulation
 
 MARKER: Final = (
-    "coordlib(seeds=1, members=3, faults='none', ...): options of the fixture `sim`: the number of seeds to run the test with, "
-    "and arguments of coordlib.testing.Simulation"
+    "coordlib(seeds=1, members=3, faults='none', ...): options for the `coordlib_sim` fixture: "
+    "the number of seeds to run the test with, and arguments for coordlib.testing.Simulation"
 )
 _SIMULATION: Final = pytest.StashKey["Simulation"]()
 _FAILURE: Final = pytest.StashKey[BaseException]()
@@ -41,7 +41,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         type=int,
         default=None,
         metavar="N",
-        help="Run the simulations of the fixture `sim` with this seed only.",
+        help="Run the simulations of the fixture `coordlib_sim` with this seed only.",
     )
 
 
@@ -72,7 +72,6 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    # Only our `sim` uses this fixture. The project may have its own fixture `sim`.
     if "_coordlib_seed" not in metafunc.fixturenames:
         return
     definition = metafunc.definition
@@ -110,7 +109,7 @@ def _coordlib_seed(request: pytest.FixtureRequest) -> int:
 
 
 @pytest.fixture
-def sim(request: pytest.FixtureRequest, _coordlib_seed: int) -> Iterator[Simulation]:
+def coordlib_sim(request: pytest.FixtureRequest, _coordlib_seed: int) -> Iterator[Simulation]:
     """A simulated cluster (`coordlib.testing.Simulation`) with the options of the marker `coordlib`."""
     from coordlib.testing import Simulation
 
@@ -129,7 +128,7 @@ def sim(request: pytest.FixtureRequest, _coordlib_seed: int) -> Iterator[Simulat
 
 
 @pytest.fixture
-def cluster() -> Iterator[coordlib.Cluster]:
+def coordlib_cluster() -> Iterator[coordlib.Cluster]:
     """A new, started cluster in this process (`coordlib.local()`)."""
     import coordlib
 

@@ -106,11 +106,11 @@ import sys
 def test_the_plugin_costs_nothing_until_it_is_used():
     assert not [name for name in sys.modules if name.startswith(("coordlib.node", "coordlib.testing.simulation"))]
 
-def test_cluster(cluster):
-    assert cluster.counter("visits").add() == 1
+def test_cluster(coordlib_cluster):
+    assert coordlib_cluster.counter("visits").add() == 1
 
-def test_sim(sim):
-    assert sim.seed >= 0
+def test_sim(coordlib_sim):
+    assert coordlib_sim.seed >= 0
 """)
     arguments = ("-m", "pytest", "-p", "coordlib.testing.plugin", "-p", "no:cacheprovider", "test_it.py")
     assert "3 passed" in run(platform, tmp_path, *arguments)

@@ -292,7 +292,7 @@ def test_a_plain_cluster_refuses_an_async_function() -> None:
 
 @pytest.mark.slow
 @pytest.mark.coordlib(seeds=2, faults="all", session_ttl=3)
-def test_each_stream_is_handled_in_order_under_faults(sim: Simulation) -> None:
+def test_each_stream_is_handled_in_order_under_faults(coordlib_sim: Simulation) -> None:
     """The real threads, in processes that pause, die and lose their connections."""
     is_open = [True]
     appended: set[int] = set()
@@ -307,11 +307,13 @@ def test_each_stream_is_handled_in_order_under_faults(sim: Simulation) -> None:
                     appended.add(pay(cluster, len(appended) % 7))
                 time.sleep(0.3)
 
-    workers = [sim.start(name, work, restart_on=(coordlib.CoordError,)) for name in ("n1", "n2", "worker")]
-    sim.run(seconds=15)
-    sim.heal()
+    workers = [
+        coordlib_sim.start(name, work, restart_on=(coordlib.CoordError,)) for name in ("n1", "n2", "worker")
+    ]
+    coordlib_sim.run(seconds=15)
+    coordlib_sim.heal()
     is_open.clear()
-    sim.run_until(lambda: all(worker.is_done for worker in workers), seconds=100)
+    coordlib_sim.run_until(lambda: all(worker.is_done for worker in workers), seconds=100)
     assert appended <= handled.keys()
     for order in range(7):
         versions = [event.version for event in handled.values() if event.stream == f"order-{order}"]

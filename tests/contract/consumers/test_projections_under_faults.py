@@ -46,22 +46,24 @@ def check(cluster: coordlib.Cluster, found: list[Any]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.coordlib(seeds=2, faults="all", session_ttl=3)
-def test_each_event_counts_once(sim: Simulation) -> None:
+def test_each_event_counts_once(coordlib_sim: Simulation) -> None:
     """In the aggregates, and in a map that a projection keeps. Every acknowledged deposit is in both."""
     is_open = [True]
     acknowledged: list[int] = []
     begun: list[int] = []
     workers = [
-        sim.start(name, work, is_open, acknowledged, begun, number, restart_on=(coordlib.CoordError,))
+        coordlib_sim.start(
+            name, work, is_open, acknowledged, begun, number, restart_on=(coordlib.CoordError,)
+        )
         for number, name in enumerate(("n1", "n2", "worker"))
     ]
-    sim.run(seconds=SECONDS)
-    sim.heal()
+    coordlib_sim.run(seconds=SECONDS)
+    coordlib_sim.heal()
     is_open.clear()
-    sim.run_until(lambda: all(worker.is_done for worker in workers), seconds=100)
+    coordlib_sim.run_until(lambda: all(worker.is_done for worker in workers), seconds=100)
     found: list[Any] = []
-    checker = sim.start("checker", check, found)
-    sim.run_until(lambda: checker.is_done, seconds=200)
+    checker = coordlib_sim.start("checker", check, found)
+    coordlib_sim.run_until(lambda: checker.is_done, seconds=200)
     balances, totals = found
     assert balances == totals
     assert sum(acknowledged) <= sum(balances.values()) <= sum(begun)

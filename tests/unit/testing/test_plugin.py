@@ -15,12 +15,12 @@ FAILING = """
     import time, pytest
 
     @pytest.mark.coordlib(seeds=5, members=1)
-    def test_fails_for_one_seed(sim):
+    def test_fails_for_one_seed(coordlib_sim):
         def main(cluster):
             time.sleep(2)
-            assert sim.seed % 5, "the seed is a multiple of five"
-        application = sim.start("n1", main)
-        sim.run_until(lambda: application.is_done, seconds=30)
+            assert coordlib_sim.seed % 5, "the seed is a multiple of five"
+        application = coordlib_sim.start("n1", main)
+        coordlib_sim.run_until(lambda: application.is_done, seconds=30)
 """
 
 
@@ -52,12 +52,12 @@ def test_the_plugin_does_nothing_until_a_test_uses_it() -> None:
 def test_cluster_is_a_started_local_cluster(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         """
-        def test_it(cluster):
-            cluster.map("m")["k"] = 1
-            assert dict(cluster.map("m")) == {"k": 1}
+        def test_it(coordlib_cluster):
+            coordlib_cluster.map("m")["k"] = 1
+            assert dict(coordlib_cluster.map("m")) == {"k": 1}
 
-        def test_it_is_new_each_time(cluster):
-            assert not cluster.map("m")
+        def test_it_is_new_each_time(coordlib_cluster):
+            assert not coordlib_cluster.map("m")
         """
     )
     run(pytester).assert_outcomes(passed=2)
@@ -94,18 +94,18 @@ def test_the_marker_sets_the_seeds_and_the_simulation(pytester: pytest.Pytester)
         pytestmark = pytest.mark.coordlib(members=5)
 
         @pytest.mark.coordlib(seeds=3)
-        def test_five(sim):
-            assert len(sim.members) == 5
+        def test_five(coordlib_sim):
+            assert len(coordlib_sim.members) == 5
 
         @pytest.mark.coordlib(members=1)
-        def test_one(sim):
-            assert sim.members == ("n1",)
+        def test_one(coordlib_sim):
+            assert coordlib_sim.members == ("n1",)
 
         class TestMore:
             @pytest.mark.parametrize("word", ["a", "b"])
             @pytest.mark.coordlib(seeds=2)
-            def test_pairs(self, sim, word):
-                assert len(sim.members) == 5
+            def test_pairs(self, coordlib_sim, word):
+                assert len(coordlib_sim.members) == 5
         """
     )
     first, second = run(pytester, "-v"), run(pytester, "-v")
@@ -147,13 +147,13 @@ def test_a_failed_assertion_prints_the_seed_and_leaves_nothing_behind(pytester: 
         """
         import time
 
-        def test_fails(sim):
-            sim.start("n1", lambda cluster: time.sleep(1000))
-            sim.run(20)
-            assert sim.seed == -1
+        def test_fails(coordlib_sim):
+            coordlib_sim.start("n1", lambda cluster: time.sleep(1000))
+            coordlib_sim.run(20)
+            assert coordlib_sim.seed == -1
 
-        def test_goes_on(sim):
-            sim.run(1)
+        def test_goes_on(coordlib_sim):
+            coordlib_sim.run(1)
 
         def test_has_the_real_clock():
             assert time.time.__module__ == "time"
@@ -171,14 +171,14 @@ def test_a_failure_of_the_simulated_code_fails_the_test(pytester: pytest.Pyteste
         """
         import asyncio
 
-        def test_it(sim):
+        def test_it(coordlib_sim):
             async def main(cluster):
                 async def fail():
                     raise ValueError("unseen")
                 task = asyncio.create_task(fail())
                 await asyncio.sleep(1000)
-            sim.start("n1", main)
-            sim.run(20)
+            coordlib_sim.start("n1", main)
+            coordlib_sim.run(20)
         """
     )
     result = run(pytester)
@@ -196,7 +196,7 @@ def test_wrong_markers_are_errors(pytester: pytest.Pytester) -> None:
             import pytest
 
             @pytest.mark.coordlib({marker})
-            def test_it(sim):
+            def test_it(coordlib_sim):
                 pass
             """
         )
@@ -209,7 +209,7 @@ def test_a_projects_own_fixtures_take_precedence(pytester: pytest.Pytester) -> N
         import pytest
 
         @pytest.fixture
-        def sim():
+        def coordlib_sim():
             return "their own"
         """
     )
@@ -218,8 +218,8 @@ def test_a_projects_own_fixtures_take_precedence(pytester: pytest.Pytester) -> N
         import pytest
 
         @pytest.mark.coordlib(seeds=3)
-        def test_it(sim):
-            assert sim == "their own"
+        def test_it(coordlib_sim):
+            assert coordlib_sim == "their own"
         """
     )
     run(pytester).assert_outcomes(passed=1)
