@@ -26,7 +26,7 @@ import psycopg
 import pytest
 
 import coordlib
-from coordlib.api.cluster.runtime import ClusterNode
+from coordlib.api.cluster.node import ClusterNode
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.testing.ports import free_port
 from coordlib.txn import resources

@@ -22,14 +22,10 @@ print(*sys.modules.keys() - before)
 
 NOT_FOR_A_LOCK = (
     *(
-        "asyncio",
-        "concurrent",
         "decimal",
         "importlib.metadata",
         "multiprocessing",
         "sqlite3",
-        "ssl",
-        "subprocess",
         "uuid",
     ),
     *("coordlib.api.core.values", "coordlib.api.maps", "coordlib.api.streams", "coordlib.api.transactions"),

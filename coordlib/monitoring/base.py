@@ -42,7 +42,7 @@ _NAMES: Final = {
 
 
 class MonitoredNode(Protocol):
-    """See `api.cluster.runtime.ClusterNode`."""
+    """See `api.cluster.node.ClusterNode`."""
 
     observer_settings: ClientSettings | None
 

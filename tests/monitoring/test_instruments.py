@@ -51,7 +51,7 @@ def test_monitoring_starts_no_node() -> None:
     cluster.asgi()
     cluster.trace()
     CollectorRegistry(auto_describe=True).register(cluster.metrics())
-    assert cluster._node._driver is None
+    assert cluster._node.current_driver is None
 
 
 def test_spans_are_children_of_the_applications_span_and_end_with_a_cancelled_task() -> None:

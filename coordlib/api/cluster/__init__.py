@@ -1,6 +1,7 @@
 """
-The handles that an application holds, and their lifecycle.
+The cluster objects that an application holds, and what runs behind them.
 
-Begin with `cluster`, or with `async_cluster` for asyncio. `base` has the constructors of both. `runtime` starts and closes
-them, also in forked children.
+Start with `cluster`, or with `async_cluster` for asyncio. `base` has the constructors that they share. Each cluster object
+has a `node`, which runs operations on the `runtime` of the current process. The runtime is the life cycle, and is composed of
+`shards`, `registrations`, `components` and `background`.
 """

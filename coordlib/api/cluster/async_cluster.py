@@ -66,14 +66,15 @@ class AsyncCluster(ClusterBase, AsyncBlock):
 
     async def start(self, *, wait: bool = True) -> None:
         """See `Cluster.start`. Cancelled, the node is stopped again."""
-        driver = self._node.begin_start()
+        self._node.reopen()
+        driver = self._node.launch()
         self._node.enter_loop()
         if wait:
             try:
-                with stopped_by_signals(lambda: self._node.stop(driver)):
+                with stopped_by_signals(lambda: self._node.interrupt_start(driver)):
                     await asyncio.to_thread(self._node.wait_for_start, driver)
             except BaseException:
-                await asyncio.shield(asyncio.to_thread(self._node.start_failed, driver))
+                await asyncio.shield(asyncio.to_thread(self._node.abort_start, driver))
                 raise
             await asyncio.to_thread(self._node.registrar.register_pending)
 

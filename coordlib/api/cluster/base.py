@@ -18,8 +18,8 @@ from typing import (
 )
 
 from coordlib import fork, system
+from coordlib.api.cluster.node import ClusterNode
 from coordlib.api.cluster.registrations import Registration
-from coordlib.api.cluster.runtime import ClusterNode
 from coordlib.api.core.base import NodeDriver, Stalls
 from coordlib.api.core.write_buffer import innermost
 from coordlib.config import ClientSettings, MemberSettings, Timing, Tuning, check_secrets, plain_name
@@ -210,22 +210,7 @@ class ClusterBase:
 
     @classmethod
     def _client(cls, settings: ClientSettings) -> Self:
-        learnt = Learnt({})
-
-        def make_driver(is_inherited: bool) -> NodeDriver:
-            # Handles rely on the number of shards that an earlier driver has learnt.
-            count = node.shard_count if settings.group is None else 0
-            return ClientDriver(settings.for_shard(0, count) if count else settings, learnt=learnt)
-
-        node: ClusterNode = ClusterNode(
-            make_driver,
-            settings.timing,
-            name=f"{settings.cluster!r}, client",
-            observer_settings=settings,
-            shard_count=0 if settings.group is None else 1,
-            make_shard=lambda index, count: cls._client(settings.for_shard(index, count))._node,
-        )
-        return cls._of(node)
+        return cls._of(_client_node(settings))
 
     @classmethod
     def local(cls, *, shards: int = 1) -> Self:
@@ -375,6 +360,27 @@ class ClusterBase:
         return {**stats, "shards": each} if len(each) > 1 else stats
 
 
+def _client_node(settings: ClientSettings, *, closes_at_exit: bool = True) -> ClusterNode:
+    """Create the node of a client. It talks to shard 0, unless the settings name one shard."""
+    learnt = Learnt({})
+
+    def make_driver(is_inherited: bool) -> NodeDriver:
+        # Locks and maps rely on the number of shards that an earlier driver has learned.
+        count = node.shard_count if settings.group is None else 0
+        return ClientDriver(settings.for_shard(0, count) if count else settings, learnt=learnt)
+
+    node: ClusterNode = ClusterNode(
+        make_driver,
+        settings.timing,
+        name=f"{settings.cluster!r}, client",
+        closes_at_exit=closes_at_exit,
+        observer_settings=settings,
+        shard_count=0 if settings.group is None else 1,
+        make_shard=lambda index, count: _client_node(settings.for_shard(index, count), closes_at_exit=False),
+    )
+    return node
+
+
 def _member_node(
     member: MemberSettings,
     index: int,
@@ -410,6 +416,7 @@ def _member_node(
         journal_directory=journal_directory,
         is_local=settings.local_socket is None and not settings.log,
         observer_settings=settings.for_client(),
+        closes_at_exit=index == 0,
         shard_count=1 if index else count,
         make_shard=lambda index, count: _member_node(member, index, count, isolation, name, ""),
     )

@@ -89,13 +89,14 @@ class Cluster(ClusterBase):
             ClusterClosed: It was closed meanwhile, or a SIGINT or SIGTERM asked the application to end.
             StorageCorrupt, StorageFailed: The disk cannot be used.
         """
-        driver = self._node.begin_start()
+        self._node.reopen()
+        driver = self._node.launch()
         if wait:
             try:
-                with stopped_by_signals(lambda: self._node.stop(driver)):
+                with stopped_by_signals(lambda: self._node.interrupt_start(driver)):
                     self._node.wait_for_start(driver)
             except BaseException:
-                self._node.start_failed(driver)
+                self._node.abort_start(driver)
                 raise
             self._node.registrar.register_pending()
 

@@ -1,6 +1,6 @@
 """What all parts of the API need from a cluster: the handle's client.
 
-Each handle (`Lock`, `Map`, `Ids`, ...) has a `Node`. `cluster.runtime.ClusterNode` is the real one, and `routing.Shard` is its
+Each handle (`Lock`, `Map`, `Ids`, ...) has a `Node`. `cluster.node.ClusterNode` is the real one, and `routing.Shard` is its
 view for one shard. The simulator's processes have the part of it that operations use.
 """
 
@@ -201,8 +201,8 @@ class Node(Protocol):
     def background(self) -> dict[Background, None]:
         """What must go on in a forked child and after a restart. Each adds and removes itself."""
 
-    def register_now(self, what: object) -> None:
-        """Do the registration of `what` if it is still due: see `ClusterNode.register`. Raises as it does."""
+    def register_now(self, subject: object) -> None:
+        """Register a declared resource if that is still pending, and raise the error if it fails."""
 
 
 class NodeDriver(RequestDriver, Protocol):
@@ -220,6 +220,10 @@ class NodeDriver(RequestDriver, Protocol):
 
     @property
     def cluster_uuid(self) -> bytes: ...
+
+    @property
+    def shard_count(self) -> int:
+        """0 until it is known."""
 
     def begin(self) -> None:
         """Begin to start, and return at once."""

@@ -19,7 +19,7 @@ from typing import Any, Final, Self
 
 from coordlib.api.cluster.async_cluster import AsyncCluster
 from coordlib.api.cluster.cluster import Cluster
-from coordlib.api.cluster.runtime import ClusterNode
+from coordlib.api.cluster.node import ClusterNode
 from coordlib.config import Timing
 from coordlib.errors import ClusterClosed, ConfigError, CoordError, UsageError
 from coordlib.node.client.copies import CopiedMaps
@@ -228,9 +228,14 @@ class SimulatedDriver:
         return {**next(map(_status, self._members()), {}), "client": own}
 
     def make_node(self, **more: Any) -> ClusterNode:
-        node = ClusterNode(lambda _: self, self._process.timing, journal_directory=None, **more)
-        node._runtime.forget_exit = lambda: None  # otherwise `atexit` would keep the whole world in memory
-        return node
+        return ClusterNode(
+            lambda _: self,
+            self._process.timing,
+            clock=self.clock,
+            journal_directory=None,
+            closes_at_exit=False,  # `atexit` would keep the whole world in memory
+            **more,
+        )
 
 
 class _Run(SimulatedDriver):

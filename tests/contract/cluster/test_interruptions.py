@@ -63,7 +63,7 @@ def test_close_takes_every_number_of_seconds(timeout: float | None) -> None:
     cluster = coordlib.local()
     cluster.start()
     cluster.close(timeout=timeout)
-    assert not cluster._node._driver.is_running  # type: ignore[union-attr]
+    assert not cluster._node.current_driver.is_running  # type: ignore[union-attr]
 
 
 def test_a_close_that_was_interrupted_can_be_called_again(
@@ -98,7 +98,7 @@ def test_a_signal_handler_may_close_the_cluster_at_every_moment() -> None:
             cluster, exits = coordlib.local(), moments.random() < 0.7
 
             def stop(*_: object, cluster: coordlib.Cluster = cluster, exits: bool = exits) -> None:
-                is_before_start = cluster._node._driver is None  # then start() would open it again
+                is_before_start = cluster._node.current_driver is None  # then start() would open it again
                 cluster.close()
                 if exits or is_before_start:
                     sys.exit()
@@ -115,7 +115,7 @@ def test_a_signal_handler_may_close_the_cluster_at_every_moment() -> None:
                     with cluster.lock("a"):
                         pass
             assert time.monotonic() - began < 3, f"a signal after {after * 1000:.2f} ms"
-            driver: Any = cluster._node._driver
+            driver: Any = cluster._node.current_driver
             assert driver is None or not driver.is_running
     finally:
         signal.signal(signal.SIGALRM, before)
@@ -232,7 +232,11 @@ def test_an_interrupted_first_use_does_no_harm_to_the_next() -> None:
 def _is_launching(frame: FrameType) -> bool:
     return frame.f_globals.get("__name__") in (
         "coordlib.api.cluster.cluster",
+        "coordlib.api.cluster.node",
         "coordlib.api.cluster.runtime",
+        "coordlib.api.cluster.shards",
+        "coordlib.api.cluster.background",
+        "coordlib.api.cluster.registrations",
         "coordlib.node.common.driver",
         "coordlib.node.client.driver",
     )
@@ -326,7 +330,7 @@ def _is_locking(frame: FrameType) -> bool:
         "coordlib.api.locks.kinds",
         "coordlib.api.locks.lock",
         "coordlib.api.cluster.cluster",
-        "coordlib.api.cluster.runtime",
+        "coordlib.api.cluster.node",
         "coordlib.ops.request",
     )
 

@@ -107,7 +107,7 @@ def test_making_a_generator_sends_nothing() -> None:
     cluster = coordlib.local()
     ids = cluster.ids()
     assert (ids.worker, ids.window_ends) == (None, None)
-    assert cluster._node._driver is None
+    assert cluster._node.current_driver is None
     with cluster:
         assert ids.mint() > 0
         assert ids.counters == {"leases": 1, "renewals": 0, "borrowed": 0, "regressions": 0, "waits": 0}

@@ -276,7 +276,7 @@ def test_a_map_alone_starts_no_node() -> None:
     """So a module can make it before a server forks its workers."""
     cluster = coordlib.Cluster.local()
     cluster.map("online", consistency="eventual")
-    assert cluster._node._driver is None
+    assert cluster._node.current_driver is None
 
 
 def test_a_short_client_sees_everything_and_loses_nothing(trio: Any) -> None:

@@ -744,7 +744,7 @@ def test_a_branch_may_end_while_its_handle_closes() -> None:
     """As in a web worker at a reload. Neither a commit nor the agent gets an error for the lazy log entry."""
     with coordlib.local() as cluster:
         coordinator = cluster._coordinator
-        cluster._node._drain(cluster._node._runtime, 0)  # the first step of `close`
+        cluster._node._runtime.drain(0)  # the first step of `close`
         coordinator.forget([(join_gtid(1, 1, 0), b"branch")])
     assert coordinator.counters["log_entries_lazy"] == 1
 

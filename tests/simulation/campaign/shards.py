@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, Final
 
 from coordlib.api.cluster.cluster import Cluster
-from coordlib.api.cluster.runtime import ClusterNode
+from coordlib.api.cluster.node import ClusterNode
 from coordlib.node.common.effects import Effects
 from coordlib.node.common.links import Links
 from coordlib.node.member.leadership import RETRY_MS, STALLS_MS

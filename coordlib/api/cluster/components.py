@@ -1,0 +1,48 @@
+"""The components of a runtime: helper objects that exist once per process, such as the transaction coordinator."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Any, Protocol, runtime_checkable
+
+from coordlib.api.core.base import Component, Node
+
+__all__ = ["Components"]
+
+
+@runtime_checkable
+class _Drainable(Protocol):
+    def drain(self, timeout_seconds: float) -> None:
+        """Refuse new work, and wait for the work in progress. The cluster object is still usable."""
+
+
+class Components(dict[Callable[[Node], Component], Any]):
+    """
+    Maps each component class to its instance. Looking up a missing class creates the instance.
+
+    Args:
+        lock: The reentrant lock of the runtime. A constructor may use other components and start the driver, so a second
+            lock could deadlock with that one.
+        is_open: Whether the runtime is still open. A component that is created later is closed immediately.
+    """
+
+    def __init__(self, node: Node, lock: AbstractContextManager[object], is_open: Callable[[], bool]) -> None:
+        self._node = node
+        self._lock = lock
+        self._is_open = is_open
+
+    def __missing__(self, kind: Callable[[Node], Component]) -> Any:
+        with self._lock:
+            if kind not in self:
+                self.setdefault(
+                    kind, kind(self._node)
+                )  # a signal handler may have created one in the meantime
+                if not self._is_open():
+                    self[kind].close(lambda operation: operation.close(), 0.0)
+            return self[kind]
+
+    def drain(self, timeout_seconds: float) -> None:
+        for component in list(self.values()):
+            if isinstance(component, _Drainable):
+                component.drain(timeout_seconds)

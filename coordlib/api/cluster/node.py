@@ -1,0 +1,306 @@
+"""
+The node behind a `Cluster` or an `AsyncCluster`, on which locks, maps and transactions run their operations.
+
+Those objects keep their node across forks and restarts. So the node holds only what survives both, and passes everything else
+to the `Runtime` of the calling process.
+"""
+
+from __future__ import annotations
+
+import logging
+from asyncio import AbstractEventLoop
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Any, Final, NoReturn, TypeVar
+
+from coordlib import fork
+from coordlib.api.cluster.registrations import Registrar
+from coordlib.api.cluster.runtime import Runtime, RuntimeState
+from coordlib.api.cluster.shards import Shards
+from coordlib.api.core.base import NOT_GIVEN, AnyComponent, Background, Node, NodeDriver, PersistentComponent
+from coordlib.api.core.routing import sender
+from coordlib.api.locks.grants import Grant
+from coordlib.config import ClientSettings, Timing
+from coordlib.errors import CoordError, ForkedError, NoQuorum, UsageError
+from coordlib.node.client.copies import CopiedMaps
+from coordlib.node.client.driver import ClientDriver
+from coordlib.ops.request import Instrument, OpGen, Request, SessionState, run, start, wake_all
+from coordlib.ops.tasks import arun
+from coordlib.system import monotonic_ms
+
+__all__ = ["ClusterNode"]
+
+T = TypeVar("T")
+P = TypeVar("P", bound=PersistentComponent)
+log = logging.getLogger("coordlib")
+
+_OPEN: Final = RuntimeState.OPEN  # every operation needs it, and looking up a member of an enum is slow
+
+
+class ClusterNode:
+    """The real `Node`, which documents most of the methods. Thread-safe. Its first use in a process starts it."""
+
+    def __init__(
+        self,
+        make_driver: Callable[[bool], NodeDriver],
+        timing: Timing,
+        *,
+        clock: Callable[[], int] = monotonic_ms,
+        name: str = "",
+        journal_directory: str | None = "",
+        is_local: bool = False,
+        closes_at_exit: bool = True,
+        observer_settings: ClientSettings | None = None,
+        shard_count: int = 1,
+        make_shard: Callable[[int, int], ClusterNode] | None = None,
+    ) -> None:
+        """
+        Args:
+            make_driver: Creates a driver. Its argument is True in a forked child that has not restarted the node.
+            clock: The clock of the drivers, in milliseconds.
+            name: The cluster and this node's role in it, for messages.
+            journal_directory: Where hosted services keep their journal. None means in memory, and "" that there is no place.
+            is_local: The cluster exists only in this process, so a child that is forked after the start cannot use it.
+            closes_at_exit: False if something else closes the node, as the node of shard 0 does for the others.
+            observer_settings: How the status page reaches the members.
+            shard_count: The number of shards, or 0 if the driver has to learn it. This node talks to shard 0.
+            make_shard: Creates the node of another shard from its index and the number of shards.
+        """
+        self.clock = clock
+        self.name = name
+        self.request_timeout_ms = timing.request_timeout_ms
+        self.drift_percent = timing.drift_percent
+        self.journal_directory = journal_directory
+        self.observer_settings = observer_settings
+        self.instruments: dict[type, Instrument] = {}  # at most one of each class
+        self.background: dict[Background, None] = {}
+        self._is_local = is_local
+        self._persistent_components: dict[object, Any] = {}
+        self._shard_count = shard_count
+        self._shards = Shards(self, make_shard)
+        exit_handler = self.close if closes_at_exit else None
+        self._runtime = Runtime(self, self._shards, Registrar(), make_driver, exit_handler)
+        self._forked_runtimes = fork.PerProcess(lambda: self._runtime.successor(is_inherited=True))
+
+    def __reduce__(self) -> NoReturn:
+        raise UsageError(
+            "a cluster object, and its maps, locks and the like, cannot be pickled or deep-copied: create them in each process"
+        )
+
+    # -- running operations
+
+    @property
+    def driver(self) -> NodeDriver:
+        runtime = self._runtime
+        driver = runtime.driver
+        if (
+            driver is None
+            or driver.start_error
+            or runtime.state is not _OPEN
+            or runtime.process is not fork.process()
+        ):
+            return self.launch()
+        return driver
+
+    def run(self, operation: OpGen[T]) -> T:
+        driver = self.driver if self._shard_count == 1 else sender(self)
+        return run(driver, self._measure_gen(operation) if self.instruments else operation)
+
+    async def arun(self, operation: OpGen[T]) -> T:
+        driver = self.driver if self._shard_count == 1 else sender(self)
+        self.enter_loop()
+        return await arun(driver, self.measured(operation))
+
+    def run_in_background(self, operation: OpGen[None]) -> None:
+        start(sender(self), operation)
+
+    def measured(self, operation: OpGen[T]) -> OpGen[T]:
+        return self._measure_gen(operation) if self.instruments else operation
+
+    def _measure_gen(self, operation: OpGen[T]) -> OpGen[T]:
+        finishers = [instrument(operation) for instrument in list(self.instruments.values())]
+        try:
+            result = yield from operation
+        except BaseException as error:
+            for finish in finishers:
+                finish(error)
+            raise
+        for finish in finishers:
+            finish(None)
+        return result
+
+    def submit(self, request: Request) -> None:
+        driver = self.current_driver
+        if driver is not None:
+            driver.submit(request)
+
+    def send(self, request: Request) -> None:
+        driver = self.current_driver
+        if driver is None or driver.start_error:
+            try:
+                driver = self.launch()
+            except CoordError as error:
+                request.error = error
+                wake_all([request])
+                return
+        driver.submit(request)
+
+    # -- what the driver knows
+
+    @property
+    def cluster_uuid(self) -> bytes:
+        uuid = self.driver.cluster_uuid
+        if not uuid:
+            raise NoQuorum("the identity of the cluster is not known yet; try again")
+        return uuid
+
+    @property
+    def maps(self) -> CopiedMaps:
+        return self.driver.maps
+
+    @property
+    def fresh_ms(self) -> int | None:
+        return self.driver.fresh_ms
+
+    def count_transaction(self, *, is_committed: bool) -> None:
+        driver = self.current_driver
+        if driver is not None and (view := driver.view).session_id:
+            view.commits += is_committed
+            view.aborts += not is_committed
+
+    def is_alive(self) -> bool:
+        """Return False if the node is closed, or only a restart of the process can repair it. This does not start it."""
+        drivers = [shard.current_driver for shard in self.shards]
+        return self.is_open and not any(
+            driver.fatal or (driver.supervisor and driver.supervisor.final_problem)
+            for driver in drivers
+            if isinstance(driver, ClientDriver)
+        )
+
+    def is_ready(self) -> bool:
+        """Return whether every shard has a connected session. This starts the node, but does not wait."""
+        try:
+            return {shard.driver.view.state for shard in self.shards} == {SessionState.CONNECTED}
+        except CoordError as error:
+            log.warning("not ready: %s", error, extra={"event": "node.not-ready"})
+            return False
+
+    # -- shards
+
+    @property
+    def shard_count(self) -> int:
+        if not self._shard_count and (driver := self._runtime.driver) and (learned := driver.shard_count):
+            self._shard_count = learned
+        return self._shard_count
+
+    @property
+    def shards(self) -> list[ClusterNode]:
+        """The nodes of all known shards, starting with this one."""
+        return self._shards.all()
+
+    def shard(self, index: int) -> ClusterNode:
+        return self._shards.get(index)
+
+    # -- the parts of the runtime
+
+    def _current_runtime(self, *, is_closing: bool = False) -> Runtime:
+        """
+        Return the runtime of this process. A forked child creates its own on the first call.
+
+        Raises:
+            ForkedError: The cluster runs in the parent's memory. A child may still close its copy of the object.
+        """
+        runtime = self._runtime
+        if runtime.process is not fork.process():
+            if self._is_local and runtime.driver is not None and runtime.state is _OPEN and not is_closing:
+                raise ForkedError(
+                    "this cluster exists only in the parent process: start it after the fork, or give it a data_dir, "
+                    "which all processes of a host can share"
+                )
+            runtime = self._runtime = self._forked_runtimes.get()
+        return runtime
+
+    def component(self, kind: Callable[[Node], AnyComponent]) -> AnyComponent:
+        component: AnyComponent = self._current_runtime().components[kind]
+        return component
+
+    def persistent_component(self, kind: Callable[[Node], P]) -> P:
+        """Return this node's instance of a component class that survives forks and restarts, creating it on first use."""
+        component: P | None = self._persistent_components.get(kind)
+        if component is None:
+            self._current_runtime()  # raises in a child that cannot use the cluster
+            component = self._persistent_components.setdefault(kind, kind(self))
+        return component
+
+    @property
+    def registrar(self) -> Registrar:
+        """The registrar of this process. Raises as `driver` does, but does not start the node."""
+        runtime = self._current_runtime()
+        runtime.check_open()
+        return runtime.registrar
+
+    def register_now(self, subject: object) -> None:
+        self._current_runtime().registrar.register_now(subject)
+
+    def enter_loop(self) -> None:
+        self._current_runtime().background.enter_loop()
+
+    @property
+    def loop(self) -> AbstractEventLoop:
+        loop = self._runtime.background.loop
+        if loop is None:
+            raise UsageError("no event loop has used this AsyncCluster yet: start it within one")
+        return loop
+
+    @property
+    def kept_locks(self) -> OrderedDict[Any, Any]:
+        return self._runtime.kept_locks
+
+    def grant_ended(self, grant: Grant) -> None:
+        self._runtime.callbacks.ended(grant)
+
+    # -- life cycle
+
+    @property
+    def is_open(self) -> bool:
+        return self._runtime.state is _OPEN
+
+    @property
+    def current_driver(self) -> NodeDriver | None:
+        """The driver of this process, or None. Unlike `driver`, this does not start the node."""
+        runtime = self._runtime
+        return runtime.driver if runtime.process is fork.process() else None
+
+    def launch(self) -> NodeDriver:
+        """Return the driver, launching one if necessary. Raises as `driver` does."""
+        return self._current_runtime().launch()
+
+    def wait_for_start(self, driver: NodeDriver) -> None:
+        """Wait until this driver and those of the other shards have started. Raises the errors of `Cluster.start`."""
+        self._shards.wait_for_start(driver)
+
+    def interrupt_start(self, driver: NodeDriver) -> None:
+        """Make `wait_for_start` raise ClusterClosed. A signal handler may call this."""
+        self._shards.stop(driver, 0)
+
+    def abort_start(self, driver: NodeDriver) -> None:
+        """Clean up after `wait_for_start` has raised, so that the next use starts again."""
+        self._current_runtime().abort_start(driver)
+
+    def close(self, timeout: float | None = NOT_GIVEN) -> None:
+        """Close the node in this process, as `Cluster.close` describes."""
+        self._current_runtime(is_closing=True).close(timeout, self._persistent_components.values())
+
+    def reopen(self) -> None:
+        """Replace a closed runtime with a new one. Do nothing if the runtime is open."""
+        runtime = self._current_runtime()
+        if runtime.state is _OPEN:
+            return
+        if runtime.state is RuntimeState.CLOSING:
+            self.close()  # finish a call that was interrupted
+        with runtime.lock:
+            if self._runtime is runtime:  # another thread may have been faster
+                self._shards.reopen_others()
+                self._runtime = runtime.successor(is_inherited=False)
+                for component in list(self._persistent_components.values()):
+                    component.restart()

@@ -1,0 +1,107 @@
+"""
+The nodes of a cluster object, one for each shard. They start and stop together.
+
+The node of shard 0 is the one that the application holds. `coordlib.api.core.routing` decides which shard gets a request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Generic, Protocol, TypeVar
+
+from coordlib.api.core.base import NodeDriver
+from coordlib.node.client.driver import ClientDriver
+
+__all__ = ["ShardNode", "Shards"]
+
+
+class ShardNode(Protocol):
+    """The life cycle of one shard's node. See `ClusterNode` for the methods."""
+
+    @property
+    def shard_count(self) -> int: ...
+
+    @property
+    def is_open(self) -> bool: ...
+
+    @property
+    def current_driver(self) -> NodeDriver | None: ...
+
+    def launch(self) -> NodeDriver: ...
+
+    def abort_start(self, driver: NodeDriver) -> None: ...
+
+    def close(self, timeout: float | None) -> None: ...
+
+    def reopen(self) -> None: ...
+
+
+N_co = TypeVar("N_co", bound=ShardNode, covariant=True)
+
+
+class Shards(Generic[N_co]):
+    """
+    Creates the nodes of the other shards on demand, and applies each step of the first node's life cycle to them.
+
+    Args:
+        first: The node of shard 0.
+        make_node: Creates the node of another shard from its index and the number of shards.
+    """
+
+    def __init__(self, first: N_co, make_node: Callable[[int, int], N_co] | None) -> None:
+        self._first = first
+        self._make_node = make_node
+        self._others: dict[int, N_co] = {}
+
+    def get(self, index: int) -> N_co:
+        node = self._others.get(index) if index else self._first
+        if node is None:
+            assert self._make_node is not None
+            node = self._others.setdefault(index, self._make_node(index, self._first.shard_count))
+            if not self._first.is_open:
+                node.close(0)
+        return node
+
+    def all(self) -> list[N_co]:
+        """Return the nodes in order. A client that has not yet learned the number of shards has only the first."""
+        return [self.get(index) for index in range(self._first.shard_count or 1)]
+
+    def other_drivers(self) -> list[NodeDriver]:
+        """Return the drivers that the other shards have in this process, without starting any."""
+        return [driver for node in list(self._others.values()) if (driver := node.current_driver) is not None]
+
+    def launch_others(self) -> list[NodeDriver]:
+        return [node.launch() for node in self.all()[1:]]
+
+    def wait_for_start(self, first_driver: NodeDriver) -> None:
+        """Wait until the drivers of all shards have started. Raises the errors of `Cluster.start`."""
+        others = self.launch_others()
+        if others and isinstance(first_driver, ClientDriver):
+            first_driver.start(tuple(other for other in others if isinstance(other, ClientDriver)))
+        else:
+            first_driver.start()
+            others = self.launch_others()  # a client has only now learned how many there are
+        for other in others:
+            other.start()
+
+    def stop(self, first_driver: NodeDriver, timeout_seconds: float) -> None:
+        """Stop the drivers of all shards in parallel."""
+        others = self.other_drivers()
+        for other in others:
+            if isinstance(other, ClientDriver):
+                other.begin_stop(timeout_seconds)
+        for driver in (first_driver, *others):
+            driver.stop(timeout_seconds)
+
+    def abort_others(self) -> None:
+        for node in list(self._others.values()):
+            if (driver := node.current_driver) is not None:
+                node.abort_start(driver)
+
+    def close_others(self) -> None:
+        for node in list(self._others.values()):
+            node.close(0)
+
+    def reopen_others(self) -> None:
+        for node in list(self._others.values()):
+            node.reopen()
