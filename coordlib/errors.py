@@ -5,7 +5,7 @@
     CoordError                    .code: stable string, on the wire and in docs   .retryable: bool
     ├─ UsageError                 the caller's bug; nothing was sent
     │  ├─ ConfigError · ClusterClosed · ForkedError · FlavourError · TransportNotFound · NotStarted
-    │  └─ ResourceNotTwoPhase · TooManyLastResources
+    │  └─ ResourceNotTwoPhase
     ├─ DefiniteError              did not happen and will not
     │  ├─ NotLeader · NoQuorum · Overloaded · QuotaExceeded · StartError · WaitTimeout · UpgradeNeeded
     │  ├─ ConditionFailed > VersionConflict · KeyMissing · KeyExists · RevisionCompacted · EventDamaged
@@ -73,7 +73,6 @@ __all__ = [
     "StorageCorrupt",
     "StorageFailed",
     "StorageFull",
-    "TooManyLastResources",
     "TransactionAborted",
     "TransactionConflict",
     "TransactionOutcomeUnknown",
@@ -163,15 +162,9 @@ class TransportNotFound(UsageError):
 
 
 class ResourceNotTwoPhase(UsageError):
-    """The transaction needs this resource to support two-phase commit, and it does not."""
+    """A resource without two-phase commit, such as SQLite, was combined with something else in one transaction."""
 
     code = "not-two-phase"
-
-
-class TooManyLastResources(UsageError):
-    """Two resources of the transaction cannot prepare, and at most one is allowed. Use the other in its own transaction."""
-
-    code = "too-many-last-resources"
 
 
 class DefiniteError(CoordError):

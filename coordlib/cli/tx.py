@@ -289,7 +289,7 @@ _NOT_FORCED: Final = """nothing was changed. With --force this will:
 {what}
 
 A decision by hand can contradict the other branches. Then the transaction is half done, and only people can repair it. Use it
-only for a branch that can never finish: its database or last resource is lost, or the outcome is no longer known. Recovery
+only for a branch that can never finish: its database is lost, or the outcome is no longer known. Recovery
 finishes all other branches within seconds, once the cluster has a quorum and the databases can be reached. If you are sure,
 repeat this with --force"""
 
@@ -304,7 +304,7 @@ def _resolve(arguments: argparse.Namespace, client: _TxClient) -> int:
         raise UsageError(
             f"{bqual.hex()} is not the name of a branch: see `coordlib tx show` or `tx in-doubt`"
         )
-    if state.status is TxStatus.NONE and (name is None or not name.decider_tag):
+    if state.status is TxStatus.NONE:
         return _abort(arguments, client, state)
     return _record(arguments, client, state, bqual)
 
@@ -414,12 +414,6 @@ def _is_unlisted(bqual: bytes, state: _State) -> bool:
 
 def _advice(bqual: bytes, state: _State) -> str:
     """Return what to do about a branch that a database still has prepared."""
-    name = BranchName.unpack(bqual)
-    if name is not None and name.decider_tag:
-        return (
-            "a last resource (an SQLite database) decides this transaction, not the log: start the application that has it, "
-            "and recovery ends this branch"
-        )
     if state.status is TxStatus.NONE and state.is_initiator_alive:
         return "this branch waits for its initiator, which is alive"
     if state.status is TxStatus.UNKNOWN:

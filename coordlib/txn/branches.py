@@ -25,8 +25,6 @@ __all__ = [
     "BranchFailed",
     "BranchHeuristic",
     "BranchUnknown",
-    "DecidingBranch",
-    "DecidingResource",
     "Enlistable",
     "Finish",
     "PreparedBranch",
@@ -96,6 +94,9 @@ class Resource(Protocol):
 
     All methods block. They are called on any thread, one at a time.
 
+    A resource without two-phase commit, such as SQLite, sets the optional attribute `can_prepare` to False. It must then be
+    the only thing that its transaction uses, and its branches are only asked to commit in one phase or to roll back.
+
     Attributes:
         name: The name in the decision's list of branches. Every node that reaches the same store uses the same name.
         tag: `gtid.resource_tag(name)`.
@@ -124,26 +125,6 @@ class Resource(Protocol):
         """
 
 
-@runtime_checkable
-class DecidingResource(Resource, Protocol):
-    """
-    A resource that cannot prepare, such as SQLite: the *logging last resource*.
-
-    It decides the transaction by its own commit, which also writes a marker. Its `prepared()` is empty.
-    """
-
-    def outcome(self, gtid: bytes) -> bool:
-        """
-        Return whether this resource committed the transaction. If not, leave a fence: a later commit fails on it.
-
-        Raises:
-            Exception: The resource cannot be reached now. The outcome stays unknown.
-        """
-
-    def forget(self, gtid: bytes) -> None:
-        """Remove the marker. Every other branch has ended, so nobody asks again."""
-
-
 class Branch(Protocol):
     """
     One transaction's work in one resource, in this process.
@@ -153,10 +134,6 @@ class Branch(Protocol):
     Attributes:
         bqual: `BranchName.pack` of this branch, unique in the transaction. `prepare` may append evidence to it, so the
             decision's list takes it after the vote.
-        is_last_resource: It cannot prepare. A transaction has at most one such branch; its `prepare` is never called.
-
-    A branch may also have `seems_read_only: bool`, read before the vote, if it can guess this for free. If all branches
-    but one seem read-only, they vote first, and the last one may commit in one phase. A wrong guess costs one more round.
 
     A branch that runs code of the application before its vote, as an ORM does, has `needs_flush` and `flush()`, and
     `needs_seal` and `seal()`. The methods are called in the caller's context, inside of the transaction: `flush` whenever it
@@ -179,9 +156,6 @@ class Branch(Protocol):
 
     @property
     def bqual(self) -> bytes: ...
-
-    @property
-    def is_last_resource(self) -> bool: ...
 
     def prepare(self) -> Vote:
         """
@@ -212,20 +186,6 @@ class Branch(Protocol):
 
     def rollback(self) -> None:
         """Roll back, prepared or not. Idempotent. Raises the same errors as `commit`."""
-
-
-@runtime_checkable
-class DecidingBranch(Branch, Protocol):
-    """A branch of a `DecidingResource`."""
-
-    def decide(self, gtid: bytes) -> None:
-        """
-        Commit, and write the marker in the same local transaction. This commit is the decision.
-
-        Raises:
-            BranchFailed: The branch has rolled back, or found a fence.
-            BranchUnknown: The outcome is unknown; `DecidingResource.outcome` tells it.
-        """
 
 
 @runtime_checkable

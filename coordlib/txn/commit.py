@@ -1,32 +1,29 @@
-"""Commit and abort on the initiator: the order of the steps, and the reaction to each answer.
+"""The initiator's side of a commit or an abort: the order of the steps, and the reaction to each answer.
 
-::
+There are two ways to commit. A transaction commits directly if it has one participant, and no replicated change, guard or
+exported call. Every other transaction is decided in the log::
 
-    branches and replicated changes        PREPARE all ─▶ DECIDE ─▶ COMMIT all
-    only replicated changes                DECIDE, without a gtid: as cheap as a put
-    one branch, nothing else               one-phase commit                                       no log entry
-    all but one branch expected read-only  PREPARE those; if all are READ_ONLY: one-phase commit  no log entry
-    all branches READ_ONLY                 nothing more                                           no log entry
-    a last resource and other branches     PREPARE the others ─▶ it commits with a marker ─▶ COMMIT the others
+    directly      the participant commits in one phase, and the log has no entry
+    in the log    PREPARE all participants ─▶ DECIDE ─▶ COMMIT those that have prepared
 
-An exported transaction never commits in one phase, or by a last resource: see `exports`.
+A participant that wrote nothing votes READ_ONLY and ends at once. If no participant has prepared, no branch can be in doubt.
+DECIDE then carries no gtid and costs as much as a put, and it is skipped if there is nothing to write or guard.
 
-Presumed abort: the log has no entry for the beginning of a transaction, and none for an abort while its initiator lives.
+A service that is asked to commit directly may turn out to have several branches. It prepares them instead, and the log decides.
 
-`locks` says how each of these ways checks the locks of a transaction.
+Abort is presumed: the log has no entry for the beginning of a transaction, and none for an abort while its initiator is alive.
 
-What must not live here: how a participant does each step (`participants`), and work that remains when a participant
-cannot be reached (`recovery`).
+See `participants` for how a participant performs each step, `locks` for how the locks of a transaction are checked, and
+`recovery` for the work that remains when a participant cannot be reached.
 
-Source: Gray and Lamport, "Consensus on Transaction Commit". Dynamic one-phase commit is from Narayana, the logging last
-resource from WebLogic.
+Source: Gray and Lamport, "Consensus on Transaction Commit".
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final, NamedTuple, cast
+from typing import Final, NamedTuple
 
 from coordlib.errors import (
     CoordError,
@@ -34,7 +31,6 @@ from coordlib.errors import (
     HeuristicOutcome,
     LockLost,
     ResourceNotTwoPhase,
-    TooManyLastResources,
     TransactionAborted,
     TransactionConflict,
     TransactionOutcomeUnknown,
@@ -44,12 +40,17 @@ from coordlib.errors import (
 )
 from coordlib.machine import commands
 from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
-from coordlib.ops.request import Do, Failure, OpGen, Pause, Request, StepResult, Success, Together
-from coordlib.txn.branches import BranchFailed, DecidingResource, Finish
+from coordlib.ops.request import OpGen, Pause, Request, StepResult, Together
+from coordlib.txn.branches import Finish
 from coordlib.txn.gtid import text_of
 from coordlib.txn.locks import loss_of, pin_gen, unpin_gen
 from coordlib.txn.outcomes import ALL_HIGHEST, ALL_OUTCOMES
-from coordlib.txn.participants import BranchKey, LocalParticipant, Participant, PrepareResult, finish_all_gen
+from coordlib.txn.participants import (
+    BranchKey,
+    Participant,
+    check_all_can_prepare,
+    finish_all_gen,
+)
 from coordlib.txn.transaction import CommitResult, State, TransactionRecord
 from coordlib.wire.messages import RequestKind
 
@@ -79,7 +80,6 @@ class Unfinished(NamedTuple):
     gtid: bytes
     is_committed: bool | None  # None: unknown, so ask the log
     participants: tuple[Participant, ...]  # not finished yet
-    decider: DecidingResource | None = None  # the last resource, if that decides instead of the log
     is_one_phase: bool = False  # only the participant itself knows the outcome, so do not ask the log
 
 
@@ -165,7 +165,7 @@ def commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitRes
         TransactionOutcomeUnknown: It has committed or aborted, but no reply came in time.
         HeuristicOutcome: It is committed, but somebody had rolled back some of its branches by hand.
         VoteMissing: It was aborted, but a callee may have committed by itself.
-        TooManyLastResources, ResourceNotTwoPhase: It was aborted.
+        ResourceNotTwoPhase: It was aborted, because the log would have to decide and a participant cannot prepare.
     """
     invariant(tx.state is State.ACTIVE, "cannot commit: transaction is %s", tx.state)
     try:
@@ -176,8 +176,8 @@ def commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitRes
         raise
     except BaseException as error:
         _count_failure(context, error)
-        # The caller was interrupted, or an adapter has a bug. Before DECIDE was sent, nothing can be committed, so roll
-        # back. Afterwards only the log knows the outcome.
+        # The commit was refused or interrupted, or an adapter has a bug. Nothing can have committed before DECIDE was sent,
+        # so roll back. After that point, only the log knows the outcome.
         if tx.state in (State.ACTIVE, State.PREPARING):
             try:
                 yield from abort_gen(tx, context)
@@ -193,7 +193,7 @@ def commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitRes
 def _count_failure(context: CommitContext, error: BaseException) -> None:
     if isinstance(error, TransactionAborted):
         context.count(f"aborted_{error.reason}")
-    elif isinstance(error, (TooManyLastResources, ResourceNotTwoPhase, VoteMissing)):
+    elif isinstance(error, ResourceNotTwoPhase | VoteMissing):
         context.count("aborted_refused")
     elif isinstance(error, TransactionOutcomeUnknown):
         context.count("unknown")
@@ -210,23 +210,10 @@ def _commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitRe
         raise refusal
     if not tx.participants:
         return (yield from _commit_state_gen(tx, context))
-    last = next((participant for participant in tx.participants if participant.is_last_resource), None)
-    if last is not None and len(tx.participants) > 1:
-        return (yield from _commit_by_last_resource_gen(tx, last, context))
-    to_prepare = list(tx.participants)
-    if not tx.change.is_needed and not tx.is_exported:
-        writers = [participant for participant in tx.participants if not participant.expects_read_only]
-        if len(tx.participants) == 1:
-            context.count("one_phase")
-            return (yield from _one_phase_gen(tx, tx.participants[0], context))
-        if len(writers) == 1:
-            readers = [participant for participant in tx.participants if participant.expects_read_only]
-            votes = yield from _prepare_gen(tx, readers, context)
-            if not any(vote.prepared for vote in votes):
-                context.count("dynamic_one_phase")
-                return (yield from _one_phase_gen(tx, writers[0], context))
-            to_prepare = writers
-    yield from _prepare_gen(tx, to_prepare, context)
+    if len(tx.participants) == 1 and not tx.change.is_needed and not tx.is_exported:
+        return (yield from _commit_directly_gen(tx, tx.participants[0], context))
+    check_all_can_prepare(tx.participants)
+    yield from _prepare_gen(tx, context)
     return (yield from _commit_prepared_gen(tx, context))
 
 
@@ -237,32 +224,21 @@ def _refusal(tx: TransactionRecord, context: CommitContext) -> CoordError | None
         return _aborted(tx, "doomed", tx.doomed)
     if context.clock() >= tx.expires_ms:
         return _aborted(tx, "deadline", "its timeout was over before commit")
-    last = [participant for participant in tx.participants if participant.is_last_resource]
-    if len(last) > 1:
-        return TooManyLastResources(
-            "the transaction was aborted: it has two resources that cannot prepare, such as SQLite, and only one is "
-            "possible. Use the other in a transaction of its own"
-        )
-    if last and tx.change.is_needed:
-        return ResourceNotTwoPhase(
-            "the transaction was aborted: a resource that cannot prepare, such as SQLite, cannot be committed together "
-            "with replicated changes. Keep that state in the same database, or change the map in a transaction of its own"
-        )
     return None
 
 
 def _check_locks_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
     """
-    The last step before a commit or a decision: check the locks, and pin those that the decision will not pin.
+    Check the locks just before a commit or a decision, and pin those that the decision itself will not pin.
 
     Raises:
         TransactionAborted: A lock is lost, or could not be pinned. All branches were rolled back.
     """
     error, branches = None, _prepared(tx)
-    apart = [lock for lock in tx.locks if tx.decider_tag or lock.shard is not None]
-    if branches and apart:
+    on_other_shards = [lock for lock in tx.locks if lock.shard is not None]
+    if branches and on_other_shards:
         tx.has_pins = True
-        error = yield from pin_gen(tx.gtid, branches, apart, _reply_deadline_ms(tx, context))
+        error = yield from pin_gen(tx.gtid, branches, on_other_shards, _reply_deadline_ms(tx, context))
     error = error or loss_of(tx.locks)
     if error is not None:
         yield from abort_gen(tx, context)
@@ -275,6 +251,7 @@ def _prepared(tx: TransactionRecord) -> list[BranchKey]:
 
 
 def _commit_state_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
+    """Commit a transaction that has no prepared branch, so that at most its replicated changes remain."""
     yield from _check_locks_gen(tx, context)
     if not (tx.change.has_effect if tx.participants else tx.change.is_needed):
         context.count("read_only")
@@ -305,9 +282,11 @@ def _commit_state_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[Co
     return result
 
 
-def _one_phase_gen(
+def _commit_directly_gen(
     tx: TransactionRecord, participant: Participant, context: CommitContext
 ) -> OpGen[CommitResult]:
+    """Let the only participant commit in one phase."""
+    context.count("one_phase")
     yield from _check_locks_gen(tx, context)
     tx.become(State.ONE_PHASE)
     deadline_ms = tx.expires_ms + GRACE_MS
@@ -335,39 +314,28 @@ def _one_phase_gen(
     raise _aborted(tx, "vote-no", f"its only branch could not commit: {vote.error}", vote.error)
 
 
-def _prepare_gen(
-    tx: TransactionRecord, participants: Sequence[Participant], context: CommitContext
-) -> OpGen[list[PrepareResult]]:
+def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
     """
-    Let participants prepare, all at once.
+    Ask all participants to prepare, in parallel.
 
     Raises:
-        TransactionAborted: A participant could not prepare. All were rolled back.
+        TransactionAborted: A participant could not prepare. All of them were rolled back.
     """
-    if tx.state is State.ACTIVE:
-        tx.become(State.PREPARING)
+    tx.become(State.PREPARING)
+    voters = list(tx.participants)
     with context.timed("prepare"):
-        outcomes: list[StepResult] = yield Together(
-            [participant.prepare(tx.expires_ms) for participant in participants]
-        )
-    votes = [
-        participant.read_vote(outcome) for participant, outcome in zip(participants, outcomes, strict=True)
-    ]
-    failed = next((vote for vote in votes if vote.error is not None), None)
-    if failed is not None:
+        results: list[StepResult] = yield Together([voter.prepare(tx.expires_ms) for voter in voters])
+    votes = [(voter, voter.read_vote(result)) for voter, result in zip(voters, results, strict=True)]
+    error = next((vote.error for _, vote in votes if vote.error is not None), None)
+    if error is not None:
         context.count("votes_no")
-        ended = [
-            participant
-            for participant, vote in zip(participants, votes, strict=True)
-            if not vote.prepared and not vote.is_uncertain
-        ]
+        ended = [voter for voter, vote in votes if not vote.prepared and not vote.is_uncertain]
         yield from abort_gen(tx, context, ended)
-        raise _aborted(tx, "vote-no", f"a branch could not prepare: {failed.error}", failed.error)
-    return votes
+        raise _aborted(tx, "vote-no", f"a branch could not prepare: {error}", error)
 
 
 def _commit_prepared_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
-    """Decide in the log. All participants have prepared, or read only."""
+    """Decide in the log, and finish the branches. Every participant has either prepared or voted READ_ONLY."""
     if not any(participant.prepared for participant in tx.participants):
         return (yield from _commit_state_gen(tx, context))
     yield from _check_locks_gen(tx, context)
@@ -412,48 +380,6 @@ def _resolve_gen(tx: TransactionRecord, context: CommitContext, cause: CoordErro
     except TransactionAborted as error:
         yield from _rollback_gen(tx, context, ())
         raise error from cause
-
-
-def _commit_by_last_resource_gen(
-    tx: TransactionRecord, last: Participant, context: CommitContext
-) -> OpGen[CommitResult]:
-    others = [participant for participant in tx.participants if participant is not last]
-    votes = yield from _prepare_gen(tx, others, context)
-    if not any(vote.prepared for vote in votes):
-        context.count("one_phase")
-        return (yield from _one_phase_gen(tx, last, context))
-    assert isinstance(last, LocalParticipant)
-    decider = cast(DecidingResource, last.branch.resource)
-    yield from _check_locks_gen(tx, context)
-    context.count("last_resource")
-    tx.become(State.DECIDING)
-    with context.timed("decide"):
-        (outcome,) = yield Together([last.decide(tx.gtid)])
-    if isinstance(outcome, Failure) and not isinstance(outcome.error, BranchFailed):
-        # The connection was lost during commit. `outcome` tells whether it committed; if not, it never will.
-        try:
-            is_committed = yield Do(lambda: decider.outcome(tx.gtid))
-        except Exception as error:
-            tx.become(State.UNKNOWN)
-            leave_to_recovery(tx, context)
-            raise _unknown(tx, f"its last resource cannot be reached ({error})", error) from error
-        if is_committed:
-            outcome = Success(None)
-    if isinstance(outcome, Failure):
-        tx.become(State.ABORTED)
-        yield from _rollback_gen(tx, context, (last,))
-        raise _aborted(tx, "vote-no", f"the last resource could not commit: {outcome.error}", outcome.error)
-    tx.become(State.COMMITTED)
-    yield from _finish_gen(tx, context)
-    return CommitResult()
-
-
-def _decider_of(tx: TransactionRecord) -> DecidingResource | None:
-    for participant in tx.participants:
-        if participant.is_last_resource:
-            assert isinstance(participant, LocalParticipant)
-            return cast(DecidingResource, participant.branch.resource)
-    return None
 
 
 def _reply_deadline_ms(tx: TransactionRecord, context: CommitContext) -> int:
@@ -523,7 +449,6 @@ def _finish_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
         HeuristicOutcome: Somebody had rolled back some branches by hand. All others finish.
     """
     invariant(tx.state is State.COMMITTED, "cannot finish: transaction is %s", tx.state)
-    decider = _decider_of(tx)
     waiting: list[Participant] = [participant for participant in tx.participants if participant.prepared]
     heuristics: list[tuple[bytes, Finish]] = []
     deadline_ms = context.clock() + GRACE_MS
@@ -535,15 +460,13 @@ def _finish_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
             if waiting:
                 yield Pause(RETRY_SECONDS)
     except BaseException:
-        context.finish_later(Unfinished(tx.gtid, True, tuple(waiting), decider))
+        context.finish_later(Unfinished(tx.gtid, True, tuple(waiting)))
         raise
     if waiting:
         context.count("left_to_recovery")
-        context.finish_later(Unfinished(tx.gtid, True, tuple(waiting), decider))
+        context.finish_later(Unfinished(tx.gtid, True, tuple(waiting)))
     else:
         tx.become(State.ENDED)
-        if decider is not None and not heuristics:
-            context.finish_later(Unfinished(tx.gtid, True, (), decider))  # removes the marker
     yield from _report_heuristics_gen(tx, True, heuristics, context)
 
 
@@ -568,7 +491,6 @@ def abort_gen(
 def _rollback_gen(tx: TransactionRecord, context: CommitContext, ended: Iterable[Participant]) -> OpGen[None]:
     invariant(tx.state is State.ABORTED, "cannot roll back: transaction is %s", tx.state)
     done = list(ended)
-    decider = _decider_of(tx)
     waiting = [
         participant for participant in tx.participants if not any(participant is other for other in done)
     ]
@@ -578,10 +500,10 @@ def _rollback_gen(tx: TransactionRecord, context: CommitContext, ended: Iterable
             deadline_ms = context.clock() + ABORT_MS
             waiting = yield from _tell_gen(tx, waiting, False, deadline_ms, heuristics, context)
     except BaseException:
-        context.finish_later(Unfinished(tx.gtid, False, tuple(waiting), decider))
+        context.finish_later(Unfinished(tx.gtid, False, tuple(waiting)))
         raise
     if waiting:
-        context.finish_later(Unfinished(tx.gtid, False, tuple(waiting), decider))
+        context.finish_later(Unfinished(tx.gtid, False, tuple(waiting)))
     else:
         tx.become(State.ENDED)
     yield from _report_heuristics_gen(tx, False, heuristics, context)
@@ -602,7 +524,7 @@ def _tell_gen(
     branches = [(tx.gtid, bqual) for bqual in finished]
     if branches and (tx.has_pins or (commit and _guards(tx))):
         yield from unpin_gen(branches, deadline_ms, context.forget)
-    elif branches and commit and not tx.decider_tag:
+    elif branches and commit:
         context.forget(branches)
     return waiting
 
@@ -655,5 +577,4 @@ def leave_to_recovery(tx: TransactionRecord, context: CommitContext) -> None:
     if tx.state is State.ENDED or not tx.participants:
         return
     is_committed = {State.COMMITTED: True, State.ABORTED: False}.get(tx.state)
-    decider = _decider_of(tx)
-    context.finish_later(Unfinished(tx.gtid, is_committed, tuple(tx.participants), decider))
+    context.finish_later(Unfinished(tx.gtid, is_committed, tuple(tx.participants)))

@@ -161,7 +161,6 @@ class Listener:
     """An empty branch that votes YES. With it, a callee that has hooks or locks hears the outcome even if it wrote nothing."""
 
     resource = LISTENERS
-    is_last_resource = False
 
     def __init__(self, bqual: bytes) -> None:
         self.bqual = bqual

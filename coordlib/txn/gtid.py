@@ -10,8 +10,8 @@ offset  size  field
 14      2     counter
 ======  ====  ==========================================================
 
-A *bqual* names one branch within its transaction. It has 9 bytes, 5 more with the flag `LAST_RESOURCE` or 14 more with
-`EXECUTION`, and 1 to 16 more with the flag `EVIDENCE`:
+A *bqual* names one branch within its transaction. It has 9 bytes, 14 more with the flag `EXECUTION`, and 1 to 16 more
+with the flag `EVIDENCE`:
 
 ======  ====  ==========================================================
 offset  size  field
@@ -20,9 +20,8 @@ offset  size  field
 5       2     node tag
 7       1     number of the branch within transaction and node
 8       1     flags
-9       5     resource tag of the last resource, if that decides
-9       8     or: number of the execution, in a callee
-17      6     and the transaction's deadline in transaction time
+9       8     with `EXECUTION`: number of the callee's execution
+17      6     with `EXECUTION`: the deadline, in transaction time
 then    1-16  evidence: helps the resource tell how the branch ended
 ======  ====  ==========================================================
 
@@ -45,7 +44,6 @@ __all__ = [
     "EVIDENCE_SIZE_MAX",
     "FORMAT_ID",
     "GTID_SIZE",
-    "LAST_RESOURCE",
     "BranchName",
     "GtidMinter",
     "bqual_text",
@@ -68,14 +66,12 @@ FORMAT_ID: Final = 0x434F5244
 GTID_SIZE: Final = 16
 TAG_SIZE: Final = 5
 NODE_TAG_SIZE: Final = 2
-LAST_RESOURCE: Final = 1
-"""Flag of a bqual: the last resource decides, not the log. Its tag follows. Never resolve such a branch in the log."""
 
-EVIDENCE: Final = 2
+EVIDENCE: Final = 1
 """Flag of a bqual: evidence follows. With it the resource can tell how a vanished branch ended."""
 EVIDENCE_SIZE_MAX: Final = 16
 
-EXECUTION: Final = 4
+EXECUTION: Final = 2
 """Flag of a bqual: the initiator may never hear of this branch, so it commits only if the decision lists it."""
 
 _COUNTER_MAX = 0xFFFF
@@ -143,21 +139,19 @@ class BranchName(NamedTuple):
     resource_tag: bytes
     node_tag: bytes
     number: int
-    decider_tag: bytes = b""  # the last resource, if that decides; else empty
     evidence: bytes = b""  # appended by `prepare`
-    execution: int = 0  # random, if the initiator has not named this branch; never with a last resource
+    execution: int = 0  # random, if the initiator has not named this branch
     deadline_ms: int = 0  # with an execution
 
     @property
     def flags(self) -> int:
-        kind = LAST_RESOURCE if self.decider_tag else EXECUTION if self.execution else 0
-        return kind | (EVIDENCE if self.evidence else 0)
+        return (EXECUTION if self.execution else 0) | (EVIDENCE if self.evidence else 0)
 
     def pack(self) -> bytes:
         head = self.resource_tag + self.node_tag + bytes((self.number, self.flags))
         if self.execution:
             return head + self.execution.to_bytes(8) + self.deadline_ms.to_bytes(6) + self.evidence
-        return head + self.decider_tag + self.evidence
+        return head + self.evidence
 
     @classmethod
     def unpack(cls, bqual: bytes) -> BranchName | None:
@@ -167,10 +161,10 @@ class BranchName(NamedTuple):
         head = bqual[:5], bqual[5:7], bqual[7]
         if bqual[8] & EXECUTION:
             end = 23
-            name = cls(*head, b"", bqual[end:], int.from_bytes(bqual[9:17]), int.from_bytes(bqual[17:end]))
+            name = cls(*head, bqual[end:], int.from_bytes(bqual[9:17]), int.from_bytes(bqual[17:end]))
         else:
-            end = 9 + TAG_SIZE * (bqual[8] & LAST_RESOURCE)
-            name = cls(*head, bqual[9:end], bqual[end:])
+            end = 9
+            name = cls(*head, bqual[end:])
         if len(name.evidence) > EVIDENCE_SIZE_MAX or len(bqual) < end or name.flags != bqual[8]:
             return None
         return name

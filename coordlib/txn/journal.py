@@ -308,8 +308,6 @@ class JournalResource:
 class JournalBranch:
     """One transaction's work in a service without a database. `work` is passed to `Handler.prepare`."""
 
-    is_last_resource = False
-
     def __init__(
         self, resource: JournalResource, gtid: bytes, bqual: bytes, deadline_ms: int, work: object
     ) -> None:
@@ -320,10 +318,6 @@ class JournalBranch:
         self._deadline_ms = deadline_ms
         self._work = work
         self._reserved: bytes | None = None  # redo of changes that are still reserved
-
-    @property
-    def seems_read_only(self) -> bool:
-        return not getattr(self._work, "notes", True)
 
     def prepare(self) -> Vote:
         try:

@@ -3,13 +3,14 @@ The locks of a transaction, as its commit sees them.
 
 A transaction commits only while it holds its locks, and they pass on only when all its branches have finished.
 
-==========================================  ==================================  =================================
-who decides                                 the lock is checked                 it is pinned
-==========================================  ==================================  =================================
-the lock's shard                            by the decision, as a guard         by the decision
-something else, and branches have prepared  by `pin_gen`, and then by the clock  by `pin_gen`
-something else, and nothing has prepared    by the holder's clock               never: no branch is left to wait for
-==========================================  ==================================  =================================
+=======================================  ===================================  ================================
+case                                     the lock is checked                  the lock is pinned
+=======================================  ===================================  ================================
+the lock's shard decides                 by the decision, as a guard          by the decision
+another shard decides, or a service      by `pin_gen`, and then by the clock  by `pin_gen`
+holds the lock, and branches prepared
+any other case, such as a direct commit  by the holder's clock                never: no branch is left to wait
+=======================================  ===================================  ================================
 
 `machine.locks` explains pins. What must not live here: which locks a transaction has (`api.transactions.locks`).
 """

@@ -7,15 +7,16 @@ Each phase is one request or one piece of I/O, and a method that reads its resul
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple, Protocol, TypeVar, cast
+from typing import NamedTuple, Protocol, TypeVar
 
+from coordlib.errors import ResourceNotTwoPhase
 from coordlib.ops.request import Do, Failure, OpGen, Request, StepResult, Together
 from coordlib.txn.branches import (
     Branch,
     BranchFailed,
     BranchHeuristic,
-    DecidingBranch,
     Finish,
+    Resource,
     Vote,
 )
 
@@ -26,6 +27,8 @@ __all__ = [
     "Participant",
     "PrepareResult",
     "abandon_branches",
+    "check_all_can_prepare",
+    "check_can_prepare",
     "finish_all_gen",
     "finished_branches",
     "next_before_vote",
@@ -63,16 +66,8 @@ class Participant(Protocol):
     A database branch or a service that takes part in a transaction.
 
     Attributes:
-        is_last_resource: It cannot prepare, so it has to decide.
-        expects_read_only: It has probably written nothing, so it votes before the writers.
         prepared: The branches that it has prepared. Empty before its vote.
     """
-
-    @property
-    def is_last_resource(self) -> bool: ...
-
-    @property
-    def expects_read_only(self) -> bool: ...
 
     @property
     def is_remote(self) -> bool: ...
@@ -91,6 +86,23 @@ class Participant(Protocol):
     def finish(self, commit: bool, deadline_ms: int) -> Request | Do: ...
 
     def read_finish(self, commit: bool, outcome: StepResult) -> FinishResult: ...
+
+
+def check_can_prepare(resource: Resource) -> None:
+    """Raise ResourceNotTwoPhase if the resource cannot take part in two-phase commit."""
+    if not getattr(resource, "can_prepare", True):
+        raise ResourceNotTwoPhase(
+            f"resource {resource.name!r} does not support two-phase commit, so it must be alone in its transaction. That "
+            "transaction cannot use other databases, services or HTTP calls, read or write maps, counters or streams, or "
+            "have a guard. Use a separate transaction for those, or a database that can prepare, such as PostgreSQL"
+        )
+
+
+def check_all_can_prepare(participants: Sequence[Participant]) -> None:
+    """Raise ResourceNotTwoPhase if any of the participants cannot take part in two-phase commit."""
+    for participant in participants:
+        if isinstance(participant, LocalParticipant):
+            check_can_prepare(participant.branch.resource)
 
 
 def next_before_vote(participants: Sequence[Participant], *steps: str) -> Do | None:
@@ -149,28 +161,15 @@ def finished_branches(participant: Participant, result: FinishResult) -> tuple[b
 class LocalParticipant:
     """A branch in this process."""
 
-    __slots__ = ("_is_declared_read_only", "_was_asked_to_prepare", "branch", "node", "prepared")
+    __slots__ = ("_was_asked_to_prepare", "branch", "node", "prepared")
 
     is_remote = False
 
-    def __init__(self, branch: Branch, node: str, *, expects_read_only: bool = False) -> None:
+    def __init__(self, branch: Branch, node: str) -> None:
         self.branch = branch
         self.node = node
-        self._is_declared_read_only = expects_read_only  # by the application
         self.prepared: tuple[BranchKey, ...] = ()
         self._was_asked_to_prepare = False
-
-    @property
-    def is_last_resource(self) -> bool:
-        return self.branch.is_last_resource
-
-    @property
-    def expects_read_only(self) -> bool:
-        return self._is_declared_read_only or bool(getattr(self.branch, "seems_read_only", False))
-
-    @expects_read_only.setter
-    def expects_read_only(self, is_declared: bool) -> None:
-        self._is_declared_read_only = is_declared
 
     def prepare(self, deadline_ms: int) -> Do:
         self._was_asked_to_prepare = True
@@ -188,11 +187,6 @@ class LocalParticipant:
 
     def commit_one_phase(self, deadline_ms: int) -> Do:
         return self._do("commit_one_phase")
-
-    def decide(self, gtid: bytes) -> Do:
-        """Last resource only: commit with the marker."""
-        branch = cast(DecidingBranch, self.branch)
-        return Do(lambda: branch.decide(gtid))
 
     def read_one_phase(self, outcome: StepResult) -> PrepareResult:
         if isinstance(outcome, Failure):

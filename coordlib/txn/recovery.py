@@ -1,8 +1,8 @@
 """Recovery: finish prepared branches whose initiator has died or could not reach them.
 
-An in-doubt branch is never ended by guess. Recovery asks whatever decides the transaction: the log, or the last resource
-whose tag is in the branch's name. If nothing is decided yet and the initiator lives, the branch waits. If the initiator is
-dead, or the deadline has passed, recovery sends RESOLVE: this aborts the transaction, and a later DECIDE fails.
+Recovery never guesses the outcome of a branch in doubt. It asks the log. If nothing is decided yet and the initiator is alive,
+the branch waits. If the initiator is dead or the deadline has passed, recovery sends RESOLVE, which aborts the transaction so
+that a later DECIDE fails.
 
 A callee's branch commits only if the decision lists it. The initiator never heard of any other.
 
@@ -16,12 +16,12 @@ from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from coordlib.backoff import backoff
-from coordlib.errors import FatalError, UsageError, invariant
+from coordlib.errors import FatalError, UsageError
 from coordlib.machine import commands
 from coordlib.machine.locks import Locks
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.ops.request import AllShards, Do, OpGen, Pause, Request
-from coordlib.txn.branches import DecidingResource, Finish, PreparedBranch, Resource
+from coordlib.txn.branches import Finish, PreparedBranch, Resource
 from coordlib.txn.commit import Unfinished
 from coordlib.txn.exports import Callee
 from coordlib.txn.gtid import BranchName, mint_ms_of
@@ -88,12 +88,6 @@ class Recovery(Protocol):
     def is_live(self, gtid: bytes) -> bool:
         """Whether this process still works on the transaction. If so, recovery leaves its branches alone."""
 
-    def decider(self, tag: bytes) -> DecidingResource | None:
-        """The last resource with this tag, if it is in this process."""
-
-    def ask_decider_gen(self, tag: bytes, gtid: bytes) -> OpGen[bool | None]:
-        """Ask the process that has the last resource with this tag. None: no answer now."""
-
     def forget(self, branches: Sequence[tuple[bytes, bytes]]) -> None:
         """Take (gtid, bqual) of finished branches, for the log to forget. Neither blocks nor raises."""
 
@@ -129,18 +123,13 @@ def outcome_gen(
     Returns (True or False, ""), or (None, reason) if the outcome is not known now.
 
     Args:
-        bqual: Any branch of the transaction. Its name says whether the log or a last resource decides.
+        bqual: The branch in doubt. If the log has lost the outcome, an operator's record for this branch is used instead.
         deadline_ms: The transaction's deadline in transaction time. None: the maximum lifetime counts instead. After it the
             initiator cannot commit any more, so the transaction may be aborted while its initiator lives.
 
     Raises:
         CoordError: The cluster cannot be reached now.
     """
-    name = BranchName.unpack(bqual)
-    invariant(name is not None, "not a bqual: %s", bqual.hex())
-    assert name is not None
-    if name.decider_tag:
-        return (yield from _ask_last_resource_gen(gtid, name.decider_tag, recovery))
     state = yield from _request_gen(
         RequestKind.QUERY, Transactions.state.encode(gtid), recovery, to=ALL_OUTCOMES
     )
@@ -177,18 +166,6 @@ def pending_gen(gtid: bytes, recovery: Recovery) -> OpGen[set[bytes] | None]:
     return {bqual for _, _, bqual in pending} if status == TxStatus.COMMITTED else None
 
 
-def _ask_last_resource_gen(gtid: bytes, tag: bytes, recovery: Recovery) -> OpGen[tuple[bool | None, str]]:
-    decider = recovery.decider(tag)
-    if decider is None:
-        answer = yield from recovery.ask_decider_gen(tag, gtid)
-        return answer, "" if answer is not None else "the process with its last resource does not answer"
-    try:
-        is_committed: bool = yield Do(lambda: decider.outcome(gtid))
-    except Exception as error:
-        return None, f"its last resource {decider.name!r} cannot be reached: {error}"
-    return is_committed, ""
-
-
 def recover_gen(resource: Resource, recovery: Recovery) -> OpGen[Recovered]:
     """
     Finish the prepared branches of one resource whose outcome is known, or whose initiator is dead.
@@ -221,8 +198,8 @@ def recover_gen(resource: Resource, recovery: Recovery) -> OpGen[Recovered]:
             pending = yield from pending_gen(branch.gtid, recovery)
             is_committed = pending is None or branch.bqual in pending
         if not is_committed and branch not in (yield Do(resource.prepared)):
-            # Another process has finished the branch meanwhile. Then a last resource removes its marker, and the log
-            # forgets the branch, so the answer "not committed" says nothing.
+            # Another process has finished the branch in the meantime. The log then no longer lists it, so the answer
+            # "not committed" is meaningless.
             continue
         try:
             finish = yield Do(partial(resource.finish, branch, is_committed))
@@ -333,7 +310,7 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
     Raises:
         UsageError, FatalError: The node has stopped.
     """
-    gtid, is_committed, waiting, decider, is_one_phase = unfinished
+    gtid, is_committed, waiting, is_one_phase = unfinished
     participants: list[Participant] = list(waiting)
     is_resolved = is_committed is True or is_one_phase or not participants
     for attempt in range(ATTEMPTS_MAX):
@@ -342,7 +319,7 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
         try:
             if not is_resolved:
                 # An abort is resolved too. Otherwise a participant in doubt would wait until the deadline.
-                is_committed = yield from _resolve_gen(gtid, decider, recovery)
+                is_committed = yield from _resolve_gen(gtid, recovery)
                 if is_committed is None:
                     recovery.count("unresolved")
                     return False
@@ -355,20 +332,17 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
                 # A callee asks by itself. If it has died, another of its processes finishes its branches.
                 participants = [each for each in participants if not isinstance(each, Callee)]
             if not participants:
-                if decider is not None and is_committed:
-                    yield Do(lambda: decider.forget(gtid))
                 return True
         except (UsageError, FatalError):
             raise  # the node has stopped
         except Exception:
-            recovery.count("retries")  # the cluster or the last resource cannot be reached now
+            recovery.count("retries")  # the cluster cannot be reached now
     recovery.count("given_up")
     return False
 
 
-def _resolve_gen(gtid: bytes, decider: DecidingResource | None, recovery: Recovery) -> OpGen[bool | None]:
-    if decider is not None:
-        return bool((yield Do(lambda: decider.outcome(gtid))))
+def _resolve_gen(gtid: bytes, recovery: Recovery) -> OpGen[bool | None]:
+    """Abort the transaction unless it is decided. Return whether it has committed, or None if the log no longer knows."""
     status, _, _ = yield from _request_gen(
         RequestKind.COMMAND, Transactions.resolve.encode(gtid), recovery, to=ALL_OUTCOMES
     )

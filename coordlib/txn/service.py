@@ -1,18 +1,17 @@
 """Calls to services that take part in a transaction: the messages, and the initiator's side.
 
-Wire: the body of a call is the CBOR array ``[1, verb, service, gtid, branch_number, seq, deadline_ms, decider_tag,
-operation, payload, may_wait]``. The reply is ``[1, status, payload]``. The first number is the format, which must match.
+Wire: the body of a call is the CBOR array ``[1, verb, service, gtid, branch_number, seq, deadline_ms, operation, payload,
+may_wait]``. The reply is ``[1, status, payload]``. The first number is the format, which must match.
 
 =========  ==============================================================  =======================================
 verb       request                                                         replies
 =========  ==============================================================  =======================================
-CALL       run `operation` in the transaction, or without one if gtid      RETURNED, READ, RAISED, REFUSED, BUSY
+CALL       run `operation` in the transaction, or without one if gtid      RETURNED, RAISED, REFUSED, BUSY
            is empty
 PREPARE    vote; `seq` is one more than in the last CALL                   VOTED, READ_ONLY, NO, REFUSED, BUSY
 COMMIT     commit the prepared branches                                    ENDED, PENDING, REFUSED, BUSY
 ABORT      roll back, and refuse all later messages                        ENDED, PENDING, REFUSED, BUSY
 COMMIT_1P  commit in one phase: this is the only participant               ENDED, VOTED (several branches), NO, ...
-OUTCOME    last resource only: has it committed `gtid`?                    ENDED (payload: bool), BUSY (not decided)
 =========  ==============================================================  =======================================
 
 (gtid, branch_number) names a service's part in a transaction. The number tells two services of one process apart. The
@@ -30,7 +29,7 @@ from coordlib.cbor import CBORError, decode, encode
 from coordlib.errors import CoordError, DefiniteError, RemoteProtocolError, TransactionConflict
 from coordlib.ops.request import Do, Failure, Request, StepResult
 from coordlib.txn.branches import BranchFailed, Finish
-from coordlib.txn.gtid import GTID_SIZE, TAG_SIZE
+from coordlib.txn.gtid import GTID_SIZE
 from coordlib.txn.participants import BranchKey, FinishResult, PrepareResult
 from coordlib.wire.messages import RequestKind
 
@@ -70,7 +69,6 @@ class Verb(IntEnum):
     COMMIT = 3
     ABORT = 4
     COMMIT_1P = 5
-    OUTCOME = 6
 
 
 class Status(IntEnum):
@@ -83,10 +81,9 @@ class Status(IntEnum):
     NO = 7  # payload: the reason, as text; the branch has rolled back
     ENDED = 8  # payload: [[bqual, ...], [[bqual, finish], ...]]: ended as decided, and ended by hand
     PENDING = 9  # payload as for ENDED; the other branches are finished later
-    READ = 10  # as RETURNED, and the branch has probably written nothing so far
-    CONFLICT = 11  # payload: the reason, as text
-    UNSURE = 12  # payload: the reason, as text; a callee down the chain did not vote, and may have committed by itself
-    LATE = 13  # only in the vote of an exported call: as NO, because the transaction's time is over
+    CONFLICT = 10  # payload: the reason, as text
+    UNSURE = 11  # payload: the reason, as text; a callee down the chain did not vote, and may have committed by itself
+    LATE = 12  # only in the vote of an exported call: as NO, because the transaction's time is over
 
 
 class ServiceCall(NamedTuple):
@@ -98,12 +95,10 @@ class ServiceCall(NamedTuple):
     branch_number: int = 0
     seq: int = 0
     deadline_ms: int = 0  # in transaction time
-    decider_tag: bytes = b""  # the last resource, if that decides
     operation: str = ""
     payload: bytes = b""
-    may_wait: bool = (
-        False  # for a thread: the caller's transaction holds nothing that other calls could wait for
-    )
+    # True if the call may queue for a thread, because its transaction holds nothing that other calls could be waiting for.
+    may_wait: bool = False
 
     def encode(self) -> bytes:
         return encode((FORMAT, *self))
@@ -134,13 +129,12 @@ def decode_service_call(body: bytes) -> ServiceCall:
     Raises:
         RemoteProtocolError: The body is malformed, or of another format.
     """
-    call = ServiceCall(*_decode(body, 11, "call to a service"))
+    call = ServiceCall(*_decode(body, 10, "call to a service"))
     if (
-        [type(item) for item in call] != [int, str, bytes, int, int, int, bytes, str, bytes, bool]
+        [type(item) for item in call] != [int, str, bytes, int, int, int, str, bytes, bool]
         or call.verb not in tuple(Verb)
         or len(call.gtid) not in (0, GTID_SIZE)
         or (not call.gtid and call.verb != Verb.CALL)
-        or len(call.decider_tag) not in (0, TAG_SIZE)
         or not all(0 <= number < _INT_MAX for number in (call.branch_number, call.seq, call.deadline_ms))
         or max(len(call.service), len(call.operation)) > _TEXT_MAX
     ):
@@ -170,7 +164,6 @@ def _rows(value: Any, *types: type) -> list[Any]:
 class RemoteParticipant:
     """A service in another process. One transaction calls the same replica of it from the first call to the end."""
 
-    is_last_resource = False
     is_remote = True
 
     def __init__(
@@ -180,7 +173,6 @@ class RemoteParticipant:
         gtid: bytes,
         branch_number: int,
         deadline_ms: int,
-        decider_tag: bytes = b"",
         *,
         is_first: bool = False,
     ) -> None:
@@ -191,10 +183,7 @@ class RemoteParticipant:
         self.label = f"service {service!r}"  # for errors
         self.target = target  # session of the replica
         self.prepared: tuple[BranchKey, ...] = ()
-        self.expects_read_only = False
-        self._call = ServiceCall(
-            Verb.CALL, service, gtid, branch_number, deadline_ms=deadline_ms, decider_tag=decider_tag
-        )
+        self._call = ServiceCall(Verb.CALL, service, gtid, branch_number, deadline_ms=deadline_ms)
         self._is_first = is_first
         self._seq = 0
         self._was_asked_to_prepare = False

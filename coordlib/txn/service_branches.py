@@ -36,7 +36,7 @@ from coordlib.txn.branches import Branch, Finish
 from coordlib.txn.exports import LISTENERS
 from coordlib.txn.gtid import BranchName
 from coordlib.txn.locks import ServiceLocks, loss_of, pin_gen, unpin_gen
-from coordlib.txn.participants import LocalParticipant, Participant, finish_all_gen
+from coordlib.txn.participants import LocalParticipant, Participant, check_can_prepare, finish_all_gen
 from coordlib.txn.recovery import Recovery, heuristic_gen, outcome_gen, pending_gen
 from coordlib.txn.service import (
     EXECUTION_MIN,
@@ -94,7 +94,6 @@ class ServiceBranch:
         self.gtid = call.gtid
         self.service = call.service
         self.deadline_ms = call.deadline_ms
-        self.decider_tag = call.decider_tag
         self.node = node
         self.node_tag = node_tag
         self.expires_ms = expires_ms
@@ -128,12 +127,12 @@ class ServiceBranch:
         # The initiator's own branches have numbers up to 64. Each service has eight numbers above.
         number = 64 + (self.key[1] * 8 + self._branch_count) % 192
         self._branch_count += 1
-        name = BranchName(resource_tag, self.node_tag, number, self.decider_tag)
-        return name._replace(execution=self.execution, deadline_ms=self.deadline_ms).pack()
+        return BranchName(resource_tag, self.node_tag, number, b"", self.execution, self.deadline_ms).pack()
 
-    def enlist(self, branch: Branch, *, expects_read_only: bool = False) -> None:
+    def enlist(self, branch: Branch) -> None:
         invariant(self.state is BranchState.ACTIVE, "cannot add a branch after prepare")
-        self.participants.append(LocalParticipant(branch, self.node, expects_read_only=expects_read_only))
+        check_can_prepare(branch.resource)
+        self.participants.append(LocalParticipant(branch, self.node))
 
 
 @dataclass(slots=True)
@@ -343,8 +342,7 @@ class ServiceBranches:
             return ServiceReply(Status.RAISED, describe_error(error))
         if branch.missing_vote:
             return ServiceReply(Status.UNSURE, branch.missing_vote)
-        is_reader = all(participant.expects_read_only for participant in branch.participants)
-        return ServiceReply(Status.READ if is_reader else Status.RETURNED, result)
+        return ServiceReply(Status.RETURNED, result)
 
     def _prepare_gen(self, branch: ServiceBranch) -> OpGen[ServiceReply]:
         if branch.missing_vote:
@@ -488,7 +486,7 @@ class ServiceBranches:
                     ]
             reply = yield from self._finish_gen(branch, is_committed)
             finished, heuristics = reply.payload
-            if is_committed and not branch.decider_tag:
+            if is_committed:
                 self._recovery.forget([(branch.gtid, bqual) for bqual in finished])
             for bqual, name in heuristics:
                 yield from heuristic_gen(branch.gtid, bqual, Finish(name), self._recovery)

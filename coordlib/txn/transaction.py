@@ -22,13 +22,13 @@ from __future__ import annotations
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
-from coordlib.errors import ResourceNotTwoPhase, TooManyLastResources, UsageError, invariant
-from coordlib.txn.branches import Branch
+from coordlib.errors import UsageError, invariant
+from coordlib.txn.branches import Branch, Resource
 from coordlib.txn.gtid import BranchName, text_of
 from coordlib.txn.locks import HeldLock
-from coordlib.txn.participants import LocalParticipant, Participant
+from coordlib.txn.participants import LocalParticipant, Participant, check_all_can_prepare, check_can_prepare
 
-__all__ = ["BRANCHES_MAX", "CommitResult", "State", "StateChange", "TransactionRecord", "check_chain"]
+__all__ = ["BRANCHES_MAX", "CommitResult", "State", "StateChange", "TransactionRecord"]
 
 BRANCHES_MAX: Final = 64
 """Fits the replicated limit of branches, and the one byte for the branch's number in a bqual."""
@@ -51,7 +51,7 @@ _TRANSITIONS: Final[dict[State, frozenset[State]]] = {
     State.ACTIVE: frozenset(
         (State.PREPARING, State.ONE_PHASE, State.DECIDING, State.COMMITTED, State.ABORTED)
     ),
-    State.PREPARING: frozenset((State.ONE_PHASE, State.DECIDING, State.COMMITTED, State.ABORTED)),
+    State.PREPARING: frozenset((State.DECIDING, State.COMMITTED, State.ABORTED)),
     State.ONE_PHASE: frozenset((State.DECIDING, State.COMMITTED, State.ABORTED, State.UNKNOWN)),
     State.DECIDING: frozenset((State.COMMITTED, State.ABORTED, State.UNKNOWN)),
     State.UNKNOWN: frozenset((State.COMMITTED, State.ABORTED)),
@@ -85,18 +85,6 @@ class StateChange(NamedTuple):
         return bool(self.guards or self.writes)
 
 
-def check_chain(decider_tag: bytes) -> None:
-    """
-    Raises:
-        ResourceNotTwoPhase: A last resource decides. It keeps no list of branches, which callees and chains need.
-    """
-    if decider_tag:
-        raise ResourceNotTwoPhase(
-            "a transaction with a resource that cannot prepare, such as SQLite, cannot be exported, and its services cannot "
-            "call others: use that resource in a transaction of its own"
-        )
-
-
 class TransactionRecord:
     """
     A transaction that this process began. Not thread-safe.
@@ -113,14 +101,12 @@ class TransactionRecord:
         is_exported: Callees may have branches that it has not heard of. So it never commits in one phase.
         missing_vote: Which callee answered without a vote, or "".
         failed_condition: After a conflict, its place in `change.conditions`. Otherwise -1.
-        decider_tag: Tag of the last resource if there is one, else empty.
     """
 
     __slots__ = (
         "_branch_count",
         "change",
         "deadline_ms",
-        "decider_tag",
         "doomed",
         "expires_ms",
         "failed_condition",
@@ -150,7 +136,6 @@ class TransactionRecord:
         self.outcome: State | None = None
         self.doomed = self.missing_vote = ""
         self.failed_condition = -1
-        self.decider_tag = b""
         self._branch_count = 0
 
     def __repr__(self) -> str:
@@ -172,40 +157,24 @@ class TransactionRecord:
         if self._branch_count >= BRANCHES_MAX:
             raise UsageError(f"a transaction has at most {BRANCHES_MAX} branches")
         self._branch_count += 1
-        return BranchName(resource_tag, self.node_tag, self._branch_count, self.decider_tag).pack()
+        return BranchName(resource_tag, self.node_tag, self._branch_count).pack()
 
-    def set_decider(self, resource_tag: bytes) -> None:
-        """
-        Let a last resource decide. All branch names contain its tag from now on, so that recovery asks it and not the log.
+    def check_can_enlist(self, resource: Resource) -> None:
+        """Raise ResourceNotTwoPhase if a branch in `resource` would require two-phase commit of a resource that lacks it."""
+        if self.participants or self.is_exported:
+            check_all_can_prepare(self.participants)
+            check_can_prepare(resource)
 
-        Raises:
-            UsageError: A branch has a name already.
-            TooManyLastResources: There is another last resource.
+    def enlist(self, branch: Branch) -> None:
         """
-        if self.decider_tag:
-            raise TooManyLastResources(
-                "this transaction has two resources that cannot prepare, such as SQLite; only one is possible: use the other "
-                "in a transaction of its own"
-            )
-        if self.is_exported:
-            check_chain(resource_tag)
-        if self._branch_count:
-            raise UsageError(
-                "a resource that cannot prepare, such as SQLite, decides for all others: enlist it first, before other "
-                "resources and before any call of a service"
-            )
-        self.decider_tag = resource_tag
-
-    def enlist(self, branch: Branch, *, expects_read_only: bool = False) -> LocalParticipant:
-        """
-        Add a branch of this process.
+        Add a branch of this process as a participant.
 
         Raises:
             UsageError: The transaction has too many participants.
+            ResourceNotTwoPhase: See `check_can_enlist`.
         """
         invariant(self.state is State.ACTIVE, "cannot add a branch: transaction is %s", self.state)
         if len(self.participants) >= BRANCHES_MAX:
             raise UsageError(f"a transaction has at most {BRANCHES_MAX} branches")
-        participant = LocalParticipant(branch, self.node, expects_read_only=expects_read_only)
-        self.participants.append(participant)
-        return participant
+        self.check_can_enlist(branch.resource)
+        self.participants.append(LocalParticipant(branch, self.node))

@@ -32,7 +32,6 @@ class Pause:
 
     name = "pause"
     bqual = b"pause"
-    is_last_resource = False
 
     def __init__(self) -> None:
         self.resource = self

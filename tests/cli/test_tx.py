@@ -44,8 +44,8 @@ class Shop:
         self._number += 1
         return join_gtid(self.now_ms - age_ms, ENDED_SESSION, self._number)
 
-    def bqual(self, number: int, decider: bytes = b"") -> bytes:
-        return BranchName(resource_tag("orders"), node_tag("n1"), number, decider).pack()
+    def bqual(self, number: int) -> bytes:
+        return BranchName(resource_tag("orders"), node_tag("n1"), number).pack()
 
     def command(self, body: bytes) -> Any:
         return ask(self.cluster, RequestKind.COMMAND, body)
@@ -186,16 +186,6 @@ def test_a_branch_ended_by_hand_is_recorded_until_it_is_forgotten(shop: Shop, cl
     assert shop.state(gtid)[6] == []
     assert [bqual for _, _, bqual in shop.state(gtid)[5]] == [other]
     assert "Unfinished branches cannot be forgotten" in cli.refusal(f"tx forget {gtid.hex()}")
-
-
-def test_a_branch_of_a_last_resource_is_never_decided_in_the_log(shop: Shop, cli: CommandLine) -> None:
-    """The last resource may have committed. So the command only records the people's decision."""
-    gtid, bqual = shop.gtid(), shop.bqual(1, resource_tag("notes"))
-    gid = postgresql_gid(cluster_tag(shop.cluster._node.cluster_uuid), gtid, bqual)
-    assert "last resource" in cli(f"tx show {gid}")
-    assert f"COMMIT PREPARED '{gid}';" in cli(f"tx resolve {gid} --commit --force")
-    assert shop.state(gtid)[0] == TxStatus.NONE
-    assert [outcome for _, outcome, _, _ in shop.state(gtid)[6]] == ["heuristic-commit"]
 
 
 def test_wrong_arguments_are_explained(shop: Shop, cli: CommandLine) -> None:

@@ -249,16 +249,12 @@ class ClusterBase:
 
         with fork.importing:  # here, because a thread of ours may register it
             from coordlib.api.transactions.coordinator import Coordinator
-            from coordlib.api.transactions.hosting import Host
-            from coordlib.txn.branches import DecidingResource
             from coordlib.txn.gtid import cluster_tag
 
         def register() -> None:
             if hasattr(resource, "open"):
                 resource.open(cluster_tag(self._node.cluster_uuid))
             self._node.component(Coordinator).register(cast("Resource", resource))
-            if isinstance(resource, DecidingResource):
-                self._node.component(Host).answer_for(resource)
 
         if hasattr(resource, "attach"):
             resource.attach(self._find_transaction, lambda: innermost() is not None)

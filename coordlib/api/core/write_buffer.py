@@ -225,6 +225,7 @@ class WriteBuffer:
         self.expires_ms = FOREVER_MS  # the end of the transaction's timeout
         self.shard = node  # of its names, as soon as it has one
         self.turn: Turn | None = None  # only of a decorated function
+        self.refuse_use: Callable[[], None] | None = None  # raises; set while a resource cannot prepare
         self.savepoints: set[Savepoint] = set()  # that have not ended
         self._subject: Part | None = None  # of the conflict that a read has met
         self._node = node
@@ -265,7 +266,7 @@ class WriteBuffer:
         Raises:
             TransactionConflict: It has changed since the first read.
         """
-        self.check_open()
+        self._check_usable()
         place = (name, key)
         if place in self._writes:
             return self._writes[place]
@@ -287,7 +288,7 @@ class WriteBuffer:
         Raises:
             TransactionConflict: Something that was read before has changed.
         """
-        self.check_open()
+        self._check_usable()
         if question not in self._answers:
             results = yield from self._pin_gen(question)
             self._answers[question] = results, condition(*results)
@@ -347,7 +348,7 @@ class WriteBuffer:
         self, name: bytes, span: Span = EVERYTHING, limit: int | None = None
     ) -> OpGen[dict[bytes, bytes]]:
         """The first items of a range, in the order of the keys, with this transaction's own changes."""
-        self.check_open()
+        self._check_usable()
         start, stop = span
         own = {
             key: value
@@ -428,7 +429,7 @@ class WriteBuffer:
         return self._parts.get(question)
 
     def _check_write(self, guard: tuple[bytes, int] | None) -> None:
-        self.check_open()
+        self._check_usable()
         if self.is_read_only:
             raise UsageError(self._why_read_only)
         self.note_change()
@@ -436,9 +437,15 @@ class WriteBuffer:
             self._guards[guard] = None
 
     def guard(self, guard: tuple[bytes, int]) -> None:
-        self.check_open()
+        self._check_usable()
         self.note_change()
         self._guards[guard] = None
+
+    def _check_usable(self) -> None:
+        """Raise an error if the transaction may not read, write or guard replicated state."""
+        self.check_open()
+        if self.refuse_use is not None:
+            self.refuse_use()
 
     def check_open(self) -> None:
         """

@@ -31,19 +31,16 @@ from coordlib.errors import (
     TransactionConflict,
     UsageError,
 )
-from coordlib.machine import commands
-from coordlib.machine.services import Services
 from coordlib.machine.transactions import Transactions
 from coordlib.ops.pool import WorkerPool, join
 from coordlib.ops.request import FOREVER_MS, OpGen, Pause, Request
-from coordlib.txn.branches import Branch, DecidingResource, Resource
+from coordlib.txn.branches import Branch, Resource
 from coordlib.txn.commit import CommitContext, Counters, Unfinished
 from coordlib.txn.gtid import GtidMinter, mint_ms_of, text_of
 from coordlib.txn.journal import JournalResource
 from coordlib.txn.outcomes import ALL_HIGHEST
 from coordlib.txn.participants import abandon_branches
 from coordlib.txn.recovery import InDoubt, complete_gen, recover_gen, sweep_gen, time_gen
-from coordlib.txn.service import ServiceCall, Status, Verb, decode_service_reply
 from coordlib.txn.service_branches import ServiceBranch, ServiceBranches
 from coordlib.wire.messages import RequestKind
 
@@ -68,11 +65,6 @@ UNFINISHED_MAX: Final = 10_000
 SESSION_PAUSE_SECONDS: Final = 0.02
 HELPERS: Final = 8
 FINISHERS: Final = 8
-
-
-def decider_service(tag: bytes) -> str:
-    """The service name under which others find the process that has a last resource."""
-    return f"coordlib.decider.{tag.hex()}"
 
 
 def _log_failure(error: BaseException) -> None:
@@ -224,26 +216,6 @@ class Coordinator:
         if gtid in self._live or gtid in self._unfinished:
             return True
         return self.service_branches is not None and self.service_branches.is_live(gtid)
-
-    def decider(self, tag: bytes) -> DecidingResource | None:
-        for resource in self.resources.values():
-            if resource.tag == tag and isinstance(resource, DecidingResource):
-                return resource
-        return None
-
-    def ask_decider_gen(self, tag: bytes, gtid: bytes) -> OpGen[bool | None]:
-        by = self.clock() + self.request_timeout_ms
-        name = decider_service(tag)
-        try:
-            reply = yield Request(RequestKind.QUERY, Services.listing.encode(name), by)
-            for _, session, _, _, _ in commands.decode_reply(reply)[0]:
-                body = ServiceCall(Verb.OUTCOME, name, gtid, decider_tag=tag).encode()
-                answer = decode_service_reply((yield Request(RequestKind.CALL, body, by, target=session)))
-                if answer.status == Status.ENDED and type(answer.payload) is bool:
-                    return answer.payload
-        except CoordError:
-            self.count("retries")
-        return None  # not known
 
     def count(self, name: str, number: int = 1) -> None:
         self.context.count(name, number)

@@ -17,7 +17,7 @@ from coordlib.api.core.write_buffer import enclosing
 from coordlib.errors import UsageError
 from coordlib.ops.request import Do, OpGen, Together
 from coordlib.txn.branches import Branch
-from coordlib.txn.participants import LocalParticipant
+from coordlib.txn.participants import LocalParticipant, check_can_prepare
 from coordlib.txn.transaction import TransactionRecord
 
 __all__ = ["aenlist", "connection_to", "current_as", "enlist", "find_current"]
@@ -49,25 +49,25 @@ def current_as(kind: type[X], node: Node) -> X:
     return cast(X, face)
 
 
-def enlist(tx: Any, resource: Any, using: Any, read_only: bool) -> Any:
+def enlist(tx: Any, resource: Any, using: Any) -> Any:
     """See `Transaction.enlist`. It blocks."""
     record = tx._node.run(tx._outermost._name_gen())
-    known = _find_enlisted(record, resource, using, read_only)
+    known = _find_enlisted(record, resource, using)
     if known is not None:
         return known
     branch = _branch_maker(tx, record, resource, using, "")()
     try:
-        _add_branch(tx, record, branch, read_only)
+        _add_branch(tx, record, branch)
     except BaseException:
         branch.rollback()
         raise
     return _connection_of(branch)
 
 
-async def aenlist(tx: Any, resource: Any, using: Any, read_only: bool) -> Any:
+async def aenlist(tx: Any, resource: Any, using: Any) -> Any:
     """See `AsyncTransaction.enlist`."""
     record = await tx._node.arun(tx._outermost._name_gen())
-    known = _find_enlisted(record, resource, using, read_only)
+    known = _find_enlisted(record, resource, using)
     if known is not None:
         return known
     if hasattr(resource, "abegin"):
@@ -77,7 +77,7 @@ async def aenlist(tx: Any, resource: Any, using: Any, read_only: bool) -> Any:
     else:
         branch = await tx._node.arun(_begin_shared_gen(_branch_maker(tx, record, resource, using, "")))
     try:
-        _add_branch(tx, record, branch, read_only)
+        _add_branch(tx, record, branch)
     except BaseException:
         await (branch.arollback() if hasattr(branch, "arollback") else asyncio.to_thread(branch.rollback))
         raise
@@ -88,11 +88,11 @@ def connection_to(tx: Any, resource: Any, *, may_enlist: bool) -> Any:
     """The connection of a resource that takes part by itself. None: it does not take part yet, and must not begin to."""
     if tx.has_ended and not may_enlist:
         return None
-    known = _find_enlisted(tx._require_active(), resource, ..., read_only=True)
-    return enlist(tx, resource, ..., read_only=False) if known is None and may_enlist else known
+    known = _find_enlisted(tx._require_active(), resource, ...)
+    return enlist(tx, resource, ...) if known is None and may_enlist else known
 
 
-def _find_enlisted(record: TransactionRecord, resource: Any, using: Any, read_only: bool) -> Any:
+def _find_enlisted(record: TransactionRecord, resource: Any, using: Any) -> Any:
     """
     What `enlist` returns if it needs no new branch: `resource` is a branch, or takes part already. Else None.
     """
@@ -102,7 +102,7 @@ def _find_enlisted(record: TransactionRecord, resource: Any, using: Any, read_on
             "coordlib.txn.resources.Django instead"
         )
     is_branch = not hasattr(resource, "begin")
-    if is_branch and not hasattr(resource, "is_last_resource"):
+    if is_branch and not hasattr(resource, "commit_one_phase"):
         raise UsageError(
             f"enlist() takes what was given to cluster.resource(...), or a branch; got {type(resource).__name__}. A "
             "connection of yours goes into `using`"
@@ -113,11 +113,9 @@ def _find_enlisted(record: TransactionRecord, resource: Any, using: Any, read_on
         if participant.branch is resource or participant.branch.resource is resource:
             if using is not ... and using is not _connection_of(participant.branch):
                 raise UsageError(f"{resource!r} takes part already, on another connection")
-            if not read_only:
-                participant.expects_read_only = False
             return resource if is_branch else _connection_of(participant.branch)
     if is_branch:
-        record.enlist(cast(Branch, resource), expects_read_only=read_only)
+        record.enlist(cast(Branch, resource))
         return resource
     return None
 
@@ -141,13 +139,19 @@ def _seconds_left(tx: Any, record: TransactionRecord) -> Callable[[], float]:
     return lambda: max(0, record.expires_ms - clock()) / 1000
 
 
-def _add_branch(tx: Any, record: TransactionRecord, branch: Branch, read_only: bool) -> None:
+def _add_branch(tx: Any, record: TransactionRecord, branch: Branch) -> None:
     """
     Raises:
         UsageError: The transaction has ended meanwhile, or has too many branches.
+        ResourceNotTwoPhase: The transaction would need two-phase commit, and one of its resources cannot prepare.
     """
     tx._require_active()
-    record.enlist(branch, expects_read_only=read_only)
+    buffer = tx._outermost._buffer
+    if buffer.is_used:
+        check_can_prepare(branch.resource)
+    record.enlist(branch)
+    if not getattr(branch.resource, "can_prepare", True):
+        buffer.refuse_use = functools.partial(check_can_prepare, branch.resource)
 
 
 def _begin_shared_gen(begin: Callable[[], Branch]) -> OpGen[Branch]:

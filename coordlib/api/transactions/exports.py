@@ -42,9 +42,10 @@ from coordlib.ops.tasks import arun, wait_in_loop
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.exports import LISTENERS, Callee, CalleeVote, Header, Listener, seal, unseal
 from coordlib.txn.gtid import cluster_tag, node_tag
+from coordlib.txn.participants import check_all_can_prepare
 from coordlib.txn.service import ServiceCall, Status, Verb, text_of_error
 from coordlib.txn.service_branches import ServiceBranch
-from coordlib.txn.transaction import BRANCHES_MAX, TransactionRecord, check_chain
+from coordlib.txn.transaction import BRANCHES_MAX, TransactionRecord
 from coordlib.wire.keys import ClusterKeys
 
 __all__ = ["AsyncCalleeTransaction", "CalleeTransaction", "ExportedCall", "export_gen", "join_gen"]
@@ -161,7 +162,7 @@ def export_gen(found: Enclosing | None, name: str) -> OpGen[ExportedCall]:
     found.buffer.check_open()
     transaction = found.transaction._outermost
     record = yield from transaction._name_gen()
-    check_chain(record.decider_tag)
+    check_all_can_prepare(record.participants)
     if len(record.participants) >= BRANCHES_MAX:
         raise UsageError(f"a transaction has at most {BRANCHES_MAX} branches and open calls")
     return ExportedCall(transaction, record, name)

@@ -33,7 +33,7 @@ from typing import Any, Final, cast
 from coordlib import fork
 from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.write_buffer import Enclosing, WriteBuffer
-from coordlib.api.transactions.coordinator import Coordinator, decider_service
+from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.locks import TransactionLocks
 from coordlib.api.transactions.signatures import Operation
 from coordlib.api.transactions.transaction import Options, Transaction, _TransactionBase
@@ -53,11 +53,10 @@ from coordlib.node.common.effects import InboundCall
 from coordlib.ops.pool import WorkerPool
 from coordlib.ops.request import Do, OpGen, Pause, SessionState, SessionView
 from coordlib.ops.tasks import wait_in_loop
-from coordlib.txn.branches import DecidingResource
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.gtid import node_tag
 from coordlib.txn.journal import Handler, JournalBranch, JournalResource, MemoryJournal, SqliteJournal
-from coordlib.txn.participants import next_before_vote
+from coordlib.txn.participants import check_can_prepare, next_before_vote
 from coordlib.txn.service import (
     ServiceCall,
     ServiceReply,
@@ -143,10 +142,7 @@ class RemoteTransaction(_TransactionBase):
 
     def _new_branch(self, record: TransactionRecord, resource: Any) -> bytes:
         self._coordinator.check_registered(resource)
-        if hasattr(resource, "outcome"):
-            raise UsageError(
-                "a resource that cannot prepare (SQLite) cannot take part in another application's transaction"
-            )
+        check_can_prepare(resource)
         return record.name_branch(resource.tag)
 
 
@@ -246,7 +242,6 @@ class Host:
             is_conflict=coordinator.is_conflict,
         )
         self._hosted: dict[str, _Hosted] = {}
-        self._deciders: dict[str, None] = {}
         self._pool = WorkerPool("coordlib-services", sys.maxsize)  # for the messages that never wait
         self._pool.submit(lambda: None)  # for `drain`: Python 3.12 starts no thread while the process exits
         self._unanswered: dict[int, int] = {}  # number of a message -> its deadline
@@ -313,7 +308,7 @@ class Host:
         # In the node thread. The registrations have ended with the last session.
         if state is SessionState.CONNECTED and view.session_id != self._session:
             self._session = view.session_id
-            for name in (*self._hosted, *self._deciders):
+            for name in list(self._hosted):
                 self._coordinator.help(self._register_again_gen(name, view.session_id))
 
     def _take(self, inbound: InboundCall) -> None:
@@ -370,8 +365,6 @@ class Host:
         left_ms = inbound.deadline_ms - self._node.clock()
         if left_ms <= 0:
             return ServiceReply(Status.REFUSED, "too late").encode()
-        if call.verb == Verb.OUTCOME:
-            return self._answer_as_decider(call).encode()
         hosted = self._hosted.get(call.service)
         is_for_callee = not call.service and call.verb in (Verb.COMMIT, Verb.ABORT)
         if hosted is None and not is_for_callee:
@@ -385,22 +378,6 @@ class Host:
         except Exception as error:
             return ServiceReply(Status.RAISED, describe_error(error)).encode()
         return ServiceReply(Status.RETURNED, result).encode()
-
-    def _answer_as_decider(self, call: ServiceCall) -> ServiceReply:
-        decider = self._coordinator.decider(call.decider_tag)
-        if decider is None or self._coordinator.is_live(call.gtid):
-            return ServiceReply(Status.BUSY)  # not decided yet; `outcome` would abort it
-        try:
-            return ServiceReply(Status.ENDED, bool(decider.outcome(call.gtid)))
-        except Exception as error:
-            return ServiceReply(Status.REFUSED, text_of_error(error))
-
-    def answer_for(self, resource: DecidingResource) -> None:
-        """Answer participants in doubt that ask for decisions of this last resource."""
-        name = decider_service(resource.tag)
-        with self._lock:
-            self._deciders[name] = None
-        self._node.run(self._register_gen(name))
 
     def _execute(self, branch: ServiceBranch, operation: str, payload: bytes) -> Do:
         return Do(lambda: self._run_joined(branch, operation, payload))

@@ -37,6 +37,7 @@ from coordlib.errors import (
 )
 from coordlib.machine.services import Services
 from coordlib.ops.request import OpGen, Pause, Request
+from coordlib.txn.participants import check_all_can_prepare
 from coordlib.txn.service import (
     EXECUTION_MIN,
     RemoteParticipant,
@@ -47,7 +48,7 @@ from coordlib.txn.service import (
     decode_service_reply,
 )
 from coordlib.txn.service_errors import service_error
-from coordlib.txn.transaction import BRANCHES_MAX, TransactionRecord, check_chain
+from coordlib.txn.transaction import BRANCHES_MAX, TransactionRecord
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncService", "Service", "check_service_name", "new_execution", "note_name", "service_for"]
@@ -133,7 +134,7 @@ class _ServiceBase:
             answer = yield from self._call_in_transaction_gen(
                 found.transaction._outermost, operation, payload
             )
-        if answer.status in (Status.RETURNED, Status.READ) and type(answer.payload) is bytes:
+        if answer.status == Status.RETURNED and type(answer.payload) is bytes:
             return method.decode_result(answer.payload)
         if answer.status == Status.RAISED:
             kind, message, class_names = answer.payload
@@ -186,8 +187,7 @@ class _ServiceBase:
             return (yield from self._ask_gen(record, participant, operation, payload))
         if len(outer._services) >= BRANCHES_MAX // 4:
             raise UsageError("a transaction calls 16 services at most")
-        if outer.is_remote:
-            check_chain(record.decider_tag)
+        check_all_can_prepare(record.participants)
         with outer._naming:
             number = (
                 new_execution()
@@ -213,7 +213,6 @@ class _ServiceBase:
             record.gtid,
             number,
             record.deadline_ms,
-            record.decider_tag,
             is_first=not record.participants and number < EXECUTION_MIN,
         )
         record.participants.append(participant)
@@ -254,7 +253,6 @@ class _ServiceBase:
                 record.doomed = record.doomed or f"the call of {self._name}.{operation} was given up"
                 raise
             step = participant.call_again(operation, payload, record.expires_ms)
-        participant.expects_read_only = answer.status == Status.READ
         if answer.status == Status.UNSURE:
             record.missing_vote = answer.payload
             raise VoteMissing.of(answer.payload, record.gtid)

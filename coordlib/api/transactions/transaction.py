@@ -668,8 +668,7 @@ class _TransactionBase:
     def _new_branch(self, record: TransactionRecord, resource: Any) -> bytes:
         """Name a new branch in this resource."""
         self._coordinator.check_registered(resource)
-        if hasattr(resource, "outcome"):  # a DecidingResource; isinstance() of a protocol is slow
-            record.set_decider(resource.tag)
+        record.check_can_enlist(resource)
         return record.name_branch(resource.tag)
 
 
@@ -770,15 +769,15 @@ class Transaction(_TransactionBase):
             self.__exit__(UsageError, UsageError("rollback() was called"), None)
 
     @overload
-    def enlist(self, resource: object, *, using: C, read_only: bool = False) -> C: ...
+    def enlist(self, resource: object, *, using: C) -> C: ...
 
     @overload
-    def enlist(self, resource: Enlistable[C, Any], *, read_only: bool = False) -> C: ...
+    def enlist(self, resource: Enlistable[C, Any]) -> C: ...
 
     @overload
-    def enlist(self, resource: object, *, read_only: bool = False) -> Any: ...
+    def enlist(self, resource: object) -> Any: ...
 
-    def enlist(self, resource: Any, *, using: Any = ..., read_only: bool = False) -> Any:
+    def enlist(self, resource: Any, *, using: Any = ...) -> Any:
         """
         Let a registered resource take part. Returns the connection to use until the transaction ends. For `SQLAlchemy`
         it is the session. A second call returns the same one.
@@ -786,15 +785,14 @@ class Transaction(_TransactionBase):
         Args:
             resource: A resource given to `Cluster.resource`, or your own `coordlib.txn.branches.Branch`.
             using: Your own connection or session, which is in no transaction. By default the resource makes one.
-            read_only: A hint that nothing will be written, which saves a round trip. A wrong hint costs one, and does no
-                harm.
 
         Raises:
-            UsageError: It is not registered, or must be enlisted before the others.
+            UsageError: It is not registered.
+            ResourceNotTwoPhase: It would combine a resource that cannot prepare, such as SQLite, with something else.
             NoQuorum: The cluster did not answer; nothing was begun.
             Exception: Raised by the database driver: it cannot connect.
         """
-        return enlisting.enlist(self, resource, using, read_only)
+        return enlisting.enlist(self, resource, using)
 
 
 class AsyncTransaction(_TransactionBase, AsyncBlock):
@@ -861,14 +859,14 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
         self._coordinator.keep_task(asyncio.ensure_future(arun(self._driver, end)))
 
     @overload
-    async def enlist(self, resource: object, *, using: C, read_only: bool = False) -> C: ...
+    async def enlist(self, resource: object, *, using: C) -> C: ...
 
     @overload
-    async def enlist(self, resource: Enlistable[Any, C], *, read_only: bool = False) -> C: ...
+    async def enlist(self, resource: Enlistable[Any, C]) -> C: ...
 
     @overload
-    async def enlist(self, resource: object, *, read_only: bool = False) -> Any: ...
+    async def enlist(self, resource: object) -> Any: ...
 
-    async def enlist(self, resource: Any, *, using: Any = ..., read_only: bool = False) -> Any:
+    async def enlist(self, resource: Any, *, using: Any = ...) -> Any:
         """See `Transaction.enlist`. For a resource with an asynchronous driver, it returns the asynchronous connection."""
-        return await enlisting.aenlist(self, resource, using, read_only)
+        return await enlisting.aenlist(self, resource, using)

@@ -4,7 +4,7 @@ Each needs the driver that the application uses anyway. A module is imported whe
 
     PostgreSQL   psycopg 3, blocking and asynchronous     coordlib[postgresql]
     MariaDB      PyMySQL                                  coordlib[mariadb]
-    SQLite       standard library; a last resource
+    SQLite       standard library; must be alone in its transaction
     SQLAlchemy   two-phase sessions and connections       coordlib[sqlalchemy], and one of the drivers above
     AsyncSQLAlchemy  AsyncSession, on psycopg or asyncpg  coordlib[sqlalchemy,postgresql]
     Django       the ORM's own connections                coordlib[django], and one of the drivers above

@@ -249,7 +249,6 @@ class BranchBase(Generic[R, C]):
         connection: For the application's statements.
     """
 
-    is_last_resource = False
     OPTIONS: ClassVar[tuple[str, ...]] = ()
     """Attributes of the connection that the application may set. The next transaction gets them as this one did."""
 

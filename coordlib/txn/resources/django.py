@@ -257,8 +257,6 @@ class DjangoBranch:
         connection: The one that `connections[alias]` returns inside of the transaction.
     """
 
-    is_last_resource = False
-
     def __init__(self, resource: Django, connection: Any, gtid: bytes) -> None:
         self.resource = resource
         self.connection = connection
@@ -332,10 +330,6 @@ class DjangoBranch:
         for _, hook, _ in hooks:
             self.resource._current().on_commit(partial(_call_hook, hook, self._thread))
 
-    @property
-    def seems_read_only(self) -> bool:
-        return vars(self.connection).get(_WRITTEN_IN) not in self.connection.atomic_blocks
-
     def has_snapshot(self) -> bool:
         return bool(self._branch.has_snapshot())
 
@@ -384,8 +378,6 @@ class DjangoBranch:
 
 class SavepointBranch:
     """A branch in a test of Django's `TestCase`, which rolls everything back at its end. So a savepoint is enough."""
-
-    is_last_resource = False
 
     def __init__(self, resource: Django, connection: Any, bqual: bytes) -> None:
         self.resource = resource

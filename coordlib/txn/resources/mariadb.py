@@ -441,10 +441,6 @@ class MariaDBBranch(BranchBase[MariaDB, _Connection]):
         self._watch = _StatementWatch(connection)
 
     @property
-    def seems_read_only(self) -> bool:
-        return self._watch.seems_read_only
-
-    @property
     def is_connected(self) -> bool:
         return self.connection.open
 
@@ -627,10 +623,6 @@ class MariaDBBranch(BranchBase[MariaDB, _Connection]):
             self.connection.query = _refuse  # type: ignore[method-assign]
 
 
-_READS: Final = re.compile(
-    r"\s*(?:SELECT|SHOW|SET|EXPLAIN|DESC|DESCRIBE|VALUES|SAVEPOINT|RELEASE)\b", re.IGNORECASE
-)
-
 _WITHOUT_TABLES: Final = re.compile(r"\s*(?:SAVEPOINT|SET)\b[^(;]*$", re.IGNORECASE)
 
 
@@ -657,12 +649,10 @@ class _StatementWatch:
     Sees each statement of a connection and its result.
 
     Attributes:
-        seems_read_only: Whether all statements so far looked read-only. A SELECT may still call a function that writes.
         has_used_tables: Whether a statement may have read or written a table.
     """
 
     def __init__(self, connection: _Connection) -> None:
-        self.seems_read_only = True
         self.has_used_tables = False
         self._connection = connection
         self._query = connection.query
@@ -695,8 +685,6 @@ class _StatementWatch:
             self._failures.note(exc)
             raise
         self._failures.statement(text)
-        if self.seems_read_only and not _READS.match(text):
-            self.seems_read_only = False
         return result
 
     def _watched_next_result(self, unbuffered: bool = False) -> int:

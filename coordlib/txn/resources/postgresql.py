@@ -68,7 +68,7 @@ from psycopg import errors as pg
 from psycopg.pq import PGconn, TransactionStatus
 from psycopg.rows import tuple_row
 
-from coordlib.txn.resources import cursors, statements
+from coordlib.txn.resources import statements
 from coordlib.txn.resources.watchdog import GRACE_SECONDS, watchdog
 
 __all__ = ["AsyncPostgreSQLBranch", "PostgreSQL", "PostgreSQLBranch"]
@@ -251,7 +251,6 @@ class PostgreSQL(
                 raise
         fresh = await psycopg.AsyncConnection.connect(self._conninfo, **self._parameters)
         self._adapt(fresh)
-        cursors.install(fresh)
         try:
             return await _abegin_branch(self, fresh, gtid, bqual, remaining_s, owns_connection=True)
         except BaseException:
@@ -350,7 +349,6 @@ class PostgreSQL(
     def _connect(self) -> psycopg.Connection[Any]:
         connection = self._new()
         self._adapt(connection)
-        cursors.install(connection)
         if self._configure is not None:
             try:
                 self._configure(connection)
@@ -439,11 +437,6 @@ class _Branch(BranchBase[PostgreSQL, Any]):
         self._system = 0
 
     @property
-    def seems_read_only(self) -> bool:
-        """Whether all statements so far looked read-only."""
-        return not cursors.has_written(self.connection)
-
-    @property
     def is_connected(self) -> bool:
         return not self.connection.closed
 
@@ -507,7 +500,6 @@ class _Branch(BranchBase[PostgreSQL, Any]):
             settings += f"; SET LOCAL transaction_timeout = {timeout_ms}"
         xid = None if self._is_managed else connection.xid(FORMAT_ID, text_of(self._gtid), "")
         yield from statements.begin_gen(connection, xid, settings)
-        cursors.begin_watch(connection)
 
     def _check_gen(self) -> Flow[_Evidence | None]:
         """

@@ -316,8 +316,6 @@ class SQLAlchemyBranch:
         connection: For statements of the application that bypass the session.
     """
 
-    is_last_resource = False
-
     def __init__(
         self,
         resource: _EngineResource,
@@ -426,10 +424,6 @@ class SQLAlchemyBranch:
         except Exception as error:
             self._failure = error
             raise
-
-    @property
-    def seems_read_only(self) -> bool:
-        return not self.needs_flush and bool(self._branch.seems_read_only)
 
     def has_snapshot(self) -> bool:
         return bool(self._branch.has_snapshot())

@@ -1,15 +1,10 @@
-"""SQLite. It cannot prepare, so it decides the transaction: the logging last resource.
-
-The decision is the commit of its local transaction, which also writes a marker: the gtid with "committed". Recovery calls
-`outcome`, which finds the marker, or writes one with "aborted": a fence, on which a later decision fails.
+"""SQLite, through the standard library. It cannot prepare, so it must be alone in its transaction, and commits in one phase.
 
 Traps, and how this adapter avoids them:
 
-* Recovery must ask the same file that decided, but each node may have its own file under the same name. So the file holds
-  a random identity, and the resource's tag is made from name and identity.
-* The decision must survive a power failure. So `synchronous` is set to FULL, or to EXTRA with journal mode DELETE, whose
-  last commit could be undone otherwise. Lower settings are refused, and so are journals or databases in memory, and
-  attached files, over which a commit is not atomic in WAL mode.
+* A commit must survive a power failure. So `synchronous` is set to FULL, or to EXTRA with journal mode DELETE, whose last
+  commit could be undone otherwise. Lower settings are refused, and so are journals or databases in memory, and attached
+  files, over which a commit is not atomic in WAL mode.
 * Python's driver commits implicitly: `with connection:`, `executescript()`, `commit()`. An authorizer refuses statements
   that would begin, end or weaken the transaction. A connection has only one authorizer, and nobody can ask whether it has
   one. So the resource uses only its own connections.
@@ -21,15 +16,13 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
-import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from coordlib.config import milliseconds
-from coordlib.errors import ConfigError, UsageError, invariant
+from coordlib.errors import ConfigError, UsageError
 from coordlib.txn.branches import BranchFailed, BranchUnknown, Enlistable, Finish, PreparedBranch, Vote
-from coordlib.txn.gtid import resource_tag
 from coordlib.txn.resources.common import (
     HAS_ENDED,
     BranchBase,
@@ -40,15 +33,10 @@ from coordlib.txn.resources.common import (
     error_of,
 )
 
-__all__ = ["MARKER_TABLE", "SQLite", "SQLiteBranch"]
+__all__ = ["SQLite", "SQLiteBranch"]
 
-MARKER_TABLE: Final = "coordlib_tx"
-IDENTITY_TABLE: Final = "coordlib_identity"
-
-_IDENTITY_SIZE: Final = 8
 _FULL: Final = 2
 _EXTRA: Final = 3
-_FORGET_AT: Final = 100  # markers to collect before they are removed, unless another decision removes them
 _NOT_AUTHORIZED: Final = "not authorized"
 _NOT_AUTHORIZED_WHY: Final = (
     "in a transaction of coordlib: leave BEGIN, COMMIT and ROLLBACK to the block that enlisted the connection, and do not "
@@ -164,17 +152,20 @@ class _Cursor(sqlite3.Cursor):
 
 class SQLite(ResourceBase, Enlistable[sqlite3.Connection, sqlite3.Connection]):
     """
-    A SQLite database as a resource. It decides the transaction, so a transaction can have only one, enlisted first.
+    A SQLite database as a resource.
 
-    While this node is down, the other participants of its transactions may stay in doubt.
+    SQLite has no two-phase commit, so it must be alone in its transaction. Using another database, a service, an HTTP call,
+    replicated state or a guard in the same transaction raises `ResourceNotTwoPhase`. Locks may be held in or around it.
 
     Args:
-        name: The same after a restart. A database file belongs to one node.
+        name: The name of the resource, unique in this cluster object.
         path: Path of the file, or a URI that begins with `file:`.
         configure: Called with each new connection.
         timeout: Seconds to wait for locks of other connections, outside of transactions.
-        idle_max: Most idle connections to keep.
+        idle_max: The maximum number of idle connections to keep.
     """
+
+    can_prepare = False
 
     def __init__(
         self,
@@ -191,48 +182,20 @@ class SQLite(ResourceBase, Enlistable[sqlite3.Connection, sqlite3.Connection]):
         self._configure = configure
         self._timeout = milliseconds(timeout, "timeout", low=0) / 1000
         self._idle: IdleConnections[_Connection] = IdleConnections(idle_max, _Connection.close)
-        self._forgotten: list[bytes] = []
-        self._lock = threading.RLock()
 
     def open(self, cluster: bytes) -> None:
         """
-        Check that the database can keep a decision, and create the tables for markers and identity.
+        Check that the file can be opened, and that its commits are durable.
 
         Raises:
             ConfigError: A setting is wrong; the message names it.
             sqlite3.Error: The file cannot be opened.
         """
-        connection = self._connect()
-        try:
-            with connection.own_statements():
-                connection.execute(
-                    f"CREATE TABLE IF NOT EXISTS {MARKER_TABLE} (gtid BLOB PRIMARY KEY, is_committed INTEGER NOT NULL) "
-                    "WITHOUT ROWID"
-                )
-                identity = self._read_identity(connection)
-        except BaseException:
-            connection.close()
-            raise
+        self._idle.give(self._connect())
         self._cluster = cluster
-        self._tag = resource_tag(f"{self.name} {identity.hex()}")
-        self._idle.give(connection)
-
-    @staticmethod
-    def _read_identity(connection: _Connection) -> bytes:
-        connection.execute("BEGIN IMMEDIATE")
-        connection.execute(f"CREATE TABLE IF NOT EXISTS {IDENTITY_TABLE} (id BLOB NOT NULL)")
-        connection.execute(
-            f"INSERT INTO {IDENTITY_TABLE} SELECT randomblob(?) WHERE NOT EXISTS (SELECT 1 FROM {IDENTITY_TABLE})",
-            (_IDENTITY_SIZE,),
-        )
-        found: bytes = connection.execute(f"SELECT id FROM {IDENTITY_TABLE}").fetchone()[0]
-        connection.commit()
-        return found
 
     def close(self) -> None:
         """Close the idle connections. Live branches keep theirs."""
-        with contextlib.suppress(sqlite3.Error):  # markers that stay do no harm
-            self._sweep()
         self._idle.clear()
 
     def is_conflict(self, error: BaseException) -> bool:
@@ -256,71 +219,13 @@ class SQLite(ResourceBase, Enlistable[sqlite3.Connection, sqlite3.Connection]):
             connection.close()
             raise
 
-    # -- decisions
-
     def prepared(self) -> list[PreparedBranch]:
-        """Return nothing: SQLite never prepares."""
+        """Return an empty list, because SQLite never prepares."""
         return []
 
     def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
-        """Compare with the outcome. There is nothing to finish."""
-        was_committed = self.outcome(branch.gtid)
-        if was_committed:
-            return Finish.ALREADY if commit else Finish.HEURISTIC_COMMIT
-        return Finish.HEURISTIC_ROLLBACK if commit else Finish.ALREADY
-
-    def outcome(self, gtid: bytes) -> bool:
-        """
-        Return whether this database committed the transaction. If not, it never will.
-
-        Raises:
-            sqlite3.Error: The database is locked, perhaps by this transaction. The outcome stays unknown.
-        """
-        with self._writing() as connection:
-            connection.execute(f"INSERT OR IGNORE INTO {MARKER_TABLE} VALUES (?, 0)", (gtid,))
-            found = connection.execute(f"SELECT is_committed FROM {MARKER_TABLE} WHERE gtid = ?", (gtid,))
-            (is_committed,) = found.fetchone()
-        return bool(is_committed)
-
-    def forget(self, gtid: bytes) -> None:
-        """Remove the marker, together with later ones."""
-        with self._lock:
-            self._forgotten.append(gtid)
-            is_due = len(self._forgotten) >= _FORGET_AT
-        if is_due:
-            with contextlib.suppress(sqlite3.Error):  # markers that stay do no harm
-                self._sweep()
-
-    def _sweep(self) -> None:
-        if self._forgotten and self._cluster is not None:
-            with self._writing() as connection:
-                self._remove_forgotten(connection)
-
-    def _remove_forgotten(self, connection: sqlite3.Connection) -> None:
-        """Run within a transaction. If that fails, the markers stay and do no harm."""
-        with self._lock:
-            forgotten, self._forgotten = self._forgotten, []
-        if forgotten:
-            marks = ((gtid,) for gtid in forgotten)
-            connection.executemany(f"DELETE FROM {MARKER_TABLE} WHERE gtid = ?", marks)
-
-    # -- connections
-
-    @contextlib.contextmanager
-    def _writing(self) -> Iterator[_Connection]:
-        """A write transaction of the resource itself."""
-        assert self.cluster  # raises UsageError if the resource is not open
-        connection = self._idle.take() or self._connect()
-        try:
-            with connection.own_statements():
-                connection.execute(f"PRAGMA busy_timeout = {int(self._timeout * 1000)}")
-                connection.execute("BEGIN IMMEDIATE")
-                yield connection
-                connection.commit()
-        except BaseException:
-            connection.close()  # this rolls back
-            raise
-        self._idle.give(connection)
+        """Raise UsageError, because a prepared branch can only belong to another database of the same name."""
+        raise UsageError(f"{self.name!r} is a SQLite database, and has no prepared branches")
 
     def _connect(self) -> _Connection:
         try:
@@ -355,7 +260,9 @@ class SQLite(ResourceBase, Enlistable[sqlite3.Connection, sqlite3.Connection]):
         name = self.name
         databases = {alias: file for _, alias, file in connection.execute("PRAGMA database_list")}
         if not databases.get("main"):
-            raise ConfigError(f"{name!r} is in memory, and a decision must outlive the process: use a file")
+            raise ConfigError(
+                f"{name!r} is in memory, so each connection would have its own data: use a file"
+            )
         others = sorted(set(databases) - {"main", "temp"})
         if others:
             raise ConfigError(
@@ -375,20 +282,19 @@ class SQLite(ResourceBase, Enlistable[sqlite3.Connection, sqlite3.Connection]):
         if synchronous < (_EXTRA if journal == "delete" else _FULL):
             need = "EXTRA (or another journal_mode)" if journal == "delete" else "FULL"
             raise ConfigError(
-                f"{name!r} has synchronous = {synchronous} with journal_mode = {journal}, and may lose a decision at a power "
+                f"{name!r} has synchronous = {synchronous} with journal_mode = {journal}, and may lose a commit at a power "
                 f"failure: set synchronous to {need}"
             )
 
 
 class SQLiteBranch(BranchBase[SQLite, _Connection]):
     """
-    A branch of a last resource.
+    A transaction in a SQLite database. It can only commit in one phase, or roll back.
 
     Attributes:
         session: The connection for the application.
     """
 
-    is_last_resource = True
     OPTIONS = ("row_factory", "text_factory")
 
     def __init__(
@@ -408,17 +314,10 @@ class SQLiteBranch(BranchBase[SQLite, _Connection]):
             connection.execute("BEGIN IMMEDIATE")
 
     def prepare(self) -> Vote:
-        raise UsageError(f"{self.resource.name!r} cannot prepare: it decides")
+        raise UsageError(f"{self.resource.name!r} is a SQLite database, and cannot prepare")
 
     def commit(self) -> None:
-        raise UsageError(f"{self.resource.name!r} has nothing prepared to commit: it decides")
-
-    def commit_one_phase(self) -> None:
-        self._commit(None)
-
-    def decide(self, gtid: bytes) -> None:
-        invariant(gtid == self._gtid, "a branch of %s was to decide %s", self._gtid.hex(), gtid.hex())
-        self._commit(gtid)
+        raise UsageError(f"{self.resource.name!r} is a SQLite database, and has no prepared branches")
 
     def rollback(self) -> None:
         if self._state == "ended":
@@ -433,8 +332,7 @@ class SQLiteBranch(BranchBase[SQLite, _Connection]):
         else:
             self._end()
 
-    def _commit(self, gtid: bytes | None) -> None:
-        """Commit, and write a marker if there is a gtid."""
+    def commit_one_phase(self) -> None:
         if self._state == "ended":
             raise BranchFailed(f"the branch in {self.resource.name!r} has rolled back")
         connection, name = self.connection, self.resource.name
@@ -448,15 +346,7 @@ class SQLiteBranch(BranchBase[SQLite, _Connection]):
         try:
             with connection.own_statements():
                 self._limit_waiting()
-                if gtid is not None:
-                    connection.execute(f"INSERT INTO {MARKER_TABLE} VALUES (?, 1)", (gtid,))
-                self.resource._remove_forgotten(connection)
                 connection.commit()
-        except sqlite3.IntegrityError as exc:
-            self.rollback()
-            raise BranchFailed(
-                f"{name!r} did not commit: {exc}; a participant in doubt may have asked for the outcome first"
-            ) from exc
         except sqlite3.Error as exc:
             if connection.in_transaction:
                 self.rollback()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import itertools
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -19,7 +18,7 @@ from coordlib.errors import DefiniteError, LockLost, NotHolder, TransactionAbort
 from coordlib.testing import Simulation
 from coordlib.txn.branches import PreparedBranch
 from tests.contract.locks.test_locks import run_simulated
-from tests.contract.transactions.test_transactions import LastStore, Store, StoreBranch
+from tests.contract.transactions.test_transactions import OnePhaseStore, Store, StoreBranch
 from tests.programs import service_of, until
 
 Make = Callable[[coordlib.Cluster], Any]
@@ -208,15 +207,10 @@ def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("short_grace")
-@pytest.mark.parametrize(
-    ("way", "decider"),
-    list(itertools.product(["around", "kept", "acquired", "inside"], ["log", "last resource"])),
-)
-def test_a_lock_passes_on_only_when_every_branch_has_finished(
-    cluster: coordlib.Cluster, way: str, decider: str
-) -> None:
+@pytest.mark.parametrize("way", ["around", "kept", "acquired", "inside"])
+def test_a_lock_passes_on_only_when_every_branch_has_finished(cluster: coordlib.Cluster, way: str) -> None:
     """The block ends before that if a database cannot be reached."""
-    first = cluster.resource(Store("first") if decider == "log" else LastStore("first"))
+    first = cluster.resource(Store("first"))
     slow, lock = cluster.resource(UnreachableStore("slow")), cluster.lock("a", keep=way == "kept")
     try:
         with ExitStack() as around:
@@ -254,20 +248,16 @@ def test_a_lock_on_any_shard_waits_for_the_branches(names: list[str]) -> None:
             assert slow.rows == ["row"]
 
 
-@pytest.mark.parametrize("decider", ["log", "last resource"])
 @pytest.mark.parametrize("has_committed", [False, True])
-def test_the_lock_of_a_killed_holder_waits_for_recovery(decider: str, has_committed: bool) -> None:
+def test_the_lock_of_a_killed_holder_waits_for_recovery(has_committed: bool) -> None:
     """The holder dies after the decision: before its last branch commits, or before it can report that."""
-    first, slow = LastStore("first"), SlowStore("slow")
+    slow = SlowStore("slow")
 
     def holder(cluster: coordlib.Cluster) -> None:
-        cluster.resource(first), cluster.resource(slow)
+        cluster.resource(slow)
         slow.may_commit = threading.Event()
         with cluster.lock("a"), cluster.transaction() as tx:
-            if decider == "log":
-                cluster.map("m")["k"] = 1
-            else:
-                write(tx, first)
+            cluster.map("m")["k"] = 1
             write(tx, slow)
 
     def successor(cluster: coordlib.Cluster) -> list[str]:
@@ -275,7 +265,7 @@ def test_the_lock_of_a_killed_holder_waits_for_recovery(decider: str, has_commit
         slow.may_commit = SimpleNamespace(wait=lambda: None)  # type: ignore[assignment]
         if has_committed:
             slow.finish(slow.prepared()[0], True)
-        cluster.resource(first), cluster.resource(slow)
+        cluster.resource(slow)
         with cluster.lock("a"):
             return list(slow.rows)
 
@@ -294,7 +284,7 @@ WORKS: dict[str, list[type[Store]]] = {
     "maps": [],
     "one phase": [Store],
     "two phases": [Store, Store],
-    "last resource": [LastStore, Store],
+    "cannot prepare": [OnePhaseStore],
 }
 
 
@@ -303,7 +293,7 @@ WORKS: dict[str, list[type[Store]]] = {
 def test_a_transaction_commits_only_while_its_locks_are_held(
     cluster: coordlib.Cluster, work: str, is_around: bool
 ) -> None:
-    """The locks add no log entry to a commit in one phase, and do not make a last resource impossible."""
+    """The locks add no log entry to a commit in one phase, so they also work with a resource that cannot prepare."""
     stores = [cluster.resource(kind(f"store-{number}")) for number, kind in enumerate(WORKS[work])]
     payments = cluster.map("payments")
 

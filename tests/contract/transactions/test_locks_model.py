@@ -52,8 +52,6 @@ class Database:
 
 
 class Branch:
-    is_last_resource = False
-
     def __init__(self, resource: Database, name: PreparedBranch) -> None:
         self.resource, self.name, self.bqual = resource, name, name.bqual
         self.connection: Rows = {}

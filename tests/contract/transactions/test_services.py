@@ -29,7 +29,7 @@ from coordlib.txn.branches import BranchFailed
 from coordlib.wire.keys import generate_secret
 from coordlib.wire.messages import RequestKind
 from tests.clusters import Trio
-from tests.contract.transactions.test_transactions import LastStore, Store
+from tests.contract.transactions.test_transactions import OnePhaseStore, Store
 
 pytestmark = pytest.mark.usefixtures("patient")
 
@@ -121,21 +121,18 @@ def test_a_service_takes_part_in_its_caller_s_transaction(cluster: coordlib.Clus
     assert (counters["two_phase"], counters["log_entries"]) == (1, 1)
 
 
-def test_a_read_only_service_needs_no_log_entry(cluster: coordlib.Cluster, shelf: Shelf) -> None:
-    """It votes first, and the database commits in one phase."""
+def test_a_service_that_only_reads_ends_with_its_vote(cluster: coordlib.Cluster, shelf: Shelf) -> None:
     orders = cluster.resource(Store("orders"))
     service = cluster.service("shelf")
     with cluster.transaction() as tx:
         assert service.add(1, b=2) == 3
         tx.enlist(orders).append("order")
-    assert (orders.rows, orders.log) == (["order"], ["one-phase"])
-    counters = cluster._coordinator.counters
-    assert (counters["dynamic_one_phase"], counters.get("log_entries", 0)) == (1, 0)
+    assert (orders.rows, orders.log) == (["order"], ["prepare", "commit"])
     with cluster.transaction() as tx:
         service.add(1, b=2)
         service.take(1)
         tx.enlist(orders).append("order")
-    assert (shelf.pieces, len(orders.rows), counters["two_phase"]) == (4, 2, 1)
+    assert (shelf.pieces, len(orders.rows), cluster._coordinator.counters["two_phase"]) == (4, 2, 2)
 
 
 def test_a_service_alone_commits_in_one_phase(cluster: coordlib.Cluster, shelf: Shelf) -> None:
@@ -234,7 +231,7 @@ def test_invalid_services_are_refused(cluster: coordlib.Cluster, shelf: Shelf) -
 
 def test_a_handler_is_in_its_caller_s_transaction(cluster: coordlib.Cluster) -> None:
     """It sees its gtid, state and deadline. `doom()` in it is a vote of no, and so is an error that it catches."""
-    local = cluster.resource(LastStore("local"))
+    local = cluster.resource(OnePhaseStore("local"))
     heard: list[Any] = []
 
     @cluster.participant("till")
@@ -263,7 +260,7 @@ def test_a_handler_is_in_its_caller_s_transaction(cluster: coordlib.Cluster) -> 
                         add(list)
                 with pytest.raises(UsageError, match="application that began"), tx.savepoint():
                     pass
-                with pytest.raises(UsageError, match="SQLite"):
+                with pytest.raises(coordlib.ResourceNotTwoPhase, match="'local'"):
                     tx.enlist(local)
 
     cluster.host_services()
@@ -526,21 +523,3 @@ def test_a_dead_replica_is_skipped(make_trio: Callable[..., Trio]) -> None:
     with pytest.raises(ServiceUnreachable), caller.transaction():
         host.close()
         service.take(1)
-
-
-def test_a_participant_in_doubt_asks_the_last_resource(make_trio: Callable[..., Trio]) -> None:
-    """Yes, no, or no answer: while the transaction still runs, and if no process has the resource."""
-    trio = make_trio()
-    local = trio.nodes["n1"].resource(LastStore("local"))
-    yes, no, live = b"y" * 16, b"n" * 16, b"l" * 16
-    local.markers.add(yes)
-    trio.nodes["n1"]._coordinator.began(live)
-    asking = trio.nodes["n2"]
-
-    def ask(tag: bytes, gtid: bytes) -> bool | None:
-        return asking._node.run(asking._coordinator.ask_decider_gen(tag, gtid))
-
-    assert ask(local.tag, yes) is True
-    assert ask(local.tag, no) is False
-    assert ask(local.tag, live) is None
-    assert ask(b"other", yes) is None

@@ -27,7 +27,7 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.txn.branches import BranchFailed, BranchHeuristic, BranchUnknown, Finish
-from tests.contract.transactions.test_transactions import LastStore, Store, StoreBranch, in_another_thread
+from tests.contract.transactions.test_transactions import OnePhaseStore, Store, StoreBranch, in_another_thread
 from tests.programs import until
 
 T = TypeVar("T")
@@ -227,14 +227,14 @@ def test_enlisting_twice_returns_the_same_connection(
 ) -> None:
     """A second connection would wait for the locks of the first."""
     orders, billing = stores
-    local = cluster.resource(LastStore("local"))
+    local = cluster.resource(Store("local"))
     with cluster.transaction() as tx:
-        first = tx.enlist(local, read_only=True)
+        first = tx.enlist(local)
         with cluster.transaction() as inner:
             assert inner.enlist(local) is first
             assert inner.gtid == tx.gtid
-            rows = inner.enlist(orders, read_only=True)
-            assert tx.enlist(orders, read_only=True) is rows
+            rows = inner.enlist(orders)
+            assert tx.enlist(orders) is rows
         own = StoreBranch(billing, tx.gtid, b"own")
         assert tx.enlist(own) is tx.enlist(own) is own
         first.append("row")
@@ -527,7 +527,7 @@ def test_an_unknown_outcome_is_not_retried(cluster: coordlib.Cluster, stores: tu
 def test_hooks_run_after_every_known_outcome(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:
     """Commits, refusals and interrupts. No hook runs after an unknown outcome."""
     orders, billing = stores
-    local = cluster.resource(LastStore("local"))
+    local = cluster.resource(OnePhaseStore("local"))
     heard: list[str] = []
 
     def begin() -> coordlib.Transaction:
@@ -545,11 +545,12 @@ def test_hooks_run_after_every_known_outcome(cluster: coordlib.Cluster, stores: 
     assert heard.pop() == "committed"
 
     tx = begin()
-    tx.enlist(local).append("row")
+    own = StoreBranch(local, tx.gtid, b"own")
+    tx.enlist(own)
     cluster.map("stock")["a"] = 1
     with pytest.raises(ResourceNotTwoPhase):
         tx.commit()
-    assert heard.pop() == "aborted"
+    assert (heard.pop(), local.log, "a" in cluster.map("stock")) == ("aborted", ["rollback"], False)
 
     tx = begin()
     tx.enlist(orders).append("row")
@@ -607,7 +608,7 @@ async def test_the_awaitable_that_a_hook_returns_is_awaited(cluster: coordlib.As
 # --- interrupted ------------------------------------------------------------------------------------------
 
 
-at_any_step = pytest.mark.parametrize("at", ["prepare", "commit", "rollback", "one-phase", "decide"])
+at_any_step = pytest.mark.parametrize("at", ["prepare", "commit", "rollback", "one-phase"])
 
 
 @at_any_step
@@ -627,8 +628,8 @@ def test_an_error_at_any_step_leaves_nothing_half_done(
 def check_failure(cluster: coordlib.Cluster, at: str, kind: type[BaseException]) -> None:
     """All rows or none, and no prepared branch. After "aborted" there are none."""
     orders, billing = cluster.resource(Store("orders")), cluster.resource(Store("billing"))
-    local = cluster.resource(LastStore("local"))
-    target = {"one-phase": local, "decide": local}.get(at, orders)
+    local = cluster.resource(OnePhaseStore("local"))
+    target = local if at == "one-phase" else orders
     coordinator = cluster._coordinator
     target.at, target.problem = at, kind("now")  # type: ignore[assignment]
     error: BaseException | None = None
@@ -636,14 +637,14 @@ def check_failure(cluster: coordlib.Cluster, at: str, kind: type[BaseException])
         with cluster.transaction() as tx:
             if target is local:
                 tx.enlist(local).append("row")
-            if at != "one-phase":
+            else:
                 tx.enlist(orders).append("row")
                 tx.enlist(billing).append("row")
             if at == "rollback":
                 raise ZeroDivisionError
     except BaseException as caught:
         error = caught
-    stores = [local] if at == "one-phase" else [orders, billing, *[local] * (at == "decide")]
+    stores = [local] if at == "one-phase" else [orders, billing]
     until(lambda: not coordinator.stats()["live"], 30)
     coordinator.recover()
     assert (orders.held, billing.held) == ({}, {})

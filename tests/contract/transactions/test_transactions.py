@@ -20,7 +20,6 @@ from coordlib.errors import (
     HeuristicOutcome,
     LockLost,
     ResourceNotTwoPhase,
-    TooManyLastResources,
     TransactionAborted,
     TransactionConflict,
     UsageError,
@@ -35,6 +34,7 @@ from coordlib.txn.outcomes import ALL_OUTCOMES
 from coordlib.wire.messages import RequestKind
 from tests.clusters import entries
 from tests.forking import in_child
+from tests.programs import service_of
 
 
 def time_ms(cluster: coordlib.Cluster) -> int:
@@ -395,19 +395,15 @@ def test_decorators_refuse_the_wrong_kind_of_function(cluster: coordlib.Cluster)
 class Store:
     """A resource in memory, with the abilities and failures of a database."""
 
-    is_last_resource = False
-
     def __init__(self, name: str) -> None:
         self.name = name
         self.tag = resource_tag(name)
         self.rows: list[str] = []
         self.held: dict[tuple[bytes, bytes], list[str]] = {}
-        self.markers: set[bytes] = set()
         self.problem: Exception | None = None
         self.at = ""  # the step that fails
         self.ended = Flag()  # the exception of a signal handler can leave a threading.Event locked
         self.log: list[str] = []
-        self.guesses = False  # whether it detects branches that only read
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Any) -> StoreBranch:
         assert remaining_s() > 0
@@ -427,17 +423,10 @@ class Store:
         return Finish.DONE
 
 
-class LastStore(Store):
-    """A resource that cannot prepare, and so decides itself."""
+class OnePhaseStore(Store):
+    """A resource that cannot prepare, like SQLite."""
 
-    is_last_resource = True
-
-    def outcome(self, gtid: bytes) -> bool:
-        return gtid in self.markers
-
-    def forget(self, gtid: bytes) -> None:
-        self.markers.discard(gtid)
-        self.ended.set()
+    can_prepare = False
 
 
 class StoreBranch:
@@ -445,12 +434,7 @@ class StoreBranch:
         self.resource = resource
         self.gtid = gtid
         self.bqual = bqual
-        self.is_last_resource = resource.is_last_resource
         self.connection: list[str] = []
-
-    @property
-    def seems_read_only(self) -> bool:
-        return self.resource.guesses and not self.connection
 
     def _fail(self, where: str) -> None:
         self.resource.log.append(where)
@@ -468,11 +452,6 @@ class StoreBranch:
     def commit_one_phase(self) -> None:
         self._fail("one-phase")
         self.resource.rows += self.connection
-
-    def decide(self, gtid: bytes) -> None:
-        self._fail("decide")
-        self.resource.rows += self.connection
-        self.resource.markers.add(gtid)
 
     def commit(self) -> None:
         self._fail("commit")
@@ -571,37 +550,19 @@ def test_one_database_or_only_readers_need_no_log_entry(
     assert "log_entries" not in counters
 
 
-@pytest.mark.parametrize("is_declared", [True, False])
-def test_a_reader_and_a_writer_need_no_log_entry(
-    cluster: coordlib.Cluster, stores: tuple[Store, Store], is_declared: bool
-) -> None:
-    """The reader votes first, and the writer commits in one phase."""
-    orders, billing = stores
-    billing.guesses = not is_declared
-    before = entries(cluster)
-    with cluster.transaction() as tx:
-        tx.enlist(orders).append("order")
-        tx.enlist(billing, read_only=is_declared)
-    assert entries(cluster) == before
-    assert (orders.log, billing.log, orders.rows) == (["one-phase"], ["prepare"], ["order"])
-    assert cluster._coordinator.counters["dynamic_one_phase"] == 1
-
-
-def test_a_wrong_read_only_hint_costs_a_round_trip(
+def test_a_branch_that_only_reads_ends_with_its_vote(
     cluster: coordlib.Cluster, stores: tuple[Store, Store]
 ) -> None:
-    """Its writes are committed. If the reader votes no, the writer does not commit."""
+    """If the reader votes no, the writer does not commit."""
     orders, billing = stores
     with cluster.transaction() as tx:
         tx.enlist(orders).append("order")
-        tx.enlist(billing, read_only=True).append("bill")
-    assert (orders.rows, billing.rows) == (["order"], ["bill"])
-    counters = cluster._coordinator.counters
-    assert (counters["two_phase"], counters["prepare_rounds"]) == (1, 2)
+        tx.enlist(billing)
+    assert (orders.log, billing.log, orders.rows) == (["prepare", "commit"], ["prepare"], ["order"])
     billing.at, billing.problem = "prepare", BranchFailed("could not serialize")
     with pytest.raises(TransactionAborted, match="serialize"), cluster.transaction() as tx:
         tx.enlist(orders).append("order")
-        tx.enlist(billing, read_only=True)
+        tx.enlist(billing)
     assert orders.rows == ["order"]
 
 
@@ -641,34 +602,38 @@ def test_a_branch_rolled_back_by_hand_is_reported(
     assert cluster.outcome(caught.value.gtid) == "committed"
 
 
-def test_a_last_resource_decides_for_the_others(
-    cluster: coordlib.Cluster, stores: tuple[Store, Store]
+@pytest.mark.threads_only("the operation is a plain function")
+@pytest.mark.parametrize("is_first", [True, False], ids=["enlisted first", "enlisted last"])
+@pytest.mark.parametrize(
+    "other", ["database", "same kind", "service", "write", "read", "scan", "counter", "guard"]
+)
+def test_a_resource_that_cannot_prepare_must_be_alone(
+    cluster: coordlib.Cluster, other: str, is_first: bool
 ) -> None:
-    """
-    It is enlisted first and commits in the middle, without a log entry. Two of them, or maps beside it, are refused.
-    """
-    orders, _ = stores
-    local = cluster.resource(LastStore("local"))
-    before = entries(cluster)
-    with cluster.transaction() as tx:
-        tx.enlist(local).append("row")
-        tx.enlist(orders).append("order")
-    assert (local.rows, orders.rows) == (["row"], ["order"])
-    assert local.log == ["decide"]
-    assert local.ended.wait(30)
-    assert entries(cluster) == before
-    with pytest.raises(UsageError, match="first"), cluster.transaction() as tx:
-        tx.enlist(orders)
-        tx.enlist(local)
-    with pytest.raises(ResourceNotTwoPhase), cluster.transaction() as tx:
-        tx.enlist(local).append("row")
-        cluster.map("stock")["a"] = 1
-    assert (local.rows, "a" in cluster.map("stock")) == (["row"], False)
-    second = cluster.resource(LastStore("second"))
-    with pytest.raises(TooManyLastResources, match="a transaction of its own"), cluster.transaction() as tx:
-        tx.enlist(local).append("row")
-        tx.enlist(second).append("row")
-    assert (local.rows, second.rows) == (["row"], [])
+    """The call that would combine it with something else is refused, and has no effect."""
+    local, second = cluster.resource(OnePhaseStore("local")), cluster.resource(OnePhaseStore("second"))
+    orders, stock, calls = cluster.resource(Store("orders")), cluster.map("stock"), list[str]()
+    cluster.participant("till")(service_of(pay=lambda: calls.append("pay")))
+    cluster.host_services()
+    with cluster.lock("a") as grant, cluster.transaction(timeout=60) as tx:
+        uses: dict[str, Callable[[], object]] = {
+            "database": lambda: tx.enlist(orders).append("row"),
+            "same kind": lambda: tx.enlist(second).append("row"),
+            "service": cluster.service("till").pay,
+            "write": lambda: stock.put("a", 1),
+            "read": lambda: stock.get("a"),
+            "scan": stock.snapshot,
+            "counter": cluster.counter("sold").value,
+            "guard": lambda: tx.guard(grant),
+        }
+        steps = [lambda: tx.enlist(local).append("row"), uses[other]]
+        allowed, refused = steps if is_first else reversed(steps)
+        allowed()
+        with pytest.raises(ResourceNotTwoPhase, match="must be alone"):
+            refused()
+    assert local.rows == (["row"] if is_first else [])
+    if is_first:
+        assert (orders.log, second.log, calls, stock.snapshot()) == ([], [], [], {})
 
 
 def all_entries(cluster: coordlib.Cluster) -> int:

@@ -126,19 +126,6 @@ MUTANTS = (
         ],
     ),
     Mutant(
-        "last-resource-says-no-without-a-fence",
-        'logging last resource: it reports "not committed" and commits later',
-        Seeds(4),
-        [
-            Edit(
-                "coordlib.txn.recovery:_ask_last_resource_gen",
-                "        answer = yield from recovery.ask_decider_gen(tag, gtid)\n",
-                "        yield from recovery.ask_decider_gen(tag, gtid)\n"
-                "        answer = _mutant_hit(False)\n",
-            )
-        ],
-    ),
-    Mutant(
         "horizon-moves-back",
         "a transaction that began early and finishes late: newer forgotten outcomes count as aborted again",
         unit_test(

@@ -24,8 +24,8 @@ import psycopg
 import coordlib
 from coordlib.api.transactions import coordinator
 from coordlib.node.common.links import Links
-from coordlib.txn import commit, journal, participants
-from coordlib.txn.resources import PostgreSQL, SQLite
+from coordlib.txn import commit, journal
+from coordlib.txn.resources import PostgreSQL
 from coordlib.txn.resources.postgresql import PostgreSQLBranch
 from tests.faults.rig.workloads.bank import Vault
 
@@ -70,18 +70,6 @@ def _dies_after_one_promise() -> None:
     PostgreSQLBranch._prepare_gen = prepare  # type: ignore[method-assign, assignment]
 
 
-def _dies_around_the_last_resource(*, is_after: bool) -> None:
-    original = participants.LocalParticipant.decide
-
-    def decide(self: participants.LocalParticipant, gtid: bytes) -> Any:
-        do = original(self, gtid)
-        run = do.run
-        do.run = lambda: (run() if is_after else None, die())
-        return do
-
-    participants.LocalParticipant.decide = decide  # type: ignore[method-assign]
-
-
 def _waits_before(owner: Any, name: str, matches: Callable[..., bool] = lambda *_: True) -> None:
     """Wait once before a call. The next transfer does not wait."""
     original = getattr(owner, name)
@@ -111,8 +99,6 @@ CRASHES: Final[dict[str, Callable[[], None]]] = {
     "after-one-promise": _dies_after_one_promise,
     "after-prepare": lambda: _dies_before(commit, "_commit_prepared_gen"),
     "after-decide": lambda: _dies_before(commit, "_finish_gen"),
-    "before-last-resource": lambda: _dies_around_the_last_resource(is_after=False),
-    "after-last-resource": lambda: _dies_around_the_last_resource(is_after=True),
     "host-called": lambda: _dies_before(_Vault, "begins"),
     "host-promised": lambda: _dies_after(journal.JournalBranch, "prepare"),
     "host-told": lambda: _dies_before(Vault, "commit"),
@@ -145,16 +131,10 @@ class Initiator:
     def __init__(self, cluster: coordlib.Cluster, given: dict[str, Any]) -> None:
         self._cluster = cluster
         self._databases = {name: _open(cluster, name, where) for name, where in given["databases"].items()}
-        self._notes = given["notes"]
-        self._last_resource: Any = None
 
     def transfer(self, given: dict[str, Any]) -> str:
         CRASHES[given["crash"]]()
         PAUSES[given["pause"]]()
-        if given["with_notes"] and self._last_resource is None:
-            self._last_resource = self._cluster.resource(SQLite("notes", self._notes))
-        if not given["places"]:
-            return "here"  # it was only started to recover
         gtid = b""
         try:
             with self._cluster.transaction(timeout=given["timeout"]) as tx:
@@ -170,10 +150,6 @@ class Initiator:
 
     def _book(self, tx: coordlib.Transaction, given: dict[str, Any]) -> None:
         number = given["number"]
-        if given["with_notes"]:
-            connection = tx.enlist(self._last_resource)
-            connection.execute("CREATE TABLE IF NOT EXISTS transfers (number TEXT PRIMARY KEY)")
-            connection.execute("INSERT INTO transfers VALUES (?)", (number,))
         for place, change in shares(given["places"]).items():
             if place == "map":
                 self._cluster.map("transfers")[number] = change

@@ -23,7 +23,7 @@ from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.ops.request import Do, Failure, OpGen, Pause, Request, Step, StepResult, Success, Together
-from coordlib.txn.branches import BranchFailed, DecidingResource, Finish, PreparedBranch, Vote
+from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
 from coordlib.txn.commit import CommitContext, Unfinished
 from coordlib.txn.gtid import join_gtid, node_tag, resource_tag
 from coordlib.txn.participants import LocalParticipant
@@ -80,8 +80,6 @@ def explore(scenario: Callable[[Choices], None], deviations_max: int) -> int:
 class ModelBranch:
     """A branch in its store. It fails the test if it is called against the rules of `coordlib.txn.branches`."""
 
-    is_last_resource = False
-
     def __init__(self, world: World, resource: ModelResource, bqual: bytes) -> None:
         self.world = world
         self.resource = resource
@@ -114,17 +112,6 @@ class ModelBranch:
             self.state = "rolled back"
             raise BranchFailed("a constraint does not hold") if pick == 1 else ConnectionError("lost")
         self.state = "committed"
-        if pick == 3:
-            raise ConnectionError("lost after it was committed")
-
-    def decide(self, gtid: bytes) -> None:
-        assert self.state == "active"
-        pick = self.world.choices.choose(4)
-        if pick in (1, 2) or gtid in self.resource.fences:
-            self.state = "rolled back"
-            raise ConnectionError("lost") if pick == 2 else BranchFailed("a constraint does not hold")
-        self.state = "committed"
-        self.resource.markers.add(gtid)
         if pick == 3:
             raise ConnectionError("lost after it was committed")
 
@@ -165,8 +152,6 @@ class ModelResource:
         self.name = name
         self.tag = resource_tag(name)
         self.branches: dict[bytes, ModelBranch] = {}
-        self.markers: set[bytes] = set()
-        self.fences: set[bytes] = set()
 
     def prepared(self) -> list[PreparedBranch]:
         return [
@@ -182,22 +167,13 @@ class ModelResource:
         found.finish(commit)
         return Finish.DONE
 
-    def outcome(self, gtid: bytes) -> bool:
-        if gtid not in self.markers:
-            self.fences.add(gtid)
-        return gtid in self.markers
-
-    def forget(self, gtid: bytes) -> None:
-        assert not self.prepared()
-        self.markers.discard(gtid)
-
 
 class Crashed(BaseException):
     """The initiator has crashed."""
 
 
 class Agent:
-    """Recovery on another node. It can ask the initiator's last resource while the initiator's process runs."""
+    """Recovery on another node."""
 
     process_name = "agent"
     request_timeout_ms = 1000
@@ -211,16 +187,6 @@ class Agent:
 
     def is_live(self, gtid: bytes) -> bool:
         return False
-
-    def decider(self, tag: bytes) -> DecidingResource | None:
-        return None
-
-    def ask_decider_gen(self, tag: bytes, gtid: bytes) -> OpGen[bool | None]:
-        # The process with the last resource gives no answer while it works on the transaction.
-        if self.world.is_at_work:
-            return None
-        answer: bool = yield Do(lambda: self.world.last.outcome(gtid))
-        return answer
 
     def forget(self, branches: Sequence[tuple[bytes, bytes]]) -> None:
         self.world.forgotten += branches
@@ -242,12 +208,10 @@ class World:
             self.gtid, "n1", node_tag("n1"), self.driver.now_ms + 5000, self.driver.now_ms + 5000
         )
         self.stores = [ModelResource(self, "orders"), ModelResource(self, "billing")]
-        self.last = ModelResource(self, "local")
         self.late: list[bytes] = []  # commands that may still be applied
         self.left: list[Unfinished] = []  # work left to recovery
         self.forgotten: list[tuple[bytes, bytes]] = []
         self.outcome = TxStatus.NONE
-        self.is_at_work = True
         self.is_crashed = False
         self.is_overdue = False
         self.counters: dict[str, int] = {}
@@ -259,11 +223,8 @@ class World:
         self._agent_at: Step | None = None
         self._agent_rounds = 0
 
-    def enlist(self, store: ModelResource, *, is_last: bool = False) -> ModelBranch:
-        if is_last:
-            self.tx.set_decider(store.tag)
+    def enlist(self, store: ModelResource) -> ModelBranch:
         branch = ModelBranch(self, store, self.tx.name_branch(store.tag))
-        branch.is_last_resource = is_last
         self.tx.enlist(branch)
         return branch
 
@@ -273,11 +234,11 @@ class World:
 
     @property
     def branches(self) -> list[ModelBranch]:
-        return [branch for store in (*self.stores, self.last) for branch in store.branches.values()]
+        return [branch for store in self.stores for branch in store.branches.values()]
 
     def is_decided(self) -> bool:
-        """Whether the log or the last resource has decided to commit."""
-        return bool(self.last.markers) if self.tx.decider_tag else self.outcome == TxStatus.COMMITTED
+        """Whether the log has decided to commit."""
+        return self.outcome == TxStatus.COMMITTED
 
     # -- the machine
 
@@ -368,7 +329,7 @@ class World:
             elif pick == 4 and not self.is_overdue:
                 self.is_overdue = True
                 self.driver.now_ms += 6000
-            elif pick == 5 and not self.tx.decider_tag:
+            elif pick == 5:
                 self.resolve()
             else:
                 return
@@ -376,7 +337,6 @@ class World:
     def crash(self) -> None:
         """Crash the initiator. Its session ends, and its active branches roll back."""
         self.is_crashed = True
-        self.is_at_work = False
         self.left.clear()
         self.driver.run(0, Sessions.expire.encode([self.session]))
         for branch in self.branches:
@@ -405,7 +365,6 @@ class World:
 
     def settle(self) -> None:
         """End the run without further faults: deliver late commands, finish all work, crash the initiator, recover."""
-        self.is_at_work = False
         while self._agent_op is not None:
             self.advance_agent()
         is_late_first = self.choices.choose(2) == 0

@@ -288,7 +288,6 @@ class Stage:
                 for name, place in self.databases.items()
             },
             "directory": str(self.directory / "vault"),
-            "notes": str(self.directory / "notes.db"),
         }
         process = Process(role, settings)
         self._processes.append(process)
@@ -313,7 +312,6 @@ class Stage:
         pause: str = "",
         does: str = "",
         timeout: float = 30.0,
-        with_notes: bool = False,
     ) -> Process:
         """Return an initiator that makes this transfer. Its next line is the outcome, or "waiting"."""
         if "vault" in places:
@@ -328,7 +326,6 @@ class Stage:
                 "pause": pause,
                 "does": does,
                 "timeout": timeout,
-                "with_notes": with_notes,
             }
         )
         if crash:

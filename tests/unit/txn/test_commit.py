@@ -7,7 +7,6 @@ import pytest
 from coordlib.errors import CoordError, TransactionAborted, TransactionOutcomeUnknown
 from coordlib.machine.transactions import TxStatus
 from coordlib.txn.commit import commit_gen
-from coordlib.txn.participants import LocalParticipant
 from coordlib.txn.transaction import CommitResult
 from tests.unit.txn.model import Choices, Crashed, World, explore
 
@@ -85,60 +84,3 @@ def test_one_branch_alone_is_committed_in_one_phase() -> None:
             assert result is None or isinstance(result, TransactionOutcomeUnknown)
 
     assert explore(scenario, 4) > 20
-
-
-def test_a_reader_and_a_writer_need_no_log_entry() -> None:
-    """The expected reader votes first. If it has written after all, the log decides."""
-    shortcuts: dict[str, int] = {}
-
-    def scenario(choices: Choices) -> None:
-        world = World(choices)
-        reader, writer = (world.enlist(store) for store in world.stores)
-        participant = world.tx.participants[0]
-        assert isinstance(participant, LocalParticipant)
-        participant.expects_read_only = True
-        result = commit(world)
-        world.settle()
-        for name, number in world.counters.items():
-            shortcuts[name] = shortcuts.get(name, 0) + number
-        if world.counters.get("dynamic_one_phase"):
-            assert reader.state == "read-only"
-            assert writer.state in ("committed", "rolled back")
-            if isinstance(result, CommitResult):
-                assert writer.state == "committed"
-            elif isinstance(result, TransactionAborted):
-                assert writer.state == "rolled back"
-        else:
-            world.check(result)
-
-    assert explore(scenario, 2) > 300
-    assert shortcuts["dynamic_one_phase"] > 10
-    assert shortcuts["two_phase"] > 10
-
-
-def test_the_last_resource_decides_for_all() -> None:
-    """T4: it commits with its marker after all others have prepared. Recovery asks it, never the log."""
-    seen: dict[str, int] = {}
-
-    def scenario(choices: Choices) -> None:
-        world = World(choices)
-        last = world.enlist(world.last, is_last=True)
-        world.enlist(world.stores[0])
-        world.enlist(world.stores[1])
-        result = commit(world)
-        was_decided = bool(world.last.markers)
-        world.settle()
-        seen[type(result).__name__] = seen.get(type(result).__name__, 0) + 1
-        assert world.outcome == TxStatus.NONE or world.is_crashed  # never resolved in the log
-        states = {branch.state for branch in world.branches}
-        assert states <= {"committed", "rolled back", "read-only"}
-        assert not {"committed", "rolled back"} <= states
-        if isinstance(result, CommitResult):
-            assert last.state == "committed"
-        elif isinstance(result, TransactionAborted):
-            assert last.state == "rolled back"
-        if was_decided:
-            assert last.state == "committed"
-
-    assert explore(scenario, 2) > 300
-    assert {"CommitResult", "TransactionAborted", "NoneType"} <= set(seen)

@@ -32,7 +32,6 @@ def test_the_classes_match_their_protocols(db: Either) -> None:
     branch: Branch = db.resource.begin(*names(resource))
     assert resource is branch.resource
     assert not isinstance(branch, AsyncBranch)
-    assert not branch.is_last_resource
     branch.rollback()
 
 

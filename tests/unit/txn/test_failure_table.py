@@ -35,7 +35,6 @@ leader, after the commit, before the reply                 test_leader_dies_with
 leader, at any moment                                      test_leader_dies_at_any_moment
 no quorum, then back                                       test_the_quorum_is_lost_before_the_decision
 one phase, the connection breaks during COMMIT             test_partitions, test_server_dies_during_a_one_phase_commit
-last resource's process, before or after its commit        test_last_resource_dies_with_its_process
 a clock jumps                                              test_clocks_jump
 messages late, repeated, out of order                      test_messages_come_again_in_another_order
 an ignored SQL error                                       test_an_ignored_error_is_a_vote_of_no
@@ -453,27 +452,6 @@ def test_the_quorum_is_lost_before_the_decision(stage: Stage, monkeypatch: pytes
     found = stage.found("r14")
     assert found in (NOWHERE, ["first", "second", "vault"])
     stage.await_end("r14", found, Bounds.decided)
-
-
-# -- the last resource
-
-
-@pytest.mark.parametrize(
-    ("crash", "places"),
-    [("before-last-resource", NOWHERE), ("after-last-resource", ["first", "second", "vault"])],
-)
-def test_last_resource_dies_with_its_process(stage: Stage, crash: str, places: list[str]) -> None:
-    """The others stay in doubt until it is back. Then they end as it did."""
-    number = f"r16-{crash}"
-    stage.transfer(number, ["first", "second", "vault"], crash=crash, with_notes=True).died()
-    assert len(stage.prepared()) == 2
-    assert stage.found(number) == NOWHERE
-    stage.cluster._coordinator.recover()
-    assert len(stage.prepared()) == 2  # this process cannot know the outcome
-    back = stage.transfer("", [], with_notes=True)
-    assert back.said() == "here"
-    stage.await_end(number, places, Bounds.decided)
-    stage.rest(back)
 
 
 # -- the application

@@ -17,15 +17,12 @@ BRANCHES = st.builds(
     TAGS,
     st.binary(min_size=2, max_size=2),
     st.integers(0, 255),
-    st.just(b"") | TAGS,
     st.binary(max_size=names.EVIDENCE_SIZE_MAX),
     st.just(0),
     st.just(0),
 )
 BRANCHES |= st.builds(
-    lambda name, execution, deadline_ms: name._replace(
-        decider_tag=b"", execution=execution, deadline_ms=deadline_ms
-    ),
+    lambda name, execution, deadline_ms: name._replace(execution=execution, deadline_ms=deadline_ms),
     BRANCHES,
     st.integers(1, 1 << 62),
     st.integers(0, (1 << 48) - 1),
@@ -91,7 +88,7 @@ def test_every_bqual_has_one_encoding(bqual: bytes) -> None:
 
 def test_a_shortened_bqual_is_refused() -> None:
     """It must not pass for another branch's name."""
-    full = BranchName(b"12345", b"ab", 1, b"67890", b"e").pack()
+    full = BranchName(b"12345", b"ab", 1, b"e", 7, 9000).pack()
     assert [len(full[:end]) for end in range(len(full)) if BranchName.unpack(full[:end])] == []
 
 

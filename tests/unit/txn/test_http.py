@@ -191,14 +191,17 @@ def test_a_wait_for_a_row_of_an_earlier_call_ends_in_a_clear_error(shop: Shop) -
     assert shop.names() == []
 
 
-def test_a_last_resource_is_refused_before_and_after_an_export(shop: Shop, tmp_path: Any) -> None:
+def test_sqlite_is_refused_before_and_after_an_export(shop: Shop, tmp_path: Any) -> None:
     with contextlib.closing(shop.cluster.resource(SQLite("local", tmp_path / "local.db"))) as local:
-        with pytest.raises(coordlib.ResourceNotTwoPhase), shop.transaction() as tx:
+        with shop.transaction() as tx:
             tx.enlist(local)
+            with pytest.raises(coordlib.ResourceNotTwoPhase):
+                shop.client().post("/stock/200")
+        assert shop.names() == []
+        with shop.transaction() as tx:
             shop.client().post("/stock/200")
-        with pytest.raises(coordlib.ResourceNotTwoPhase), shop.transaction() as tx:
-            shop.client().post("/stock/200")
-            tx.enlist(local)
+            with pytest.raises(coordlib.ResourceNotTwoPhase):
+                tx.enlist(local)
 
 
 # --- lost and doubled requests ----------------------------------------------------------------------------

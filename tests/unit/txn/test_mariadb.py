@@ -30,18 +30,6 @@ from tests.unit.txn.databases import CLUSTER, INSERT, Maria, sql, when_free
 GALERA = Path("/usr/lib/galera/libgalera_smm.so")
 
 
-def test_a_branch_seems_read_only_until_a_statement_may_write(maria: Maria) -> None:
-    """The guess comes from the first word of each statement. The vote does not depend on it."""
-    branch = maria.begin()
-    assert branch.seems_read_only
-    sql(branch.connection, "select count(*) from item")
-    assert branch.seems_read_only
-    assert branch.prepare() is Vote.READ_ONLY
-    branch = maria.written()
-    assert not branch.seems_read_only
-    branch.rollback()
-
-
 @pytest.mark.parametrize(
     ("statement", "vote"),
     [

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import socket
 import threading
-from collections.abc import Callable
 from typing import Any
 
 import psycopg
@@ -33,61 +32,6 @@ from tests.unit.txn.databases import CLUSTER, INSERT, Postgres, names, sql, when
 
 def _one(connection: psycopg.Connection[Any], text: str, *parameters: object) -> Any:
     return sql(connection, text, *parameters)[0][0]
-
-
-def test_a_branch_seems_read_only_until_a_statement_may_write(postgres: Postgres) -> None:
-    """The guess starts anew for each branch on a connection. The vote does not depend on it."""
-    branch = postgres.begin()
-    connection = branch.connection
-    assert branch.seems_read_only
-    assert connection.execute("SELECT count(*) FROM item").fetchone() == (0,)
-    assert branch.seems_read_only
-    assert branch.prepare() is Vote.READ_ONLY
-
-    def copy_a_row(connection: psycopg.Connection[Any]) -> None:
-        with connection.cursor().copy("COPY item FROM STDIN") as copy:
-            copy.write(b"b\n")
-
-    writes: list[Callable[[], Any]] = [
-        lambda: branch.connection.execute("INSERT INTO item VALUES ('b')"),
-        lambda: branch.connection.cursor().executemany(INSERT, [("b",), ("c",)]),
-        lambda: copy_a_row(branch.connection),
-        lambda: branch.connection.execute("LOCK TABLE item"),
-    ]
-    for write in writes:
-        branch = postgres.begin()
-        assert branch.seems_read_only
-        write()
-        assert not branch.seems_read_only
-        branch.rollback()
-    with postgres.connect() as foreign:
-        enlisted = postgres.enlist(foreign)
-        assert not enlisted.seems_read_only  # without our cursors it counts as a writer
-        enlisted.rollback()
-    assert postgres.rows() == []
-
-
-def test_an_asynchronous_branch_seems_read_only_until_a_statement_may_write(postgres: Postgres) -> None:
-
-    async def work() -> None:
-        branch = await postgres.abegin()
-        await branch.connection.execute("SELECT 1")
-        assert branch.seems_read_only
-        await branch.connection.execute("INSERT INTO item VALUES ('b')")
-        assert not branch.seems_read_only
-        await branch.arollback()
-        branch = await postgres.abegin()
-        assert branch.seems_read_only
-        await branch.connection.cursor().executemany(INSERT, [("b",)])
-        assert not branch.seems_read_only
-        await branch.arollback()
-        branch = await postgres.abegin()
-        async with branch.connection.cursor().copy("COPY item FROM STDIN") as copy:
-            await copy.write(b"b\n")
-        assert not branch.seems_read_only
-        await branch.arollback()
-
-    asyncio.run(work())
 
 
 def test_an_error_in_a_savepoint_does_not_abort(postgres: Postgres) -> None:

@@ -9,13 +9,13 @@ from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.ops.request import Success
 from coordlib.txn.branches import Finish, PreparedBranch
 from coordlib.txn.commit import Unfinished, commit_gen
-from coordlib.txn.gtid import mint_ms_of, resource_tag
+from coordlib.txn.gtid import BranchName, mint_ms_of
 from coordlib.txn.journal import JournalBranch, JournalResource, MemoryJournal
 from coordlib.txn.participants import FinishResult, finished_branches
 from coordlib.txn.recovery import complete_gen, recover_gen, sweep_gen
-from coordlib.txn.service import RemoteParticipant, ServiceReply, Status
+from coordlib.txn.service import EXECUTION_MIN, RemoteParticipant, ServiceReply, Status
 from coordlib.txn.transaction import State
-from tests.unit.txn.model import Choices, ModelResource, World
+from tests.unit.txn.model import Choices, ModelBranch, ModelResource, World
 
 
 def test_the_sweep_commits_a_prepared_branch_of_a_committed_transaction(
@@ -75,15 +75,19 @@ class Hurried(ModelResource):
 
 def test_a_branch_that_another_process_finished_is_no_heuristic() -> None:
     """
-    A last resource removes its marker when all branches have finished. Recovery found a branch before that and asks
-    afterwards. The answer "not committed" must not make the finished branch look as if somebody had ended it by hand.
+    The log stops listing a callee's branch once it has finished. Recovery found the branch before that, and asks
+    afterwards. The answer "not listed" must not make the finished branch look as if somebody had ended it by hand.
     """
     world = World(Choices((), 0))
     store = Hurried(world, "orders")
-    world.tx.set_decider(resource_tag("local"))
-    branch = world.enlist(store)
+    name = BranchName(store.tag, b"nn", 1, execution=EXECUTION_MIN, deadline_ms=world.tx.deadline_ms)
+    branch = ModelBranch(world, store, name.pack())
     branch.state = "prepared"
-    world.is_at_work = False
+    listed = [(store.name, "n2", branch.bqual)]
+    world.apply(
+        world.session, Transactions.decide.encode(world.gtid, world.tx.deadline_ms, participants=listed)
+    )
+    world.apply(world.other, Transactions.forget.encode([(world.gtid, branch.bqual)]))
     recovered = world.run_safely(recover_gen(store, world.agent))
     assert (recovered.heuristics, recovered.rolled_back, recovered.in_doubt) == (0, 0, ())
     assert branch.state == "committed"
@@ -113,7 +117,6 @@ def test_a_branch_that_cannot_be_finished_keeps_no_other_waiting() -> None:
     world.apply(
         world.session, Transactions.decide.encode(world.gtid, world.tx.deadline_ms, participants=participants)
     )
-    world.is_at_work = False
     recovered = world.run_safely(recover_gen(store, world.agent))
     assert (recovered.committed, len(recovered.in_doubt)) == (1, 1)
     assert recovered.in_doubt[0].branch.bqual == store.held
@@ -149,8 +152,7 @@ def test_an_operators_record_ends_a_branch_whose_outcome_is_lost(ending: Finish,
         branch.state = "prepared"
     world.driver.run(world.other, Transactions.skip.encode(mint_ms_of(world.gtid) + 1))
     if ending is Finish.HEURISTIC_COMMIT:
-        world.last.markers.add(world.gtid)  # the lost log had decided to commit
-        world.tx.decider_tag = world.last.tag
+        world.outcome = TxStatus.COMMITTED  # the lost log had decided to commit
     world.driver.run(
         world.other, Transactions.heuristic.encode(world.gtid, branches[0].bqual, ending.value, "people")
     )

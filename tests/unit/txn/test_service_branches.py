@@ -191,7 +191,7 @@ def ordering(world: Services, names: list[str]) -> OpGen[CommitResult]:
         participant = world.join(name)
         for piece in (b"ab",) if len(names) > 1 else (b"a", b"b"):
             answer = decode_service_reply((yield participant.call("take", piece, world.tx.expires_ms)))
-            if answer.status not in (Status.RETURNED, Status.READ):
+            if answer.status != Status.RETURNED:
                 world.tx.doomed = "a call failed"
     return (yield from commit_gen(world.tx, world.context))
 
@@ -267,7 +267,7 @@ def ask(world: Services, call: ServiceCall) -> ServiceReply:
 
 
 def call(verb: Verb, seq: int, gtid: bytes = b"g" * 16, operation: str = "take") -> ServiceCall:
-    return ServiceCall(verb, "shelf", gtid, 0, seq, 9000, b"", operation, b"a")
+    return ServiceCall(verb, "shelf", gtid, 0, seq, 9000, operation, b"a")
 
 
 def test_a_late_prepare_after_an_abort_is_refused(world: Services) -> None:
@@ -349,7 +349,7 @@ def test_a_forgotten_branch_never_begins_again() -> None:
     site.service_branches = ServiceBranches("shelf", b"nt", world.agent, nullcontext(), ended_max=2)
     gtids = [join_gtid(1000 + number, 1, 0) for number in range(7)]
     for gtid in gtids[:5]:
-        assert ask(world, call(Verb.CALL, 1, gtid)).status in (Status.RETURNED, Status.READ)
+        assert ask(world, call(Verb.CALL, 1, gtid)).status == Status.RETURNED
     for number in (0, 4, 1, 2, 3):
         assert ask(world, call(Verb.COMMIT_1P, 2, gtids[number])).status == Status.ENDED
     assert [ask(world, call(Verb.COMMIT_1P, 2, gtid)).status for gtid in gtids[:5]] == [
@@ -359,7 +359,7 @@ def test_a_forgotten_branch_never_begins_again() -> None:
     ]
     for gtid in gtids[:5]:
         assert ask(world, call(Verb.CALL, 1, gtid)).status == Status.REFUSED
-    assert ask(world, call(Verb.CALL, 1, gtids[5])).status in (Status.RETURNED, Status.READ)
+    assert ask(world, call(Verb.CALL, 1, gtids[5])).status == Status.RETURNED
 
 
 def test_only_so_many_branches_are_live(world: Services, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -423,7 +423,7 @@ def test_a_branch_handles_one_call_at_a_time(world: Services) -> None:
 
     answer = world.run_safely(site.service_branches.handle_gen(call(Verb.CALL, 1), 5000, execute))
     assert [item.status for item in answers] == [Status.BUSY, Status.BUSY]
-    assert answer.status in (Status.RETURNED, Status.READ)
+    assert answer.status == Status.RETURNED
     assert site.service_branches.live == {}
     assert ask(world, call(Verb.PREPARE, 2)).status == Status.NO
 

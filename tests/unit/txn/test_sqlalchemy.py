@@ -53,18 +53,6 @@ def _enlisted(resource: SQLAlchemy, target: Any) -> SQLAlchemyBranch:
     return resource.enlist(target, *names(resource))
 
 
-def test_a_session_with_unflushed_changes_does_not_seem_read_only(
-    orders: SQLAlchemy, session: Session
-) -> None:
-    """The database has not seen them yet. Without our cursors the branch counts as a writer anyway."""
-    branch = _enlisted(orders, session)
-    list(session.scalars(select(Order.name)))
-    assert branch.seems_read_only == (orders.engine.dialect.name != "postgresql")
-    session.add(Order(name="a"))
-    assert not branch.seems_read_only
-    branch.rollback()
-
-
 def test_a_session_is_prepared_and_committed_under_our_name(
     db: Either, orders: SQLAlchemy, engine: Engine
 ) -> None:

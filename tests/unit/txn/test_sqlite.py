@@ -1,4 +1,4 @@
-"""SQLite as the last resource: its decisions, and the ways in which one could be lost."""
+"""SQLite as a resource: its commits, and the ways in which one could be lost."""
 
 from __future__ import annotations
 
@@ -9,18 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from coordlib.errors import ConfigError, InvariantViolation, UsageError
+from coordlib.errors import ConfigError, UsageError
 from coordlib.txn.branches import (
     AsyncBranch,
     BranchFailed,
     BranchUnknown,
-    DecidingBranch,
-    DecidingResource,
-    Finish,
     PreparedBranch,
 )
 from coordlib.txn.resources.common import Failures
-from coordlib.txn.resources.sqlite import MARKER_TABLE, SQLite, SQLiteBranch
+from coordlib.txn.resources.sqlite import SQLite, SQLiteBranch
 from tests.unit.txn.databases import CLUSTER, names, new_gtid
 
 in_each_journal_mode = pytest.mark.parametrize("path", ["wal", "delete", "truncate"], indirect=True)
@@ -58,66 +55,17 @@ def _rows(path: Path, table: str = "entry") -> list[object]:
 
 
 @in_each_journal_mode
-def test_its_commit_is_the_decision(ledger: SQLite, path: Path) -> None:
-    """The marker is committed with the data. It is removed with the next decision after `forget`."""
+def test_a_branch_commits_in_one_phase_and_returns_its_connection(ledger: SQLite, path: Path) -> None:
+    """The resource adds no tables of its own to the file."""
     branch = _written(ledger)
-    assert isinstance(branch, DecidingBranch)
     assert not isinstance(branch, AsyncBranch)
-    assert isinstance(ledger, DecidingResource)
-    assert branch.is_last_resource
     assert branch.resource is ledger
-    branch.decide(branch._gtid)
+    branch.commit_one_phase()
     assert _rows(path) == ["a"]
-    assert ledger.outcome(branch._gtid)
-    assert ledger.outcome(branch._gtid)
-    assert ledger.prepared() == []
-    ledger.forget(branch._gtid)
     second = _written(ledger, "b")
     assert second.connection is branch.connection
-    second.decide(second._gtid)
-    assert _rows(path, MARKER_TABLE) == [second._gtid]
-
-
-@in_each_journal_mode
-def test_an_early_question_aborts_the_transaction(ledger: SQLite, path: Path) -> None:
-    """The answer "no" leaves a fence, on which a later commit fails."""
-    gtid, bqual, remaining_s = names(ledger)
-    assert not ledger.outcome(gtid)
-    branch = ledger.begin(gtid, bqual, remaining_s)
-    branch.connection.execute("INSERT INTO entry VALUES ('a')")
-    with pytest.raises(BranchFailed, match="in doubt"):
-        branch.decide(gtid)
-    assert _rows(path) == []
-    assert not ledger.outcome(gtid)
-    branch.rollback()
-
-
-@in_each_journal_mode
-def test_a_live_transaction_has_no_outcome(ledger: SQLite, path: Path) -> None:
-    """The question waits for the lock, and then fails."""
-    branch = _written(ledger)
-    with pytest.raises(sqlite3.OperationalError, match="locked") as locked:
-        ledger.outcome(branch._gtid)
-    assert ledger.is_conflict(locked.value)
-    branch.decide(branch._gtid)
-    assert ledger.outcome(branch._gtid)
-
-
-def test_finish_only_compares_with_the_outcome(ledger: SQLite) -> None:
-    branch = _written(ledger)
-    branch.decide(branch._gtid)
-    done, never = (PreparedBranch(gtid, branch.bqual, "") for gtid in (branch._gtid, new_gtid()))
-    assert ledger.finish(done, True) is Finish.ALREADY
-    assert ledger.finish(done, False) is Finish.HEURISTIC_COMMIT
-    assert ledger.finish(never, False) is Finish.ALREADY
-    assert ledger.finish(never, True) is Finish.HEURISTIC_ROLLBACK
-
-
-def test_a_one_phase_commit_leaves_no_marker(ledger: SQLite, path: Path) -> None:
-    """No other participant can be in doubt."""
-    _written(ledger).commit_one_phase()
-    assert _rows(path) == ["a"]
-    assert _rows(path, MARKER_TABLE) == []
+    assert second.connection.execute("SELECT DISTINCT tbl_name FROM sqlite_master").fetchall() == [("entry",)]
+    second.rollback()
 
 
 @in_each_journal_mode
@@ -128,7 +76,7 @@ def test_rollback_is_idempotent(ledger: SQLite, path: Path) -> None:
     branch.rollback()
     assert _rows(path) == []
     with pytest.raises(BranchFailed):
-        branch.decide(branch._gtid)
+        branch.commit_one_phase()
 
 
 def test_it_never_prepares(ledger: SQLite) -> None:
@@ -136,8 +84,9 @@ def test_it_never_prepares(ledger: SQLite) -> None:
     for wrong in (branch.prepare, branch.commit):
         with pytest.raises(UsageError):
             wrong()
-    with pytest.raises(InvariantViolation):
-        branch.decide(new_gtid())
+    assert ledger.prepared() == []
+    with pytest.raises(UsageError, match="no prepared branches"):
+        ledger.finish(PreparedBranch(new_gtid(), branch.bqual, ""), True)
     branch.rollback()
 
 
@@ -186,7 +135,7 @@ def test_an_ignored_error_is_a_vote_of_no(ledger: SQLite, path: Path) -> None:
         with pytest.raises(sqlite3.IntegrityError):
             again(branch.connection)
         with pytest.raises(BranchFailed, match="a statement failed in it") as failed:
-            branch.decide(branch._gtid)
+            branch.commit_one_phase()
         assert isinstance(failed.value.__cause__, sqlite3.IntegrityError)
         assert not ledger.is_conflict(failed.value)
     assert _rows(path) == []
@@ -199,7 +148,7 @@ def test_a_rollback_to_an_earlier_savepoint_clears_an_error(ledger: SQLite, path
     with pytest.raises(sqlite3.IntegrityError):
         branch.connection.execute("INSERT INTO entry VALUES ('a')")
     branch.connection.execute("ROLLBACK TO early")
-    branch.decide(branch._gtid)
+    branch.commit_one_phase()
     assert _rows(path) == ["a"]
 
 
@@ -257,17 +206,17 @@ def test_readers_can_prevent_a_commit(tmp_path: Path) -> None:
         reader.execute("SELECT * FROM entry").fetchall()
         branch._remaining_s = lambda: 0.01
         with pytest.raises(BranchFailed, match="locked") as failed:
-            branch.decide(branch._gtid)
+            branch.commit_one_phase()
         assert ledger.is_conflict(failed.value)
         reader.execute("COMMIT")
-        assert not ledger.outcome(branch._gtid)
+        assert _rows(path) == []
 
 
 @in_each_journal_mode
-def test_a_failed_commit_is_unknown_until_asked(
+def test_a_failed_commit_has_an_unknown_outcome(
     ledger: SQLite, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The error claims neither success nor failure. `outcome` then tells it for good."""
+    """The error claims neither success nor failure."""
     for happened in (True, False):
         branch = _written(ledger, str(happened))
         connection = branch.connection
@@ -278,9 +227,8 @@ def test_a_failed_commit_is_unknown_until_asked(
 
         monkeypatch.setattr(connection, "commit", commit, raising=False)
         with pytest.raises(BranchUnknown):
-            branch.decide(branch._gtid)
+            branch.commit_one_phase()
         branch.rollback()
-        assert ledger.outcome(branch._gtid) is happened
     assert _rows(path) == ["True"]
 
 
@@ -291,23 +239,8 @@ def test_a_rollback_by_sqlite_itself_is_a_no(ledger: SQLite, path: Path) -> None
     with pytest.raises(sqlite3.IntegrityError):
         branch.connection.execute("INSERT OR ROLLBACK INTO entry VALUES ('a')")
     with pytest.raises(BranchFailed):
-        branch.decide(branch._gtid)
+        branch.commit_one_phase()
     assert _rows(path) == []
-
-
-def test_many_forgotten_markers_are_removed_at_once(
-    ledger: SQLite, path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Also without another decision, and at the end."""
-    monkeypatch.setattr("coordlib.txn.resources.sqlite._FORGET_AT", 10)
-    gtids = [new_gtid() for _ in range(15)]
-    for gtid in gtids:
-        assert not ledger.outcome(gtid)
-    for gtid in gtids:
-        ledger.forget(gtid)
-    assert len(_rows(path, MARKER_TABLE)) == 5
-    ledger.close()
-    assert _rows(path, MARKER_TABLE) == []
 
 
 @pytest.mark.parametrize(
@@ -324,7 +257,7 @@ def test_many_forgotten_markers_are_removed_at_once(
         (lambda c: c.execute("BEGIN"), "no transaction open"),
     ],
 )
-def test_settings_that_may_lose_a_decision_are_refused(
+def test_settings_that_may_lose_a_commit_are_refused(
     tmp_path: Path, configure: Callable[[sqlite3.Connection], object], message: str
 ) -> None:
     """At registration, with the right setting in the message."""
@@ -334,28 +267,9 @@ def test_settings_that_may_lose_a_decision_are_refused(
 
 @pytest.mark.parametrize("path", [":memory:", "", "file:x?mode=memory&cache=shared"])
 def test_databases_in_memory_are_refused(path: str) -> None:
-    """A decision would be lost with the process."""
+    """A commit would be lost with the process."""
     with pytest.raises(ConfigError, match="in memory"):
         SQLite("ledger", path).open(CLUSTER)
-
-
-def test_a_resource_must_be_opened_first(tmp_path: Path) -> None:
-    """It does not even write a fence."""
-    with pytest.raises(UsageError, match="not open"):
-        SQLite("ledger", tmp_path / "ledger.db").outcome(new_gtid())
-
-
-def test_each_file_has_its_own_tag(ledger: SQLite, tmp_path: Path) -> None:
-    """
-    Each node has its own file under the same name. The tag in a branch's name belongs to the file, so that recovery asks
-    the file that decides, and no other one writes a fence.
-    """
-    with contextlib.closing(SQLite("ledger", tmp_path / "other.db")) as other:
-        other.open(CLUSTER)
-        assert other.tag != ledger.tag
-    with contextlib.closing(SQLite("ledger", ledger._path)) as again:
-        again.open(CLUSTER)
-        assert again.tag == ledger.tag
 
 
 def test_a_connection_is_useless_after_its_transaction(ledger: SQLite, path: Path) -> None:

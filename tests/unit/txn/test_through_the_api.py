@@ -63,7 +63,7 @@ def insert(connection: Any, name: str) -> None:
 def test_each_kind_of_transaction_and_its_log_entries(
     cluster: coordlib.Cluster, orders: PostgreSQL, bills: MariaDB, postgres: Postgres, maria: Maria
 ) -> None:
-    """No entry without a branch, with one, or with one writer and one reader. Otherwise one."""
+    """There is no entry if nothing was written, or if there is only one branch. Otherwise there is one."""
     counters = cluster._coordinator.counters
     stock = cluster.map("stock")
     with cluster.transaction() as tx:
@@ -73,18 +73,15 @@ def test_each_kind_of_transaction_and_its_log_entries(
         insert(tx.enlist(orders), "a")
     with cluster.transaction() as tx:
         insert(tx.enlist(bills), "b")
+    assert (counters.get("log_entries", 0), counters["read_only"], counters["one_phase"]) == (0, 1, 2)
     with cluster.transaction() as tx:
         insert(tx.enlist(orders), "c")
         tx.enlist(bills).cursor().execute("SELECT 1")
-    assert counters.get("log_entries", 0) == 0
-    for way in ("read_only", "dynamic_one_phase"):
-        assert counters[way] == 1
-    assert counters["one_phase"] == 2
     with cluster.transaction() as tx:
         insert(tx.enlist(orders), "d")
         insert(tx.enlist(bills), "d")
         stock["d"] = 1
-    assert (counters["log_entries"], counters["two_phase"]) == (1, 1)
+    assert (counters["log_entries"], counters["two_phase"]) == (2, 2)
     assert (postgres.rows(), maria.rows(), stock["d"]) == (["a", "c", "d"], ["b", "d"], 1)
 
 
@@ -374,26 +371,26 @@ def test_an_async_service_enlists_databases(postgres: Postgres, caplog: pytest.L
     assert [record for record in warnings if getattr(record, "event", "") != "node.late"] == []
 
 
-def test_sqlite_decides_for_databases_but_not_for_maps(
+def test_sqlite_commits_alone_and_is_refused_beside_anything_else(
     cluster: coordlib.Cluster, orders: PostgreSQL, postgres: Postgres, tmp_path: Path
 ) -> None:
-    """Without a log entry. Together with a map the transaction is refused, and nothing is left."""
+    """A refused transaction leaves nothing behind, and does not keep the file locked."""
     with contextlib.closing(SQLite("notes", tmp_path / "notes.db")) as resource:
         notes = cluster.resource(resource)
-        with cluster.transaction() as tx:
+        with cluster.lock("notes"), cluster.transaction() as tx:
             tx.enlist(notes).execute("CREATE TABLE item (name TEXT)")
-        with cluster.transaction() as tx:
             tx.enlist(notes).execute("INSERT INTO item VALUES ('a')")
-            insert(tx.enlist(orders), "a")
         with pytest.raises(ResourceNotTwoPhase), cluster.transaction() as tx:
             tx.enlist(notes).execute("INSERT INTO item VALUES ('b')")
             insert(tx.enlist(orders), "b")
-            cluster.map("stock")["b"] = 1
+        with pytest.raises(ResourceNotTwoPhase), cluster.transaction() as tx:
+            cluster.map("stock")["c"] = 1
+            tx.enlist(notes).execute("INSERT INTO item VALUES ('c')")
         with cluster.transaction() as tx:
             assert tx.enlist(notes).execute("SELECT name FROM item").fetchall() == [("a",)]
-    assert postgres.rows() == ["a"]
+    assert (postgres.rows(), cluster.map("stock").snapshot()) == ([], {})
     counters = cluster._coordinator.counters
-    assert (counters["last_resource"], counters.get("log_entries", 0)) == (1, 0)
+    assert (counters["one_phase"], counters.get("log_entries", 0)) == (2, 0)
 
 
 def count_under_a_lock(cluster: coordlib.Cluster, resource: Any, before: list[str], rival: Any) -> int:

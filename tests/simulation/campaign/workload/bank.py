@@ -1,7 +1,7 @@
 """A bank: transactions move money between maps, databases and services, and the total never changes.
 
-Each process starts transactions and hosts a service with a journal on its own machine. It uses two shared databases and a
-local one that cannot prepare, and runs an agent that finishes abandoned transactions. All of this is production code:
+Each process starts transactions and hosts a service with a journal on its own machine. It uses two shared databases,
+and runs an agent that finishes abandoned transactions. All of this is production code:
 `coordlib.txn`, and calls between applications over the simulated connections.
 
 Some transactions hold the lock of a vault. Its token guards them. Sometimes an operator
@@ -47,7 +47,6 @@ from tests.simulation.campaign.workload.stores import (
     BALANCE,
     Book,
     FailingJournal,
-    LastBook,
     Ledger,
     Part,
     State,
@@ -79,7 +78,6 @@ class Bank(Service):
         self.skip_share = self.operators.choice((0.0,) * 5 + (0.01, 0.03))
         self.databases = [Book(self, "db/a"), Book(self, "db/b")]
         self.ledgers: dict[str, Ledger] = {}  # by machine
-        self.locals: dict[str, LastBook] = {}
         self.bank_processes: dict[Worker, BankProcess] = {}
         self.transfers: dict[bytes, Transfer] = {}
         self.runs: dict[tuple[bytes, int], str] = {}  # call -> the process that ran it
@@ -115,7 +113,7 @@ class Bank(Service):
 
     @property
     def books(self) -> list[Book]:
-        return [*self.databases, *self.ledgers.values(), *self.locals.values()]
+        return [*self.databases, *self.ledgers.values()]
 
     def parts_of(self, gtid: bytes) -> list[Part]:
         """Return the parts that wrote or were prepared."""
@@ -130,8 +128,7 @@ class Bank(Service):
         if machine not in self.ledgers:
             journal = FailingJournal(self, self.journals, self.journal_share)
             self.ledgers[machine] = Ledger(self, f"ledger/{machine}", journal)
-            self.locals[machine] = LastBook(self, f"local/{machine}")
-        self.bank_processes[worker] = BankProcess(self, worker, self.ledgers[machine], self.locals[machine])
+        self.bank_processes[worker] = BankProcess(self, worker, self.ledgers[machine])
 
     def _machine(self, process: ClientProcess) -> str:
         """Return the machine of a process: a member's host is one. A new client may take over that of an ended client."""
@@ -217,18 +214,8 @@ class Bank(Service):
             )
 
     def _is_committed(self, transfer: Transfer) -> bool:
-        if transfer.decider is not None:
-            return transfer.gtid in transfer.decider.decided
         decision = self.decision(transfer.gtid)
         return decision is not None and decision.is_committed
-
-    def ending_of_marker(self, book: LastBook, gtid: bytes) -> None:
-        left = [part for part in self.parts_of(gtid) if part.state == State.PREPARED]
-        if left and gtid in book.markers:
-            self.broken(
-                "last resource",
-                f"the marker of {gtid.hex()} is removed, but a branch is still in doubt: {left[0]}",
-            )
 
     def _check_agreement(self, gtid: bytes, *, is_over: bool = False) -> None:
         """Check that all ended parts and the initiator agree on the outcome."""
@@ -244,7 +231,7 @@ class Bank(Service):
             elif part.was_prepared and part.state == State.ROLLED_BACK:
                 ends[False] = str(part)
         decision = self.decision(gtid)
-        if decision is not None and transfer.decider is None and (decision.is_committed or transfer.keys):
+        if decision is not None and (decision.is_committed or transfer.keys):
             ends[decision.is_committed] = str(decision)
         if transfer.result is not None and (is_over or not transfer.result):
             ends[transfer.result] = f"{transfer.plan} of {transfer.who} got this result"

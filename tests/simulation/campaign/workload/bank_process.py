@@ -31,7 +31,7 @@ from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.node.common.effects import InboundCall
 from coordlib.ops.request import FOREVER_MS, Do, OpGen, Pause, Request, Together
 from coordlib.testing.simulation.choices import RandomStream
-from coordlib.txn.branches import Branch, DecidingResource, Resource
+from coordlib.txn.branches import Branch, Resource
 from coordlib.txn.commit import CommitContext, Unfinished, abort_gen, commit_gen
 from coordlib.txn.gtid import GtidMinter, node_tag
 from coordlib.txn.journal import JournalBranch, JournalResource
@@ -39,7 +39,6 @@ from coordlib.txn.recovery import Recovered, complete_gen, recover_gen, sweep_ge
 from coordlib.txn.service import (
     RemoteParticipant,
     ServiceCall,
-    ServiceReply,
     Status,
     Verb,
     decode_service_call,
@@ -52,9 +51,6 @@ from tests.simulation.campaign.workload.site import Task, Worker
 from tests.simulation.campaign.workload.stores import (
     BALANCE,
     Connection,
-    LastBook,
-    LastConnection,
-    LastPart,
     Ledger,
     LedgerHandler,
     Part,
@@ -108,7 +104,7 @@ class Settings:
 class Leg(NamedTuple):
     """One step of a transfer: a change of an account, or a read (amount 0)."""
 
-    kind: str  # "map", "book", "service", "last"
+    kind: str  # "map", "book", "service"
     place: str
     account: str
     amount: int
@@ -123,23 +119,18 @@ class Transfer:
         self.gtid = b""
         self.parts: list[Part] = []
         self.keys: tuple[bytes, ...] = ()  # keys of the map that its decision changes
-        self.decider: LastBook | None = None
         self.grant: Grant | None = None  # of the lock of the vault that it changes
         self.result: bool | None = None  # whether the initiator got "committed"; None: unknown
 
     def is_alone(self, part: Part) -> bool:
-        """Whether the transaction changes nothing but this part."""
-        return (
-            not self.keys
-            and self.grant is None
-            and not any(other is not part and any(other.changes.values()) for other in self.parts)
-        )
+        """Whether the transaction has nothing but this part, so that it may commit directly."""
+        return not self.keys and self.grant is None and self.parts == [part]
 
 
 class BankProcess:
     """See the module's docstring. It is the `Recovery` of its process."""
 
-    def __init__(self, bank: Bank, worker: Worker, ledger: Ledger, local: LastBook) -> None:
+    def __init__(self, bank: Bank, worker: Worker, ledger: Ledger) -> None:
         self.bank = bank
         self.worker = worker
         self.process = worker.process
@@ -168,7 +159,6 @@ class BankProcess:
         self._is_registering = False
         self.context = CommitContext(self.clock, self.finish_later, self.forget, self.counters)
         self.connections = {book.name: Connection(book, stream, settings.flaky) for book in bank.databases}
-        self.local = LastConnection(local, stream, settings.flaky)
         self.ledger = ledger
         self.journal = JournalResource(ledger.name, ledger.journal, LedgerHandler(ledger))
         share, ledger.journal.share = ledger.journal.share, 0.0
@@ -267,23 +257,6 @@ class BankProcess:
     def is_live(self, gtid: bytes) -> bool:
         return gtid in self.transfers or self.service_branches.is_live(gtid)
 
-    def decider(self, tag: bytes) -> DecidingResource | None:
-        return self.local if tag == self.local.tag else None
-
-    def ask_decider_gen(self, tag: bytes, gtid: bytes) -> OpGen[bool | None]:
-        bank_process = next((o for o in self.bank.bank_processes.values() if o.local.tag == tag), None)
-        if bank_process is None or not bank_process.session:
-            return None
-        call = ServiceCall(Verb.OUTCOME, "last", gtid, payload=tag)
-        deadline_ms = self.clock() + self.request_timeout_ms
-        try:
-            reply = yield Request(RequestKind.CALL, call.encode(), deadline_ms, target=bank_process.session)
-        except CoordError:
-            return None
-        answer = decode_service_reply(reply)
-        self.bank.hit("tx_last_resource_asked")
-        return bool(answer.payload) if answer.status == Status.ENDED else None
-
     def count(self, name: str, number: int = 1) -> None:
         self.counters[name] = self.counters.get(name, 0) + number
 
@@ -335,8 +308,7 @@ class BankProcess:
         if self.bank.site.is_stopped:
             self.ledger.journal.share = 0.0
             for work in self.service_branches.live.values():
-                # If a last resource decides, the log does not know the outcome.
-                if work.state is BranchState.PREPARED and not work.is_busy and not work.decider_tag:
+                if work.state is BranchState.PREPARED and not work.is_busy:
                     self._start(self._resolve_branch_gen(work))
         for work in self.service_branches.due():
             self._start(self.service_branches.inquire_gen(work))
@@ -441,24 +413,12 @@ class BankProcess:
             except RemoteProtocolError as error:
                 self.process.answer(inbound, CallStatus.ERROR, commands.encode_error(error))
                 return
-            if call.verb == Verb.OUTCOME:
-                answer = yield from self._outcome_gen(call.gtid)
-            else:
-                answer = yield from self.slow(
-                    self.service_branches.handle_gen(call, inbound.budget_ms, self._execute)
-                )
+            answer = yield from self.slow(
+                self.service_branches.handle_gen(call, inbound.budget_ms, self._execute)
+            )
             self.process.answer(inbound, CallStatus.OK, answer.encode())
 
         self.process.start_operation(answer_gen())
-
-    def _outcome_gen(self, gtid: bytes) -> OpGen[ServiceReply]:
-        if self.is_live(gtid):
-            return ServiceReply(Status.BUSY)
-        try:
-            is_committed = yield Do(lambda: self.local.outcome(gtid))
-        except ConnectionError:
-            return ServiceReply(Status.BUSY)
-        return ServiceReply(Status.ENDED, is_committed)
 
     def _execute(self, work: ServiceBranch, operation: str, payload: bytes) -> Do:
         def run() -> bytes:
@@ -507,9 +467,6 @@ class BankProcess:
         elif chance < 0.2:
             book = stream.choice(self.bank.databases)
             places = [("book", book.name, account) for account in book.accounts]
-        elif chance < 0.35:
-            places = [("last", self.local.name, stream.choice(list(self.local.book.accounts)))]
-            places += stream.sample(self._places(stream)[1:], stream.choice((1, 1, 2)))
         else:
             places = stream.sample(self._places(stream), stream.choice((1, 2, 2, 2, 3)))
             if len(places) == 1 and places[0][0] == "service":
@@ -621,11 +578,8 @@ class BankProcess:
                 self.transfers.pop(tx.gtid, None)
 
     def _work_gen(self, tx: TransactionRecord, transfer: Transfer) -> OpGen[None]:
-        if any(leg.kind == "last" for leg in transfer.plan):
-            tx.set_decider(self.local.tag)
-            transfer.decider = self.local.book
         buffer = WriteBuffer(self.process, is_read_only=False)
-        if transfer.decider is None and self._vault_stream.random() < self.bank.vault_share:
+        if self._vault_stream.random() < self.bank.vault_share:
             yield from self._take_vault_gen(transfer, buffer)
         for number, leg in enumerate(transfer.plan):
             if leg.kind == "map":
@@ -652,20 +606,13 @@ class BankProcess:
             transfer.keys += (key,)
 
     def _change_book(self, tx: TransactionRecord, transfer: Transfer, leg: Leg) -> None:
-        if leg.kind == "last":
-            last = LastPart(self.local.book, self.local, tx.gtid, tx.name_branch(self.local.tag))
-            part = last.part
-            tx.enlist(last)
-        else:
-            connection = self.connections[leg.place]
-            part = next((p for p in transfer.parts if p.book is connection.book), None)  # type: ignore[assignment]
-            if part is None:
-                branch = connection.branch(tx.gtid, tx.name_branch(connection.tag))
-                part = branch.part
-                tx.enlist(branch).expects_read_only = not leg.amount or self.stream.random() < 0.1
+        connection = self.connections[leg.place]
+        part = next((part for part in transfer.parts if part.book is connection.book), None)
+        if part is None:
+            branch = connection.branch(tx.gtid, tx.name_branch(connection.tag))
+            tx.enlist(branch)
+            transfer.parts.append(part := branch.part)
         part.add(leg.account, leg.amount)
-        if part not in transfer.parts:
-            transfer.parts.append(part)
 
     def _call_gen(self, tx: TransactionRecord, leg: Leg, number: int) -> OpGen[None]:
         participant = next(
@@ -673,9 +620,7 @@ class BankProcess:
         )
         if participant is None:
             target = yield from self._session_of_gen(leg.place)
-            participant = _Participant(
-                leg.place, "ledger", target, tx.gtid, number, tx.deadline_ms, tx.decider_tag
-            )
+            participant = _Participant(leg.place, "ledger", target, tx.gtid, number, tx.deadline_ms)
             tx.participants.append(participant)
         operation = "ledger"
         payload = encode((number, leg.account, leg.amount))

@@ -37,7 +37,7 @@ from tests.simulation.campaign.workload import STEPS_MAX
 from tests.simulation.campaign.workload.expiring_keys import TTLS_MS
 from tests.simulation.campaign.workload.load import Load
 from tests.simulation.campaign.workload.site import Site
-from tests.simulation.campaign.workload.stores import Book, BookBranch, Connection, LastBook, Part
+from tests.simulation.campaign.workload.stores import Book, BookBranch, Connection, Part
 from tests.simulation.checks.marks import Marks
 from tests.simulation.checks.ttls import Ttls
 
@@ -121,9 +121,6 @@ class Shop:
 
     def ending(self, part: Part, commit: bool) -> None:
         """`judge` compares all outcomes at the end."""
-
-    def ending_of_marker(self, book: LastBook, gtid: bytes) -> None:
-        """There is no last resource."""
 
     # -- applications
 

@@ -1,4 +1,4 @@
-"""Stores for simulated transactions: databases that can prepare, databases that cannot, and services.
+"""Stores for simulated transactions: databases and services.
 
 A `Book` survives its processes: it has the accounts, and the state of each transaction's work (`Part`). The connections of a
 process end with it. A book reports every request that violates the rules of `coordlib.txn.branches` or a decision.
@@ -23,8 +23,6 @@ __all__ = [
     "Connection",
     "FailingJournal",
     "Judge",
-    "LastBook",
-    "LastPart",
     "Ledger",
     "LedgerHandler",
     "Part",
@@ -53,9 +51,6 @@ class Judge(Protocol):
 
     def ending(self, part: Part, commit: bool) -> None:
         """Called before a prepared part ends."""
-
-    def ending_of_marker(self, book: LastBook, gtid: bytes) -> None:
-        """Called before a last resource forgets a transaction."""
 
 
 class Part:
@@ -173,7 +168,7 @@ class Book:
 
 class Connection:
     """
-    The connection of a process to a book that can prepare: its `Resource`.
+    The connection of a process to a book: its `Resource`.
 
     Some requests or replies are lost.
     """
@@ -214,8 +209,6 @@ class Connection:
 class BookBranch:
     """The `Branch` of a part over one connection."""
 
-    is_last_resource = False
-
     def __init__(self, connection: Connection, part: Part) -> None:
         self.resource = connection
         self.part = part
@@ -249,81 +242,6 @@ class BookBranch:
         finish = self._ask(lambda: self.part.book.end(self.part, commit))
         if finish not in (Finish.DONE, Finish.ALREADY):
             raise BranchHeuristic(finish, f"{self.part} was ended by hand")
-
-
-class LastBook(Book):
-    """A book that cannot prepare, on one machine. Its own commit decides the transaction, as with SQLite."""
-
-    def __init__(self, judge: Judge, name: str) -> None:
-        super().__init__(judge, name)
-        self.markers: set[bytes] = set()
-        self.fences: set[bytes] = set()
-        self.decided: set[bytes] = set()  # all markers so far
-
-    def outcome(self, gtid: bytes) -> bool:
-        if gtid in self.markers:
-            return True
-        self.fences.add(gtid)
-        return False
-
-    def forget(self, gtid: bytes) -> None:
-        self.markers.discard(gtid)
-
-    def decide(self, part: Part) -> None:
-        if part.state != State.ACTIVE:
-            self.judge.broken("branch rules", f"asked to decide a second time: {part}")
-        if part.gtid in self.fences:
-            part.state = State.ROLLED_BACK
-            self.judge.hit("tx_last_resource_fenced")
-            raise BranchFailed("another process has asked, and got the answer that it is not committed")
-        self.commit_alone(part)
-        self.markers.add(part.gtid)
-        self.decided.add(part.gtid)
-
-
-class LastPart:
-    """The `DecidingBranch` of a process."""
-
-    is_last_resource = True
-
-    def __init__(self, book: LastBook, connection: LastConnection, gtid: bytes, bqual: bytes) -> None:
-        self.book = book
-        self.resource = connection
-        self.part = book.begin(gtid, bqual)
-        self.bqual = bqual
-
-    def prepare(self) -> Vote:
-        raise AssertionError("a last resource cannot prepare")
-
-    def commit_one_phase(self) -> None:
-        self.resource.ask(lambda: self.book.commit_alone(self.part))
-
-    def commit(self) -> None:
-        raise AssertionError("a last resource decides, and is never told to commit")
-
-    def rollback(self) -> None:
-        if self.part.state == State.ACTIVE:
-            self.part.state = State.ROLLED_BACK
-
-    def decide(self, gtid: bytes) -> None:
-        self.resource.ask(lambda: self.book.decide(self.part))
-
-
-class LastConnection(Connection):
-    """The connection to a `LastBook`; see `LastPart`."""
-
-    book: LastBook
-
-    def prepared(self) -> list[PreparedBranch]:
-        return []
-
-    def outcome(self, gtid: bytes) -> bool:
-        answer: bool = self.ask(lambda: self.book.outcome(gtid))
-        return answer
-
-    def forget(self, gtid: bytes) -> None:
-        self.book.judge.ending_of_marker(self.book, gtid)
-        self.ask(lambda: self.book.forget(gtid))
 
 
 class FailingJournal(MemoryJournal):
