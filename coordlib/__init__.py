@@ -96,6 +96,7 @@ if TYPE_CHECKING:
     from coordlib.api.streams.stream import ANY, EXISTS, NO_STREAM, Appended, AsyncStream, Event, Stream
     from coordlib.api.streams.subscriptions import AsyncSubscription, Subscription
     from coordlib.api.transactions.exports import AsyncCalleeTransaction, CalleeTransaction, ExportedCall
+    from coordlib.api.transactions.service_errors import raises
     from coordlib.api.transactions.services import AsyncService, Service
     from coordlib.api.transactions.transaction import AsyncTransaction, Transaction
 
@@ -244,6 +245,7 @@ __all__ = [
     "connect_async",
     "event",
     "local",
+    "raises",
 ]
 
 # Imported on first use: `coordlib.ids` needs none of it, and an application of locks no transactions.
@@ -274,6 +276,7 @@ _MODULES = {
     "streams.stream": "ANY EXISTS NO_STREAM Appended AsyncStream Event Stream",
     "streams.subscriptions": "AsyncSubscription Subscription",
     "transactions.exports": "AsyncCalleeTransaction CalleeTransaction ExportedCall",
+    "transactions.service_errors": "raises",
     "transactions.services": "AsyncService Service",
     "transactions.transaction": "AsyncTransaction Transaction",
 }

@@ -16,7 +16,8 @@
     │  ├─ CommitTimeout · LeadershipLost · CallTimeout · CallLost
     │  └─ TransactionOutcomeUnknown · HeuristicOutcome · VoteMissing
     ├─ LockLost                   a lock ended while it was in use; a StaleGrant is one, too
-    ├─ ServiceError               a service raised: also a TransactionAborted in a transaction, else an IndeterminateError
+    ├─ ServiceError               a service raised an exception that it has not declared
+    │  └─ ServiceErrorInTransaction (a TransactionAborted) · ServiceErrorOutsideTransaction (an IndeterminateError)
     ├─ ValueUnreadable            a stored value does not fit the map's value_type
     ├─ ProtocolError              LocalProtocolError · RemoteProtocolError · AuthenticationError
     └─ FatalError                 the node has stopped: StorageCorrupt · StorageFailed · InvariantViolation · MemberRemoved
@@ -66,6 +67,8 @@ __all__ = [
     "ResourceNotTwoPhase",
     "RevisionCompacted",
     "ServiceError",
+    "ServiceErrorInTransaction",
+    "ServiceErrorOutsideTransaction",
     "ServiceUnreachable",
     "SessionExpired",
     "StaleGrant",
@@ -405,13 +408,25 @@ class VoteMissing(IndeterminateError):
 
 class ServiceError(CoordError):
     """
-    The called operation raised an exception.
+    The called method of a service raised an exception that was not declared with `coordlib.raises`.
 
-    In a transaction, the error is also a `TransactionAborted`. Outside of one it is also an `IndeterminateError`: the
-    operation may have had effects before.
+    `type_name` is the name of that exception's class, and the traceback is in the host's log. A call always raises one of the
+    two subclasses, so the error is also either a `TransactionAborted` or an `IndeterminateError`.
     """
 
     code = "service-error"
+
+
+class ServiceErrorInTransaction(ServiceError, TransactionAborted):
+    """A service raised an exception inside a transaction, which therefore cannot commit."""
+
+    code = "service-error-in-transaction"
+
+
+class ServiceErrorOutsideTransaction(ServiceError, IndeterminateError):
+    """A service raised an exception outside of a transaction. Whatever the method had done before that stays done."""
+
+    code = "service-error-outside-transaction"
 
 
 class ValueUnreadable(CoordError):

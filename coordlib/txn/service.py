@@ -22,6 +22,7 @@ In a transaction, CONFLICT replaces RAISED and NO if the transaction may succeed
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
@@ -35,11 +36,13 @@ from coordlib.wire.messages import RequestKind
 
 __all__ = [
     "EXECUTION_MIN",
+    "ErrorReport",
     "RemoteParticipant",
     "ServiceCall",
     "ServiceReply",
     "Status",
     "Verb",
+    "decode_error_report",
     "decode_service_call",
     "decode_service_reply",
     "text_of_error",
@@ -73,7 +76,7 @@ class Verb(IntEnum):
 
 class Status(IntEnum):
     RETURNED = 1  # payload: the handler's result
-    RAISED = 2  # payload: see `service_errors`; the service will vote NO
+    RAISED = 2  # payload: an `ErrorReport`; the service will vote NO
     REFUSED = 3  # payload: the reason, as text; nothing was done
     BUSY = 4  # another call of this branch is running: repeat the call
     VOTED = 5  # payload: [[resource, node, bqual], ...]
@@ -110,6 +113,23 @@ class ServiceReply(NamedTuple):
 
     def encode(self) -> bytes:
         return encode((FORMAT, *self))
+
+
+class ErrorReport(NamedTuple):
+    """An exception of a service's method, as it is sent to the caller."""
+
+    type_name: str
+    message: str
+    class_names: Sequence[str] = ()  # the declared classes that it is an instance of, the most specific first
+    state: bytes = b""  # its encoded arguments and attributes, if there are such classes
+
+    @classmethod
+    def of(cls, error: Exception) -> ErrorReport:
+        """Return the report of an exception that is not declared."""
+        return cls(type(error).__name__, text_of_error(error))
+
+    def as_reply(self) -> ServiceReply:
+        return ServiceReply(Status.RAISED, list(self))
 
 
 def _decode(body: bytes, size: int, kind: str) -> list[Any]:
@@ -151,6 +171,20 @@ def decode_service_reply(body: bytes) -> ServiceReply:
     if reply.status not in tuple(Status):
         raise RemoteProtocolError("malformed reply of a service")
     return reply
+
+
+def decode_error_report(reply: ServiceReply) -> ErrorReport:
+    """
+    Return the payload of a RAISED reply.
+
+    Raises:
+        RemoteProtocolError: It is malformed.
+    """
+    (fields,) = _rows([reply.payload], str, str, list, bytes)
+    report = ErrorReport(*fields)
+    if not all(type(name) is str for name in report.class_names):
+        raise RemoteProtocolError("malformed reply of a service")
+    return report
 
 
 def _rows(value: Any, *types: type) -> list[Any]:

@@ -40,6 +40,7 @@ from coordlib.txn.participants import LocalParticipant, Participant, check_can_p
 from coordlib.txn.recovery import Recovery, heuristic_gen, outcome_gen, pending_gen
 from coordlib.txn.service import (
     EXECUTION_MIN,
+    ErrorReport,
     RemoteParticipant,
     ServiceCall,
     ServiceReply,
@@ -47,7 +48,6 @@ from coordlib.txn.service import (
     Verb,
     text_of_error,
 )
-from coordlib.txn.service_errors import describe_error
 from coordlib.txn.transaction import BRANCHES_MAX
 
 __all__ = ["ENDED_MAX", "LIVE_MAX", "BranchState", "ServiceBranch", "ServiceBranches"]
@@ -160,6 +160,7 @@ class ServiceBranches:
         recovery: This process, as recovery sees it.
         lock: Protects the tables. Never held during I/O.
         is_conflict: Whether a transaction that failed with this error may succeed when it runs again.
+        report_error: Describes the exception that a call has raised, for its caller.
     """
 
     def __init__(
@@ -170,6 +171,9 @@ class ServiceBranches:
         lock: AbstractContextManager[Any],
         *,
         is_conflict: Callable[[BaseException], bool] = lambda error: False,
+        report_error: Callable[[ServiceCall, Exception], ErrorReport] = lambda _, error: ErrorReport.of(
+            error
+        ),
         ended_max: int = ENDED_MAX,
     ) -> None:
         self._node = node
@@ -177,6 +181,7 @@ class ServiceBranches:
         self._recovery = recovery
         self._lock = lock
         self._is_conflict = is_conflict
+        self._report_error = report_error
         self._ended_max = ended_max
         self.live: dict[Key, ServiceBranch] = {}
         self._ended: OrderedDict[Key, _Ended] = OrderedDict()
@@ -339,7 +344,7 @@ class ServiceBranches:
             if self._is_conflict(error):
                 branch.has_conflict = True
                 return ServiceReply(Status.CONFLICT, branch.doomed)
-            return ServiceReply(Status.RAISED, describe_error(error))
+            return self._report_error(call, error).as_reply()
         if branch.missing_vote:
             return ServiceReply(Status.UNSURE, branch.missing_vote)
         return ServiceReply(Status.RETURNED, result)

@@ -35,6 +35,7 @@ from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.write_buffer import Enclosing, WriteBuffer
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.locks import TransactionLocks
+from coordlib.api.transactions.service_errors import report_error
 from coordlib.api.transactions.signatures import Operation
 from coordlib.api.transactions.transaction import Options, Transaction, _TransactionBase
 from coordlib.errors import (
@@ -58,6 +59,7 @@ from coordlib.txn.gtid import node_tag
 from coordlib.txn.journal import Handler, JournalBranch, JournalResource, MemoryJournal, SqliteJournal
 from coordlib.txn.participants import check_can_prepare, next_before_vote
 from coordlib.txn.service import (
+    ErrorReport,
     ServiceCall,
     ServiceReply,
     Status,
@@ -66,7 +68,6 @@ from coordlib.txn.service import (
     text_of_error,
 )
 from coordlib.txn.service_branches import ServiceBranch, ServiceBranches
-from coordlib.txn.service_errors import describe_error
 from coordlib.txn.transaction import TransactionRecord
 from coordlib.wire.messages import CallStatus, RequestKind
 
@@ -240,6 +241,7 @@ class Host:
             coordinator,
             threading.RLock(),
             is_conflict=coordinator.is_conflict,
+            report_error=self._report_error,
         )
         self._hosted: dict[str, _Hosted] = {}
         self._pool = WorkerPool("coordlib-services", sys.maxsize)  # for the messages that never wait
@@ -376,8 +378,12 @@ class Host:
         try:
             result = self._run(hosted, call.operation, call.payload)
         except Exception as error:
-            return ServiceReply(Status.RAISED, describe_error(error)).encode()
+            return self._report_error(call, error).as_reply().encode()
         return ServiceReply(Status.RETURNED, result).encode()
+
+    def _report_error(self, call: ServiceCall, error: Exception) -> ErrorReport:
+        operation = self._hosted[call.service].operations.get(call.operation)
+        return report_error(error, {} if operation is None else operation.declared_errors)
 
     def _execute(self, branch: ServiceBranch, operation: str, payload: bytes) -> Do:
         return Do(lambda: self._run_joined(branch, operation, payload))

@@ -22,6 +22,7 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar, overload
 from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.write_buffer import Enclosing, enclosing
 from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.api.transactions.service_errors import error_for_caller
 from coordlib.api.transactions.signatures import Operation
 from coordlib.backoff import backoff
 from coordlib.config import plain_name
@@ -45,9 +46,9 @@ from coordlib.txn.service import (
     ServiceReply,
     Status,
     Verb,
+    decode_error_report,
     decode_service_reply,
 )
-from coordlib.txn.service_errors import service_error
 from coordlib.txn.transaction import BRANCHES_MAX, TransactionRecord
 from coordlib.wire.messages import RequestKind
 
@@ -137,9 +138,9 @@ class _ServiceBase:
         if answer.status == Status.RETURNED and type(answer.payload) is bytes:
             return method.decode_result(answer.payload)
         if answer.status == Status.RAISED:
-            kind, message, class_names = answer.payload
             gtid = b"" if found is None else found.transaction.gtid
-            raise service_error(f"{self._name}.{operation} raised {kind}: {message}", kind, class_names, gtid)
+            report = decode_error_report(answer)
+            raise error_for_caller(report, method.declared_errors, f"{self._name}.{operation}", gtid)
         raise ServiceUnreachable(f"service {self._name!r} refused the call: {answer.payload}")
 
     def _on_some_replica_gen(
@@ -282,8 +283,8 @@ class Service(_ServiceBase):
     Within a transaction of the same handle, it takes part. The processes that host it are called in turn.
 
     A call raises:
-        ServiceError: The operation raised. The error is also an instance of that exception's class and bases, as far as
-            this process has imported them. It has the message, but not the attributes. The traceback is in the host's log.
+        ServiceError: The operation raised an exception. The traceback is in the host's log. An exception that is declared
+            with `coordlib.raises` arrives as its own class instead, unless the operation is called only by its name.
         TransactionConflict: The operation met a conflict in this transaction. `transactional` runs it again.
         ServiceUnreachable: No application hosts it, and none began to within half of the call's time. Nothing happened.
         CallTimeout, CallLost: No answer came, so it may have happened. In a transaction this is a TransactionAborted.

@@ -15,6 +15,7 @@ from typing import Any, get_type_hints
 
 from coordlib.api.core.codec import Unfit, decode_value, encode_value
 from coordlib.api.core.value_types import codec_for
+from coordlib.api.transactions.service_errors import declared_by
 from coordlib.errors import RemoteProtocolError, UsageError, ValueUnreadable
 
 __all__ = ["Operation"]
@@ -33,13 +34,14 @@ class Operation:
     def __init__(self, name: str, function: Any = None) -> None:
         self.name = name
         self.function = function
+        self._method = function.func if isinstance(function, partial) else function
+        self.declared_errors = declared_by(self._method)
 
     @cached_property
     def _types(self) -> dict[str, Any]:
         """By the name of the parameter, or "return"."""
-        function = self.function.func if isinstance(self.function, partial) else self.function
         try:
-            return get_type_hints(function) if inspect.isroutine(function) else {}
+            return get_type_hints(self._method) if inspect.isroutine(self._method) else {}
         except (NameError, TypeError, AttributeError, SyntaxError) as error:
             raise UsageError(
                 f"an annotation of {self.name}() cannot be read: {error}. Define or import its types in the module, not in "

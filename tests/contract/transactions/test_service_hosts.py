@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -16,15 +15,11 @@ import coordlib
 from coordlib.api.transactions import hosting, services
 from coordlib.api.transactions.hosting import Host
 from coordlib.errors import (
-    IndeterminateError,
-    NoQuorum,
-    ServiceError,
     ServiceUnreachable,
     TransactionAborted,
     TransactionConflict,
 )
 from coordlib.txn.branches import BranchFailed
-from coordlib.txn.service_errors import service_error
 from tests.clusters import SECRET
 from tests.contract.transactions.test_transactions import Store
 from tests.programs import service_of, until
@@ -59,60 +54,6 @@ def hosting_who(cluster: coordlib.Cluster, name: str) -> coordlib.Cluster:
 # -- errors
 
 
-class OutOfStock(LookupError):
-    def __init__(self, item: str, missing: int) -> None:
-        self.item, self.missing = item, missing
-
-    def __str__(self) -> str:
-        return f"{self.missing} {self.item} are missing"
-
-
-def raising(error: Exception) -> object:
-    def look_up_item() -> None:
-        raise error
-
-    return service_of(reserve=look_up_item)
-
-
-def test_an_exception_is_caught_by_its_class_and_logged_by_its_host(
-    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
-) -> None:
-    """With and without a transaction, which it aborts for certain."""
-    cluster.participant("stock")(raising(OutOfStock("pears", 2)))
-    cluster.host_services()
-    stock, orders = cluster.service("stock"), cluster.map("orders")
-    with pytest.raises(OutOfStock, match="2 pears are missing") as alone:
-        stock.reserve()
-    assert isinstance(alone.value, IndeterminateError)
-    with pytest.raises(OutOfStock) as caught, cluster.transaction():
-        orders["o-1"] = "pears"
-        stock.reserve()
-    with pytest.raises(TransactionAborted), cluster.transaction(), suppress(OutOfStock):
-        orders["o-2"] = "pears"
-        stock.reserve()
-    assert len(orders) == 0
-    assert caplog.messages.count("stock.reserve raised") == 3
-    assert "in look_up_item" in caplog.text
-    twin = pickle.loads(pickle.dumps(caught.value))
-    assert isinstance(twin, ServiceError) and isinstance(twin, OutOfStock)
-    assert isinstance(twin, TransactionAborted) and not isinstance(twin, IndeterminateError)
-    assert (str(twin), twin.type_name) == (str(caught.value), "OutOfStock")
-
-
-@pytest.mark.parametrize(
-    "error", [NoQuorum("there", term=1), StopIteration(), ExceptionGroup("all", [KeyError()])], ids=repr
-)
-def test_some_classes_do_not_reach_the_caller(error: Exception) -> None:
-    """They would mislead it, or cannot be made without arguments."""
-    with coordlib.local() as cluster:
-        cluster.participant("stock")(raising(error))
-        cluster.host_services()
-        with pytest.raises(ServiceError) as caught:
-            cluster.service("stock").reserve()
-    assert not isinstance(caught.value, type(error))
-    assert caught.value.type_name == type(error).__name__
-
-
 def test_an_error_of_the_hosts_handle_is_not_the_callers(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -132,12 +73,6 @@ def test_an_error_of_the_hosts_handle_is_not_the_callers(
     with pytest.raises(TransactionAborted), caller.transaction(timeout=60) as tx:
         records.append(tx._record)
         caller.service("who").name()
-
-
-def test_a_class_that_the_caller_has_not_imported_is_caught_by_its_base() -> None:
-    error = service_error("no", "Rare", ["builtins.Exception", "builtins.OSError", "warehouse.Rare"], b"")
-    assert isinstance(error, OSError)
-    assert (str(error), repr(error)) == ("no", "ServiceError('no')")
 
 
 # -- conflicts

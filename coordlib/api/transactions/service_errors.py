@@ -1,0 +1,152 @@
+"""How an exception of a service reaches its caller.
+
+A method declares the exceptions that its callers may catch with `raises`. The host sends the names of the declared classes
+that the exception is an instance of, together with its arguments and attributes as plain values. The caller looks these names
+up in its own declaration of the method. It never imports or unpickles anything, so a host cannot choose the code that runs in
+its callers. Every other exception arrives as a `ServiceError`.
+
+Source: the `throws` clause of Apache Thrift.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any, Final, TypeVar
+
+from coordlib.api.core.codec import decode_value, encode_value
+from coordlib.errors import (
+    CoordError,
+    ServiceErrorInTransaction,
+    ServiceErrorOutsideTransaction,
+    UsageError,
+)
+from coordlib.txn.service import ErrorReport, text_of_error
+
+__all__ = ["declared_by", "error_for_caller", "raises", "report_error"]
+
+F = TypeVar("F", bound=Callable[..., Any])
+Declared = Mapping[str, type[Exception]]
+"""The exception classes that a method declares, by their `__name__`."""
+
+_DECLARED: Final = "_coordlib_raises"  # an attribute of decorated functions
+
+
+def raises(*classes: type[Exception]) -> Callable[[F], F]:
+    """
+    Declare the exceptions of a service's method that its callers may catch by class.
+
+    ::
+
+        class Warehouse:
+            @coordlib.raises(OutOfStock)
+            def reserve(self, item: str) -> None: ...
+
+    Both the hosted method and the one that the caller uses, for example in a Protocol, must declare the exception. The classes
+    are matched by name, without their module. A caller that uses only the names of the service and the method has no
+    declaration, and always gets `ServiceError`.
+
+    The caller gets a new instance of its own class, with the `args` and the attributes of the original. `__init__` is not
+    called. An instance of a subclass arrives as its nearest declared base class. If an argument or an attribute is not a value
+    that a map can store, the exception arrives as a `ServiceError` that says so.
+
+    A declared exception aborts the caller's transaction like any other, even if the caller catches it.
+
+    Raises:
+        UsageError: A class cannot be declared, or two have the same name. coordlib's own errors cannot be declared, because
+            they would describe the host and not the caller. Neither can `Exception`, `StopIteration` or `StopAsyncIteration`.
+
+    .. versionadded:: 0.1
+    """
+    for kind in classes:
+        if not (isinstance(kind, type) and issubclass(kind, Exception)):
+            raise UsageError(
+                f"raises() takes exception classes, as in @coordlib.raises(OutOfStock); got {kind!r}"
+            )
+        if kind is Exception or issubclass(kind, CoordError | StopIteration | StopAsyncIteration):
+            raise UsageError(
+                f"a service cannot declare {kind.__name__}, because its caller would misinterpret it. Raise and declare an "
+                "exception class of your own instead"
+            )
+
+    def declare(method: F) -> F:
+        if not inspect.isfunction(method):
+            raise UsageError(
+                f"@raises(...) decorates a method, and goes below @staticmethod or @classmethod; got {method!r}"
+            )
+        declared = dict(declared_by(method))
+        for kind in classes:
+            if declared.setdefault(kind.__name__, kind) is not kind:
+                raise UsageError(
+                    f"{method.__name__}() declares two classes named {kind.__name__}: rename one"
+                )
+        setattr(method, _DECLARED, declared)
+        return method
+
+    return declare
+
+
+def declared_by(method: object) -> Declared:
+    """Return the exceptions that a method has declared with `raises`."""
+    return getattr(method, _DECLARED, {})
+
+
+def report_error(error: Exception, declared: Declared) -> ErrorReport:
+    """Describe an exception of a hosted method for its caller."""
+    report = ErrorReport.of(error)
+    names = [kind.__name__ for kind in type(error).__mro__ if declared.get(kind.__name__) is kind]
+    # Some of coordlib's errors derive from built-in classes that a method may declare, such as ValueError.
+    if not names or isinstance(error, CoordError):
+        return report
+    try:
+        state = encode_value({"args": list(error.args), "attributes": _attributes_of(error)}, "exception")
+    except CoordError as failure:
+        return report._replace(message=f"{report.message} (it is declared, but could not be sent: {failure})")
+    return report._replace(class_names=names, state=state)
+
+
+def _attributes_of(error: Exception) -> dict[str, Any]:
+    state: Any = object.__getstate__(error)  # the `__dict__`, or a pair of that and the slots
+    in_dict, in_slots = state if isinstance(state, tuple) else (state, None)
+    attributes = {**(in_dict or {}), **(in_slots or {})}
+    return {name: value for name, value in attributes.items() if not name.startswith("__")}
+
+
+def error_for_caller(report: ErrorReport, declared: Declared, operation: str, gtid: bytes) -> Exception:
+    """
+    Return the exception that a call should raise: a declared one, with a ServiceError as its cause, or only the ServiceError.
+
+    Args:
+        declared: The caller's own declaration.
+        operation: The names of the service and the method, for the message.
+        gtid: The transaction that the exception has aborted. Empty if the call was outside of a transaction.
+    """
+    message = f"{operation} raised {report.type_name}: {report.message}"
+    kind = next((declared[name] for name in report.class_names if name in declared), None)
+    error = None
+    if kind is not None:
+        try:
+            error = _rebuild(kind, report.state)
+        except Exception as failure:
+            message += f" (it is declared, but could not be rebuilt here: {text_of_error(failure)})"
+    elif report.type_name in declared:
+        message += " (to arrive as that class, it must also be declared by the hosted method, and hold only plain values)"
+    cause = (
+        ServiceErrorInTransaction(message, type_name=report.type_name, reason="vote-no", gtid=gtid)
+        if gtid
+        else ServiceErrorOutsideTransaction(message, type_name=report.type_name)
+    )
+    if error is None:
+        return cause
+    error.__cause__ = cause
+    return error
+
+
+def _rebuild(kind: type[Exception], state: bytes) -> Exception:
+    """Make an instance without calling `__init__`, whose parameters often differ from the exception's `args`."""
+    fields = decode_value(state)
+    error = kind.__new__(kind, *fields["args"])
+    error.args = tuple(fields["args"])
+    for name, value in fields["attributes"].items():
+        setattr(error, name, value)
+    return error
