@@ -76,8 +76,8 @@ the child has ended.
 
 importing = threading.RLock()
 """
-Held while an application's thread imports a module at its first use. A fork waits for that: the child would wait for ever when
-it needs the module, with the locks that it holds.
+Held during the few imports that coordlib defers: extras, database drivers and the code of a member. A fork waits for them,
+because a child that inherits a half-imported module hangs as soon as it needs that module.
 """
 
 

@@ -1,4 +1,4 @@
-"""I/O of the application, several at once, for one waiting thread. Loaded with the first transaction that needs it."""
+"""I/O of the application, several at once, for one waiting thread."""
 
 from __future__ import annotations
 

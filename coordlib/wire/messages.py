@@ -38,6 +38,7 @@ __all__ = [
     "MemberList",
     "MemberStatus",
     "NodeMessage",
+    "Piece",
     "Profile",
     "Refusal",
     "Replies",
@@ -76,6 +77,16 @@ class RequestKind(IntEnum):
     FLUSH = 8  # no body; waits until a write of eventual maps is safe. It does not travel
     TRANSFER = 16  # body: CBOR [term, member]; see `node.member.leadership.Leadership.transfer`
     BACKUP = 17  # body: CBOR [number of a piece, name of the backup]; see `node.member.backup.Backups.piece`
+
+
+class Piece(IntEnum):
+    """The first field of each piece of a backup. The pieces come in this order."""
+
+    HEADER = 0  # cluster id, log index, date in ms
+    STATE = 1  # bytes of a snapshot
+    EVENTS = 2  # position of the first one, events
+    EVENTUAL = 3  # [[map, key, state], ...]; a later state of a key replaces an earlier one
+    SHARDS = 4  # their number. Only in a file of several shards: it is the first piece, and each shard has the others
 
 
 class ReplyStatus(IntEnum):

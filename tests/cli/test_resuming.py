@@ -16,10 +16,10 @@ import pytest
 import coordlib
 from coordlib import cbor
 from coordlib.node.common.driver import wall_ms
-from coordlib.node.member.backup import Piece
 from coordlib.node.process.restore import restore
 from coordlib.sharding import shard_of
 from coordlib.storage.backups import read_backup
+from coordlib.wire.messages import Piece
 from tests.cli.conftest import Members
 from tests.programs import until
 

@@ -13,10 +13,9 @@ from coordlib.api.core.base import Node, Revision, ask_gen
 from coordlib.api.core.routing import count_gen
 from coordlib.config import check_name
 from coordlib.errors import CommitTimeout, ConditionFailed
-from coordlib.node.member.backup import Piece
 from coordlib.ops.request import Do, OpGen, Pause
 from coordlib.storage.backups import BackupWriter
-from coordlib.wire.messages import RequestKind
+from coordlib.wire.messages import Piece, RequestKind
 
 __all__ = ["backup_gen", "pieces_gen", "transfer_gen"]
 

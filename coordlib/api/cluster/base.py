@@ -1,7 +1,7 @@
 """
 What `Cluster` and `AsyncCluster` share: the constructors, registrations, and monitoring.
 
-This module imports only the code that the first lock needs. It imports the rest where it is used.
+Monitoring needs extras, and clients do not need the code of a member, so these two are imported where they are used.
 """
 
 from __future__ import annotations
@@ -22,6 +22,10 @@ from coordlib.api.cluster.node import ClusterNode
 from coordlib.api.cluster.registrations import Registration
 from coordlib.api.core.base import NodeDriver, Stalls
 from coordlib.api.core.write_buffer import innermost
+from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.api.transactions.enlisting import find_current
+from coordlib.api.transactions.hosting import Host, operations_of
+from coordlib.api.transactions.services import check_service_name, note_name
 from coordlib.config import ClientSettings, MemberSettings, Timing, Tuning, check_secrets, plain_name
 from coordlib.errors import (
     ConfigError,
@@ -31,6 +35,8 @@ from coordlib.node.client.driver import ClientDriver, Learnt
 from coordlib.settings import load_client, load_member, make_client_settings, timing_of
 from coordlib.sharding import check_count
 from coordlib.transport.registry import find_transport
+from coordlib.txn.branches import Resource
+from coordlib.txn.gtid import cluster_tag
 from coordlib.wire.keys import ClusterKeys, generate_secret
 
 if TYPE_CHECKING:
@@ -38,9 +44,7 @@ if TYPE_CHECKING:
     from prometheus_client.registry import Collector
     from starlette.types import ASGIApp
 
-    from coordlib.api.transactions.coordinator import Coordinator
     from coordlib.node.client.supervisor import Supervisor
-    from coordlib.txn.branches import Resource
 
 __all__ = ["ClusterBase"]
 
@@ -235,9 +239,6 @@ class ClusterBase:
 
     @property
     def _coordinator(self) -> Coordinator:
-        with fork.importing:
-            from coordlib.api.transactions.coordinator import Coordinator
-
         return self._node.component(Coordinator)
 
     def _register(self, resource: R) -> R:
@@ -246,10 +247,6 @@ class ClusterBase:
                 f"a {type(resource).__name__} is no resource: give one of coordlib.txn.resources, for example "
                 "PostgreSQL(name, conninfo)"
             )
-
-        with fork.importing:  # here, because a thread of ours may register it
-            from coordlib.api.transactions.coordinator import Coordinator
-            from coordlib.txn.gtid import cluster_tag
 
         def register() -> None:
             if hasattr(resource, "open"):
@@ -265,7 +262,6 @@ class ClusterBase:
         """The caller's transaction or None, for a resource that takes part by itself."""
         if innermost() is None:
             return None
-        from coordlib.api.transactions.enlisting import find_current
 
         return find_current(self._node)
 
@@ -326,10 +322,6 @@ class ClusterBase:
     def _participant(
         self, name: str, directory: str | os.PathLike[str] | None, *, is_async: bool
     ) -> Callable[[R2], R2]:
-        with fork.importing:
-            from coordlib.api.transactions.hosting import Host, operations_of
-            from coordlib.api.transactions.services import check_service_name, note_name
-
         name = check_service_name(name)
         where = self._node.journal_directory
         if where is not None and directory is not None:

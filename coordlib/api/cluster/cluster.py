@@ -1,8 +1,6 @@
 """
 `Cluster`, the handle of an application for threads. `async_cluster` has the handle for tasks, `base` the constructors
-of both, and `runtime` the client behind them.
-
-This module imports only the code that the first lock needs. It imports the rest where it is used.
+of both, and `node` the client behind them.
 """
 
 from __future__ import annotations
@@ -11,7 +9,6 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import (
-    TYPE_CHECKING,
     Any,
     Literal,
     ParamSpec,
@@ -21,39 +18,41 @@ from typing import (
     overload,
 )
 
-from coordlib import fork
+from coordlib.api.admin.members import Members
+from coordlib.api.admin.operating import backup_gen, transfer_gen
 from coordlib.api.cluster.base import ClusterBase
 from coordlib.api.cluster.signals import stopped_by_signals
+from coordlib.api.consumers.consumer_groups import ConsumerGroup
+from coordlib.api.consumers.projections import Projection
 from coordlib.api.core.base import NOT_GIVEN
+from coordlib.api.core.codec import Codec
 from coordlib.api.core.routing import shard_for
+from coordlib.api.core.values import K, V
+from coordlib.api.core.write_buffer import enclosing
+from coordlib.api.ids import Generators, Ids
 from coordlib.api.locks.cache import KeptLock
 from coordlib.api.locks.grants import GrantCallback
 from coordlib.api.locks.kinds import RLock, RWLock, Semaphore
 from coordlib.api.locks.lock import Lock, LockName, LockOptions
-
-if TYPE_CHECKING:
-    from coordlib.api.admin.members import Members
-    from coordlib.api.consumers.consumer_groups import ConsumerGroup
-    from coordlib.api.consumers.projections import Projection
-    from coordlib.api.core.codec import Codec
-    from coordlib.api.core.values import K, V
-    from coordlib.api.ids import Ids
-    from coordlib.api.maps.batches import Batch, Equals, Unchanged
-    from coordlib.api.maps.counters import Counter
-    from coordlib.api.maps.eventual import EventualMap
-    from coordlib.api.maps.map import Map
-    from coordlib.api.maps.sequential import SequentialMap
-    from coordlib.api.recipes.barriers import Barrier, Latch
-    from coordlib.api.recipes.elections import Election, LeaderOnly
-    from coordlib.api.recipes.groups import Group
-    from coordlib.api.streams.aggregates import A, Aggregates
-    from coordlib.api.streams.stream import Event, Stream
-    from coordlib.api.streams.subscriptions import Subscription
-    from coordlib.api.transactions.exports import CalleeTransaction, ExportedCall
-    from coordlib.api.transactions.services import Service
-    from coordlib.api.transactions.transaction import Transaction, TransactionOptions
-    from coordlib.ids.layout import Layout
-    from coordlib.txn.branches import Resource
+from coordlib.api.locks.locked import locked
+from coordlib.api.maps.batches import Batch, Equals, Unchanged
+from coordlib.api.maps.counters import Counter
+from coordlib.api.maps.eventual import EventualMap
+from coordlib.api.maps.map import Map, is_sequential
+from coordlib.api.maps.sequential import SequentialMap
+from coordlib.api.recipes.barriers import Barrier, Latch
+from coordlib.api.recipes.elections import Election, LeaderOnly, once_per_gen
+from coordlib.api.recipes.groups import Group
+from coordlib.api.streams.aggregates import A, Aggregates
+from coordlib.api.streams.stream import Event, ReadingAll, Stream, keep_events_gen
+from coordlib.api.streams.subscriptions import Subscription
+from coordlib.api.transactions.decorators import Retries, transactional
+from coordlib.api.transactions.enlisting import current_as
+from coordlib.api.transactions.exports import CalleeTransaction, ExportedCall, export_gen, join_gen
+from coordlib.api.transactions.services import Service, service_for
+from coordlib.api.transactions.transaction import Options, Transaction, TransactionOptions, outcome_gen
+from coordlib.ids.layout import Layout
+from coordlib.txn.branches import Resource
 
 __all__ = ["Cluster", "connect", "local"]
 
@@ -221,9 +220,6 @@ class Cluster(ClusterBase):
             FlavourError: The function is a generator. A call raises it if the function returns a coroutine, a generator or a
                 context manager: their code would run without the lock.
         """
-        with fork.importing:
-            from coordlib.api.locks.locked import locked
-
         return locked(self._node, name, timeout, ttl, keep, needs_async=False)
 
     @overload
@@ -291,32 +287,18 @@ class Cluster(ClusterBase):
             resolve: With "eventual": what happens if two processes write a key at the same time. "last-writer-wins" (default),
                 "keep-all", "counter", "set", "max" or "min": see docs/guide/consistency.md.
         """
-        with fork.importing:
-            from coordlib.api.maps.map import Map, is_sequential
-
-            if consistency == "eventual":
-                from coordlib.api.maps.eventual import EventualMap
-
-                return EventualMap(self._node, name, resolve, codec, value_type)
-            if is_sequential(consistency, resolve):
-                from coordlib.api.maps.sequential import SequentialMap
-
-                return SequentialMap(self._node, name, codec, value_type)
-        return Map(self._node, name, codec, value_type)
+        if consistency == "eventual":
+            return EventualMap(self._node, name, resolve, codec, value_type)
+        kind = SequentialMap if is_sequential(consistency, resolve) else Map
+        return kind(self._node, name, codec, value_type)
 
     def group(self, name: str) -> Group:
         """The group `name`: join it, see who is there, share out keys. This alone sends nothing."""
-        with fork.importing:
-            from coordlib.api.recipes.groups import Group
-
         return Group(self._node, name)
 
     @property
     def members(self) -> Members:
         """The members of the cluster: list, add, remove, replace and promote them."""
-        with fork.importing:
-            from coordlib.api.admin.members import Members
-
         return Members(self._node)
 
     def election(
@@ -328,9 +310,6 @@ class Cluster(ClusterBase):
         on_suspended: GrantCallback | None = None,
     ) -> Election:
         """A candidate of the election `name`. While it leads, all see its `payload`. The callbacks are those of `lock`."""
-        with fork.importing:
-            from coordlib.api.recipes.elections import Election
-
         return Election(self._node, name, payload, on_lost, on_suspended)
 
     def leader_only(self, name: str) -> LeaderOnly:
@@ -341,9 +320,6 @@ class Cluster(ClusterBase):
         call asks the cluster first, and may raise NoQuorum. A later loss of the leadership does not stop the function, but its
         transactions no longer commit.
         """
-        with fork.importing:
-            from coordlib.api.recipes.elections import LeaderOnly
-
         return LeaderOnly(self._node, name, is_async=False)
 
     def once_per(self, name: str, seconds: float) -> bool:
@@ -352,9 +328,6 @@ class Cluster(ClusterBase):
 
         The period is a ttl: see `Map.put`. It is used up even if the winner crashes, and perhaps after a CommitTimeout.
         """
-        with fork.importing:
-            from coordlib.api.recipes.elections import once_per_gen
-
         return shard_for(self._node, name).run(once_per_gen(self._node, name, seconds))
 
     def barrier(
@@ -365,23 +338,14 @@ class Cluster(ClusterBase):
         timeout: float | None = None,
     ) -> Barrier:
         """The barrier `name`. The other arguments are those of `threading.Barrier`. This alone sends nothing."""
-        with fork.importing:
-            from coordlib.api.recipes.barriers import Barrier
-
         return Barrier(self._node, name, parties, action, timeout)
 
     def latch(self, name: str, count: int) -> Latch:
         """The latch `name`, which opens after `count` calls of `count_down()`. This alone sends nothing."""
-        with fork.importing:
-            from coordlib.api.recipes.barriers import Latch
-
         return Latch(self._node, name, count)
 
     def counter(self, name: str) -> Counter:
         """The replicated counter `name`. It begins at 0."""
-        with fork.importing:
-            from coordlib.api.maps.counters import Counter
-
         return Counter(self._node, name)
 
     def stream(self, name: str) -> Stream:
@@ -390,9 +354,6 @@ class Cluster(ClusterBase):
 
         What comes before the first "-" is the stream's category: see `subscribe`.
         """
-        with fork.importing:
-            from coordlib.api.streams.stream import Stream
-
         return Stream(self._node, name)
 
     def events(
@@ -410,9 +371,6 @@ class Cluster(ClusterBase):
         The arguments are those of `Stream.read` and `subscribe`; `after` is a position. Raises as a subscription does, but
         without `after` it has the events that are kept.
         """
-        with fork.importing:
-            from coordlib.api.streams.stream import ReadingAll
-
         return ReadingAll(self._node, category, after, backward, limit, types).iterate(self._node)
 
     def subscribe(
@@ -426,9 +384,6 @@ class Cluster(ClusterBase):
             types: Only events of these types. Give the classes of events to get their objects, or names to get dicts.
             category: Only events of streams like "order-17", if this is "order".
         """
-        with fork.importing:
-            from coordlib.api.streams.subscriptions import Subscription
-
         subscription = Subscription(self._node, after, types, category, is_whole=True)
         self._node.run(subscription._begin_gen())
         return subscription
@@ -444,9 +399,6 @@ class Cluster(ClusterBase):
             count: Only the newest ones are kept, so many.
             seconds: Only those that are not older are kept, and perhaps some more.
         """
-        with fork.importing:
-            from coordlib.api.streams.stream import keep_events_gen
-
         self._node.run(keep_events_gen(self._node, count, seconds))
 
     def aggregates(
@@ -459,9 +411,6 @@ class Cluster(ClusterBase):
             snapshot_every: The state is stored with the next events after so many. Then older ones need not be read.
             cache_size: The state of so many aggregates is kept in memory.
         """
-        with fork.importing:
-            from coordlib.api.streams.aggregates import Aggregates
-
         return Aggregates(self._node, kind, snapshot_every, cache_size)
 
     def consumer_group(
@@ -483,9 +432,6 @@ class Cluster(ClusterBase):
             attempts: An event is parked when its function has raised so often, or its worker has died so often with it alone.
             retry_delay: Seconds before the second attempt. The delay doubles, up to 30 seconds.
         """
-        with fork.importing:
-            from coordlib.api.consumers.consumer_groups import ConsumerGroup
-
         return ConsumerGroup(self._node, name, handlers, category, after, attempts, retry_delay)
 
     def projection(
@@ -511,9 +457,6 @@ class Cluster(ClusterBase):
                 from an older view.
             timeout: Seconds for one transaction. One event must fit in it. The row locks of a frozen process last as long.
         """
-        with fork.importing:
-            from coordlib.api.consumers.projections import Projection
-
         return Projection(self._node, name, handlers, into, on_live, timeout)
 
     def ids(self, name: str = "default", *, layout: Layout | None = None, window: float = 60.0) -> Ids:
@@ -531,9 +474,6 @@ class Cluster(ClusterBase):
         Raises:
             UsageError: This handle already uses the name with another layout.
         """
-        with fork.importing:
-            from coordlib.api.ids import Generators, Ids
-
         return self._node.persistent_component(Generators).get(Ids, name, layout, window)
 
     def compare(self, *conditions: Equals | Unchanged) -> Batch:
@@ -546,9 +486,6 @@ class Cluster(ClusterBase):
         Raises:
             UsageError: A map of another handle, or a key or value that cannot be stored.
         """
-        with fork.importing:
-            from coordlib.api.maps.batches import Batch
-
         return Batch(self._node, conditions)
 
     def transaction(self, **options: Unpack[TransactionOptions]) -> Transaction:
@@ -569,9 +506,6 @@ class Cluster(ClusterBase):
         TransactionConflict, TransactionOutcomeUnknown, HeuristicOutcome. Also CommitTimeout: it is committed, but a sequential
         map of this process cannot show it yet.
         """
-        with fork.importing:
-            from coordlib.api.transactions.transaction import Options, Transaction
-
         return Transaction(self._node, Options.of(**options))
 
     def current_transaction(self) -> Transaction:
@@ -581,10 +515,6 @@ class Cluster(ClusterBase):
         Raises:
             UsageError: There is none of this handle, or it has ended.
         """
-        with fork.importing:
-            from coordlib.api.transactions.enlisting import current_as
-            from coordlib.api.transactions.transaction import Transaction
-
         return current_as(Transaction, self._node)
 
     @overload
@@ -612,10 +542,6 @@ class Cluster(ClusterBase):
         Raises:
             FlavourError: When decorating an `async def` or a generator.
         """
-        with fork.importing:
-            from coordlib.api.transactions.decorators import Retries, transactional
-            from coordlib.api.transactions.transaction import Options
-
         decorate = partial(
             transactional, retries=Retries.of(self._node, retries), options=Options.of(**options)
         )
@@ -654,9 +580,6 @@ class Cluster(ClusterBase):
             FlavourError: At the use of a method that is an `async def`; with an `AsyncCluster`, of one that is not. Give such
                 a method to `Service.call`.
         """
-        with fork.importing:
-            from coordlib.api.transactions.services import Service, service_for
-
         return service_for(partial(Service, self._node), service, name)
 
     def participant(
@@ -694,10 +617,6 @@ class Cluster(ClusterBase):
         Raises:
             UsageError: There is no transaction, or it has a resource that cannot prepare.
         """
-        with fork.importing:
-            from coordlib.api.core.write_buffer import enclosing
-            from coordlib.api.transactions.exports import export_gen
-
         return self._node.run(export_gen(enclosing(self._node), name))
 
     def join_transaction(self, header: str, name: str) -> CalleeTransaction:
@@ -709,16 +628,10 @@ class Cluster(ClusterBase):
             TransactionAborted: The header has expired, or the cluster cannot be reached. Refuse the request, and send the
                 `vote` of this error.
         """
-        with fork.importing:
-            from coordlib.api.transactions.exports import CalleeTransaction, join_gen
-
         return self._node.run(join_gen(CalleeTransaction, self._node, header, name))
 
     def outcome(self, gtid: bytes) -> str:
         """The outcome of a transaction: "committed", "aborted", "none" (not decided yet) or "unknown" (too old)."""
-        with fork.importing:
-            from coordlib.api.transactions.transaction import outcome_gen
-
         return self._node.run(outcome_gen(self._node, gtid))
 
     def transfer_leadership(self, to: str | None = None) -> str:
@@ -731,9 +644,6 @@ class Cluster(ClusterBase):
             CommitTimeout: It has not taken over in time.
             NoQuorum: No leader answers. The transfer may have begun.
         """
-        with fork.importing:
-            from coordlib.api.admin.operating import transfer_gen
-
         return self._node.run(transfer_gen(self._node, to))
 
     def backup(self, path: str | os.PathLike[str]) -> int:
@@ -749,9 +659,6 @@ class Cluster(ClusterBase):
             ConditionFailed: The leader changed during each of three attempts.
             OSError: The file cannot be written.
         """
-        with fork.importing:
-            from coordlib.api.admin.operating import backup_gen
-
         return self._node.run(backup_gen(self._node, path))
 
     def stats(self) -> dict[str, Any]:

@@ -21,11 +21,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
+from datetime import date, datetime
+from decimal import Decimal
 from typing import Any, Final, NamedTuple, TypeAlias
+from uuid import UUID
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import cbor2
 
-from coordlib import cbor, fork
+from coordlib import cbor
 from coordlib.config import plain_name
 from coordlib.errors import QuotaExceeded, UsageError
 
@@ -174,13 +178,6 @@ def _check_text(value: str) -> None:
 
 
 def _tag(value: Any) -> cbor2.CBORTag:
-    # Imported here: a program with neither such values nor maps needs none of them.
-    with fork.importing:
-        from datetime import date, datetime
-        from decimal import Decimal
-        from uuid import UUID
-        from zoneinfo import ZoneInfo
-
     kind = type(value)
     if kind is datetime:
         if value.utcoffset() is None:
@@ -220,10 +217,6 @@ def _restore(content: Any, _: bool) -> Any:
 
 
 def _restore_datetime(text: str, zone: str | None = None, fold: int = 0) -> Any:
-    with fork.importing:
-        from datetime import datetime
-        from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
-
     value = datetime.fromisoformat(text)
     try:
         return value if zone is None else value.replace(tzinfo=ZoneInfo(zone), fold=fold)

@@ -12,16 +12,18 @@ Invariant: a request for a name is sent only when the number of shards is known,
 
 from __future__ import annotations
 
+from asyncio import AbstractEventLoop
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from coordlib import cbor
 from coordlib.api.core.base import Node, NodeDriver, ask_gen
 from coordlib.errors import CommitTimeout, DefiniteError, NoQuorum, UsageError
 from coordlib.machine import commands
 from coordlib.machine.transactions import Transactions
+from coordlib.node.client.copies import CopiedMaps
 from coordlib.ops.request import (
     AllShards,
     Interruption,
@@ -35,13 +37,9 @@ from coordlib.ops.request import (
     start,
     wake_all,
 )
+from coordlib.ops.tasks import arun
 from coordlib.sharding import EVENTS_TAG, shard_of, tag_of
 from coordlib.wire.messages import RequestKind
-
-if TYPE_CHECKING:
-    from asyncio import AbstractEventLoop
-
-    from coordlib.node.client.copies import CopiedMaps
 
 __all__ = [
     "Router",
@@ -147,7 +145,6 @@ class Shard:
         return run(sender(self), self.measured(operation))
 
     async def arun(self, operation: OpGen[T]) -> T:
-        from coordlib.ops.tasks import arun  # a program without tasks does not load it
 
         driver = sender(self)
         self.enter_loop()

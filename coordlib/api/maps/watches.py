@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from asyncio import CancelledError, Task, current_task, get_running_loop, wait
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -11,7 +12,7 @@ from contextvars import Context
 from datetime import UTC, datetime
 from functools import lru_cache, partial
 from inspect import isawaitable, iscoroutine, iscoroutinefunction
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Self, TypeVar, cast
+from typing import Any, Final, Generic, NamedTuple, Self, TypeVar, cast
 
 from coordlib.api.core.base import (
     ABSENT,
@@ -43,9 +44,6 @@ from coordlib.machine.maps import VALUE_AT, Maps, split_page
 from coordlib.machine.transactions import Transactions
 from coordlib.ops.request import Do, OpGen, OrderedQuery, Pause
 from coordlib.wire.messages import RequestKind
-
-if TYPE_CHECKING:
-    from asyncio import Task
 
 __all__ = ["AsyncWatch", "Change", "MapFeed", "Watch", "only", "revision_gen", "wait_for_gen"]
 
@@ -329,8 +327,6 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
 
 
 async def _call_in_task(callback: Callable[[], object]) -> None:
-    from asyncio import CancelledError, current_task
-
     try:
         result = callback()
         if isawaitable(result):
@@ -419,8 +415,6 @@ class AsyncWatch(_WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
         return self._task is not None and (self._task.cancelled() or self._task.get_loop().is_closed())
 
     def resume(self) -> None:
-        from asyncio import get_running_loop, wait
-
         earlier, loop = self._task, get_running_loop()
 
         async def work() -> None:

@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import closing
 from dataclasses import dataclass
-from enum import IntEnum
 from typing import Final
 
 from coordlib.cbor import encode
@@ -22,24 +21,15 @@ from coordlib.machine.commands import Reply
 from coordlib.machine.kind import EventSource, EventUnavailable
 from coordlib.machine.streams import Streams
 from coordlib.node.member.group import ConsensusGroup
+from coordlib.wire.messages import Piece
 
-__all__ = ["Backups", "Piece"]
+__all__ = ["Backups"]
 
 OPEN_MAX: Final = 4
 """Backups at a time. Each keeps old values in memory. One more ends the one that has been idle for longest."""
 
 IDLE_MS_MAX: Final = 30_000
 EVENTS_MAX: Final = 4096  # in one piece
-
-
-class Piece(IntEnum):
-    """The first field of a piece. They come in this order."""
-
-    HEADER = 0  # cluster id, log index, date in ms
-    STATE = 1  # bytes of a snapshot
-    EVENTS = 2  # position of the first one, events
-    EVENTUAL = 3  # [[map, key, state], ...]; a later state of a key replaces an earlier one
-    SHARDS = 4  # their number. Only in a file of several shards: it is the first piece, and each shard has the others
 
 
 @dataclass(slots=True)

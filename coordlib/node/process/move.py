@@ -47,7 +47,6 @@ from coordlib.node.etcd.layout import (
 )
 from coordlib.node.etcd.records import Records
 from coordlib.node.etcd.requests import Compare, DeleteOp, GetOp, PutOp, Txn
-from coordlib.node.member.backup import Piece
 from coordlib.node.process.restore import check_clock, load_backup, needs_repair, restore, skip_ahead
 from coordlib.storage.base import RecoveredDisk
 from coordlib.storage.eventual import EventualFile, SavedState
@@ -55,6 +54,7 @@ from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.identity import write_identity
 from coordlib.storage.memory import MemoryEvents
 from coordlib.wire.keys import ClusterKeys
+from coordlib.wire.messages import Piece
 
 __all__ = ["StoredCluster"]
 

@@ -31,7 +31,6 @@ from coordlib.machine.transactions import Transactions
 from coordlib.node.common.gossip import SavedMaps
 from coordlib.node.common.lineage import successor_of
 from coordlib.node.log.configuration import ConfigurationEntry
-from coordlib.node.member.backup import Piece
 from coordlib.node.member.disk import READ_SIZE_BYTES, DiskAgent
 from coordlib.raft.messages import Configuration, EntryKind, HardState, SnapshotMeta
 from coordlib.raft.quorum import VoteResult, vote_result
@@ -42,6 +41,7 @@ from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.identity import IDENTITY_NAME, write_identity
 from coordlib.storage.segments import SegmentStorage
 from coordlib.storage.shards import mark_shard
+from coordlib.wire.messages import Piece
 
 __all__ = [
     "check_clock",

@@ -198,21 +198,21 @@ import signal, threading
 is_importing = threading.Event()
 class Slow:
     def find_spec(name, path, target=None):
-        if name == "coordlib.api.maps.map":
+        if name == "coordlib.monitoring.metrics":
             is_importing.set()
             time.sleep(0.2)
 sys.meta_path.insert(0, Slow)
-threading.Thread(target=cluster.map, args="m").start()
+threading.Thread(target=cluster.metrics).start()
 is_importing.wait()
 if not os.fork():
     signal.alarm(5)
-    cluster.map("m")
+    cluster.metrics()
     os._exit(0)
 print(os.wait()[1])
 """
 
 
-def test_a_fork_waits_for_the_first_use_of_a_map_in_another_thread(environment: dict[str, str]) -> None:
+def test_a_fork_waits_for_a_deferred_import_in_another_thread(environment: dict[str, str]) -> None:
     """The child waited for ever for the end of the import, and kept its locks."""
     with Program(FORK, environment) as program:
         assert program.line() == "0"
