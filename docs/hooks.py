@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import ast
+import inspect
 import json
 import re
 from collections.abc import Iterator
@@ -14,7 +16,8 @@ from typing import Any
 import griffe
 from mkdocs.structure.files import File
 
-import coordlib
+import coordlib.api.public
+import coordlib.types
 from coordlib.cli.app import _parser
 
 DOCS = Path(__file__).parent
@@ -57,23 +60,30 @@ def _one_each(found: re.Match[str]) -> str:
 
 
 def _api_pages() -> Iterator[tuple[str, str]]:
-    def page(title: str, module: str, names: list[str]) -> tuple[str, str]:
-        blocks = [f"::: {module}.{name}" for name in names]
+    def page(title: str, paths: list[str], **options: bool) -> tuple[str, str]:
+        blocks = [f"::: {path}\n    options: {json.dumps(options)}" for path in paths]
         return f"reference/{title.lower().replace(' ', '-')}.md", "\n\n".join([f"# {title}", *blocks])
 
-    parts: dict[str, list[str]] = {part: [] for part in TITLES}
-    for module, text in coordlib._MODULES.items():
-        parts[module.partition(".")[0]] += text.split()
-    for part, names in parts.items():
-        names.sort(key=lambda name: ("Async" in name, name not in TITLES[part], f"Async{name}" not in names))
-        yield page(TITLES[part], "coordlib", names)
+    parts: dict[str, dict[str, str]] = {part: {} for part in TITLES}  # name -> where users import it from
+    for module, public_module in ((coordlib.api.public, "coordlib"), (coordlib.types, "coordlib.types")):
+        for statement in ast.parse(inspect.getsource(module)).body:
+            if isinstance(statement, ast.ImportFrom) and statement.module:
+                part = statement.module.split(".")[2]
+                for alias in statement.names:
+                    parts[part].setdefault(alias.name, public_module)
+    for part, modules in parts.items():
+        title = TITLES[part]
+        names = sorted(
+            modules, key=lambda name: ("Async" in name, name not in title, f"Async{name}" not in modules)
+        )
+        yield page(title, [f"{modules[name]}.{name}" for name in names], show_root_full_path=True)
     yield (
         "reference/errors.md",
         "# Errors\n\n::: coordlib.errors\n    options: "
         "{show_root_heading: false, show_root_toc_entry: false, show_bases: true, inherited_members: false}",
     )
     for package in PACKAGES:
-        yield page(package, package, import_module(package).__all__)
+        yield page(package, [f"{package}.{name}" for name in import_module(package).__all__])
 
 
 def _help(parser: argparse.ArgumentParser) -> Iterator[str]:

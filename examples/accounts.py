@@ -17,6 +17,7 @@ from collections.abc import Callable
 from typing import Any
 
 import coordlib
+import coordlib.types
 
 NAMES = ("alice", "bob", "carol")
 KILLED = 5
@@ -44,7 +45,7 @@ def change(cursor: sqlite3.Cursor, event: Any, amount: int) -> None:
     cursor.execute("UPDATE balances SET balance = balance + ? WHERE account = ?", (amount, event.stream))
 
 
-def table(cluster: coordlib.Cluster, connect: Callable[[], sqlite3.Connection]) -> coordlib.Projection:
+def table(cluster: coordlib.Cluster, connect: Callable[[], sqlite3.Connection]) -> coordlib.types.Projection:
     """Each event changes the table exactly once: its position is in the same transaction of the database."""
     return cluster.projection(
         "balances",
@@ -56,7 +57,7 @@ def table(cluster: coordlib.Cluster, connect: Callable[[], sqlite3.Connection]) 
     )
 
 
-def serve(accounts: coordlib.Aggregates[Account], name: str, amount: int) -> None:
+def serve(accounts: coordlib.types.Aggregates[Account], name: str, amount: int) -> None:
     if random.random() < 0.5:
         accounts.update(name, lambda account: account.deposited(amount))  # again after a conflict
         return

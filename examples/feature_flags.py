@@ -17,6 +17,7 @@ import time
 from dataclasses import dataclass
 
 import coordlib
+import coordlib.types
 from coordlib.testing import Simulation
 
 
@@ -29,7 +30,7 @@ class FeatureFlags:
     """What the handlers of requests use. One object serves all threads."""
 
     def __init__(self, cluster: coordlib.Cluster) -> None:
-        self._flags: coordlib.SequentialMap[str, Flag] = cluster.map(
+        self._flags: coordlib.types.SequentialMap[str, Flag] = cluster.map(
             "flags", value_type=Flag, consistency="sequential"
         )
         self._questions = cluster.map("questions", consistency="eventual", resolve="counter")

@@ -13,13 +13,14 @@ import time
 from collections.abc import Iterable
 
 import coordlib
+import coordlib.types
 from coordlib.testing import Simulation
 
 
 class Chat:
     def __init__(self, cluster: coordlib.Cluster) -> None:
-        self.online: coordlib.EventualMap[str, str] = cluster.map("online", consistency="eventual")
-        self.rooms: coordlib.EventualMap[str, list[str]] = cluster.map(
+        self.online: coordlib.types.EventualMap[str, str] = cluster.map("online", consistency="eventual")
+        self.rooms: coordlib.types.EventualMap[str, list[str]] = cluster.map(
             "rooms", consistency="eventual", resolve="set"
         )
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import coordlib
+import coordlib.types
 from coordlib.testing import Simulation
 from coordlib.testing.ports import free_endpoints
 
@@ -81,8 +82,9 @@ def main() -> None:
     faulthandler.dump_traceback_later(180, exit=True)
     package = Path(coordlib.__file__).parent
     assert package.is_relative_to(sys.prefix) and (package / "py.typed").exists()
-    for name in coordlib.__all__:
-        getattr(coordlib, name)
+    for module in (coordlib, coordlib.types):
+        for name in module.__all__:
+            getattr(module, name)
     with coordlib.local() as cluster:
         with_threads(cluster)
     in_a_real_cluster()

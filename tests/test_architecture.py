@@ -66,7 +66,8 @@ ARROWS: dict[str, set[str]] = {
         "ids",
         "<top>",
     },
-    "contrib": BASE | {"config", "ids", "txn", "api", "<top>"},
+    "contrib": BASE | {"config", "ids", "txn", "api", "types", "<top>"},
+    "types": {"api"},
     "<top>": {"api", "errors", "ids"},
 }
 

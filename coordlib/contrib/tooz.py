@@ -16,6 +16,7 @@ from tooz import ToozError, coordination, locking, utils
 from tooz.coordination import Capabilities, Characteristics, CoordAsyncResult
 
 import coordlib
+import coordlib.types
 from coordlib.contrib.common import short
 
 __all__ = ["Driver", "ToozLock"]
@@ -128,8 +129,8 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
         super().__init__(member_id, parsed_url, options)
         self._url = parsed_url
         self._cluster: coordlib.Cluster | None = None
-        self._joined: dict[str, coordlib.Group] = {}
-        self._elections: dict[str, coordlib.Election] = {}
+        self._joined: dict[str, coordlib.types.Group] = {}
+        self._elections: dict[str, coordlib.types.Election] = {}
 
     @property
     def cluster(self) -> coordlib.Cluster:
@@ -167,10 +168,10 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
             self._created._node, _name("group", group_id)
         )  # on the shard of the map that it guards
 
-    def _group(self, group_id: bytes) -> coordlib.Group:
+    def _group(self, group_id: bytes) -> coordlib.types.Group:
         return self._joined.get(_text(group_id)) or self.cluster.group(_name("group", group_id))
 
-    def _roster(self, group_id: bytes) -> coordlib.Roster:
+    def _roster(self, group_id: bytes) -> coordlib.types.Roster:
         roster = self._group(group_id).members()
         if not roster and _text(group_id) not in self._created:
             raise coordination.GroupNotCreated(group_id)
@@ -247,7 +248,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
 
     # -- leaders
 
-    def _election(self, group_id: bytes) -> coordlib.Election:
+    def _election(self, group_id: bytes) -> coordlib.types.Election:
         name = _name("group", group_id)
         return self._elections.setdefault(name, self.cluster.election(name, payload=self._member_id))
 

@@ -93,7 +93,7 @@ def test_doctor_lets_the_members_check_their_events(
         file.seek(file.read().index(b"100"))
         file.write(b"9")
     assert f"FAIL events of solo: {path}: event number 1 is damaged" in cli("doctor --events", 1)
-    with pytest.raises(coordlib.EventDamaged):
+    with pytest.raises(coordlib.errors.EventDamaged):
         list(cluster.stream("prices").read())
 
 

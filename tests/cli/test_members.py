@@ -9,6 +9,7 @@ import shutil
 import pytest
 
 import coordlib
+import coordlib.types
 from tests.cli.conftest import CommandLine, Members, free_endpoint
 from tests.programs import until
 
@@ -48,7 +49,7 @@ def test_an_operator_changes_the_members(three: Members, cli: CommandLine) -> No
 def test_tasks_change_the_members(solo: Members) -> None:
     """An endpoint that the transport cannot use stops no member."""
 
-    async def change() -> list[coordlib.MemberInfo]:
+    async def change() -> list[coordlib.types.MemberInfo]:
         endpoint = solo.endpoints["solo"]
         async with coordlib.connect_async(endpoint, cluster="shop", secret=solo.secret) as client:
             await client.members.add("other", "memory://other", timeout=0)
@@ -56,4 +57,4 @@ def test_tasks_change_the_members(solo: Members) -> None:
             await client.members.remove("other")
             return await client.members.list()
 
-    assert [coordlib.MemberInfo("solo", solo.endpoints["solo"], "voter", True)] == asyncio.run(change())
+    assert [coordlib.types.MemberInfo("solo", solo.endpoints["solo"], "voter", True)] == asyncio.run(change())

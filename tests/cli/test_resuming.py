@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 import coordlib
+import coordlib.types
 from coordlib import cbor
 from coordlib.node.common.driver import wall_ms
 from coordlib.node.process.restore import restore
@@ -94,7 +95,7 @@ def test_a_view_with_lost_events_waits_for_a_rebuild(solo: Members, tmp_path: Pa
     connect = partial(sqlite3.connect, tmp_path / "views.db")
     seen: list[int] = []
 
-    def projection(name: str) -> coordlib.Projection:
+    def projection(name: str) -> coordlib.types.Projection:
         handlers = {"Paid": lambda event, _: seen.append(event.version)}
         return solo.clusters["solo"].projection(name, handlers, into=connect)
 

@@ -22,6 +22,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 import coordlib
+import coordlib.types
 
 Job = tuple[Callable[[], Any], contextvars.Context, Future[Any]]
 DECORATORS = {"locked", "leader_only", "transactional"}
@@ -87,9 +88,9 @@ class Face:
         if not (is_handle or isinstance(value, AsyncIterator | AbstractAsyncContextManager)):
             return value
         kind = Proxy
-        if isinstance(value, coordlib.AsyncMap | coordlib.AsyncPastMap):
+        if isinstance(value, coordlib.AsyncMap | coordlib.types.AsyncPastMap):
             kind = MapProxy
-        elif isinstance(value, coordlib.AsyncEventualMap):
+        elif isinstance(value, coordlib.types.AsyncEventualMap):
             kind = EventualMapProxy
         return self._proxies.setdefault(id(value), kind(self, value))
 

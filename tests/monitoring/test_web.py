@@ -161,7 +161,7 @@ def test_only_a_writable_page_breaks_a_lock_and_only_the_grant_that_it_saw(
 
 def test_a_node_that_has_stopped_is_not_alive(cluster: coordlib.Cluster, site: Site) -> None:
     def fail() -> None:
-        raise coordlib.StorageFailed("the disk is gone")
+        raise coordlib.errors.StorageFailed("the disk is gone")
 
     driver: Any = cluster._node.driver
     driver._ask_later(lambda *_: fail())

@@ -499,8 +499,7 @@ class Cluster(ClusterBase):
         The decision checks a lock if the lock's shard makes it. Otherwise the holder's clock is read just before the commit.
 
         Args:
-            options: timeout, read_only, propagation: see
-            `coordlib.api.transactions.transaction.TransactionOptions`.
+            options: timeout, read_only, propagation: see `coordlib.types.TransactionOptions`.
 
         The end of the block raises as `coordlib.txn.commit.commit_gen` does: TransactionAborted, its subclass
         TransactionConflict, TransactionOutcomeUnknown, HeuristicOutcome. Also CommitTimeout: it is committed, but a sequential

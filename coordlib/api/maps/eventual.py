@@ -168,7 +168,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         """
         The whole map as a dict in the order of the keys.
 
-        `prefix=`, `start=`, `stop=` and `limit=` select a part of it: see `coordlib.KeyRange`.
+        `prefix=`, `start=`, `stop=` and `limit=` select a part of it: see `coordlib.types.KeyRange`.
         """
         return {key: self._value(key, state) for key, state in self._states(**wanted)}
 

@@ -423,7 +423,7 @@ class _MapReader(_MapBase[K, V], Mapping[K, V]):
         """
         The whole map at one revision, as a dict in the order of the keys.
 
-        `prefix=`, `start=`, `stop=` and `limit=` select a part of it: see `coordlib.KeyRange`.
+        `prefix=`, `start=`, `stop=` and `limit=` select a part of it: see `coordlib.types.KeyRange`.
         """
         return dict(self._node.run(self._items_gen(**wanted)))
 

@@ -39,7 +39,7 @@ def test_a_function_that_returns_code_for_later_is_refused(cluster: coordlib.Clu
     """As if another decorator were below this one."""
     managers = contextlib.contextmanager(generator), contextlib.asynccontextmanager(async_generator)
     for function in (coroutine, generator, async_generator, *managers, contextlib.nullcontext):
-        with pytest.raises(coordlib.FlavourError, match="without protection"):
+        with pytest.raises(coordlib.errors.FlavourError, match="without protection"):
             decorator(cluster)(lambda function=function: function())()
     assert not cluster.lock("a").locked()
 
@@ -63,7 +63,7 @@ def test_a_hidden_coroutine_is_protected_or_refused(decorator: Any) -> None:
     async def main() -> None:
         async with cluster:
             assert await decorator(cluster)(Job())() == (decorator is DECORATORS["locked"])
-            with coordlib.local() as plain, pytest.raises(coordlib.FlavourError, match="an awaitable"):
+            with coordlib.local() as plain, pytest.raises(coordlib.errors.FlavourError, match="an awaitable"):
                 decorator(plain)(in_a_task)()
 
     cluster = coordlib.AsyncCluster.local()
@@ -84,9 +84,9 @@ def test_a_class_and_a_function_of_the_wrong_kind_are_refused(decorator: Any) ->
         with pytest.raises(coordlib.UsageError, match="decorate each method"):
             decorator(cluster)(contextlib.ExitStack)
         for function in (generator, async_generator):
-            with pytest.raises(coordlib.FlavourError, match="is a generator"):
+            with pytest.raises(coordlib.errors.FlavourError, match="is a generator"):
                 decorator(cluster)(function)
-    with pytest.raises(coordlib.FlavourError, match="async def"):
+    with pytest.raises(coordlib.errors.FlavourError, match="async def"):
         decorator(coordlib.AsyncCluster.local())(print)
 
 

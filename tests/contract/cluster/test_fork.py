@@ -26,7 +26,7 @@ pytestmark = [
 
 
 def refused(call: Callable[[], Any]) -> None:
-    with pytest.raises(coordlib.ForkedError):
+    with pytest.raises(coordlib.errors.ForkedError):
         call()
 
 

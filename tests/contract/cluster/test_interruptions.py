@@ -23,6 +23,7 @@ from typing import Any
 import pytest
 
 import coordlib
+import coordlib.types
 from coordlib.api.core.write_buffer import WriteBuffer
 from coordlib.ops.parallel import Stages, do_all
 from coordlib.ops.pool import WorkerPool
@@ -306,7 +307,7 @@ def test_an_interrupted_block_of_an_election_leaves_no_leader(cluster: coordlib.
                 break
 
 
-def _interrupt_block(lock: coordlib.Lock | coordlib.Election, nth: int) -> bool:
+def _interrupt_block(lock: coordlib.Lock | coordlib.types.Election, nth: int) -> bool:
     before, trace = sys.gettrace(), InterruptAt(nth, _is_locking)
     sys.settrace(trace)
     try:

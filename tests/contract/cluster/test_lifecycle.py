@@ -346,7 +346,7 @@ def test_invalid_settings_are_refused_at_construction(changes: dict[str, Any], w
 
 def test_an_unknown_transport_is_refused_at_construction() -> None:
     """The message lists the known ones."""
-    with pytest.raises(coordlib.TransportNotFound, match="zmq"):
+    with pytest.raises(coordlib.errors.TransportNotFound, match="zmq"):
         coordlib.Cluster(**single_member(None, transport="pigeons"))
 
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import coordlib
+import coordlib.types
 
 # Operators of `MutableMapping` are methods of `AsyncMap`.
 ONLY_ASYNC_MAP = {"contains", "size"}
@@ -24,27 +25,27 @@ def operations(cls: type[Any]) -> dict[str, Any]:
     [
         (coordlib.Cluster, coordlib.AsyncCluster, set()),
         (coordlib.Map, coordlib.AsyncMap, ONLY_ASYNC_MAP),
-        (coordlib.EventualMap, coordlib.AsyncEventualMap, set()),
-        (coordlib.PastMap, coordlib.AsyncPastMap, ONLY_ASYNC_MAP),
+        (coordlib.types.EventualMap, coordlib.types.AsyncEventualMap, set()),
+        (coordlib.types.PastMap, coordlib.types.AsyncPastMap, ONLY_ASYNC_MAP),
         (coordlib.Lock, coordlib.AsyncLock, set()),
-        (coordlib.RLock, coordlib.AsyncRLock, set()),
-        (coordlib.RWLock, coordlib.AsyncRWLock, set()),
-        (coordlib.Semaphore, coordlib.AsyncSemaphore, set()),
-        (coordlib.Service, coordlib.AsyncService, set()),
-        (coordlib.Batch, coordlib.AsyncBatch, set()),
+        (coordlib.types.RLock, coordlib.types.AsyncRLock, set()),
+        (coordlib.types.RWLock, coordlib.types.AsyncRWLock, set()),
+        (coordlib.types.Semaphore, coordlib.types.AsyncSemaphore, set()),
+        (coordlib.types.Service, coordlib.types.AsyncService, set()),
+        (coordlib.types.Batch, coordlib.types.AsyncBatch, set()),
         (coordlib.Transaction, coordlib.AsyncTransaction, set()),
         (coordlib.Ids, coordlib.AsyncIds, set()),
-        (coordlib.Group, coordlib.AsyncGroup, set()),
-        (coordlib.Members, coordlib.AsyncMembers, set()),
-        (coordlib.Election, coordlib.AsyncElection, set()),
-        (coordlib.Barrier, coordlib.AsyncBarrier, set()),
-        (coordlib.Latch, coordlib.AsyncLatch, set()),
-        (coordlib.Counter, coordlib.AsyncCounter, set()),
+        (coordlib.types.Group, coordlib.types.AsyncGroup, set()),
+        (coordlib.types.Members, coordlib.types.AsyncMembers, set()),
+        (coordlib.types.Election, coordlib.types.AsyncElection, set()),
+        (coordlib.types.Barrier, coordlib.types.AsyncBarrier, set()),
+        (coordlib.types.Latch, coordlib.types.AsyncLatch, set()),
+        (coordlib.types.Counter, coordlib.types.AsyncCounter, set()),
         (coordlib.Stream, coordlib.AsyncStream, set()),
-        (coordlib.Subscription, coordlib.AsyncSubscription, set()),
-        (coordlib.ConsumerGroup, coordlib.AsyncConsumerGroup, set()),
-        (coordlib.Aggregates, coordlib.AsyncAggregates, set()),
-        (coordlib.Projection, coordlib.AsyncProjection, set()),
+        (coordlib.types.Subscription, coordlib.types.AsyncSubscription, set()),
+        (coordlib.types.ConsumerGroup, coordlib.types.AsyncConsumerGroup, set()),
+        (coordlib.types.Aggregates, coordlib.types.AsyncAggregates, set()),
+        (coordlib.types.Projection, coordlib.types.AsyncProjection, set()),
     ],
 )
 def test_both_clusters_have_the_same_operations(

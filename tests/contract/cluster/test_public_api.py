@@ -7,32 +7,44 @@ import inspect
 import pytest
 
 import coordlib
+import coordlib.types
+from coordlib.api import public
 from tests.clusters import SECRET
+
+PUBLIC = {
+    name: getattr(module, name)
+    for module in (coordlib, coordlib.errors, coordlib.types)
+    for name in module.__all__
+}
+
+
+def test_the_package_exports_only_the_common_names() -> None:
+    assert len(coordlib.__all__) <= 80
+    assert set(coordlib.__all__) - set(coordlib.errors.__all__) == set(public.__all__)
 
 
 def test_the_public_names_are_sorted_and_complete() -> None:
     """Each listed name exists, and a user who lists the package sees exactly these."""
     assert coordlib.__all__ == sorted(coordlib.__all__, key=lambda name: (not name.isupper(), name))
     assert all(getattr(coordlib, name) is not None for name in coordlib.__all__)
-    public = {
+    listed = {
         name
         for name in dir(coordlib)
         if not name.startswith("_") and not inspect.ismodule(getattr(coordlib, name))
     }
-    assert public == set(coordlib.__all__)
+    assert listed == set(coordlib.__all__)
 
 
 def test_an_unknown_name_is_an_attribute_error() -> None:
     """Names load on first use; one that does not exist fails as in any module."""
     with pytest.raises(AttributeError, match="no attribute 'nonsense'"):
-        coordlib.nonsense  # noqa: B018
+        coordlib.nonsense  # type: ignore[attr-defined]  # noqa: B018
 
 
 def test_every_public_name_is_documented() -> None:
     """Every class and function, and every public method of every class."""
     undocumented = []
-    for name in coordlib.__all__:
-        value = getattr(coordlib, name)
+    for name, value in PUBLIC.items():
         if not (inspect.isclass(value) or inspect.isfunction(value)):
             continue
         if not inspect.getdoc(value):
@@ -52,7 +64,7 @@ def test_every_public_name_is_documented() -> None:
 
 def test_signatures_and_handles_say_what_they_are() -> None:
     """In `help()` and in a log, and not at which address they are."""
-    classes = [value for name in coordlib.__all__ if inspect.isclass(value := getattr(coordlib, name))]
+    classes = [value for value in PUBLIC.values() if inspect.isclass(value)]
     signatures = {
         f"{kind.__name__}.{name}": str(inspect.signature(method))
         for kind in classes

@@ -322,7 +322,7 @@ def test_a_member_on_a_thread_stays_down_after_a_failed_write(
     cluster = trio.nodes["n1"]
 
     def fail(*_: object) -> None:
-        raise coordlib.StorageFailed("the disk is gone")
+        raise coordlib.errors.StorageFailed("the disk is gone")
 
     member_of(cluster)._ask_later(fail)
     until(lambda: logged(caplog, "member.final"))

@@ -14,10 +14,11 @@ from typing import Any
 import pytest
 
 import coordlib
-from coordlib import Aggregates, Stream
+from coordlib import Stream
 from coordlib.api.consumers import projections as module
 from coordlib.api.consumers.tables import DatabaseView, Mark
 from coordlib.errors import UsageError
+from coordlib.types import Aggregates
 from tests.contract.streams.test_aggregates import Account, Renamed
 from tests.programs import until
 
@@ -403,5 +404,5 @@ def test_a_wrong_view_or_hook_is_refused_at_once(cluster: coordlib.Cluster, conn
         for into in (connection, "views.db"):
             with pytest.raises(UsageError, match="opens a new connection"):
                 cluster.projection("balances", {"Paid": print}, into=into)  # type: ignore[arg-type]
-    with pytest.raises(coordlib.FlavourError, match="on_live"):
+    with pytest.raises(coordlib.errors.FlavourError, match="on_live"):
         cluster.projection("balances", {"Paid": print}, on_live=asyncio.sleep)

@@ -467,7 +467,7 @@ def test_threads_and_recalls_race_for_a_kept_lock(cluster: coordlib.Cluster) -> 
 def test_a_callback_that_would_never_run_is_refused(cluster: coordlib.Cluster) -> None:
     for kind in ["lock", "rlock", "rwlock", "semaphore", "election"]:
         for name in ("on_lost", "on_suspended"):
-            with pytest.raises(coordlib.FlavourError, match=f"{name} is async"):
+            with pytest.raises(coordlib.errors.FlavourError, match=f"{name} is async"):
                 getattr(cluster, kind)("a", **{name: asyncio.sleep})
             with pytest.raises(coordlib.UsageError, match="takes the grant"):
                 getattr(cluster, kind)("a", **{name: threading.Event()})
@@ -476,7 +476,7 @@ def test_a_callback_that_would_never_run_is_refused(cluster: coordlib.Cluster) -
 def test_the_wrong_kind_of_block_says_what_to_do() -> None:
     async def main(cluster: Any) -> None:
         for handle in (cluster, cluster.lock("a"), cluster.election("a"), cluster.transaction()):
-            with pytest.raises(coordlib.FlavourError, match="use `async with`"), handle:
+            with pytest.raises(coordlib.errors.FlavourError, match="use `async with`"), handle:
                 pass
         with pytest.raises(coordlib.UsageError, match="two modes"), cluster.rwlock("a"):
             pass

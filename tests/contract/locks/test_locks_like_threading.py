@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import coordlib
+import coordlib.types
 from tests.programs import NO_CPYTHON_TESTS
 
 lock_tests = pytest.importorskip("test.lock_tests", reason=NO_CPYTHON_TESTS)
@@ -33,7 +34,7 @@ def cluster() -> Iterator[coordlib.Cluster]:
 def semaphore(cluster: coordlib.Cluster, name: str, value: int = 1) -> object:
     """Two tests compare the results of `acquire` with True and False."""
     made: Any = cluster.semaphore(name, value)
-    made.acquire = lambda *args, **kwargs: bool(coordlib.Semaphore.acquire(made, *args, **kwargs))
+    made.acquire = lambda *args, **kwargs: bool(coordlib.types.Semaphore.acquire(made, *args, **kwargs))
     return made
 
 

@@ -7,10 +7,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import coordlib
-from coordlib import ABSENT, BatchResult, Delete, Equals, Put, Revision, Unchanged
+from coordlib import ABSENT, Delete, Equals, Put, Unchanged
 from coordlib.cbor import encode
 from coordlib.errors import LockLost, QuotaExceeded, UsageError
 from coordlib.machine.transactions import TxStatus
+from coordlib.types import BatchResult, Revision
 from tests.clusters import entries
 
 

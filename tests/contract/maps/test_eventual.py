@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 import coordlib
+import coordlib.types
 from coordlib import ABSENT
 from coordlib.errors import CommitTimeout, FatalError, ForkedError, KeyMissing, StartError, UsageError
 from coordlib.node.client.driver import ClientDriver
@@ -31,7 +32,7 @@ class Person:
 
 def eventual(
     cluster: coordlib.Cluster, resolve: str | None = None, **more: Any
-) -> coordlib.EventualMap[Any, Any]:
+) -> coordlib.types.EventualMap[Any, Any]:
     return cluster.map(f"a {resolve}", consistency="eventual", resolve=resolve, **more)
 
 

@@ -16,8 +16,9 @@ from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypedD
 import pytest
 
 import coordlib
-from coordlib import ABSENT, AsyncMap, Equals, EventualMap, Map, Put
+from coordlib import ABSENT, AsyncMap, Equals, Map, Put
 from coordlib.api.core.value_types import codec_for
+from coordlib.types import EventualMap
 
 Sku = NewType("Sku", str)
 

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 import coordlib
+import coordlib.types
 from coordlib import ABSENT
 from coordlib.machine import Machine
 from coordlib.testing import Simulation
@@ -22,7 +23,7 @@ from tests.interruption import Signal, interrupted
 from tests.programs import until
 
 
-def take(watch: coordlib.Watch[Any, Any], count: int) -> list[Any]:
+def take(watch: coordlib.types.Watch[Any, Any], count: int) -> list[Any]:
     """The next changes, as (key, value, previous)."""
     return [(change.key, change.value, change.previous) for change in (next(watch) for _ in range(count))]
 
@@ -301,7 +302,7 @@ def test_wait_for_refuses_a_predicate_that_must_be_awaited(cluster: coordlib.Clu
 
     orders = cluster.map("orders")
     orders["a"] = "unpaid"
-    with pytest.raises(coordlib.FlavourError, match="plain function"):
+    with pytest.raises(coordlib.errors.FlavourError, match="plain function"):
         orders.wait_for("a", is_paid, timeout=5)
 
 
@@ -344,7 +345,7 @@ def test_wrong_arguments_are_refused(cluster: coordlib.Cluster) -> None:
         m.watch("a", prefix="b")
     with pytest.raises(coordlib.UsageError, match="revision"):
         m.watch(since=-1)
-    with pytest.raises(coordlib.FlavourError, match="AsyncMap"):
+    with pytest.raises(coordlib.errors.FlavourError, match="AsyncMap"):
         coordlib.local().map("m").watch(on_change=on_change)
     with pytest.raises(coordlib.UsageError, match="on_change is a function"):
         m.watch(on_change="print")  # type: ignore[arg-type]

@@ -9,8 +9,8 @@ from itertools import groupby, pairwise
 import pytest
 
 import coordlib
-from coordlib import Leader
 from coordlib.testing import Simulation
+from coordlib.types import Leader
 from tests.clusters import LOCAL_OWNER
 
 

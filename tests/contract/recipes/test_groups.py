@@ -8,12 +8,12 @@ import time
 import pytest
 
 import coordlib
-from coordlib import Roster
 from coordlib.api.recipes.prefixes import EphemeralKey, KeyPrefix
 from coordlib.machine.commands import StaleRequest, decode_reply, pack_entry
 from coordlib.machine.machine import Machine
 from coordlib.machine.sessions import Sessions
 from coordlib.testing import Simulation
+from coordlib.types import Roster
 
 
 def test_members_join_change_their_payload_and_leave(cluster: coordlib.Cluster) -> None:

@@ -10,7 +10,7 @@ from typing import Any, Literal, assert_type
 import pytest
 
 import coordlib
-from coordlib import Aggregate, Aggregates
+from coordlib import Aggregate
 from coordlib.api.core.value_types import describe
 from coordlib.api.streams import aggregates as module
 from coordlib.api.streams.backends import ReplicatedStreams
@@ -22,6 +22,7 @@ from coordlib.errors import (
     VersionConflict,
 )
 from coordlib.testing import given, stored
+from coordlib.types import Aggregates
 from tests.programs import in_threads
 
 
@@ -656,5 +657,5 @@ def test_update_refuses_an_async_function(cluster: coordlib.Cluster) -> None:
     async def deposit(account: Account) -> None:
         account.deposited(1)
 
-    with pytest.raises(coordlib.FlavourError, match="Nothing was appended"):
+    with pytest.raises(coordlib.errors.FlavourError, match="Nothing was appended"):
         _ = cluster.aggregates(Account).update("alice", deposit)

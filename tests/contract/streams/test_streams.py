@@ -16,7 +16,7 @@ from uuid import UUID
 import pytest
 
 import coordlib
-from coordlib import ANY, EXISTS, NO_STREAM, Appended
+from coordlib import ANY, EXISTS, NO_STREAM
 from coordlib.errors import (
     ConfigError,
     LockLost,
@@ -26,6 +26,7 @@ from coordlib.errors import (
     ValueUnreadable,
     VersionConflict,
 )
+from coordlib.types import Appended
 from tests.clusters import Trio
 from tests.programs import in_threads
 

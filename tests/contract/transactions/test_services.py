@@ -260,7 +260,7 @@ def test_a_handler_is_in_its_caller_s_transaction(cluster: coordlib.Cluster) -> 
                         add(list)
                 with pytest.raises(UsageError, match="application that began"), tx.savepoint():
                     pass
-                with pytest.raises(coordlib.ResourceNotTwoPhase, match="'local'"):
+                with pytest.raises(coordlib.errors.ResourceNotTwoPhase, match="'local'"):
                     tx.enlist(local)
 
     cluster.host_services()

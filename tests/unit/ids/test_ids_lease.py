@@ -126,7 +126,9 @@ def test_a_lost_lease_is_replaced(desk: Desk) -> None:
     assert desk.mint() == (START + 20_000, 9)
 
 
-@pytest.mark.parametrize("error", [coordlib.SessionExpired("it ended"), coordlib.LeadershipLost("it ended")])
+@pytest.mark.parametrize(
+    "error", [coordlib.SessionExpired("it ended"), coordlib.errors.LeadershipLost("it ended")]
+)
 def test_a_lease_outlives_its_session(desk: Desk, error: coordlib.CoordError) -> None:
     """The request is made again in the next session."""
     desk._ask()

@@ -185,7 +185,7 @@ class Initiator:
                 for one in tries:
                     try:
                         one()
-                    except coordlib.ForkedError:
+                    except coordlib.errors.ForkedError:
                         refused += 1
                 with cluster.transaction():
                     cluster.map("children")["k"] = 1

@@ -164,13 +164,13 @@ def test_a_response_without_a_vote_is_indeterminate_and_is_never_retried(shop: S
     @shop.cluster.transactional(timeout=LONG)
     def order(error: Exception | None) -> None:
         runs.append(error)
-        with pytest.raises(coordlib.VoteMissing, match="committed its work by itself"):
+        with pytest.raises(coordlib.errors.VoteMissing, match="committed its work by itself"):
             client.post("/stock/200")
         if error is not None:
             raise error
 
     for error in (None, coordlib.TransactionConflict("of a parallel call")):
-        with pytest.raises(coordlib.VoteMissing) as caught:
+        with pytest.raises(coordlib.errors.VoteMissing) as caught:
             order(error)
         assert not isinstance(caught.value, coordlib.DefiniteError)
     assert len(runs) == 2
@@ -195,12 +195,12 @@ def test_sqlite_is_refused_before_and_after_an_export(shop: Shop, tmp_path: Any)
     with contextlib.closing(shop.cluster.resource(SQLite("local", tmp_path / "local.db"))) as local:
         with shop.transaction() as tx:
             tx.enlist(local)
-            with pytest.raises(coordlib.ResourceNotTwoPhase):
+            with pytest.raises(coordlib.errors.ResourceNotTwoPhase):
                 shop.client().post("/stock/200")
         assert shop.names() == []
         with shop.transaction() as tx:
             shop.client().post("/stock/200")
-            with pytest.raises(coordlib.ResourceNotTwoPhase):
+            with pytest.raises(coordlib.errors.ResourceNotTwoPhase):
                 tx.enlist(local)
 
 

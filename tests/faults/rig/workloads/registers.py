@@ -27,6 +27,7 @@ from time import monotonic_ns
 from typing import Any, Final, TypeVar
 
 import coordlib
+import coordlib.types
 from coordlib.errors import ClusterClosed, DefiniteError, FatalError, NoQuorum, UsageError
 from tests.checkers.history import HistoryWriter
 from tests.faults.rig.workloads import base
@@ -64,7 +65,7 @@ class Work(base.Work):
         self._unique = cluster.map(UNIQUE)
         self._guarded = cluster.map(GUARDED)
         self._visits = cluster.map(VISITS, consistency="eventual", resolve="counter")
-        self._watch: coordlib.Watch[Any, Any] | None = None
+        self._watch: coordlib.types.Watch[Any, Any] | None = None
         kinds = (_Registers, _Registers, _Counters, _Own, _Unique, _Locks, _Locks, _Visits)
         for number, kind in enumerate(kinds):
             worker = kind(self, f"{self._name}.{number}", self._rng(number))

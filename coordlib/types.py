@@ -1,0 +1,108 @@
+"""
+The classes of all objects that a cluster returns, for type annotations and `isinstance` checks::
+
+    from coordlib.types import Election
+
+    def announce(election: Election) -> None: ...
+
+Get the objects from a cluster: their constructors are not public. `coordlib` itself also exports the most common classes.
+"""
+
+from coordlib.api.admin.members import AsyncMembers, MemberInfo, Members
+from coordlib.api.consumers.consumer_groups import AsyncConsumerGroup, ConsumerGroup, ParkedEvent
+from coordlib.api.consumers.projections import AsyncProjection, Projection
+from coordlib.api.core.base import Revision, Token
+from coordlib.api.ids import AsyncIds, Ids
+from coordlib.api.locks.grants import Grant, GrantState
+from coordlib.api.locks.kinds import AsyncRLock, AsyncRWLock, AsyncSemaphore, RLock, RWLock, Semaphore
+from coordlib.api.locks.lock import AsyncLock, Contender, Lock, LockInfo
+from coordlib.api.maps.batches import AsyncBatch, Batch, BatchResult
+from coordlib.api.maps.counters import AsyncCounter, Counter
+from coordlib.api.maps.eventual import AsyncEventualMap, EventualMap
+from coordlib.api.maps.map import AsyncMap, AsyncPastMap, KeyRange, Map, PastMap, Version, VersionedValue
+from coordlib.api.maps.sequential import AsyncSequentialMap, SequentialMap
+from coordlib.api.maps.watches import AsyncWatch, Change, Watch
+from coordlib.api.recipes.barriers import AsyncBarrier, AsyncLatch, Barrier, Latch
+from coordlib.api.recipes.elections import AsyncElection, Election, Leader
+from coordlib.api.recipes.groups import AsyncGroup, Group, Roster
+from coordlib.api.recipes.prefixes import AsyncObserver, Observer
+from coordlib.api.streams.aggregates import Aggregates, AsyncAggregates
+from coordlib.api.streams.stream import Appended, AsyncStream, Event, Stream
+from coordlib.api.streams.subscriptions import AsyncSubscription, Subscription
+from coordlib.api.transactions.exports import AsyncCalleeTransaction, CalleeTransaction, ExportedCall
+from coordlib.api.transactions.services import AsyncService, Service
+from coordlib.api.transactions.transaction import AsyncTransaction, Transaction, TransactionOptions
+
+__all__ = [
+    "Aggregates",
+    "Appended",
+    "AsyncAggregates",
+    "AsyncBarrier",
+    "AsyncBatch",
+    "AsyncCalleeTransaction",
+    "AsyncConsumerGroup",
+    "AsyncCounter",
+    "AsyncElection",
+    "AsyncEventualMap",
+    "AsyncGroup",
+    "AsyncIds",
+    "AsyncLatch",
+    "AsyncLock",
+    "AsyncMap",
+    "AsyncMembers",
+    "AsyncObserver",
+    "AsyncPastMap",
+    "AsyncProjection",
+    "AsyncRLock",
+    "AsyncRWLock",
+    "AsyncSemaphore",
+    "AsyncSequentialMap",
+    "AsyncService",
+    "AsyncStream",
+    "AsyncSubscription",
+    "AsyncTransaction",
+    "AsyncWatch",
+    "Barrier",
+    "Batch",
+    "BatchResult",
+    "CalleeTransaction",
+    "Change",
+    "ConsumerGroup",
+    "Contender",
+    "Counter",
+    "Election",
+    "Event",
+    "EventualMap",
+    "ExportedCall",
+    "Grant",
+    "GrantState",
+    "Group",
+    "Ids",
+    "KeyRange",
+    "Latch",
+    "Leader",
+    "Lock",
+    "LockInfo",
+    "Map",
+    "MemberInfo",
+    "Members",
+    "Observer",
+    "ParkedEvent",
+    "PastMap",
+    "Projection",
+    "RLock",
+    "RWLock",
+    "Revision",
+    "Roster",
+    "Semaphore",
+    "SequentialMap",
+    "Service",
+    "Stream",
+    "Subscription",
+    "Token",
+    "Transaction",
+    "TransactionOptions",
+    "Version",
+    "VersionedValue",
+    "Watch",
+]
