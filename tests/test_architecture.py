@@ -76,11 +76,12 @@ PURE = [
     PACKAGE / "machine",
     PACKAGE / "eventual",
     PACKAGE / "wire",
+    PACKAGE / "node" / "gossip",
     *(
         PACKAGE / "node" / f"{name}.py"
         for name in (
             *("client/kernel", "client/local_queries", "client/session"),
-            *("common/calls", "common/effects", "common/gossip", "common/links", "common/membership"),
+            *("common/calls", "common/effects", "common/links", "common/membership"),
             *(
                 "common/ordered_log",
                 "log/formation",

@@ -2,7 +2,7 @@
 A hybrid logical clock (Kulkarni et al. 2014), for the stamps of writes.
 
 It begins with the wall clock, and goes on with a monotonic one: a jump of the wall clock does not matter. The node corrects
-it when other clocks differ (`coordlib.node.common.gossip`). It may then go back: stamps depend on what their writer has seen.
+it when other clocks differ (`coordlib.node.gossip`). It may then go back: stamps depend on what their writer has seen.
 """
 
 from __future__ import annotations

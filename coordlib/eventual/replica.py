@@ -2,10 +2,10 @@
 One process's copy of the eventual maps. It is read and written locally.
 
 Each change of a key gets the next number of this replica. Another replica asks for all changes after the last number that it
-has, and merges them (`coordlib.node.common.gossip`). A key has one number, that of its latest change: a replica that was away
+has, and merges them (`coordlib.node.gossip`). A key has one number, that of its latest change: a replica that was away
 gets it once.
 
-A deletion is remembered as the state of its key. After some days it is forgotten, see `coordlib.node.common.gossip`.
+A deletion is remembered as the state of its key. After some days it is forgotten, see `coordlib.node.gossip`.
 If deletions need much memory, those of expired keys are forgotten sooner: see `forget_expired`.
 """
 

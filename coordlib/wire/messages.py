@@ -337,7 +337,7 @@ class GossipQuery(NamedTuple):
 
 
 class GossipReply(NamedTuple):
-    """Some changes, and where the next query goes on. See `coordlib.node.common.gossip` for the times."""
+    """Some changes, and where the next query goes on. See `coordlib.node.gossip` for the times."""
 
     number: int  # of the query
     time_ms: int  # now

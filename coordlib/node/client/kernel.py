@@ -21,8 +21,8 @@ from coordlib.node.client.local_queries import LocalClient
 from coordlib.node.client.session import RESEND_MS, SessionClient
 from coordlib.node.common.calls import Calls
 from coordlib.node.common.effects import Effects, Source
-from coordlib.node.common.gossip import Gossip
 from coordlib.node.common.lineage import replaces
+from coordlib.node.gossip.client import ClientGossip
 from coordlib.ops.request import Request, SessionState
 from coordlib.sharding import mismatch, place_of
 from coordlib.wire.messages import (
@@ -97,8 +97,7 @@ class ClientKernel:
         self.session = SessionClient(timing, tuning, name, random_bytes)
         self.calls = Calls(self, self.out, random_bytes, tuning.calls_pending_max)
         self.local = LocalClient(self.out, tuning, choice=int.from_bytes(random_bytes(4), "big"))
-        # What one member has is as certain as a client can know.
-        self.gossip = Gossip(self, self.out, replica, tuning, is_member=False, quorum=lambda: 2)
+        self.gossip = ClientGossip(self, self.out, replica, tuning)
         self.copies = Copies(self.out, self.local, tuning.requests_pending_max)
         self.nearest = ""
         self.leaders_named: dict[str, str] = {}

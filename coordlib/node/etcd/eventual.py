@@ -1,10 +1,10 @@
 """
 Keeps the eventual maps in etcd, so that they outlive all members. Sans-I/O.
 
-Members still exchange their changes by `Gossip`. The leader adds those of its replica to an `Archive`. Each new member, and
+Members still exchange their changes by gossip. The leader adds those of its replica to an `Archive`. Each new member, and
 each new leader, first merges the archive into its replica.
 
-Members may live for minutes, and deletions are remembered for days. So the archive also passes on the checkpoints of `Gossip`.
+Members may live for minutes, and deletions are remembered for days. So the archive also passes on the checkpoints of `Horizon`.
 
 Invariant: no replica has a higher horizon than the archive. Otherwise a client that outlives all members would refuse the
 changes of the new ones.
@@ -17,9 +17,10 @@ from typing import Final
 
 from coordlib import cbor
 from coordlib.eventual.log import Place
-from coordlib.node.common.gossip import REPLY_SIZE_BYTES, Gossip
 from coordlib.node.etcd.layout import Archive, EtcdGen
 from coordlib.node.etcd.requests import Compare
+from coordlib.node.gossip.exchange import REPLY_SIZE_BYTES
+from coordlib.node.gossip.member import MemberGossip
 from coordlib.wire.schema import INT_MAX
 
 __all__ = ["StoredMaps", "rows_of"]
@@ -43,7 +44,7 @@ class StoredMaps:
         saved: The archive has all changes of the replica up to this number.
     """
 
-    def __init__(self, archive: Archive, gossip: Gossip) -> None:
+    def __init__(self, archive: Archive, gossip: MemberGossip) -> None:
         self.archive = archive
         self.replica = gossip.replica
         self.is_loaded = False
@@ -52,7 +53,7 @@ class StoredMaps:
         self._label = b""  # of the archive, when the replica last had all of it
         self._written: tuple[object, ...] = ()  # guard, label, horizon and checkpoints of the last write
         self._count_max = 0
-        gossip.saved_elsewhere(0)
+        gossip.saved_in_etcd(0)
 
     @property
     def is_current(self) -> bool:
@@ -62,7 +63,7 @@ class StoredMaps:
             self._label == self.archive.label
             and self.saved == replica.log.last
             and self._gossip.wanted_horizon_ms <= replica.horizon_ms
-            and (not self.saved or self._written[-1] == self._gossip.checkpoints)
+            and (not self.saved or self._written[-1] == self._gossip.horizon.checkpoints)
         )
 
     def load_gen(self) -> EtcdGen[bool]:
@@ -89,7 +90,7 @@ class StoredMaps:
                 replica.sweep(last, horizon_ms)
                 replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
             if not self.is_loaded:
-                self._gossip.inherit(checkpoints)
+                self._gossip.horizon.inherit(checkpoints)
         self._label, self.is_loaded = label, True
         return True
 
@@ -98,7 +99,7 @@ class StoredMaps:
         archive, replica, gossip = self.archive, self.replica, self._gossip
         if not (yield from self.load_gen()) or self._label != archive.label:
             return False
-        last, checkpoints = replica.log.last, gossip.checkpoints
+        last, checkpoints = replica.log.last, gossip.horizon.checkpoints
         horizon_ms = max(replica.horizon_ms, gossip.wanted_horizon_ms)
         is_added = (
             self._written == (guard, archive.label, horizon_ms, checkpoints)
@@ -112,7 +113,7 @@ class StoredMaps:
         self.saved, self._label = last, archive.label
         self._written = (guard, archive.label, horizon_ms, checkpoints)
         replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
-        gossip.saved_elsewhere(last)
+        gossip.saved_in_etcd(last)
         return True
 
     def _blocks(self, since: int, checkpoints: Iterable[tuple[int, int]]) -> Iterator[bytes]:

@@ -30,7 +30,6 @@ from coordlib.config import MemberSettings
 from coordlib.errors import NotLeader, Overloaded, StartError, StorageCorrupt
 from coordlib.machine.snapshots import SnapshotSink, SnapshotSource
 from coordlib.node.common.effects import Effects
-from coordlib.node.common.gossip import SAVE_MS, Gossip
 from coordlib.node.etcd.eventual import StoredMaps
 from coordlib.node.etcd.jobs import NEVER, Job
 from coordlib.node.etcd.keyring import DamagedValue, Keyring, damaged
@@ -70,6 +69,8 @@ from coordlib.node.etcd.requests import (
     WatchRange,
     WatchReply,
 )
+from coordlib.node.gossip.member import MemberGossip
+from coordlib.node.gossip.saving import SAVE_MS
 from coordlib.raft.messages import Entry, EntryKind
 
 __all__ = ["EtcdLog"]
@@ -109,7 +110,7 @@ class EtcdLog:
         settings: MemberSettings,
         keyring: Keyring,
         peers: EtcdPeers,
-        gossip: Gossip,
+        gossip: MemberGossip,
         out: Effects,
         begin_restore: Callable[[], SnapshotSink],
         now: int,

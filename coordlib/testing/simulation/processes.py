@@ -29,8 +29,8 @@ from coordlib.node.client.driver import ClientDriver, Learnt
 from coordlib.node.client.kernel import ClientKernel
 from coordlib.node.common.driver import BaseDriver
 from coordlib.node.common.effects import Effects, LogEvent, SaveStates
-from coordlib.node.common.gossip import SavedMaps
 from coordlib.node.common.links import Links
+from coordlib.node.gossip.saving import SavedMaps
 from coordlib.node.member.disk import DiskAgent
 from coordlib.node.member.driver import WATCH_MS, MemberDriver
 from coordlib.node.member.kernel import MemberKernel

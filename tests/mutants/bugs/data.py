@@ -57,13 +57,13 @@ MUTANTS = (
         ),
         [
             Edit(
-                "coordlib.node.common.gossip:Gossip._replied",
-                "        if reply.horizon_ms < self.replica.horizon_ms:\n",
-                "        if reply.horizon_ms < self.replica.horizon_ms and not _mutant_hit():\n",
+                "coordlib.node.gossip.exchange:Gossip._receive_reply",
+                "        if reply.horizon_ms < replica.horizon_ms:\n",
+                "        if reply.horizon_ms < replica.horizon_ms and not _mutant_hit():\n",
             ),
             Edit(
-                "coordlib.node.common.gossip:Gossip._is_current",
-                "        return self._synced_ms() > (horizon_ms + now_ms) // 2\n",
+                "coordlib.node.gossip.horizon:Horizon.has_deletions_before",
+                "        return self.synced_ms() > (horizon_ms + now_ms) // 2\n",
                 "        return bool(_mutant_hit())\n",
             ),
         ],

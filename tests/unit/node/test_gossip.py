@@ -10,7 +10,9 @@ import pytest
 from coordlib.config import Timing, Tuning
 from coordlib.errors import CommitTimeout
 from coordlib.eventual.strategies import LastWriterWins
-from coordlib.node.common.gossip import AVOID_MS, CUT_OFF_MS, ROUND_MS, SAVE_MS, SILENT_MS
+from coordlib.node.gossip.client import AVOID_MS, CUT_OFF_MS, SILENT_MS
+from coordlib.node.gossip.exchange import ROUND_MS
+from coordlib.node.gossip.saving import SAVE_MS
 from coordlib.ops.request import Request
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
 from coordlib.testing.simulation.surroundings import ClockProfile
@@ -39,7 +41,7 @@ def change(process: Process, name: str, key: str, update: Any) -> None:
     replica = process.replica
     replica.write(replica.open(name, LWW.name), key.encode(), update)
     if isinstance(process, MemberProcess):
-        process.kernel.gossip._from_clients = replica.log.last
+        process.kernel.gossip._last_from_client = replica.log.last
         process.wake()
 
 

@@ -14,17 +14,11 @@ from coordlib.eventual.log import KeyChange, Place
 from coordlib.eventual.replica import Usage
 from coordlib.eventual.strategies import LastWriterWins, Stamp
 from coordlib.node.common.effects import SaveStates, Source
-from coordlib.node.common.gossip import (
-    BATCH_MS,
-    CHECKPOINTS,
-    CLIENT_MS,
-    ROUND_MS,
-    SAVE_AGAIN_MS,
-    SAVE_MS,
-    SILENT_MS,
-    Gossip,
-    SavedMaps,
-)
+from coordlib.node.gossip.client import SILENT_MS, ClientGossip
+from coordlib.node.gossip.exchange import BATCH_MS, ROUND_MS
+from coordlib.node.gossip.horizon import CHECKPOINTS
+from coordlib.node.gossip.member import CLIENT_MS, MemberGossip
+from coordlib.node.gossip.saving import SAVE_AGAIN_MS, SAVE_MS, SavedMaps
 from coordlib.ops.request import Request
 from coordlib.wire.messages import GossipQuery, GossipReply, RequestKind
 from tests.replicas import WALL_MS, new_replica
@@ -52,8 +46,10 @@ class Node:
         self.replica = new_replica(1, lambda: self.now)
         links = Mock(reachable_members=lambda: self.members, can_reach=lambda name: name in self.members)
         tuning = Tuning(eventual_memory_ms=MEMORY_MS)
-        self.gossip = Gossip(
-            links, self.out, self.replica, tuning, is_member=is_member, quorum=lambda: quorum, saved=saved
+        self.gossip: Any = (
+            MemberGossip(links, self.out, self.replica, tuning, quorum=lambda: quorum, saved=saved)
+            if is_member
+            else ClientGossip(links, self.out, self.replica, tuning)
         )
         self.map = self.replica.open("m", LWW.name)
         self.put(keys)
@@ -241,7 +237,7 @@ def test_a_peer_that_restarts_leaves_no_work_behind() -> None:
 
 def test_a_piece_of_a_backlog_is_not_delivered(monkeypatch: pytest.MonkeyPatch) -> None:
     """A key that was overwritten has moved to its end."""
-    monkeypatch.setattr("coordlib.node.common.gossip.REPLY_SIZE_BYTES", 1)
+    monkeypatch.setattr("coordlib.node.gossip.exchange.REPLY_SIZE_BYTES", 1)
     node = Node(is_member=False)
     for has in range(3):
         node.hear_query("b", has)
@@ -310,7 +306,7 @@ def test_a_client_follows_the_clock_of_its_member_and_forgets_its_checkpoints(
     node.run(100)
     node.hear_reply("b", time_ms=WALL_MS + node.now + ahead_ms)
     assert node.replica.clock.now_ms() == WALL_MS + node.now + shift_ms
-    assert bool(node.gossip.checkpoints) == (not shift_ms)
+    assert bool(node.gossip.horizon.checkpoints) == (not shift_ms)
 
 
 def test_a_client_keeps_its_member_and_what_is_safe_when_another_member_restarts() -> None:
@@ -357,10 +353,10 @@ def test_a_member_without_peers_or_a_disk_forgets_a_deletion_and_keeps_nothing_o
         node.gossip.source_gone(name, node.now)
     node.replica.write(node.map, b"y", LWW.remove)
     node.run(2 * MEMORY_MS)
-    assert (list(node.map.entries), node.gossip._gone, node.out.save) == ([b"x"], [], None)
+    assert (list(node.map.entries), node.gossip._saving._forgotten, node.out.save) == ([b"x"], [], None)
     node.put("z")
     node.run(BATCH_MS)
-    assert len(node.gossip.checkpoints) == CHECKPOINTS
+    assert len(node.gossip.horizon.checkpoints) == CHECKPOINTS
 
 
 def test_a_save_that_fails_is_repeated_with_its_forgotten_deletions() -> None:
@@ -391,7 +387,7 @@ def test_a_client_counts_the_other_maps_of_its_member() -> None:
 def test_a_restart_goes_on_only_from_places_whose_changes_are_all_saved() -> None:
     node = Node(saved=SavedMaps((), b""))
     node.hear_reply("a", "vw")
-    node.gossip._known = b""  # as if no save had been complete yet
+    node.gossip._saving._peer_notes = b""  # as if no save had been complete yet
     for size_bytes_max, since in ((1, NOTHING), (1 << 20, THEIRS)):
         batch = node.gossip.unsaved(size_bytes_max)
         assert Node("", saved=SavedMaps(batch.states, batch.notes)).queries["a"].since == since
@@ -399,7 +395,7 @@ def test_a_restart_goes_on_only_from_places_whose_changes_are_all_saved() -> Non
 
 def test_a_horizon_rises_only_in_sync_with_a_majority_and_after_etcd_has_it() -> None:
     node = Node()
-    node.gossip.saved_elsewhere(0)
+    node.gossip.saved_in_etcd(0)
     node.run(2 * MEMORY_MS)
     assert node.gossip.wanted_horizon_ms == 0
     node.hear_reply("a")
@@ -410,8 +406,8 @@ def test_a_horizon_rises_only_in_sync_with_a_majority_and_after_etcd_has_it() ->
 def test_a_horizon_from_another_member_may_pass_all_checkpoints() -> None:
     node = Node("")
     node.hear_reply("a", horizon_ms=HORIZON_MS)
-    node.gossip.saved_elsewhere(0)
-    assert node.gossip.checkpoints == ()
+    node.gossip.saved_in_etcd(0)
+    assert node.gossip.horizon.checkpoints == ()
 
 
 def test_a_new_deletion_is_remembered_while_the_clock_is_behind_the_horizon() -> None:

@@ -1,0 +1,262 @@
+"""A client's half of gossip: it chooses one member, reads only the maps that it has opened, and completes flushes."""
+
+from __future__ import annotations
+
+import heapq
+from typing import Final
+
+from coordlib.config import Tuning
+from coordlib.errors import CommitTimeout, CoordError
+from coordlib.eventual.log import Place
+from coordlib.eventual.replica import Replica, Usage
+from coordlib.node.common.calls import CallNode
+from coordlib.node.common.effects import Effects, Source
+from coordlib.node.gossip.exchange import BEGINNING, NEVER, Gossip, GossipPeer
+from coordlib.node.gossip.horizon import Horizon
+from coordlib.ops.request import Request
+from coordlib.wire.messages import GossipQuery, GossipReply
+
+__all__ = ["ClientGossip"]
+
+SILENT_MS: Final = 2000
+"""A client leaves a member that owes it a query and has sent nothing for this long."""
+
+CUT_OFF_MS: Final = 5000
+"""A client leaves a member that has not been in sync with a majority for this long. A lost round takes less."""
+
+AVOID_MS: Final = 10_000
+"""A client avoids a member that it has left until this long after the member's next message."""
+
+
+class ClientGossip(Gossip):
+    """
+    The gossip of a client, which polls and answers one member at a time.
+
+    Attributes:
+        preferred: The member to use whenever it is connected and not being avoided. It may be changed at any time.
+    """
+
+    def __init__(self, node: CallNode, out: Effects, replica: Replica, tuning: Tuning) -> None:
+        # A client cannot know more than its member does, so the two of them count as a majority.
+        super().__init__(node, out, replica, Horizon(replica, tuning.eventual_memory_ms, quorum=lambda: 2))
+        self.preferred = ""
+        self._member = ""  # the member in use
+        self._chosen_ms = 0
+        self._avoided: dict[
+            str, int
+        ] = {}  # until when each member is avoided, in the order of their failures
+        self._maps: tuple[bytes, ...] = ()  # the maps that our queries ask for
+        self._loaded_maps: tuple[bytes, ...] = ()  # those that have been read completely at least once
+        self._flushes: list[Request] = []
+        self._flush_deadlines: list[int] = []  # a heap
+        self._has_flush_timed_out = False
+
+    # -- choosing a member ---------------------------------------------------------------------------------
+
+    def link_up(self, name: str, now: int) -> None:
+        self._note_alive(name, now)
+        super().link_up(name, now)
+
+    def source_gone(self, source: Source, now: int) -> None:
+        super().source_gone(source, now)
+        if source == self._member:
+            self._member = ""
+        self._ask_members(now)
+
+    def receive(self, source: Source, message: GossipQuery | GossipReply, now: int) -> None:
+        self._note_alive(source, now)
+        super().receive(source, message, now)
+
+    def _ask_members(self, now: int) -> None:
+        if not self._is_in_use or not (reachable := list(self._node.reachable_members())):
+            return
+        self._switch_to(self._choose(reachable, now), now)
+        if not self._peer(self._member, now).asked:
+            self._ask(self._member, now)
+
+    def _choose(self, reachable: list[str], now: int) -> str:
+        """Return the best member to use. If all of them are being avoided, they take turns."""
+        usable = [name for name in reachable if self._avoided.get(name, 0) <= now]
+        for name in (self.preferred, self._member):
+            if name in usable:
+                return name
+        if usable:
+            return usable[self.replica.run % len(usable)]
+        return min((name for name in self._avoided if name in reachable), key=self._avoided.__getitem__)
+
+    def _switch_to(self, name: str, now: int) -> None:
+        if name == self._member:
+            return
+        if self._member:
+            self.link_down(self._member)
+            self._peers[self._member].asked = 0  # ignore its reply
+            self._acknowledged.pop(self._member, None)  # if it hangs, it may never pass our changes on
+        self._member, self._chosen_ms = name, now
+        self._peer(name, now).active_ms = now
+        self._due[name] = None
+
+    def _avoid_member(self, now: int) -> None:
+        self._avoided.pop(self._member, None)  # so that it moves to the end
+        self._avoided[self._member] = NEVER
+        self._peers[self._member].active_ms = now  # there may be no other member to switch to
+        self._ask_members(now)
+
+    def _note_alive(self, source: Source, now: int) -> None:
+        if source in self._peers:
+            self._peers[source].active_ms = now
+        if isinstance(source, str) and source in self._avoided:
+            self._avoided[source] = min(self._avoided[source], now + AVOID_MS)
+
+    @property
+    def _silence_deadline(self) -> int:
+        """The time at which the member in use counts as unresponsive."""
+        peer = self._peers.get(self._member)
+        return NEVER if peer is None or peer.query is not None else peer.active_ms + SILENT_MS
+
+    def _leave_if_cut_off(self, peer: GossipPeer, reply: GossipReply, now: int) -> None:
+        synced_ms, changed_ms = peer.synced
+        if reply.synced_ms != synced_ms:
+            peer.synced = reply.synced_ms, now
+        elif now >= max(changed_ms + CUT_OFF_MS, self._chosen_ms + SILENT_MS):
+            self._avoid_member(now)
+
+    # -- polling and answering the member ------------------------------------------------------------------
+
+    def _ask(self, source: Source, now: int) -> None:
+        if source == self._member:
+            paused = self._peer(source, now).paused
+            self._send_query(source, now, maps=self._maps if paused is None else self._maps[paused[0] :])
+
+    def _correct_clock(self, member: str, error_ms: int) -> None:
+        """Follow the member's clock."""
+        self.horizon.shift_clock(error_ms)
+
+    def _accept(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
+        self._merge(source, peer, reply)
+        self._safe_at_peer = max(self._safe_at_peer, self.replica.number_of(reply.safe))
+        if peer.paused is not None:
+            self._load_new_maps(peer, reply, *peer.paused)
+        else:
+            self.replica.elsewhere = reply.elsewhere
+            if reply.is_complete:
+                self._loaded_maps = self._maps
+            self._record_progress(self._member, reply)
+        self._complete_flushes()
+        self._pass_on_and_ask_again(source, reply, now)
+        self._leave_if_cut_off(peer, reply, now)
+
+    def _handle_local_changes(self, now: int) -> None:
+        if self._maps != tuple(self.replica.maps):
+            self._add_new_maps()
+        super()._handle_local_changes(now)
+
+    def _add_new_maps(self) -> None:
+        """Read the newly opened maps from the beginning. If possible, pause the others instead of reading them again."""
+        old_maps, self._maps = self._maps, tuple(self.replica.maps)
+        self._cursors.clear()
+        for name, peer in self._peers.items():
+            if name != self._member or self._resync is not None:
+                peer.paused = None
+            elif old_maps and self._loaded_maps == old_maps and peer.paused is None:
+                peer.paused = len(old_maps), peer.cursor
+            peer.cursor, peer.asked = BEGINNING, 0
+
+    def _load_new_maps(self, peer: GossipPeer, reply: GossipReply, old_count: int, old_cursor: Place) -> None:
+        """Handle a reply that covers only the new maps. After the last one, resume polling all maps."""
+        # The member counts the paused maps as being elsewhere, but this replica has them too.
+        paused = self.replica.usage_without(self._maps[old_count:])
+        self.replica.elsewhere = Usage(*[max(0, a - b) for a, b in zip(reply.elsewhere, paused, strict=True)])
+        if reply.is_complete:
+            peer.cursor, peer.paused, self._loaded_maps = old_cursor, None, self._maps
+
+    def _receive_query(self, source: Source, query: GossipQuery, now: int) -> None:
+        self._peer(source, now).round_ms = query.wait_ms  # the member knows how many clients it has
+        super()._receive_query(source, query, now)
+
+    def _answer(self, source: Source, now: int, *, is_overdue: bool = False) -> None:
+        peer = self._peers[source]
+        if source == self._member and (query := self._answerable_query(peer, is_overdue)):
+            is_urgent = is_overdue or self._has_unreported_flush(peer)
+            self._send_changes(source, query, now, even_if_empty=is_urgent, coming={})
+
+    # -- flushes -------------------------------------------------------------------------------------------
+
+    def flush(self, request: Request, now: int) -> None:
+        """Complete `request` once all changes up to its `sequence` are safe and every open map has been loaded."""
+        if not request.sequence and self._has_flush_timed_out and not any(self._node.reachable_members()):
+            request.reply = b""  # an earlier caller has already waited in vain, so reads do not wait again
+            self._out.completed.append(request)
+            return
+        self._flushes.append(request)
+        heapq.heappush(self._flush_deadlines, request.deadline_ms)
+        self._flush_target = max(self._flush_target, request.sequence)
+        self._complete_flushes()
+        if self._member:
+            self._answer(self._member, now)
+
+    @property
+    def _safe(self) -> int:
+        return self._safe_at_peer
+
+    @property
+    def is_delivered(self) -> bool:
+        """True if a member has everything that this client has written, even if only in memory."""
+        complete = [has for name, has in self._acknowledged.items() if has > self._peers[name].partial_up_to]
+        return self.replica.written <= max([self._safe, *complete])
+
+    def fail_all(self, error: CoordError) -> None:
+        """Fail all waiting flushes, because the node is stopping."""
+        for request in self._flushes:
+            request.error = error
+            self._out.completed.append(request)
+        self._flushes.clear()
+        self._flush_deadlines.clear()
+        self._timers.clear()
+
+    def _complete_flushes(self) -> None:
+        if len(self._loaded_maps) != len(self.replica.maps):
+            return
+        waiting, self._flushes = self._flushes, []
+        for request in waiting:
+            if request.sequence <= self._safe:
+                request.reply = b""
+                self._out.completed.append(request)
+            else:
+                self._flushes.append(request)
+
+    def _expire_flushes(self, now: int) -> None:
+        while self._flush_deadlines and self._flush_deadlines[0] <= now:
+            heapq.heappop(self._flush_deadlines)
+        waiting, self._flushes = self._flushes, []
+        for request in waiting:
+            if request.deadline_ms > now:
+                self._flushes.append(request)
+                continue
+            self._has_flush_timed_out = True
+            request.error = CommitTimeout(
+                "the latest writes of eventual maps are not on a disk yet. They stay here, and are saved as soon as a member "
+                "can be reached whose disk or etcd works. Look at `coordlib status`"
+            )
+            self._out.completed.append(request)
+
+    # -- time ----------------------------------------------------------------------------------------------
+
+    @property
+    def deadline(self) -> int:
+        return min(super().deadline, self._silence_deadline, *self._flush_deadlines[:1])
+
+    def tick(self, now: int) -> None:
+        if now >= self._silence_deadline:
+            self._avoid_member(now)
+        super().tick(now)
+        if self._flush_deadlines and now >= self._flush_deadlines[0]:
+            self._expire_flushes(now)
+        horizon = self.horizon
+        if now >= horizon.next_checkpoint_ms and horizon.add_checkpoint(now, self._acknowledged.values()):
+            horizon.release_checkpoints()
+        horizon.forget()
+
+    def _end_round(self, source: Source, now: int) -> None:
+        super()._end_round(source, now)
+        if source == self._member != self.preferred:
+            self._ask_members(now)  # the preferred member may be usable by now

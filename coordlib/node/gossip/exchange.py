@@ -1,0 +1,355 @@
+"""The part of gossip that clients and members share: one outstanding query in each direction for each peer."""
+
+from __future__ import annotations
+
+import heapq
+from abc import ABC, abstractmethod
+from collections.abc import Iterable
+from dataclasses import dataclass
+from itertools import islice
+from typing import Final, NamedTuple
+
+from coordlib.eventual.log import Place
+from coordlib.eventual.replica import Replica, Usage, with_all_strategies
+from coordlib.node.common.calls import CallNode
+from coordlib.node.common.effects import Effects, Source
+from coordlib.node.gossip.horizon import Horizon
+from coordlib.wire.messages import GossipQuery, GossipReply
+from coordlib.wire.schema import INT_MAX
+
+__all__ = ["BEGINNING", "NEVER", "REPLY_SIZE_BYTES", "ROUND_MS", "Gossip", "GossipPeer"]
+
+ROUND_MS: Final = 1000
+"""How long a query waits for changes before it gets an empty reply."""
+
+LOST_MS: Final = 2000
+"""A query that is still unanswered after two rounds and this margin is sent again."""
+
+BATCH_MS: Final = 10
+"""After a reply, new changes are collected for this long before they are sent."""
+
+REPLY_SIZE_BYTES: Final = 128 * 1024
+
+ANSWERS_MAX: Final = 100
+"""The number of queries answered in one tick, so that the node also gets to its other input."""
+
+NEVER: Final = 1 << 62
+BEGINNING: Final = Place(0, 0)
+
+
+@dataclass(slots=True)
+class GossipPeer:
+    """The state of the exchange with one connected replica."""
+
+    timer: int  # tells its timer from that of an earlier connection
+    round_ms: int = ROUND_MS
+
+    # We poll the peer.
+    cursor: Place = BEGINNING  # up to which we have its changes
+    asked: int = 0  # the number of our unanswered query, or 0
+    asked_ms: int = 0
+
+    # The peer polls us.
+    query: GossipQuery | None = None  # its query, while that waits for our reply
+    queried_ms: int = 0
+    has: int = 0  # the number up to which it has our changes
+    is_behind: bool = False  # our last reply did not hold all changes
+    partial_up_to: int = 0  # the end of the last such reply
+    reported_flush: int = 0  # the number that our last complete reply asked it to make safe
+
+    # Only clients use these.
+    active_ms: int = 0  # when we last received from it, replied to it, or chose it
+    synced: tuple[int, int] = (-1, 0)  # `synced_ms` in its last reply, and when that value changed
+    # While we read newly opened maps: the number of old maps, and their cursor.
+    paused: tuple[int, Place] | None = None
+
+    # Only members use these.
+    run: int = 0
+    last_at_query: int = 0  # the number of our last change when its query arrived
+    has_read_all: bool = False  # it has acknowledged a complete reply
+    safe: Place = BEGINNING  # up to which its changes are safe
+    reported_safe: Place = BEGINNING  # `safe` in our last reply
+
+
+class _Resync(NamedTuple):
+    """A read of everything that one member has, because this replica was away for too long."""
+
+    member: str
+    last_before: int  # the number of our last change before the resync
+    horizon_ms: int  # the horizon to adopt afterwards
+
+
+class Gossip(ABC):
+    """
+    The base of `ClientGossip` and `MemberGossip`. It must only be used from the node thread.
+
+    A `Source` is a `str` for a member and `bytes` for a client. The abstract methods are what the two roles do differently.
+    """
+
+    def __init__(self, node: CallNode, out: Effects, replica: Replica, horizon: Horizon) -> None:
+        self.replica = replica
+        self.horizon = horizon
+        names = ("changes_received", "changes_malformed", "changes_sent", "replies_refused", "new_starts")
+        self.counters = dict.fromkeys(names, 0)
+        self._node = node
+        self._out = out
+        self._peers: dict[Source, GossipPeer] = {}
+        self._cursors: dict[str, Place] = {}  # by member: where to resume polling after a reconnection
+        self._acknowledged: dict[str, int] = {}  # by member: the number up to which it has our changes
+        self._due: dict[Source, None] = {}  # peers for which there may be something new
+        self._timers: list[tuple[int, int, Source]] = []  # a heap of (time, `GossipPeer.timer`, peer)
+        self._last_number = 0  # numbers both queries and timers
+        self._batch_until_ms = 0
+        self._flush_target = 0  # the highest number that a flush has waited for
+        self._safe_at_peer = 0  # the highest number that a member has reported as safe
+        self._resync: _Resync | None = None
+
+    @abstractmethod
+    def _ask_members(self, now: int) -> None:
+        """Make sure that a query is outstanding at each member that this node polls."""
+
+    @abstractmethod
+    def _ask(self, source: Source, now: int) -> None:
+        """Poll a peer with `_send_query`, if this node polls it."""
+
+    @abstractmethod
+    def _answer(self, source: Source, now: int, *, is_overdue: bool = False) -> None:
+        """Answer the peer's waiting query with `_send_changes`, if there is a reason to."""
+
+    @abstractmethod
+    def _accept(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
+        """Process a reply whose horizon is acceptable, and poll again."""
+
+    @abstractmethod
+    def _correct_clock(self, member: str, error_ms: int) -> None:
+        """React to a member whose clock is `error_ms` ahead of ours."""
+
+    @property
+    @abstractmethod
+    def _safe(self) -> int:
+        """The number up to which all changes of this replica are safe."""
+
+    def status(self) -> dict[str, int]:
+        replica = self.replica
+        return {
+            "maps": len(replica.maps),
+            "size_bytes": replica.live_bytes + replica.deleted_bytes,
+            "changes": replica.log.last,
+            **self.counters,
+        }
+
+    # -- connections ---------------------------------------------------------------------------------------
+
+    def link_up(self, name: str, now: int) -> None:
+        """Start or resume polling after a member has connected and trusts this node."""
+        if name in self._peers:
+            self._peers[name].asked = 0  # the query or its reply may have been lost
+        self._ask_members(now)
+
+    def link_down(self, source: Source) -> None:
+        """Abandon a resync from a peer that is unreachable. Any other member will do."""
+        if self._is_resyncing_from(source):
+            self._resync = None
+
+    def source_gone(self, source: Source, now: int) -> None:
+        """Forget a peer because its process has ended, or because this client has lost its connection to it."""
+        self.link_down(source)
+        self._peers.pop(source, None)
+        if isinstance(source, str):
+            self._acknowledged.pop(source, None)  # it may have lost the latest changes in a crash
+
+    def _peer(self, source: Source, now: int) -> GossipPeer:
+        peer = self._peers.get(source)
+        if peer is None:
+            cursor = self._cursors.get(source, BEGINNING) if isinstance(source, str) else BEGINNING
+            self._last_number += 1
+            peer = self._peers[source] = GossipPeer(self._last_number, cursor=cursor)
+            heapq.heappush(self._timers, (now + peer.round_ms, peer.timer, source))
+        return peer
+
+    @property
+    def _is_in_use(self) -> bool:
+        """False until this node or one of its peers opens an eventual map. No messages are sent before that."""
+        return bool(self.replica.maps or self._peers)
+
+    def receive(self, source: Source, message: GossipQuery | GossipReply, now: int) -> None:
+        """Handle a message from a member or client that belongs to this cluster."""
+        if isinstance(message, GossipQuery):
+            self._receive_query(source, message, now)
+        elif (peer := self._peers.get(source)) and peer.asked and message.number == peer.asked:
+            self._receive_reply(source, peer, message, now)
+
+    # -- polling a peer ------------------------------------------------------------------------------------
+
+    def _send_query(
+        self, source: Source, now: int, *, maps: tuple[bytes, ...] = (), seen: Iterable[Place] = ()
+    ) -> None:
+        """Ask for the changes of `maps` (by default all), except our own and those that we have `seen` elsewhere."""
+        peer, run = self._peer(source, now), self.replica.run
+        self._last_number += 1
+        peer.asked, peer.asked_ms = self._last_number, now
+        skipped = () if self._resync else (Place(run, INT_MAX), *seen)  # a resync needs every key
+        self._out.send_to(source, GossipQuery(peer.asked, peer.round_ms, run, peer.cursor, maps, skipped))
+
+    def _receive_reply(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
+        replica = self.replica
+        peer.asked = 0
+        if isinstance(source, str):
+            # The member read its clock at some point after we asked, so only a larger lag is certainly an error.
+            ahead_ms = reply.time_ms - replica.clock.now_ms()
+            self._correct_clock(source, ahead_ms if ahead_ms > 0 else min(0, ahead_ms + now - peer.asked_ms))
+            if reply.horizon_ms > replica.horizon_ms and self._resync is None:
+                if replica.log.last and not self.horizon.has_deletions_before(
+                    reply.horizon_ms, reply.time_ms
+                ):
+                    self._begin_resync(source, reply.horizon_ms, now)
+                    return
+                replica.horizon_ms = reply.horizon_ms
+        if reply.horizon_ms < replica.horizon_ms:
+            # The peer will resync, and we poll it again after its next query.
+            self.counters["replies_refused"] += 1
+            return
+        self._accept(source, peer, reply, now)
+
+    def _begin_resync(self, member: str, horizon_ms: int, now: int) -> None:
+        self.counters["new_starts"] += 1
+        self._resync = _Resync(member, self.replica.log.last, horizon_ms)
+        peer = self._peers[member]
+        peer.cursor, peer.paused = BEGINNING, None
+        self._ask(member, now)
+
+    def _is_resyncing_from(self, source: Source) -> bool:
+        return self._resync is not None and self._resync.member == source
+
+    def _merge(self, source: Source, peer: GossipPeer, reply: GossipReply) -> None:
+        merged = self.replica.merge(reply.changes, reply.since, is_everything=self._is_resyncing_from(source))
+        self.counters["changes_received"] += merged
+        self.counters["changes_malformed"] += len(reply.changes) - merged
+        peer.cursor = reply.since
+
+    def _record_progress(self, member: str, reply: GossipReply) -> None:
+        """Remember how far we have read a member's changes, and complete a resync when its last reply has arrived."""
+        if reply.is_complete:
+            # A replica that has all of a member's changes is as much in sync as that member.
+            self.horizon.note_synced(min(reply.time_ms, reply.synced_ms))
+        if self._resync is not None and self._resync.member == member:
+            if not reply.is_complete:
+                return  # an interrupted resync starts over, so its cursor is not kept
+            self.replica.sweep(self._resync.last_before, self._resync.horizon_ms)
+            self.replica.horizon_ms = self._resync.horizon_ms
+            self._resync = None
+        self._cursors[member] = reply.since
+
+    def _pass_on_and_ask_again(self, source: Source, reply: GossipReply, now: int) -> None:
+        if reply.changes or reply.is_flushing:
+            self._mark_all_due()
+        self._ask(source, now)
+
+    # -- answering a peer ----------------------------------------------------------------------------------
+
+    def _receive_query(self, source: Source, query: GossipQuery, now: int) -> None:
+        peer = self._peer(source, now)
+        peer.query, peer.queried_ms, peer.run = query, now, query.run
+        peer.last_at_query = self.replica.log.last
+        peer.has = self.replica.number_of(query.since)
+        peer.has_read_all |= peer.has > 0 and not peer.is_behind
+        if isinstance(source, str):
+            self._acknowledged[source] = peer.has
+        if not peer.asked:
+            self._ask(source, now)
+        if peer.is_behind or now >= self._batch_until_ms:
+            self._answer(source, now)
+        else:
+            self._due[source] = None
+
+    def _mark_all_due(self) -> None:
+        self._due.update(dict.fromkeys(self._peers))
+
+    def _answerable_query(self, peer: GossipPeer, is_overdue: bool) -> GossipQuery | None:
+        """Return the peer's waiting query. During a resync, queries are held until they are overdue."""
+        return peer.query if self._resync is None or is_overdue else None
+
+    def _has_unreported_flush(self, peer: GossipPeer) -> bool:
+        return self._flush_target > max(self._safe, peer.reported_flush)
+
+    def _send_changes(
+        self, source: Source, query: GossipQuery, now: int, *, even_if_empty: bool, coming: dict[int, int]
+    ) -> None:
+        """Reply with the changes that the peer lacks. See `Replica.changes` for `coming`."""
+        peer, replica = self._peers[source], self.replica
+        changes = replica.changes(
+            peer.has,
+            REPLY_SIZE_BYTES,
+            maps=with_all_strategies(query.maps),
+            seen=dict(query.seen),
+            coming=coming,
+        )
+        if not changes.rows and changes.is_complete and not even_if_empty:
+            peer.has = changes.up_to  # it already has these changes, or does not want them
+            return
+        peer.query, peer.active_ms, peer.reported_safe = None, now, peer.safe
+        peer.is_behind = not changes.is_complete
+        if changes.is_complete:
+            peer.reported_flush = self._flush_target
+        else:
+            peer.partial_up_to = changes.up_to
+        self._batch_until_ms = now + BATCH_MS
+        self.counters["changes_sent"] += len(changes.rows)
+        reply = GossipReply(
+            number=query.number,
+            time_ms=replica.clock.now_ms(),
+            horizon_ms=replica.horizon_ms,
+            synced_ms=self.horizon.synced_ms(),
+            since=Place(replica.run, changes.up_to),
+            is_complete=changes.is_complete,
+            changes=tuple(changes.rows),
+            is_flushing=isinstance(source, str) and self._flush_target > self._safe,
+            safe=peer.safe,
+            elsewhere=replica.usage_without(query.maps) if query.maps else Usage(),
+        )
+        self._out.send_to(source, reply)
+
+    # -- time ----------------------------------------------------------------------------------------------
+
+    @property
+    def deadline(self) -> int:
+        """The latest time at which `tick` must be called."""
+        replica, horizon = self.replica, self.horizon
+        if not (replica.maps or self._timers):
+            return NEVER  # eventual maps are not in use
+        expiry_ms = replica.next_ms
+        return min(
+            self._timers[0][0] if self._timers else NEVER,
+            self._batch_until_ms if replica.has_news or self._due or horizon.is_forgetting else NEVER,
+            NEVER if expiry_ms is None else expiry_ms,
+            horizon.next_checkpoint_ms if replica.log.last else NEVER,
+        )
+
+    def tick(self, now: int) -> None:
+        self.replica.expire()
+        if now >= self._batch_until_ms:
+            if self.replica.has_news:
+                self.replica.has_news = False  # cleared first, because another thread may write at any moment
+                self._handle_local_changes(now)
+            for source in list(islice(self._due, ANSWERS_MAX)):
+                del self._due[source]
+                if source in self._peers:
+                    self._answer(source, now)
+        while self._timers and self._timers[0][0] <= now:
+            _, timer, source = heapq.heappop(self._timers)
+            if source in self._peers and self._peers[source].timer == timer:
+                self._end_round(source, now)
+
+    def _handle_local_changes(self, now: int) -> None:
+        """React to a write or a newly opened map in this process."""
+        self._ask_members(now)
+        self._mark_all_due()
+
+    def _end_round(self, source: Source, now: int) -> None:
+        """Answer the peer's query if it has waited long enough, and repeat ours if it seems to be lost."""
+        peer = self._peers[source]
+        heapq.heappush(self._timers, (now + peer.round_ms, peer.timer, source))
+        if peer.query is not None and now - peer.queried_ms >= peer.query.wait_ms:
+            self._answer(source, now, is_overdue=True)
+        if now - peer.asked_ms >= 2 * peer.round_ms + LOST_MS and self._node.can_reach(source):
+            self._ask(source, now)

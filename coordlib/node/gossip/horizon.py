@@ -1,0 +1,124 @@
+"""Decides when a replica may forget deletions. The package's docstring explains the rules."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from coordlib.eventual.replica import Replica
+
+__all__ = ["Horizon"]
+
+CHECKPOINTS: Final = 8
+"""The number of checkpoints taken during the time for which deletions are remembered."""
+
+FIRST_CHECKPOINT_MS: Final = 5000
+"""The delay of the first checkpoint after `Horizon.inherit`. A new member is in sync by then."""
+
+
+class Horizon:
+    """
+    The bookkeeping behind `Replica.horizon_ms`: when the replica was in sync, and which of its changes a majority has.
+
+    Args:
+        memory_ms: How long deletions are remembered.
+        quorum: Returns the number of replicas, including this one, that count as a majority.
+
+    Attributes:
+        checkpoints: Pairs of a time and the number of the last change that a majority had at that time, oldest first.
+            Once the horizon passes a checkpoint, the deletions up to its change can be forgotten.
+        next_checkpoint_ms: When `add_checkpoint` is due, on the node's monotonic clock.
+        is_forgetting: True while `forget` may have more to do.
+    """
+
+    def __init__(self, replica: Replica, memory_ms: int, quorum: Callable[[], int]) -> None:
+        self.checkpoints: tuple[tuple[int, int], ...] = ()
+        self.next_checkpoint_ms = 0
+        self.is_forgetting = False
+        self._replica = replica
+        self._memory_ms = memory_ms
+        self._interval_ms = memory_ms // CHECKPOINTS
+        self._quorum = quorum
+        self._caught_up_ms: dict[str, int] = {}  # by member: its time when we last had all of its changes
+        self._synced_ms = 0  # a time at which this replica is known to have been in sync
+        self._forgettable = 0  # the number of the change up to which deletions may be forgotten
+
+    def note_caught_up(self, member: str, time_ms: int) -> None:
+        """Record that this replica has every change that `member` had at `time_ms`."""
+        self._caught_up_ms[member] = time_ms
+
+    def note_synced(self, time_ms: int) -> None:
+        """Record that this replica has every change that a majority had at `time_ms`."""
+        self._synced_ms = max(self._synced_ms, time_ms)
+
+    def remove_member(self, member: str) -> None:
+        self._caught_up_ms.pop(member, None)
+
+    def synced_ms(self) -> int:
+        """Return the latest time at which this replica is known to have had every change that a majority had."""
+        now_ms = self._replica.clock.now_ms()
+        return max(self._synced_ms, self._reached_by_quorum(self._caught_up_ms.values(), own=now_ms))
+
+    def has_deletions_before(self, horizon_ms: int, now_ms: int) -> bool:
+        """Return True if this replica has received all deletions before `horizon_ms`, with a margin for wrong clocks."""
+        return self.synced_ms() > (horizon_ms + now_ms) // 2
+
+    def shift_clock(self, error_ms: int) -> None:
+        """Correct the replica's clock. After a large correction, the times of the checkpoints are meaningless."""
+        self._replica.clock.shift(error_ms)
+        if abs(error_ms) > self._interval_ms:
+            self.checkpoints = ()
+
+    def add_checkpoint(self, now: int, acknowledged: Iterable[int]) -> bool:
+        """
+        Record which changes a majority has, given the last change that each member has acknowledged.
+
+        Returns:
+            False if no checkpoint was added because the clocks were set back. It would count as old immediately.
+        """
+        self.next_checkpoint_ms = now + self._interval_ms
+        replica = self._replica
+        now_ms = replica.clock.now_ms()
+        if now_ms <= replica.horizon_ms:
+            return False
+        self.checkpoints += ((now_ms, self._reached_by_quorum(acknowledged, own=replica.log.last)),)
+        return True
+
+    def inherit(self, checkpoints: Iterable[tuple[int, int]]) -> None:
+        """Adopt the checkpoints of earlier members, and add one soon, because this member may be short-lived too."""
+        clock = self._replica.clock
+        one_per_interval = {time // self._interval_ms: (time, number) for time, number in checkpoints}
+        self.checkpoints = tuple(one_per_interval.values())
+        self.next_checkpoint_ms = clock.monotonic(clock.now_ms()) + min(
+            self._interval_ms, FIRST_CHECKPOINT_MS
+        )
+
+    def propose(self) -> int | None:
+        """Return the time of the latest checkpoint that is old enough, if a member may raise its horizon to it."""
+        now_ms = self._replica.clock.now_ms()
+        old = [time for time, _ in self.checkpoints if time <= now_ms - self._memory_ms]
+        return old[-1] if old and self.has_deletions_before(old[-1], now_ms) else None
+
+    def release_checkpoints(self) -> None:
+        """Drop the checkpoints that the horizon has passed, and allow their deletions to be forgotten."""
+        while self.checkpoints and self.checkpoints[0][0] <= self._replica.horizon_ms:
+            self._forgettable = max(self._forgettable, self.checkpoints[0][1])
+            self.checkpoints = self.checkpoints[1:]
+            self.is_forgetting = True
+
+    def forget(self) -> list[tuple[bytes, bytes]]:
+        """Forget one batch of old deletions, and return the map and key of each."""
+        forgotten = self._replica.forget(self._forgettable)
+        if not forgotten:
+            self._forgettable = 0
+        forgotten += self._replica.forget_expired()
+        self.is_forgetting = bool(forgotten)
+        return forgotten
+
+    def _reached_by_quorum(self, others: Iterable[int], *, own: int) -> int:
+        """Return the highest value that enough other replicas have reached, or `own` if no others are needed."""
+        needed = self._quorum() - 1
+        if not needed:
+            return own
+        ranked = sorted(others, reverse=True)
+        return ranked[needed - 1] if len(ranked) >= needed else 0

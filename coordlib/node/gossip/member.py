@@ -1,0 +1,227 @@
+"""A member's half of gossip: it polls all other members and its own clients, saves the replica, and raises the horizon."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from coordlib.config import Tuning
+from coordlib.eventual.log import Place
+from coordlib.eventual.replica import Replica
+from coordlib.node.common.calls import CallNode
+from coordlib.node.common.effects import Effects, SaveStates, Source
+from coordlib.node.gossip.exchange import BEGINNING, ROUND_MS, Gossip, GossipPeer
+from coordlib.node.gossip.horizon import Horizon
+from coordlib.node.gossip.saving import SavedMaps, SaveProgress
+from coordlib.wire.messages import GossipQuery, GossipReply
+
+__all__ = ["MemberGossip"]
+
+CLIENT_MS: Final = 5
+"""Each peer of a member makes the rounds with its clients this much longer, so that even 20,000 clients cost little."""
+
+
+class MemberGossip(Gossip):
+    """
+    The gossip of a member, which has all eventual maps.
+
+    Args:
+        quorum: Returns the size of a majority of the members.
+        saved: What the disk holds, or None if this member has no disk.
+
+    Attributes:
+        wanted_horizon_ms: The horizon that this member is ready for. If the maps are kept in etcd, the replica only adopts
+            it after it has been saved there.
+    """
+
+    def __init__(
+        self,
+        node: CallNode,
+        out: Effects,
+        replica: Replica,
+        tuning: Tuning,
+        *,
+        quorum: Callable[[], int],
+        saved: SavedMaps | None,
+    ) -> None:
+        super().__init__(node, out, replica, Horizon(replica, tuning.eventual_memory_ms, quorum))
+        self.wanted_horizon_ms = 0
+        self._saving = SaveProgress(replica, self.horizon, has_disk=saved is not None)
+        self._is_saved_in_etcd = False
+        self._is_sealed = False
+        self._last_from_client = 0  # the number of our last change after the latest reply from a client
+        self._clock_errors: dict[str, int] = {}  # by member: how many ms its clock is ahead of ours
+        # By peer: once our changes are safe up to the number, the peer's changes are safe up to the place.
+        self._peer_flushes: dict[Source, list[tuple[int, Place]]] = {}
+        if saved is not None and saved.notes:
+            self._cursors = self._saving.restore(saved)
+
+    # -- peers ---------------------------------------------------------------------------------------------
+
+    def source_gone(self, source: Source, now: int) -> None:
+        super().source_gone(source, now)
+        self._peer_flushes.pop(source, None)
+        if isinstance(source, str):
+            self._clock_errors.pop(source, None)
+
+    def member_gone(self, name: str, now: int) -> None:
+        """Forget everything about a member that was removed or replaced."""
+        self.source_gone(name, now)
+        self._cursors.pop(name, None)
+        self.horizon.remove_member(name)
+
+    def has_read_all(self, name: str) -> bool:
+        """Return True if the member has everything in this replica, except possibly the latest changes."""
+        peer = self._peers.get(name)
+        return not self.replica.log.last or (peer is not None and peer.has_read_all)
+
+    def is_kept_by(self, name: str) -> bool:
+        """Return True if every change of this replica has been saved, or has been acknowledged by the member."""
+        return self.replica.log.last <= max(self._saving.up_to, self._acknowledged.get(name, 0))
+
+    def seal(self) -> None:
+        """Stop accepting changes and pass on the remaining ones at once, because this member has no disk and is closing."""
+        if not self._is_sealed:
+            self._acknowledged.clear()  # the others must acknowledge again, because they may have crashed since
+        self._is_sealed = True
+        self._mark_all_due()
+
+    # -- polling -------------------------------------------------------------------------------------------
+
+    def _ask_members(self, now: int) -> None:
+        if self._is_in_use:
+            for name in list(self._node.reachable_members()):
+                if not self._peer(name, now).asked:
+                    self._ask(name, now)
+
+    def _ask(self, source: Source, now: int) -> None:
+        from_members = self._cursors.values() if isinstance(source, str) else ()
+        self._send_query(source, now, seen=(*self._saving.past_runs, *from_members))
+
+    def _receive_reply(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
+        if not (self._is_sealed and reply.changes):
+            super()._receive_reply(source, peer, reply, now)
+
+    def _correct_clock(self, member: str, error_ms: int) -> None:
+        """Follow the median of the members' clocks."""
+        self._clock_errors[member] = error_ms
+        errors = sorted([*self._clock_errors.values(), 0])
+        median_ms = errors[(len(errors) - 1) // 2]
+        self._clock_errors = {name: error - median_ms for name, error in self._clock_errors.items()}
+        self.horizon.shift_clock(median_ms)
+
+    def _accept(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
+        if reply.since != peer.cursor:
+            self._saving.mark_notes_stale()  # so that a restart does not ask for these changes again
+        self._merge(source, peer, reply)
+        last = self.replica.log.last
+        if reply.is_flushing and reply.is_complete:
+            # Keep the oldest flush, so that it completes even if more keep coming, and the newest, which covers the rest.
+            self._peer_flushes.setdefault(source, [])[1:] = [(last, reply.since)]
+            if isinstance(source, bytes):
+                self._flush_target = last
+            self._complete_flushes()
+        if isinstance(source, bytes):
+            self._last_from_client = last
+        else:
+            if (safe := self.replica.number_of(reply.safe)) > self._safe_at_peer:
+                self._safe_at_peer = safe
+                self._complete_flushes()
+            if reply.is_complete:
+                self.horizon.note_caught_up(source, reply.time_ms)
+            self._record_progress(source, reply)
+        self._pass_on_and_ask_again(source, reply, now)
+
+    # -- answering -----------------------------------------------------------------------------------------
+
+    def _receive_query(self, source: Source, query: GossipQuery, now: int) -> None:
+        if isinstance(source, bytes) and source not in self._peers:
+            # Poll the other members even if there are no maps yet, so that the new client sees that we are in sync.
+            self._peer(source, now)
+            self._ask_members(now)
+        super()._receive_query(source, query, now)
+
+    def _answer(self, source: Source, now: int, *, is_overdue: bool = False) -> None:
+        peer = self._peers[source]
+        query = self._answerable_query(peer, is_overdue)
+        if query is None:
+            return
+        is_urgent = is_overdue or peer.safe != peer.reported_safe
+        if isinstance(source, bytes):
+            # While a client loads its maps, the application is waiting for the last reply.
+            is_loading = query.since == BEGINNING or peer.is_behind
+            self._send_changes(source, query, now, even_if_empty=is_urgent or is_loading, coming={})
+            return
+        # A sealed member needs the peer's next query, which says what the peer has.
+        is_urgent |= self._has_unreported_flush(peer) or (self._is_sealed and not self.is_kept_by(source))
+        # The peer gets other members' changes directly from them, but its query may be too old to show that.
+        is_query_outdated = self.replica.log.last > peer.last_at_query
+        if is_query_outdated and self._last_from_client <= peer.has and not is_urgent:
+            return
+        coming = {
+            other.run: peer.last_at_query for name, other in self._peers.items() if isinstance(name, str)
+        }
+        self._send_changes(source, query, now, even_if_empty=is_urgent, coming=coming)
+
+    # -- saving --------------------------------------------------------------------------------------------
+
+    def unsaved(self, size_bytes_max: int = 1 << 62) -> SaveStates:
+        """Return the changes that are not on the disk yet, or as many of them as fit."""
+        return self._saving.take_batch(self._cursors, size_bytes_max)
+
+    def saved(self, batch: SaveStates, is_durable: bool, now: int) -> None:
+        """Record that a batch was written to the disk, or that the write failed."""
+        self._saving.finish(batch, is_durable, now)
+        if is_durable:
+            self._complete_flushes()
+
+    def saved_in_etcd(self, up_to: int) -> None:
+        """Record that etcd has the changes of this member, which has no disk, up to this number."""
+        self._is_saved_in_etcd, self._saving.up_to = True, up_to
+        self.horizon.release_checkpoints()
+        self._complete_flushes()
+
+    @property
+    def _safe(self) -> int:
+        return max(self._saving.safe, self._safe_at_peer)
+
+    def _complete_flushes(self) -> None:
+        safe = self._safe
+        for source, flushes in list(self._peer_flushes.items()):
+            while flushes and flushes[0][0] <= safe:
+                _, self._peers[source].safe = flushes.pop(0)
+                self._due[source] = None
+            if not flushes:
+                del self._peer_flushes[source]
+
+    # -- time ----------------------------------------------------------------------------------------------
+
+    @property
+    def deadline(self) -> int:
+        return min(super().deadline, self._save_deadline)
+
+    @property
+    def _save_deadline(self) -> int:
+        return self._saving.deadline(is_urgent=bool(self._peer_flushes))
+
+    def tick(self, now: int) -> None:
+        super().tick(now)
+        if now >= self.horizon.next_checkpoint_ms:
+            self._saving.mark_notes_stale()
+            if self.horizon.add_checkpoint(now, self._acknowledged.values()):
+                self._raise_horizon()
+        self._saving.add_forgotten(self.horizon.forget())
+        if now >= self._save_deadline:
+            self._out.save = self._saving.begin(self._cursors, now)
+
+    def _raise_horizon(self) -> None:
+        if (horizon_ms := self.horizon.propose()) is not None:
+            self.wanted_horizon_ms = horizon_ms
+            if not self._is_saved_in_etcd:
+                self.replica.horizon_ms = max(self.replica.horizon_ms, horizon_ms)
+        self.horizon.release_checkpoints()
+
+    def _end_round(self, source: Source, now: int) -> None:
+        if isinstance(source, bytes):
+            self._peers[source].round_ms = ROUND_MS + CLIENT_MS * len(self._peers)
+        super()._end_round(source, now)

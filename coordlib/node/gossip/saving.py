@@ -1,0 +1,124 @@
+"""Tracks which part of a member's replica is on its disk, and prepares the next batch. The driver does the writing."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+
+from coordlib import cbor
+from coordlib.eventual.log import Place
+from coordlib.eventual.replica import Replica
+from coordlib.node.common.effects import SaveStates
+from coordlib.node.gossip.exchange import NEVER
+from coordlib.node.gossip.horizon import Horizon
+
+__all__ = ["SAVE_MS", "SaveProgress", "SavedMaps"]
+
+SAVE_MS: Final = 200
+"""The interval between two saves, unless a flush is waiting."""
+
+SAVE_AGAIN_MS: Final = 5000
+"""The delay after a failed save."""
+
+SAVE_SIZE_BYTES: Final = 1 << 20
+"""The size of one batch."""
+
+PAST_RUNS_MAX: Final = 16
+"""The number of earlier runs of the process that are remembered, for peers that have been away since then."""
+
+
+class SavedMaps(NamedTuple):
+    """The eventual maps as they were read from the disk. See `SaveStates`."""
+
+    states: Sequence[tuple[bytes, bytes, int, bytes]]
+    notes: bytes  # empty if nothing was ever saved
+
+    @staticmethod
+    def first_notes() -> bytes:
+        """Return the notes for states from a backup, which have no earlier run and no knowledge of other members."""
+        return cbor.encode([[], b""])
+
+
+class SaveProgress:
+    """
+    How much of a member's replica has been saved, and when the next save is due.
+
+    Attributes:
+        up_to: The number of the last change that has been saved.
+        past_runs: The last saved change of each earlier run of the process, newest first.
+    """
+
+    def __init__(self, replica: Replica, horizon: Horizon, *, has_disk: bool) -> None:
+        self.up_to = 0
+        self.past_runs: list[Place] = []
+        self._replica = replica
+        self._horizon = horizon
+        self._has_disk = has_disk
+        self._partial_up_to = 0  # the end of the last batch that left changes behind
+        self._peer_notes = b""  # what was known about the other members at the last complete batch
+        self._are_notes_stale = False
+        self._forgotten: list[tuple[bytes, bytes]] = []  # forgotten deletions that are still on the disk
+        self._is_saving = False
+        self._next_save_ms = 0
+        self._retry_ms = 0
+
+    def restore(self, saved: SavedMaps) -> dict[str, Place]:
+        """Load the replica and its horizon. Return the cursor from which to poll each member."""
+        runs, self._peer_notes = cbor.decode(saved.notes)
+        self.past_runs = [Place(run, number) for run, number in runs]
+        self._replica.restore(saved.states, dict(self.past_runs))
+        self.up_to = self._replica.log.last
+        if not self._peer_notes:
+            return {}
+        self._replica.horizon_ms, synced_ms, cursors, checkpoints = cbor.decode(self._peer_notes)
+        self._horizon.note_synced(synced_ms)
+        self._horizon.checkpoints = tuple((time, min(number, self.up_to)) for time, number in checkpoints)
+        return {name: Place(run, number) for name, run, number in cursors}
+
+    @property
+    def safe(self) -> int:
+        """The number up to which every change is safe here, or 0 while a backlog is only partly saved."""
+        return self.up_to if self.up_to > self._partial_up_to else 0
+
+    def mark_notes_stale(self) -> None:
+        """Request a save even if no key has changed."""
+        self._are_notes_stale = True
+
+    def add_forgotten(self, deletions: list[tuple[bytes, bytes]]) -> None:
+        if self._has_disk:
+            self._forgotten += deletions
+
+    def deadline(self, *, is_urgent: bool) -> int:
+        """Return the time at which `begin` is due."""
+        is_behind = self._replica.log.last > self.up_to or self._forgotten or self._are_notes_stale
+        if not self._has_disk or self._is_saving or not is_behind:
+            return NEVER
+        return self._retry_ms if is_urgent else self._next_save_ms
+
+    def begin(self, cursors: Mapping[str, Place], now: int) -> SaveStates:
+        """Return the next batch to write. No other batch is due until `finish` is called."""
+        self._is_saving, self._next_save_ms = True, now + SAVE_MS
+        return self.take_batch(cursors, SAVE_SIZE_BYTES)
+
+    def finish(self, batch: SaveStates, is_durable: bool, now: int) -> None:
+        self._is_saving = False
+        if is_durable:
+            self.up_to = batch.up_to
+        else:
+            self._forgotten += batch.gone
+            self._next_save_ms = self._retry_ms = now + SAVE_AGAIN_MS
+
+    def take_batch(self, cursors: Mapping[str, Place], size_bytes_max: int) -> SaveStates:
+        """Return the unsaved changes, or as many of them as fit."""
+        replica, horizon = self._replica, self._horizon
+        states, up_to, is_complete = replica.unsaved(self.up_to, size_bytes_max)
+        if is_complete:
+            # Cursors must not be saved ahead of the states, or a query after a restart would skip the unsaved changes.
+            places = [[name, *place] for name, place in cursors.items()]
+            checkpoints = [[*checkpoint] for checkpoint in horizon.checkpoints]
+            self._peer_notes = cbor.encode([replica.horizon_ms, horizon.synced_ms(), places, checkpoints])
+        else:
+            self._partial_up_to = up_to
+        runs = [[replica.run, up_to], *([*past] for past in self.past_runs[: PAST_RUNS_MAX - 1])]
+        forgotten, self._forgotten, self._are_notes_stale = self._forgotten, [], False
+        return SaveStates(states, forgotten, cbor.encode([runs, self._peer_notes]), up_to)
