@@ -49,27 +49,6 @@ _COUNTERS: Final = (
 )
 
 
-class _Hub:
-    """All listening transports, and the connections that wait for one."""
-
-    def __init__(self) -> None:
-        self.lock = threading.RLock()
-        self.listeners: dict[str, MemoryTransport] = {}
-        self.waiting: dict[str, list[_Link]] = {}
-        self.name_last = 0
-        self.route_last = 0
-
-    def free_name(self) -> str:
-        while True:
-            self.name_last += 1
-            endpoint = f"{_SCHEME}{self.name_last}"
-            if endpoint not in self.listeners:
-                return endpoint
-
-
-_hub: Final = fork.PerProcess(_Hub)
-
-
 class _Queue:
     """Counts the frames of one direction of a link that are in the other end's inbox."""
 
@@ -80,31 +59,117 @@ class _Queue:
         self.count_max = count_max
 
 
+class _Port:
+    """The part of a transport that the hub and other transports reach: its inbox, its routes and its counters."""
+
+    def __init__(self, settings: TransportSettings) -> None:
+        self.settings = settings
+        self.counters = dict.fromkeys(_COUNTERS, 0)
+        self.inbox: deque[tuple[_Queue | None, TransportEvent]] = deque()
+        self.routes: dict[bytes, _Link] = {}
+        self.bell = threading.Lock()  # released when `poll` has a reason to stop waiting
+
+    def ring(self) -> None:
+        try:
+            self.bell.release()
+        except RuntimeError:
+            pass  # it is already ringing
+
+    def deliver(self, event: TransportEvent, queue: _Queue | None = None) -> bool:
+        """Add an event to the inbox. Return False if it belongs to a queue that is full."""
+        if queue is not None:
+            if queue.count >= queue.count_max:
+                return False
+            queue.count += 1
+        self.inbox.append((queue, event))
+        self.ring()
+        return True
+
+    def shares_key_with(self, other: _Port) -> bool:
+        ours, theirs = self.settings.keys, other.settings.keys
+        return any(keys in theirs for keys in ours) or not (ours or theirs)
+
+    def report_wrong_key(self, connection: int, endpoint: str) -> None:
+        self.counters["handshake_failed"] += 1
+        self.counters["wrong_key"] += 1
+        self.deliver(HandshakeFailed(connection, endpoint, "wrong-key"))
+
+
 class _Link:
     """One connection, from `connect` to `disconnect`. `acceptor` is the other end while there is one."""
 
-    __slots__ = (
-        "acceptor",
-        "connection",
-        "dialler",
-        "endpoint",
-        "is_up",
-        "queue_max",
-        "replies",
-        "route",
-        "sent",
-    )
-
-    def __init__(self, dialler: MemoryTransport, connection: int, endpoint: str, queue_max: int) -> None:
+    def __init__(self, dialler: _Port, connection: int, endpoint: str, queue_max: int) -> None:
         self.dialler = dialler
         self.connection = connection
         self.endpoint = endpoint
         self.queue_max = queue_max
-        self.acceptor: MemoryTransport | None = None
+        self.acceptor: _Port | None = None
         self.is_up = False  # the dialler has received ConnectionUp
         self.route = b""
         self.sent = _Queue(queue_max)
         self.replies = _Queue(queue_max)
+
+
+class _Hub:
+    """The network: it knows all listeners, and connects and disconnects links. Callers must hold `lock`."""
+
+    def __init__(self) -> None:
+        self.lock = threading.RLock()
+        self.listeners: dict[str, _Port] = {}
+        self._waiting: dict[str, list[_Link]] = {}
+        self._name_last = 0
+        self._route_last = 0
+
+    def free_name(self) -> str:
+        while True:
+            self._name_last += 1
+            endpoint = f"{_SCHEME}{self._name_last}"
+            if endpoint not in self.listeners:
+                return endpoint
+
+    def listen(self, endpoint: str, port: _Port) -> None:
+        self.listeners[endpoint] = port
+        for link in self._waiting.pop(endpoint, []):
+            self.dial(link)
+
+    def dial(self, link: _Link) -> None:
+        """Connect a link to the listener at its endpoint, or make it wait for one."""
+        acceptor = self.listeners.get(link.endpoint)
+        if acceptor is None or not link.dialler.shares_key_with(acceptor):
+            # The keys of a transport never change, so only another listener can help.
+            self._waiting.setdefault(link.endpoint, []).append(link)
+            if acceptor is not None:
+                link.dialler.report_wrong_key(link.connection, link.endpoint)
+                acceptor.report_wrong_key(0, link.endpoint)
+            return
+        self._route_last += 1
+        link.acceptor = acceptor
+        link.route = self._route_last.to_bytes(8, "big")
+        link.sent = _Queue(link.queue_max)
+        link.replies = _Queue(acceptor.settings.control_queue_frames_max)
+        acceptor.routes[link.route] = link
+        link.dialler.deliver(ConnectionUp(link.connection))
+
+    def unlink(self, link: _Link) -> None:
+        acceptor, link.acceptor = link.acceptor, None
+        link.is_up = False
+        if acceptor is not None:
+            del acceptor.routes[link.route]
+            acceptor.counters["disconnected"] += 1
+            acceptor.deliver(RouteEnded(0, link.route))
+        waiting = self._waiting.get(link.endpoint, [])
+        if link in waiting:
+            waiting.remove(link)
+
+    def drop(self, link: _Link) -> None:
+        """End a link from the acceptor's side. The dialler is notified, and reconnects."""
+        self.unlink(link)
+        link.dialler.counters["connection_lost"] += 1
+        link.dialler.deliver(ConnectionDown(link.connection))
+        self.dial(link)
+
+
+_hub: Final = fork.PerProcess(_Hub)
 
 
 class MemoryTransport:
@@ -121,11 +186,8 @@ class MemoryTransport:
         self._settings = settings
         self._process = fork.process()
         self._hub = _hub.get()
-        self._bell = threading.Lock()  # released: `poll` need not wait
-        self._counters = dict.fromkeys(_COUNTERS, 0)
-        self._inbox: deque[tuple[_Queue | None, TransportEvent]] = deque()
+        self._port = _Port(settings)
         self._links: dict[int, _Link] = {}
-        self._routes: dict[bytes, _Link] = {}
         self._listening: list[str] = []
         self._connection_last = 0
         self._is_woken = False
@@ -146,10 +208,8 @@ class MemoryTransport:
                     f"cannot listen at {endpoint}: the address is taken; choose another name",
                     endpoint=endpoint,
                 )
-            self._hub.listeners[endpoint] = self
+            self._hub.listen(endpoint, self._port)
             self._listening.append(endpoint)
-            for link in self._hub.waiting.pop(endpoint, []):
-                link.dialler._dial(link)
         return endpoint
 
     def connect(self, endpoint: str, lane: str = Lane.CONTROL) -> int:
@@ -162,17 +222,17 @@ class MemoryTransport:
         queue_max = settings.bulk_queue_frames_max if lane == Lane.BULK else settings.control_queue_frames_max
         with self._hub.lock:
             self._connection_last += 1
-            link = _Link(self, self._connection_last, endpoint, queue_max)
+            link = _Link(self._port, self._connection_last, endpoint, queue_max)
             self._links[link.connection] = link
-            self._dial(link)
+            self._hub.dial(link)
             return link.connection
 
     def disconnect(self, connection: int) -> None:
         with self._hub.lock:
             link = self._links.pop(connection, None)
             if link is not None:
-                self._unlink(link)
-                self._inbox = deque(item for item in self._inbox if item[1][0] != connection)
+                self._hub.unlink(link)
+                self._port.inbox = deque(item for item in self._port.inbox if item[1][0] != connection)
 
     # -- sending -----------------------------------------------------------------------------------
 
@@ -188,9 +248,9 @@ class MemoryTransport:
             if link is None or link.acceptor is None or not link.is_up:
                 return False
             self._check_frame(frame)
-            if link.acceptor._enqueue(link.sent, FrameReceived(0, link.route, frame)):
+            if link.acceptor.deliver(FrameReceived(0, link.route, frame), link.sent):
                 return True
-            self._counters["dropped_full"] += 1
+            self._port.counters["dropped_full"] += 1
             return False
 
     def reply(self, route: bytes, frame: bytes) -> bool:
@@ -201,14 +261,14 @@ class MemoryTransport:
             LocalProtocolError: As for `send`.
         """
         with self._hub.lock:
-            link = self._routes.get(route)
+            link = self._port.routes.get(route)
             if link is None:
-                self._counters["reply_dropped_gone"] += 1
+                self._port.counters["reply_dropped_gone"] += 1
                 return False
             self._check_frame(frame)
-            if link.dialler._enqueue(link.replies, FrameReceived(link.connection, b"", frame)):
+            if link.dialler.deliver(FrameReceived(link.connection, b"", frame), link.replies):
                 return True
-            self._counters["reply_dropped_full"] += 1
+            self._port.counters["reply_dropped_full"] += 1
             return False
 
     def has_room(self) -> bool:
@@ -216,11 +276,10 @@ class MemoryTransport:
 
     def drop_route(self, route: bytes) -> None:
         with self._hub.lock:
-            link = self._routes.get(route)
+            link = self._port.routes.get(route)
             if link is not None:
-                self._counters["route_dropped"] += 1
-                link.dialler._report_lost(link)
-                link.dialler._dial(link)
+                self._port.counters["route_dropped"] += 1
+                self._hub.drop(link)
 
     # -- waiting -----------------------------------------------------------------------------------
 
@@ -230,15 +289,15 @@ class MemoryTransport:
         deadline = monotonic() + min(timeout_seconds, _WAIT_SECONDS_MAX)
         events: list[TransportEvent] = []
         bytes_left = BYTES_MAX
-        while not self._inbox and not self._is_woken:
+        while not self._port.inbox and not self._is_woken:
             remaining = deadline - monotonic()
             if remaining <= 0:
                 break
-            self._bell.acquire(timeout=remaining)
+            self._port.bell.acquire(timeout=remaining)
         with self._hub.lock:
             self._is_woken = False
-            while self._inbox and len(events) < FRAMES_MAX and bytes_left > 0:
-                queue, event = self._inbox.popleft()
+            while self._port.inbox and len(events) < FRAMES_MAX and bytes_left > 0:
+                queue, event = self._port.inbox.popleft()
                 if queue is not None:
                     queue.count -= 1
                 if isinstance(event, FrameReceived):
@@ -251,13 +310,7 @@ class MemoryTransport:
     def wake(self) -> None:
         # Without the hub's lock. A signal handler may interrupt this, and wait for the thread that polls.
         self._is_woken = True
-        self._ring()
-
-    def _ring(self) -> None:
-        try:
-            self._bell.release()
-        except RuntimeError:
-            pass  # it rings already
+        self._port.ring()
 
     # -- ending ------------------------------------------------------------------------------------
 
@@ -268,70 +321,16 @@ class MemoryTransport:
             self._is_closed = True
             for endpoint in self._listening:
                 del self._hub.listeners[endpoint]
-            for link in list(self._routes.values()):
-                link.dialler._report_lost(link)
-                link.dialler._dial(link)
+            for link in list(self._port.routes.values()):
+                self._hub.drop(link)
             for link in self._links.values():
-                self._unlink(link)
+                self._hub.unlink(link)
             self._links.clear()
-            self._inbox.clear()
-            self._ring()
+            self._port.inbox.clear()
+            self._port.ring()
 
     def counters(self) -> dict[str, int]:
-        return dict(self._counters)
-
-    # -- links (under the hub's lock) ----------------------------------------------------------------
-
-    def _dial(self, link: _Link) -> None:
-        acceptor = self._hub.listeners.get(link.endpoint)
-        if acceptor is None or not self._shares_key_with(acceptor):
-            # The keys of a transport never change, so only another listener can help.
-            self._hub.waiting.setdefault(link.endpoint, []).append(link)
-            if acceptor is not None:
-                self._report_failure(HandshakeFailed(link.connection, link.endpoint, "wrong-key"))
-                acceptor._report_failure(HandshakeFailed(0, link.endpoint, "wrong-key"))
-            return
-        self._hub.route_last += 1
-        link.acceptor = acceptor
-        link.route = self._hub.route_last.to_bytes(8, "big")
-        link.sent = _Queue(link.queue_max)
-        link.replies = _Queue(acceptor._settings.control_queue_frames_max)
-        acceptor._routes[link.route] = link
-        self._enqueue(None, ConnectionUp(link.connection))
-
-    def _unlink(self, link: _Link) -> None:
-        acceptor, link.acceptor = link.acceptor, None
-        link.is_up = False
-        if acceptor is not None:
-            del acceptor._routes[link.route]
-            acceptor._counters["disconnected"] += 1
-            acceptor._enqueue(None, RouteEnded(0, link.route))
-        waiting = self._hub.waiting.get(link.endpoint, [])
-        if link in waiting:
-            waiting.remove(link)
-
-    def _report_lost(self, link: _Link) -> None:
-        self._unlink(link)
-        self._counters["connection_lost"] += 1
-        self._enqueue(None, ConnectionDown(link.connection))
-
-    def _report_failure(self, event: HandshakeFailed) -> None:
-        self._counters["handshake_failed"] += 1
-        self._counters["wrong_key"] += 1
-        self._enqueue(None, event)
-
-    def _enqueue(self, queue: _Queue | None, event: TransportEvent) -> bool:
-        if queue is not None:
-            if queue.count >= queue.count_max:
-                return False
-            queue.count += 1
-        self._inbox.append((queue, event))
-        self._ring()
-        return True
-
-    def _shares_key_with(self, other: MemoryTransport) -> bool:
-        ours, theirs = self._settings.keys, other._settings.keys
-        return any(keys in theirs for keys in ours) or not (ours or theirs)
+        return dict(self._port.counters)
 
     def _check_open(self) -> None:
         if self._process is not fork.process():
