@@ -201,7 +201,8 @@ class _AggregatesBase(Generic[A]):
         self._cache_size = cache_size
         self._cache: dict[str, _State] = {}  # the last used one is last
         self._lock = threading.Lock()
-        self._snapshots = Snapshots(kind, methods_of(kind))  # raises if two events have the same type
+        methods = methods_of(kind)  # raises if two events have the same type
+        self._snapshots = Snapshots(kind, kind._schema, methods)
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} of {self._kind.__name__}>"

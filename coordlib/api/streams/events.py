@@ -14,6 +14,7 @@ from dataclasses import MISSING, field, make_dataclass
 from functools import cache, cached_property, partial
 from typing import (
     Any,
+    ClassVar,
     Concatenate,
     Final,
     Generic,
@@ -161,6 +162,14 @@ def reader_of(kind: Any) -> tuple[Sequence[str], Callable[[RecordedEvent], Any]]
     return event_type.names, event_type.decode
 
 
+class _EventOwner(Protocol):
+    """What an `EventMethod` needs from an `Aggregate`. The names are private because applications subclass it."""
+
+    _category: ClassVar[str]
+
+    def _cause(self, method: EventMethod[Any], /, *args: Any, **kwargs: Any) -> None: ...
+
+
 class EventMethod(Generic[P]):
     """
     An event whose fields are the arguments of an aggregate's method.
@@ -168,26 +177,27 @@ class EventMethod(Generic[P]):
     `account.deposited(100)` causes the event. `Account.deposited(100)` is the event, as an object.
     """
 
+    _owner: type[_EventOwner]
+
     def __init__(self, function: Callable[Concatenate[Any, P], None], declared: Declaration) -> None:
         self._function: Callable[..., None] = function
         self._declared = declared
-        self._owner: Any = None
         self.__doc__ = function.__doc__
         self.__name__ = function.__name__
 
-    def __set_name__(self, owner: type[Any], name: str) -> None:
+    def __set_name__(self, owner: type[_EventOwner], name: str) -> None:
         self._owner = owner
 
     def __repr__(self) -> str:
         return f"<event {self.type.names[0]}>"
 
     @overload
-    def __get__(self, aggregate: None, owner: type[Any]) -> Self: ...
+    def __get__(self, aggregate: None, owner: type[_EventOwner]) -> Self: ...
 
     @overload
-    def __get__(self, aggregate: Any, owner: type[Any]) -> Callable[P, None]: ...
+    def __get__(self, aggregate: _EventOwner, owner: type[_EventOwner]) -> Callable[P, None]: ...
 
-    def __get__(self, aggregate: Any, owner: type[Any]) -> Any:
+    def __get__(self, aggregate: _EventOwner | None, owner: type[_EventOwner]) -> Self | Callable[P, None]:
         return self if aggregate is None else partial(aggregate._cause, self)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Any:
@@ -235,7 +245,7 @@ class EventMethod(Generic[P]):
         name = f"{self._owner._category}.{self.__name__}"
         return type_of(_mark(make_dataclass(name, self._fields, frozen=True), self._declared))
 
-    def apply(self, aggregate: Any, event: Any) -> None:
+    def apply(self, aggregate: _EventOwner, event: Any) -> None:
         """Let an aggregate change as the event says."""
         if self._is_whole:
             self._function(aggregate, event)

@@ -27,8 +27,9 @@ __all__ = ["Snapshots"]
 class Snapshots:
     """Writes and reads the snapshots of a class of aggregates, which has these `methods` by the types of their events."""
 
-    def __init__(self, kind: Any, methods: Mapping[str, EventMethod[Any]]) -> None:
+    def __init__(self, kind: type, schema: int, methods: Mapping[str, EventMethod[Any]]) -> None:
         self._kind = kind
+        self._schema = schema
         self._methods = methods
         self._codec = codec_for(kind)
 
@@ -40,7 +41,7 @@ class Snapshots:
         )
         return blake2b(ascii((describe(self._kind), upcast)).encode(), digest_size=16).digest()
 
-    def write(self, aggregate: Any) -> bytes:
+    def write(self, aggregate: object) -> bytes:
         """
         The data of a snapshot.
 
@@ -69,7 +70,7 @@ class Snapshots:
     def read(self, event: RecordedEvent) -> Any:
         """The aggregate. None: another version of the class has written the snapshot."""
         stored = decode_value(event.data)
-        if event.schema != self._kind._schema or stored.get("class") != self._class:
+        if event.schema != self._schema or stored.get("class") != self._class:
             return None
         if known_part(self._codec, stored["state"]) != stored["state"]:
             return None  # a validator has changed
