@@ -16,7 +16,7 @@ from coordlib.api.core.write_buffer import Enclosing, WriteBuffer
 from coordlib.api.streams.aggregates import SNAPSHOT, _AggregatesBase
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import ANY, EXISTS, ReadingAll, _Reading, _StreamBase, keep_events_gen
-from coordlib.api.streams.subscriptions import _SubscriptionBase
+from coordlib.api.streams.subscriptions import BatchSubscription
 from coordlib.errors import (
     CommitTimeout,
     CoordError,
@@ -234,8 +234,8 @@ class Run:
         ]
 
     def follow(self, after: int) -> list[int]:
-        subscription = _SubscriptionBase(self.node, after, (), None)
-        return [event.position for event in self.run(subscription._batch_gen())]
+        subscription = BatchSubscription(self.node, after, (), None)
+        return [event.position for event in self.run(subscription.batch_gen())]
 
     def check_after(self, after: int, kept: list[tuple[int, int, int]], is_backward: bool) -> None:
         """A reader with a stored position gets all later events, or an error."""

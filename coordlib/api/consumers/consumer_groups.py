@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple, Self
 from zlib import crc32
 
 from coordlib.api.consumers.handlers import Handler, Handlers
-from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner
+from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner, Warn
 from coordlib.api.core.base import Node, deadline_of, retry_in_outage_gen
 from coordlib.api.core.codec import decode_value, encode_value
 from coordlib.api.core.positions import (
@@ -43,11 +43,11 @@ from coordlib.api.recipes.groups import Roster
 from coordlib.api.recipes.prefixes import EphemeralKey, Items, KeyPrefix, unique_name
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import Event, ReadingAll, encode_category
-from coordlib.api.streams.subscriptions import _SubscriptionBase
+from coordlib.api.streams.subscriptions import BatchSubscription
 from coordlib.backoff import backoff
 from coordlib.config import milliseconds
 from coordlib.errors import KeyMissing, RevisionCompacted, UsageError
-from coordlib.ops.request import FOREVER_MS, Do, OpGen, Pause
+from coordlib.ops.request import FOREVER_MS, OpGen, Pause
 
 __all__ = ["AsyncConsumerGroup", "ConsumerGroup", "ParkedEvent"]
 
@@ -125,6 +125,20 @@ def _text_of(error: Exception) -> str:
 ALL: Final = tuple(map(str, range(PARTITIONS)))
 
 
+class GroupSpec(NamedTuple):
+    """The validated arguments of a consumer group, and the keys in which it keeps its state."""
+
+    node: Node
+    name: str
+    claims: KeyPrefix  # also holds the ephemeral keys of the workers
+    parked: KeyPrefix
+    handlers: Handlers
+    category: str | None
+    after: int
+    attempts: int
+    retry_delay_ms: int
+
+
 class _GroupBase(Runner):
     """What `ConsumerGroup` and `AsyncConsumerGroup` share. See `Cluster.consumer_group`."""
 
@@ -147,24 +161,27 @@ class _GroupBase(Runner):
                 raise UsageError(f"{what} is a whole number, {least} at least; got {number!r}")
         node = shard_for(node, name)
         super().__init__(node, name)
-        self._prefix = KeyPrefix(node, "consumers", name)
-        self._parked = KeyPrefix(node, "parked", name)
-        self._handlers = Handlers(handlers, awaits=self._awaits)
-        self._category = category
-        encode_category(category)  # raises if it is none
-        self._after = after
-        self._attempts = attempts
-        self._delay_ms = milliseconds(retry_delay, "retry_delay", low=0, high=86_400_000)
+        encode_category(category)  # raises if the category is invalid
+        self._spec = GroupSpec(
+            node,
+            self.name,
+            claims=KeyPrefix(node, "consumers", name),
+            parked=KeyPrefix(node, "parked", name),
+            handlers=Handlers(handlers, awaits=self._awaits),
+            category=category,
+            after=after,
+            attempts=attempts,
+            retry_delay_ms=milliseconds(retry_delay, "retry_delay", low=0, high=86_400_000),
+        )
 
     def _new_worker(self) -> GroupWorker:
-        return GroupWorker(self, unique_name())
-
-    def _call_gen(self, event: Event) -> OpGen[None]:
-        yield Do(partial(self._handlers.call, event), partial(self._handlers.call_async, event))
+        return GroupWorker(self._spec, unique_name(), self._warn)
 
     def _position_gen(self) -> OpGen[int]:
-        _, items = yield from self._prefix.read_gen()
-        return latest(self._after, earliest(Claim.of(items.get(partition)).position for partition in ALL))
+        _, items = yield from self._spec.claims.read_gen()
+        return latest(
+            self._spec.after, earliest(Claim.of(items.get(partition)).position for partition in ALL)
+        )
 
     def _lag_gen(self) -> OpGen[int]:
         position = yield from self._position_gen()
@@ -183,28 +200,29 @@ class _GroupBase(Runner):
         return True
 
     def _parked_gen(self) -> OpGen[list[ParkedEvent]]:
-        _, items = yield from self._parked.read_gen()
+        _, items = yield from self._spec.parked.read_gen()
         return sorted(ParkedEvent(int(item), *decode_value(stored)) for item, stored in items.items())
 
     def _replay_gen(self, position: int) -> OpGen[None]:
-        if (yield from self._parked.write_gen({}, [self._parked.has(str(position), None)])):
+        parked, handlers = self._spec.parked, self._spec.handlers
+        if (yield from parked.write_gen({}, [parked.has(str(position), None)])):
             raise KeyMissing(
                 f"the group {self.name!r} has no parked event at position {position!r}", key=position
             )
-        reading = ReadingAll(self._node, None, just_before(position), False, 1, self._handlers.types)
+        reading = ReadingAll(self._node, None, just_before(position), False, 1, handlers.types)
         reading.shards = [index_of(position)]
         events = yield from reading.next_gen()
         if [event.position for event in events] != [position]:
             raise UsageError(
                 f"the event at position {position} is no longer kept, or has no handler here: discard it"
             )
-        yield from self._call_gen(events[0])
+        yield from handlers.call_gen(events[0])
         yield from self._discard_gen(position)
 
     def _discard_gen(self, position: int) -> OpGen[None]:
         if type(position) is not int:
             raise UsageError(f"position is that of a parked event; got {position!r}")
-        yield from self._parked.write_gen({str(position): None})
+        yield from self._spec.parked.write_gen({str(position): None})
 
 
 class GroupWorker:
@@ -212,21 +230,22 @@ class GroupWorker:
     One worker of a group. See `runner.Worker`.
 
     Args:
-        unique: No other worker has this name.
+        unique: A name that no other worker has.
     """
 
-    def __init__(self, group: _GroupBase, unique: str) -> None:
+    def __init__(self, group: GroupSpec, unique: str, warn: Warn) -> None:
         self.current: object = None
         self.failure: Exception | None = None
         self._group = group
-        self._clock = group._node.clock
+        self._warn = warn
+        self._clock = group.node.clock
         self._names = (f"{_WORKER}{unique}.{number}" for number in count())
         self._name = ""
         self._ephemeral: EphemeralKey | None = None
         self._items: Items = {}
-        self._events = _SubscriptionBase(group._node, 0, group._handlers.types, group._category)
+        self._events = BatchSubscription(group.node, 0, group.handlers.types, group.category)
         # Invariant: some worker has handled or parked all events of the partition up to this position.
-        self._done = dict.fromkeys(ALL, group._after)
+        self._done = dict.fromkeys(ALL, group.after)
         self._suspects = dict.fromkeys(ALL, 0)  # `Claim.tried` of earlier workers
         self._attempts: dict[str, dict[int, int]] = {partition: {} for partition in ALL}
         self._retries: dict[str, _Retry] = {}
@@ -237,7 +256,7 @@ class GroupWorker:
 
     @property
     def is_stopped(self) -> bool:
-        return self._events._is_closed
+        return self._events.is_closed
 
     def round_gen(self) -> OpGen[None]:
         """Take a share, handle its next events, and acknowledge them. After an error the next round goes on."""
@@ -257,11 +276,14 @@ class GroupWorker:
         if ephemeral is not None:
             yield ephemeral.withdrawal()
 
+    def close(self) -> None:
+        """Do nothing, because the ephemeral key ends with the session."""
+
     # -- partitions
 
     def _share_gen(self) -> OpGen[list[str]]:
         """Give up the partitions of other workers, and take the free ones of this worker. Returns those that it has."""
-        prefix = self._group._prefix
+        prefix = self._group.claims
         if not self._is_present:
             yield from self.leave_gen()
             self._name = next(self._names)
@@ -311,14 +333,14 @@ class GroupWorker:
         changes = {
             partition: claim for partition, claim in claims.items() if claim != self._items.get(partition)
         }
-        if changes and not (yield from self._write_gen(self._group._prefix, changes, list(changes))):
+        if changes and not (yield from self._write_gen(self._group.claims, changes, list(changes))):
             return False
         self._items.update(changes)
         return True
 
     def _write_gen(self, target: KeyPrefix, changes: Items, partitions: Sequence[str]) -> OpGen[bool]:
         """Write if this worker is present, and the claims of these partitions have not changed."""
-        has = self._group._prefix.has
+        has = self._group.claims.has
         conditions = [has(item, self._items.get(item)) for item in (self._name, *partitions)]
         try:
             return (yield from target.write_gen(changes, conditions))
@@ -370,28 +392,29 @@ class GroupWorker:
 
     def _fetch_gen(self, partitions: list[str], until_ms: int) -> OpGen[list[Event]]:
         """The next events after the partition that is furthest behind."""
-        since = self._events._feed.since = earliest(self._done[partition] for partition in partitions)
+        since = earliest(self._done[partition] for partition in partitions)
+        self._events.seek(since)
         try:
-            return (yield from self._events._batch_gen(until_ms))
+            return (yield from self._events.batch_gen(until_ms))
         except RevisionCompacted as error:
             shard = index_of(error.oldest - 1 - since)
-            if not error.is_lost or part_of(since, shard) == part_of(self._group._after, shard):
+            if not error.is_lost or part_of(since, shard) == part_of(self._group.after, shard):
                 raise
             # The claims are on another shard than the events, and were copied later. A group has nothing to rebuild.
-            self._group._warn("has handled events that are lost, and goes on with the new ones", error)
-            self._events._feed.since = error.oldest - 1
+            self._warn("has handled events that are lost, and goes on with the new ones", error)
+            self._events.seek(error.oldest - 1)
             return []
 
     def _handle_gen(self, partition: str, event: Event, attempt: int) -> OpGen[bool]:
         """Call the event's function, unless its attempts are used up. Returns whether the event is handled or parked."""
         group = self._group
         failure: Exception
-        if attempt > group._attempts:
+        if attempt > group.attempts:
             failure = RuntimeError(_DIED)
         else:
             self.current = event
             try:
-                yield from group._call_gen(event)
+                yield from group.handlers.call_gen(event)
             except Exception as error:  # of the application
                 failure = error
             else:
@@ -399,14 +422,14 @@ class GroupWorker:
             finally:
                 self.current = None
         self._attempts[partition][event.position] = attempt
-        if attempt >= group._attempts:
+        if attempt >= group.attempts:
             parked = {str(event.position): encode_value([event.stream, event.type, _text_of(failure)])}
-            if (yield from self._write_gen(group._parked, parked, [partition])):
+            if (yield from self._write_gen(group.parked, parked, [partition])):
                 log.error("consumer group %r has parked %r", group.name, event, exc_info=failure)
                 return True
-        delay_ms = backoff(attempt - 1, group._delay_ms, max(group._delay_ms, DELAY_MS_MAX))
+        delay_ms = backoff(attempt - 1, group.retry_delay_ms, max(group.retry_delay_ms, DELAY_MS_MAX))
         self._retries[partition] = _Retry(event.position, self._clock() + delay_ms, failure)
-        group._warn(f"tries {event!r} again in {delay_ms} ms", failure)
+        self._warn(f"tries {event!r} again in {delay_ms} ms", failure)
         return False
 
 

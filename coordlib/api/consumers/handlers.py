@@ -6,11 +6,13 @@ import inspect
 import threading
 from asyncio import CancelledError, current_task
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, TypeAlias
 
 from coordlib.api.streams.events import reader_of
 from coordlib.api.streams.stream import Event
 from coordlib.errors import FlavourError, UsageError
+from coordlib.ops.request import Do, OpGen
 
 __all__ = ["Handler", "Handlers", "call", "check_handler"]
 
@@ -73,7 +75,11 @@ class Handlers:
     def call(self, event: Event, *view: Any) -> None:
         call(self._by_name[event.type], event, *view)
 
-    async def call_async(self, event: Event) -> None:
+    def call_gen(self, event: Event) -> OpGen[None]:
+        """Call the event's handler as a step of an operation. In a task, an async handler is awaited."""
+        yield Do(partial(self.call, event), partial(self._call_async, event))
+
+    async def _call_async(self, event: Event) -> None:
         try:
             result = self._by_name[event.type](event)
             if inspect.isawaitable(result):

@@ -15,10 +15,10 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
-from typing import Any, Final, Protocol, cast
+from typing import Any, Final, NamedTuple, Protocol
 
 from coordlib.api.consumers.handlers import Handler, Handlers, call, check_handler
-from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner, Worker, in_thread
+from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner, Warn, Worker, in_thread
 from coordlib.api.consumers.tables import DatabaseView, Mark, overtaken
 from coordlib.api.core.base import Node, deadline_of, ensure_running, retry_in_outage_gen
 from coordlib.api.core.positions import distance, latest, reaches, storable
@@ -28,7 +28,7 @@ from coordlib.api.locks.lock import Lock
 from coordlib.api.maps.map import AsyncMap, Map, _MapBase
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import Event
-from coordlib.api.streams.subscriptions import Subscription
+from coordlib.api.streams.subscriptions import BatchSubscription
 from coordlib.api.transactions.transaction import Options, Transaction
 from coordlib.errors import (
     ClusterClosed,
@@ -146,6 +146,29 @@ class NoView(MapView):
         self._marks.put(self._key, [storable(after.position), after.is_live], guard=grant)
 
 
+class _Spec(NamedTuple):
+    """The validated arguments of a projection."""
+
+    node: Node
+    shard: Node  # has the projection's lock and mark, and its map if it has one
+    name: str
+    handlers: Handlers
+    into: Map | Callable[[], Any] | None
+    on_live: Handler | None
+    options: Options
+
+    @property
+    def timeout_seconds(self) -> float:
+        return self.options.timeout_ms / 1000
+
+    def open_view(self) -> View:
+        if self.into is None:
+            return NoView(self.shard, self.name, None, self.options)
+        if isinstance(self.into, Map):
+            return MapView(self.shard, self.name, self.into, self.options)
+        return DatabaseView(self.name, self.into, self.timeout_seconds)
+
+
 class _ProjectionBase(Runner):
     """What `Projection` and `AsyncProjection` share. See `Cluster.projection`."""
 
@@ -173,43 +196,21 @@ class _ProjectionBase(Runner):
         if on_live is not None:
             check_handler(on_live)
         super().__init__(node, name)
-        self._options = Options.of(timeout)
-        self._timeout_seconds = self._blocked_seconds = self._options.timeout_ms / 1000
-        self._handlers = Handlers(handlers)
-        # A map of an AsyncCluster, too: the functions run on a thread.
-        self._into = Map(node, into.name, into._codec) if isinstance(into, _MapBase) else into
-        # Its lock and its mark are together with its map.
-        self._shard = shard_for(node, into.name if isinstance(into, _MapBase) else name)
-        self._on_live = on_live
+        shard = shard_for(node, into.name if isinstance(into, _MapBase) else name)
+        if isinstance(into, _MapBase):
+            into = Map(node, into.name, into._codec)  # handlers run on a thread, even for an AsyncCluster
+        self._spec = _Spec(node, shard, self.name, Handlers(handlers), into, on_live, Options.of(timeout))
+        self._blocked_seconds = self._spec.timeout_seconds
 
     def _new_worker(self) -> Worker:
-        return _Worker(self)
-
-    def _work(self, worker: Worker) -> None:
-        try:
-            super()._work(worker)
-        finally:
-            cast(_Worker, worker)._leave()  # a closed cluster runs no operation, and the view may be open
-
-    def _view(self) -> View:
-        if self._into is None:
-            return NoView(self._shard, self.name, None, self._options)
-        if isinstance(self._into, Map):
-            return MapView(self._shard, self.name, self._into, self._options)
-        return DatabaseView(self.name, self._into, self._timeout_seconds)
+        return _Worker(self._spec, self._warn)
 
     def _position(self) -> int:
-        with closing(self._view()) as view:
+        with closing(self._spec.open_view()) as view:
             return max(0, view.read().position)
 
     def _lag(self) -> int:
-        return distance(*self._counts(self._position()))
-
-    def _counts(self, position: int) -> tuple[int, int]:
-        return self._node.run(ReplicatedStreams(self._node).counts_gen(position))
-
-    def _newest(self) -> int:
-        return self._node.run(ReplicatedStreams(self._node).newest_gen())
+        return distance(*self._node.run(ReplicatedStreams(self._node).counts_gen(self._position())))
 
     def _wait_gen(self, position: int, timeout: float | None) -> OpGen[bool]:
         node, deadline_ms = self._node, deadline_of(self._node, timeout)
@@ -217,7 +218,7 @@ class _ProjectionBase(Runner):
         def poll() -> bool:
             """It ends soon, because the task that waits for it may be cancelled."""
             end_ms = min(deadline_ms, node.clock() + POLL_MS_MAX)
-            with closing(self._view()) as view:
+            with closing(self._spec.open_view()) as view:
                 while not reaches(view.read().position, position):
                     if node.clock() >= end_ms:
                         return False
@@ -239,15 +240,17 @@ class _ProjectionBase(Runner):
 class _Worker:
     """Takes the lock, and applies one batch in each round. It blocks, and stays on one thread. See `runner.Worker`."""
 
-    def __init__(self, projection: _ProjectionBase) -> None:
+    def __init__(self, projection: _Spec, warn: Warn) -> None:
         self.current: object = None
         self.failure: Exception | None = None
         self.is_stopped = False
         self._projection = projection
-        self._node = projection._node
-        self._lock = Lock(projection._shard, f"coordlib.projection.{projection.name}")
+        self._warn = warn
+        self._node = projection.node
+        self._streams = ReplicatedStreams(projection.node)
+        self._lock = Lock(projection.shard, f"coordlib.projection.{projection.name}")
         self._held = ExitStack()
-        self._own: tuple[Grant, View, Subscription] | None = None  # while it has the lock
+        self._own: tuple[Grant, View, BatchSubscription] | None = None  # while it has the lock
         self._mark = Mark()
         self._events: list[Event] = []  # fetched, and not applied yet
         self._size, self._growth = 1, GROWTH  # of the next batch
@@ -263,9 +266,9 @@ class _Worker:
         yield Do(self._round)
 
     def leave_gen(self) -> OpGen[None]:
-        yield Do(self._leave)
+        yield Do(self.close)
 
-    def _leave(self) -> None:
+    def close(self) -> None:
         self._own, self._events, self.current = None, [], None
         with suppress(CoordError):  # the release goes on in the background
             self._held.close()
@@ -273,15 +276,15 @@ class _Worker:
     def _round(self) -> None:
         try:
             if self._own is not None and self._own[0].lost:
-                self._leave()
+                self.close()
             self._own = self._own or self._take()
             if self._own is not None and not self.is_stopped:
                 self._follow(*self._own)
         except BaseException:
-            self._leave()  # a commit may have happened, so the next round reads the mark again
+            self.close()  # a commit may have happened, so the next round reads the mark again
             raise
 
-    def _take(self) -> tuple[Grant, View, Subscription] | None:
+    def _take(self) -> tuple[Grant, View, BatchSubscription] | None:
         """Take the lock, open the view, and go on from its mark. None: another process has the lock."""
         projection = self._projection
         grant = self._lock.acquire(timeout=LOCK_SECONDS)
@@ -290,50 +293,50 @@ class _Worker:
             return None
         self._held.callback(self._lock.release)
         self.current = "the connection to its view"
-        view = self._held.enter_context(closing(projection._view()))
+        view = self._held.enter_context(closing(projection.open_view()))
         view.prepare()
         mark, self.current = view.read(), None
         if mark != self._mark:
             self._mark, self.failure = mark, None
-        own, newest = projection._counts(max(0, mark.position))
+        own, newest = self._node.run(self._streams.counts_gen(max(0, mark.position)))
         if not reaches(newest, own):
             # New events will fill these positions and hide the difference. So the view must remember it.
             self._advance(grant, view, Mark(-self._mark.position, self._mark.is_live), lambda *_: None)
         if self._mark.position < 0:
             raise _ahead(projection.name, -self._mark.position)
         after = self._resumable(self._mark.position)
-        return grant, view, Subscription(self._node, after, projection._handlers.types, None)
+        return grant, view, BatchSubscription(self._node, after, projection.handlers.types, None)
 
     def _resumable(self, position: int) -> int:
         """Where to go on after the position of the mark. Raises RevisionCompacted if the view has lost events."""
         try:
-            self._node.run(ReplicatedStreams(self._node).check_position_gen(position))
+            self._node.run(self._streams.check_position_gen(position))
         except RevisionCompacted as error:
-            if self._projection._into is not None:
+            if self._projection.into is not None:
                 error.add_note(_REBUILD)
                 raise
             # The backup copied the shard with the stored position later than the shard with the events.
             # This projection has no view that could be rebuilt.
-            self._projection._warn("has handled events that are lost, and goes on with the new ones", error)
+            self._warn("has handled events that are lost, and goes on with the new ones", error)
             return self._resumable(error.oldest - 1)
         return position
 
-    def _follow(self, grant: Grant, view: View, subscription: Subscription) -> None:
+    def _follow(self, grant: Grant, view: View, subscription: BatchSubscription) -> None:
         projection = self._projection
-        self._events = self._events or self._node.run(subscription._batch_gen())
+        self._events = self._events or self._node.run(subscription.batch_gen())
         if self._events and not self.is_stopped:
             self._apply_batch(grant, view, subscription.position)
         if self._events or self.is_stopped or self._own is None:
             return
         position, mark = subscription.position, self._mark
-        if projection._on_live and not mark.is_live and self._has_caught_up(position):
+        if projection.on_live and not mark.is_live and self._has_caught_up(position):
             self.current = "on_live"
-            self._advance(grant, view, Mark(position, True), partial(call, projection._on_live))
+            self._advance(grant, view, Mark(position, True), partial(call, projection.on_live))
         elif time.monotonic() - self._noted > NOTE_SECONDS:
             if position > mark.position:
                 self._advance(grant, view, Mark(position, mark.is_live), lambda *_: None)
-            elif projection._into is not None and view.read() != mark:  # somebody has reset the view
-                self._leave()
+            elif projection.into is not None and view.read() != mark:  # somebody has reset the view
+                self.close()
             self._noted = time.monotonic()
 
     def _has_caught_up(self, position: int) -> bool:
@@ -341,7 +344,7 @@ class _Worker:
         if not reaches(position, newest):
             return False
         now = time.monotonic()
-        self._newest = self._projection._newest(), now
+        self._newest = self._node.run(self._streams.newest_gen()), now
         return now - seen < LIVE_SECONDS or reaches(position, self._newest[0])
 
     def _advance(self, grant: Grant, view: View, mark: Mark, change: Callable[..., object]) -> None:
@@ -366,15 +369,15 @@ class _Worker:
                 raise
             name = self._projection.name
             log.warning("projection %r goes on with a smaller batch: %r, at %r", name, error, self.current)
-            self._leave()
+            self.close()
             return
         self._events, self.failure = self._events[len(batch) :], None
         seconds = max(time.monotonic() - began, 1e-6)
-        fitting = len(batch) * BATCH_SHARE * self._projection._timeout_seconds / seconds
+        fitting = len(batch) * BATCH_SHARE * self._projection.timeout_seconds / seconds
         self._size = max(1, int(min(fitting, self._size * self._growth + 1, view.batch_events)))
 
     def _apply(self, events: Sequence[Event], *view: Any) -> None:
-        handlers = self._projection._handlers
+        handlers = self._projection.handlers
         for event in events:
             self.current = event
             try:

@@ -15,8 +15,8 @@ import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import suppress
-from typing import Final, Protocol, Self, TypeVar
+from contextlib import closing, suppress
+from typing import Final, Protocol, Self, TypeAlias, TypeVar
 
 from coordlib.api.core.base import AsyncBlock, Node, Stalls, ensure_running
 from coordlib.api.core.routing import root_of
@@ -25,7 +25,7 @@ from coordlib.config import plain_name
 from coordlib.errors import ClusterClosed, ForkedError
 from coordlib.ops.request import OpGen, Pause
 
-__all__ = ["Runner", "TaskRunner", "ThreadRunner", "Worker", "in_thread"]
+__all__ = ["Runner", "TaskRunner", "ThreadRunner", "Warn", "Worker", "in_thread"]
 
 log = logging.getLogger("coordlib")
 
@@ -65,6 +65,13 @@ class Worker(Protocol):
 
     def leave_gen(self) -> OpGen[None]:
         """Give up the work, so that other workers can take it."""
+
+    def close(self) -> None:
+        """Release what the worker holds on its thread. Unlike `leave_gen`, this also runs if the cluster is closed."""
+
+
+Warn: TypeAlias = Callable[[str, Exception], None]
+"""Logs a warning about a runner: the rest of a sentence that begins with the runner's name, and the error."""
 
 
 async def in_thread(function: Callable[[], T]) -> T:
@@ -164,7 +171,7 @@ class Runner:
     def _work(self, worker: Worker) -> None:
         """Run the worker on this thread, until it is stopped or the cluster is closed."""
         has_ended = self._monitor(worker)
-        with suppress(ClusterClosed):
+        with closing(worker), suppress(ClusterClosed):
             try:
                 while not worker.is_stopped:
                     self._node.run(self._supervise_gen(worker))

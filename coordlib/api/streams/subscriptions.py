@@ -18,7 +18,7 @@ from coordlib.machine.streams import StoredEvent, Streams
 from coordlib.ops.request import FOREVER_MS, AllShards, OpGen, OrderedQuery
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["AsyncSubscription", "Subscription"]
+__all__ = ["AsyncSubscription", "BatchSubscription", "Subscription"]
 
 FETCH_BYTES: Final = 256 * 1024
 _NEWEST_OF_EACH: Final = AllShards(lambda spans: [newest for _, newest, *_ in spans])
@@ -31,7 +31,7 @@ def _question(category: bytes | None, types: tuple[str, ...], is_whole: bool, af
 
 class _SubscriptionBase(FeedIteratorBase[Event]):
     """
-    What `Subscription` and `AsyncSubscription` share.
+    The base of all subscriptions.
 
     Args:
         is_whole: After position 0 comes the very first event. False: the oldest one that is kept.
@@ -76,8 +76,20 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
         # With the parts of the other shards, so that the application can go on after it.
         return self._readers.read(unpack(found, self._feed.index, self._feed.others))
 
-    def _batch_gen(self, until_ms: int = FOREVER_MS) -> OpGen[list[Event]]:
-        """The next events, as they come together. Waits until there are some, but not for ever: then there are none."""
+
+class BatchSubscription(_SubscriptionBase):
+    """The subscription of a projection or a consumer group, which reads events in batches and can move its position."""
+
+    @property
+    def is_closed(self) -> bool:
+        return self._is_closed
+
+    def seek(self, position: int) -> None:
+        """Make the next batch start after `position`."""
+        self._feed.since = position
+
+    def batch_gen(self, until_ms: int = FOREVER_MS) -> OpGen[list[Event]]:
+        """Wait for the next batch of events. Return an empty list if the poll times out."""
         found = yield from self._feed.fetch_gen(until_ms)
         return [self._readers.read(unpack(stored, self._feed.index)) for stored in found]
 

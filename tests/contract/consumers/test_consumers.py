@@ -33,7 +33,7 @@ class ByHand:
 
         self.handled: list[int] = []
         self.group = cluster.consumer_group("mails", {"Paid": handle}, **how)
-        self.worker = GroupWorker(self.group, name)
+        self.worker = GroupWorker(self.group._spec, name, self.group._warn)
         self.run = self.group._node.run
 
     def share(self) -> list[str]:
@@ -48,7 +48,7 @@ class ByHand:
 
     def lose_ephemeral_key(self) -> None:
         """As when its session ends, and it does not know yet."""
-        self.run(self.group._prefix.write_gen({self.worker._name: None}))
+        self.run(self.group._spec.claims.write_gen({self.worker._name: None}))
 
 
 @pytest.mark.refused_on("etcd")

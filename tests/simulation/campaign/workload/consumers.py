@@ -8,6 +8,7 @@ from typing import Final
 
 from coordlib.api.consumers import consumer_groups as consumers
 from coordlib.api.consumers.consumer_groups import ALL, Claim, partition_of
+from coordlib.api.consumers.handlers import Handlers
 from coordlib.api.streams.stream import Event
 from coordlib.errors import RevisionCompacted
 from coordlib.ops.request import OpGen, Pause
@@ -20,15 +21,21 @@ ROUNDS: Final = (1, 3, 8)
 LAST_ROUNDS_MAX: Final = 1000
 
 
-class _ConsumerGroup(consumers._GroupBase):
-    """Its function is an operation."""
+class _Handlers(Handlers):
+    """One handler, which is an operation."""
 
-    def __init__(self, worker: Worker, type: str, after: int, call: Callable[[Event], OpGen[None]]) -> None:
-        super().__init__(worker.process, "mails", {type: id}, after=after, attempts=2)
+    def __init__(self, type: str, call: Callable[[Event], OpGen[None]]) -> None:
+        super().__init__({type: id})
         self._call = call
 
-    def _call_gen(self, event: Event) -> OpGen[None]:
+    def call_gen(self, event: Event) -> OpGen[None]:
         return self._call(event)
+
+
+class _ConsumerGroup(consumers._GroupBase):
+    def __init__(self, worker: Worker, type: str, after: int, call: Callable[[Event], OpGen[None]]) -> None:
+        super().__init__(worker.process, "mails", {type: id}, after=after, attempts=2)
+        self._spec = self._spec._replace(handlers=_Handlers(type, call))
 
 
 class _Evicted(consumers.GroupWorker):
@@ -40,7 +47,7 @@ class _Evicted(consumers.GroupWorker):
         yield from super()._work_gen(mine)
         if mine and not self._was_evicted:
             self._was_evicted = True
-            yield from self._group._prefix.write_gen({self._name: None})
+            yield from self._group.claims.write_gen({self._name: None})
 
 
 class Consumers:
@@ -71,9 +78,8 @@ class Consumers:
 
     def _worker(self, worker: Worker) -> consumers.GroupWorker:
         self._workers += 1
-        return (_Evicted if self._workers % 3 == 1 else consumers.GroupWorker)(
-            self._group(worker), str(self._workers)
-        )
+        kind, group = _Evicted if self._workers % 3 == 1 else consumers.GroupWorker, self._group(worker)
+        return kind(group._spec, str(self._workers), group._warn)
 
     def begin(self, worker: Worker, stream: RandomStream) -> None:
         """Be a worker for some rounds, or replay a parked event."""
@@ -129,7 +135,7 @@ class Consumers:
 
     def _check_done(self, worker: Worker, partition: str, up_to: int) -> None:
         """Note the events up to a position that are neither handled nor parked. A worker would catch an exception."""
-        contents, parked = self._site.contents, self._group(worker)._parked
+        contents, parked = self._site.contents, self._group(worker)._spec.parked
         self._skipped += [
             position
             for position, stream in self._known()
@@ -163,7 +169,7 @@ class Consumers:
             )
 
     def _check_claims(self, group: _ConsumerGroup, partition: str) -> None:
-        site, contents, place = self._site, self._site.contents, group._prefix.place
+        site, contents, place = self._site, self._site.contents, group._spec.claims.place
         for (_, old), (revision, new) in pairwise(contents.changes_of(place(partition))):
             before, after = Claim.of(old), Claim.of(new)
             present = {
