@@ -17,7 +17,7 @@ class _Drainable(Protocol):
         """Refuse new work, and wait for the work in progress. The cluster object is still usable."""
 
 
-class Components(dict[Callable[[Node], Component], Any]):
+class Components(dict[Callable[..., Component], Any]):
     """
     Maps each component class to its instance. Looking up a missing class creates the instance.
 
@@ -32,7 +32,7 @@ class Components(dict[Callable[[Node], Component], Any]):
         self._lock = lock
         self._is_open = is_open
 
-    def __missing__(self, kind: Callable[[Node], Component]) -> Any:
+    def __missing__(self, kind: Callable[..., Component]) -> Any:
         with self._lock:
             if kind not in self:
                 self.setdefault(

@@ -220,7 +220,7 @@ class ClusterNode:
             runtime = self._runtime = self._forked_runtimes.get()
         return runtime
 
-    def component(self, kind: Callable[[Node], AnyComponent]) -> AnyComponent:
+    def component(self, kind: Callable[[ClusterNode], AnyComponent]) -> AnyComponent:
         component: AnyComponent = self._current_runtime().components[kind]
         return component
 
