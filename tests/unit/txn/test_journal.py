@@ -126,10 +126,10 @@ from pathlib import Path
 from coordlib.txn.journal import JournalRecord, SqliteJournal
 path = Path(sys.argv[1])
 journal = SqliteJournal(path / "participants.db")
-journal.add(Record("inventory", b"1", b"b", 5000, 0, b"redo"))
+journal.add(JournalRecord("inventory", b"1", b"b", 5000, 0, b"redo"))
 if os.fork():
     os.wait()
-    journal.add(Record("inventory", b"2", b"b", 5000, 0, b"redo"))
+    journal.add(JournalRecord("inventory", b"2", b"b", 5000, 0, b"redo"))
     for file in path.glob("participants.db*"):
         (path / "copy" / file.name).write_bytes(file.read_bytes())
     assert len(SqliteJournal(path / "copy" / "participants.db").records("inventory")) == 2
