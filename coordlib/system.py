@@ -41,7 +41,6 @@ __all__ = [
     "boot_id",
     "check_member_is_supported",
     "duplicate_socket",
-    "eventfd_writer",
     "file_system_of",
     "identify_process",
     "identify_socket",
@@ -425,26 +424,6 @@ class _EpollByPoll:
         """There is nothing to close."""
 
 
-@functools.cache
-def eventfd_writer() -> Callable[[int, int], object] | None:
-    """
-    The function that adds to an eventfd. None if the system has none. The first call imports a module.
-
-    It is the C library's own function, called without releasing the GIL. The write never blocks, and `os.eventfd_write`
-    would make the caller compete for the GIL again.
-    """
-    if not hasattr(os, "eventfd"):
-        return None
-    import ctypes
-
-    try:
-        write = ctypes.PyDLL(None).eventfd_write
-    except (OSError, AttributeError):
-        return os.eventfd_write
-    write.argtypes = (ctypes.c_int, ctypes.c_uint64)
-    return write
-
-
 class Waker:
     """
     Wakes a poll from another thread, with at most one system call for any number of wake-ups.
@@ -458,10 +437,10 @@ class Waker:
         self._write: Callable[[], object]
         self._read: Callable[[], object]
         closing = ExitStack()
-        if (write := eventfd_writer()) is not None:
+        if hasattr(os, "eventfd"):
             self.fileno = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
             closing.callback(os.close, self.fileno)
-            self._write = functools.partial(write, self.fileno, 1)
+            self._write = functools.partial(os.eventfd_write, self.fileno, 1)
             self._read = functools.partial(os.read, self.fileno, 8)
         else:  # not a pipe: Windows can wait only for sockets
             reader, writer = map(closing.enter_context, socket.socketpair())
