@@ -30,11 +30,11 @@ WATCH_SECONDS: Final = 0.25
 
 async def arun(driver: RequestDriver, operation: OpGen[T]) -> T:
     """Run an operation in this task. Cancelled, it raises CancelledError; the operation withdraws its request behind that."""
-    go_on: Callable[[Any], Step] = operation.send
+    resume: Callable[[Any], Step] = operation.send
     result: Any = None
     while True:
         try:
-            step = go_on(result)
+            step = resume(result)
         except StopIteration as stop:
             returned: T = stop.value
             return returned
@@ -45,12 +45,12 @@ async def arun(driver: RequestDriver, operation: OpGen[T]) -> T:
                 result = await _ask(driver, step)
             else:
                 result = await _perform(driver, step)
-            go_on = operation.send
+            resume = operation.send
         except GeneratorExit:
             _abandon(driver, operation)
             raise
         except BaseException as error:
-            go_on, result = operation.throw, error
+            resume, result = operation.throw, error
 
 
 def wait_in_loop(

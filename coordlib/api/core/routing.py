@@ -16,6 +16,7 @@ from asyncio import AbstractEventLoop
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
+from types import GeneratorType
 from typing import Any, TypeVar, cast
 
 from coordlib import cbor
@@ -326,15 +327,15 @@ def once_routable(node: Node, operation: OpGen[T]) -> OpGen[T]:
 
 def _through_gen(step_gen: Callable[[Step], OpGen[Any]], operation: OpGen[T]) -> OpGen[T]:
     """Run an operation, with `step_gen` in place of each of its steps."""
-    go_on: Callable[[Any], Step] = operation.send
+    resume: Callable[[Any], Step] = operation.send
     result: Any = None
     while True:
         try:
-            while True:  # as in `request.run`: the operation must hear of every interrupt
-                go_on, result = operation.send, (yield from step_gen(go_on(result)))
+            while True:  # as in `request.run`: every interrupt must reach the operation
+                resume, result = operation.send, (yield from step_gen(resume(result)))
         except BaseException as error:
-            if cast(Any, operation).gi_frame is not None:
-                go_on, result = operation.throw, error
+            if cast("GeneratorType[Step, Any, T]", operation).gi_suspended:
+                resume, result = operation.throw, error
             elif isinstance(error, StopIteration):
                 return cast(T, error.value)
             else:
