@@ -45,12 +45,7 @@ from coordlib.txn.branches import Finish
 from coordlib.txn.gtid import text_of
 from coordlib.txn.locks import loss_of, pin_gen, unpin_gen
 from coordlib.txn.outcomes import ALL_HIGHEST, ALL_OUTCOMES
-from coordlib.txn.participants import (
-    BranchKey,
-    Participant,
-    check_all_can_prepare,
-    finish_all_gen,
-)
+from coordlib.txn.participants import BranchKey, Participant, check_all_can_prepare, finish_all_gen
 from coordlib.txn.transaction import CommitResult, State, TransactionRecord
 from coordlib.wire.messages import RequestKind
 
@@ -155,8 +150,8 @@ def commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitRes
     """
     Commit an ACTIVE transaction everywhere or nowhere.
 
-    When this returns, the transaction is committed for good. Each participant has finished too, or
-    was unreachable for `GRACE_MS` and finishes later.
+    When this returns, the transaction is committed for good. Each participant has also finished, unless it was unreachable
+    for `GRACE_MS`, in which case recovery finishes it later.
 
     Raises:
         TransactionAborted: Nothing was changed. `reason` is "vote-no" (see the cause), "deadline", "lock-lost", "quota",

@@ -3,14 +3,11 @@ The locks of a transaction, as its commit sees them.
 
 A transaction commits only while it holds its locks, and they pass on only when all its branches have finished.
 
-=======================================  ===================================  ================================
-case                                     the lock is checked                  the lock is pinned
-=======================================  ===================================  ================================
-the lock's shard decides                 by the decision, as a guard          by the decision
-another shard decides, or a service      by `pin_gen`, and then by the clock  by `pin_gen`
-holds the lock, and branches prepared
-any other case, such as a direct commit  by the holder's clock                never: no branch is left to wait
-=======================================  ===================================  ================================
+* If the lock's shard makes the decision, the decision itself checks the lock as a guard, and pins it.
+* If another shard makes it, or a service holds the lock, `pin_gen` checks and pins the lock once the branches have prepared.
+  The holder's clock is checked after that.
+* If no branch has prepared, as in a direct commit, there is nothing to wait for and so no pin. Unless a decision on its shard
+  checks the lock, only the holder's clock does.
 
 `machine.locks` explains pins. What must not live here: which locks a transaction has (`api.transactions.locks`).
 """

@@ -127,7 +127,10 @@ class ServiceBranch:
         # The initiator's own branches have numbers up to 64. Each service has eight numbers above.
         number = 64 + (self.key[1] * 8 + self._branch_count) % 192
         self._branch_count += 1
-        return BranchName(resource_tag, self.node_tag, number, b"", self.execution, self.deadline_ms).pack()
+        name = BranchName(
+            resource_tag, self.node_tag, number, execution=self.execution, deadline_ms=self.deadline_ms
+        )
+        return name.pack()
 
     def enlist(self, branch: Branch) -> None:
         invariant(self.state is BranchState.ACTIVE, "cannot add a branch after prepare")
@@ -151,6 +154,10 @@ def _report_gen(branch: ServiceBranch, is_committed: bool | None) -> OpGen[None]
         yield Do(partial(branch.on_outcome, is_committed))
 
 
+def _report_as_undeclared(call: ServiceCall, error: Exception) -> ErrorReport:
+    return ErrorReport.of(error)
+
+
 class ServiceBranches:
     """
     All service branches of this process.
@@ -171,9 +178,7 @@ class ServiceBranches:
         lock: AbstractContextManager[Any],
         *,
         is_conflict: Callable[[BaseException], bool] = lambda error: False,
-        report_error: Callable[[ServiceCall, Exception], ErrorReport] = lambda _, error: ErrorReport.of(
-            error
-        ),
+        report_error: Callable[[ServiceCall, Exception], ErrorReport] = _report_as_undeclared,
         ended_max: int = ENDED_MAX,
     ) -> None:
         self._node = node

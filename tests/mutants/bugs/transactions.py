@@ -80,7 +80,7 @@ MUTANTS = (
     Mutant(
         "branch-is-forgotten-before-it-confirms",
         "two-phase commit: a branch counts as finished when the decision is sent, not when it is confirmed",
-        Seeds(0),
+        Seeds(4),
         [
             Edit(
                 "coordlib.txn.participants:finished_branches",
@@ -104,7 +104,7 @@ MUTANTS = (
     Mutant(
         "writing-branch-counts-as-read-only",
         "read-only optimization: a branch with writes ends after its vote, and nobody commits it",
-        Seeds(0),
+        Seeds(2),
         [
             Edit(
                 "coordlib.txn.participants:LocalParticipant.read_vote",
